@@ -73,6 +73,8 @@ pub struct Got {
     pub asked: u8,
     /// Replicas that answered in time.
     pub answered: u8,
+    /// How many of these answers came from other nodes, which keep writes for replicas that are down.
+    pub fallbacks: u8,
     /// In strong buckets: rises with each write of the key; 0 if the key does not exist. It can
     /// serve as a fencing token.
     pub version: Option<u64>,
@@ -96,6 +98,7 @@ impl From<GetReply> for Got {
             context: reply.context.map(Context::from_bytes),
             asked: reply.asked,
             answered: reply.answered,
+            fallbacks: reply.fallbacks,
             version: reply.version,
         }
     }

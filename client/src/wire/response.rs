@@ -263,6 +263,9 @@ pub struct NodeStatus {
     pub behind_keys: u64,
     /// Bytes on disk.
     pub disk_bytes: u64,
+    /// Free bytes on that disk, if there are so few that the node takes no new values.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_low: Option<u64>,
     /// Release.
     pub version: String,
     /// Seconds since it started.

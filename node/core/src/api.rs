@@ -75,6 +75,13 @@ pub struct Surroundings {
     pub certificate_expires: u64,
 }
 
+impl Surroundings {
+    /// The free bytes, if they are too few for new values.
+    pub(crate) fn low_space(&self) -> Option<u64> {
+        self.disk_low.then_some(self.disk_free)
+    }
+}
+
 /// The members that a process knows when it starts, besides those of the ring.
 #[derive(Clone, Debug)]
 pub struct KnownMembers {

@@ -406,6 +406,7 @@ impl<'a> View<'a> {
                 .map(|at| self.shared.cluster.now.mono.since(at).as_secs()),
             quarantine: self.directory.quarantined().0,
             disk_bytes: self.shared.cluster.surroundings.disk_bytes,
+            disk_low: self.shared.cluster.surroundings.low_space(),
             unreachable: self.shared.cluster.surroundings.unreachable.clone(),
             certificate_expires: self.shared.cluster.surroundings.certificate_expires,
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -230,19 +230,18 @@ impl<W> Queue<W> {
     ) -> Option<Request> {
         let phase = std::mem::replace(&mut self.phase, Phase::Idle);
         match (phase, answer) {
-            (Phase::Reading(jobs), Response::Got(mut reply)) => {
-                let (jobs, refused) = if 1 < reply.siblings.len() {
+            (Phase::Reading(jobs), Response::Got(reply)) => {
+                let (base, problem) = self.base(reply);
+                let (jobs, refused) = if problem.is_some() {
                     jobs.into_iter().partition(deletes)
                 } else {
                     (jobs, Vec::new())
                 };
-                fail(refused, &conflicting(reply.siblings.len()), done);
-                // Whoever is left only wants to know whether there is a value.
-                reply.siblings.truncate(1);
-                match self.base(reply) {
-                    Ok(base) => return self.apply(jobs, base, env, (true, done)),
-                    Err(error) => fail(jobs, &error, done),
+                if let Some(problem) = problem {
+                    fail(refused, &problem, done);
                 }
+                // Whoever is left only wants to know whether there is a value.
+                return self.apply(jobs, base, env, (true, done));
             }
             (Phase::Writing(jobs, answers, entry), Response::Written(reply)) => {
                 self.known = self.is_strong.then(|| after(entry, &reply));
@@ -278,28 +277,31 @@ impl<W> Queue<W> {
         None
     }
 
-    fn base(&self, reply: GetReply) -> Result<Base, Reply> {
-        let entry = match reply.siblings.first() {
-            None => Entry::default(),
-            Some(only) => {
-                let value = only.value.as_ref().map(Value::decode);
-                let damaged = || Reply::error("the value looks like a collection, but is damaged");
-                Entry {
-                    value: value.map(|value| value.ok_or_else(damaged)).transpose()?,
-                    expires_at_ms: only.expires_at_ms,
-                    changed: false,
-                }
-            }
-        };
-        Ok(Base {
+    /// What a key holds. If there is an error as well, the key can only be deleted.
+    fn base(&self, reply: GetReply) -> (Base, Option<Reply>) {
+        let count = reply.siblings.len();
+        let mut problem = (1 < count).then(|| conflicting(count));
+        let mut entry = Entry::default();
+        if let Some(first) = reply.siblings.into_iter().next() {
+            entry.expires_at_ms = first.expires_at_ms;
+            entry.value = first.value.map(|bytes| {
+                Value::decode(&bytes).unwrap_or_else(|| {
+                    let message = "the value looks like a collection, but is damaged";
+                    problem.get_or_insert_with(|| Reply::error(message));
+                    Value::String(bytes)
+                })
+            });
+        }
+        let base = Base {
             entry,
             version: reply.version,
             context: reply.context.filter(|_| !self.is_strong),
-        })
+        };
+        (base, problem)
     }
 }
 
-/// Whether the first step deletes all values, however many there are.
+/// Whether the first step deletes all values, whatever they are.
 fn deletes<W>(job: &Job<W>) -> bool {
     job.steps.first().map(|step| step.known) == Some(Known::Deletes)
 }

@@ -272,7 +272,13 @@ fn status_lines(status: &StatusReply) -> Vec<String> {
             own(duration(node.uptime_seconds)),
         ));
     }
-    let remarks = nodes.iter().flat_map(remarks);
+    // A node that was cut off or removed takes all others for lost.
+    let down = nodes.iter().filter(|node| node.state == "down").count();
+    let most = nodes.len() < 2 * down;
+    let remarks = nodes.iter().flat_map(|node| remarks(node, most));
+    let alone = "most members look down from here. Only if another node says so, too (--node), and they \
+                 are lost for good: quorate ring stage remove NODE --dead, then quorate ring commit --force";
+    let remarks = remarks.chain(most.then(|| alone.to_owned()));
     let remarks = remarks.chain(unreachable(nodes)).chain(stuck(nodes));
     lines.extend(remarks.map(|text| format!("! {text}")));
     lines
@@ -299,16 +305,23 @@ fn stuck(nodes: &[NodeStatus]) -> Option<String> {
     })
 }
 
-/// Notes about a node that needs attention.
-fn remarks(node: &NodeStatus) -> Vec<String> {
+/// Notes about a node that needs attention. `most` is true if most others look down, too.
+fn remarks(node: &NodeStatus, most: bool) -> Vec<String> {
     let name = &node.name;
     let mut remarks = Vec::new();
     match node.state.as_str() {
         "suspect" => remarks.push(format!("{name} does not answer; it may be down")),
+        "down" if most => {}
         "down" => remarks.push(format!(
             "{name} is down. If it will not come back: quorate ring stage remove {name} --dead"
         )),
         _ => {}
+    }
+    if let Some(free) = node.disk_low {
+        remarks.push(format!(
+            "{name} has only {} of its disk free, and takes no new values: free space, or add nodes",
+            size(free)
+        ));
     }
     if node.rebuilding {
         remarks.push(format!(
@@ -331,7 +344,7 @@ fn remarks(node: &NodeStatus) -> Vec<String> {
             "a certificate of {name} {when}: renew it (quorate tls renew), then send the node SIGHUP"
         ));
     }
-    if node.draining {
+    if node.draining && is_up(node) {
         remarks.push(format!(
             "{name} is draining: clients use other nodes. To undo this: quorate drain {name} --undo"
         ));

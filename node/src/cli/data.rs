@@ -472,7 +472,13 @@ impl Get {
 }
 
 fn got_lines(bucket: &str, key: &[u8], got: &Got) -> Vec<String> {
-    let answered = format!("{} of {} replicas answered", got.answered, got.asked);
+    let answered = match got.fallbacks {
+        0 => format!("{} of {} replicas answered", got.answered, got.asked),
+        some => format!(
+            "{} replicas answered, and {some} nodes that keep writes for those that are down",
+            got.answered.saturating_sub(some)
+        ),
+    };
     let mut lines = vec![match got.siblings.len() {
         0 => format!("not found    {answered}"),
         1 => format!("1 value    {answered}"),

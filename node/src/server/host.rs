@@ -11,7 +11,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
 };
@@ -178,6 +178,8 @@ impl Dialler {
 pub(super) struct Disk {
     pub(super) dir: PathBuf,
     pub(super) free_min: u64,
+    /// Whether less was free when it was last checked.
+    pub(super) is_low: AtomicBool,
 }
 
 impl Disk {
@@ -558,6 +560,18 @@ impl Host {
         let bytes = self.disk_bytes.load(Ordering::Relaxed);
         let free = self.disk.free();
         let low = free.is_some_and(|free| free < self.disk.free_min);
+        if self.disk.is_low.swap(low, Ordering::Relaxed) != low {
+            let (free_mib, min_mib) = (free.unwrap_or(0) >> 20, self.disk.free_min >> 20);
+            if low {
+                tracing::warn!(
+                    free_mib,
+                    min_mib,
+                    "the disk is nearly full: this node takes no new values; free space, or add nodes"
+                );
+            } else {
+                tracing::info!(free_mib, "the disk has space again");
+            }
+        }
         let expiry = self.expiry();
         let mut inner = self.inner();
         let failures = inner.links.values().filter_map(|link| link.failure());
@@ -672,6 +686,7 @@ impl Host {
                 members,
                 uptime: self.clock.mono().since(Instant::START),
                 disk_bytes: self.disk_bytes.load(Ordering::Relaxed),
+                disk_free: self.disk.free().unwrap_or(0),
                 share: inner.node.view().background_share(),
                 mended: inner.node.view().mended(),
                 spent: inner.node.view().background_spent(),

@@ -164,6 +164,7 @@ pub(super) struct Metrics {
     members: Family<Label, Gauge>,
     uptime: Gauge<f64, AtomicU64>,
     disk: Gauge,
+    disk_free: Gauge,
 }
 
 /// Values that are read only when the metrics are requested.
@@ -175,6 +176,7 @@ pub(super) struct Snapshot {
     pub(super) members: [usize; 3],
     pub(super) uptime: Duration,
     pub(super) disk_bytes: u64,
+    pub(super) disk_free: u64,
     /// The share of time for background work, in thousandths.
     pub(super) share: u32,
     /// The number of damaged records that have been repaired.
@@ -288,6 +290,7 @@ impl Metrics {
             background: Background::new(&mut registry),
             hints: Hints::new(&mut registry),
             disk: single(&mut registry, "storage_bytes", "On disk"),
+            disk_free: single(&mut registry, "storage_free_bytes", "Free on the disk"),
             registry,
         }
     }
@@ -357,6 +360,8 @@ impl Metrics {
         self.uptime.set(now.uptime.as_secs_f64());
         self.disk
             .set(i64::try_from(now.disk_bytes).unwrap_or(i64::MAX));
+        self.disk_free
+            .set(i64::try_from(now.disk_free).unwrap_or(i64::MAX));
         let mut out = String::new();
         text::encode(&mut out, &self.registry).expect("a string takes everything");
         out
@@ -409,6 +414,7 @@ mod tests {
             members: [2, 0, 1],
             uptime: Duration::from_secs(7),
             disk_bytes: 1,
+            disk_free: 2,
             share: 500,
             mended: 2,
             spent: vec![("scrub", Duration::from_secs(3))],

@@ -46,7 +46,10 @@ pub(crate) mod token;
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
-    sync::{Arc, atomic::AtomicUsize},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize},
+    },
     time::Duration,
 };
 
@@ -317,6 +320,7 @@ fn assemble(
         disk: Disk {
             dir: config.data_dir.clone(),
             free_min: config.disk_free_min,
+            is_low: AtomicBool::new(false),
         },
     }));
     Ok(Server {

@@ -49,8 +49,9 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             metrics.clocks_corrected.inc();
             tracing::warn!(
                 ahead_ms,
-                "most clocks of the cluster were ahead: in lww buckets, keys written meanwhile \
-                 have timestamps in the future; the next write of each key gets a higher one"
+                "this node took a time in the future for the cluster's: its own clock is ahead, or \
+                 most others were. In lww buckets, keys written meanwhile have timestamps in the \
+                 future; the next write of each key gets a higher one"
             );
         }
         Event::StampAhead { bucket, key, stamp } => {

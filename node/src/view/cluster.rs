@@ -56,6 +56,8 @@ struct NodeView<'a> {
     corrupt: u64,
     behind_keys: u64,
     disk_bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    disk_low: Option<u64>,
     version: &'a str,
     uptime_seconds: u64,
     rebuilding: bool,
@@ -96,6 +98,7 @@ impl<'a> NodeView<'a> {
             corrupt: node.corrupt,
             behind_keys: node.behind_keys,
             disk_bytes: node.disk_bytes,
+            disk_low: node.disk_low,
             version: &node.version,
             uptime_seconds: node.uptime_seconds,
             rebuilding: node.rebuilding,

@@ -99,6 +99,13 @@ impl<'a> VersionView<'a> {
 struct Replicas {
     asked: u8,
     answered: u8,
+    #[serde(skip_serializing_if = "is_none")]
+    fallbacks: u8,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
+const fn is_none(count: &u8) -> bool {
+    *count == 0
 }
 
 /// The answer to a read.
@@ -124,6 +131,7 @@ impl<'a> ReadView<'a> {
             replicas: Replicas {
                 asked: got.asked,
                 answered: got.answered,
+                fallbacks: got.fallbacks,
             },
             version: got.version,
             context: got.context.as_ref().map(Context::to_text),
@@ -276,6 +284,7 @@ mod tests {
             context: None,
             asked: 3,
             answered: 2,
+            fallbacks: 0,
             version: None,
         };
         let at = "1970-01-01T00:00:00.000Z";

@@ -37,7 +37,8 @@ pub(super) fn replica_bytes(
 
 impl PlanWarnings<'_> {
     pub(super) fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.capacity();
+        let mut warnings = self.lost();
+        warnings.extend(self.capacity());
         warnings.extend(self.too_small());
         warnings.extend(self.few_replicas());
         if !self.plan.moves.is_empty() {
@@ -45,6 +46,30 @@ impl PlanWarnings<'_> {
             warnings.extend(self.quorums());
         }
         warnings
+    }
+
+    /// Warns about buckets whose only replicas of some keys are on members that are given up.
+    fn lost(&self) -> Vec<String> {
+        let all = self.old.partitions().count();
+        let is_lost = |at: &u32, n: u8| {
+            let mut owners = self.old.list(Partition(*at)).owners(n.into()).iter();
+            owners.all(|owner| self.plan.dead.contains(owner))
+        };
+        let mut names: BTreeMap<u8, Vec<&str>> = BTreeMap::new();
+        for bucket in self.buckets {
+            names.entry(bucket.n).or_default().push(&bucket.name);
+        }
+        let counted = names.into_iter().map(|(n, names)| {
+            let count = (0..all).filter(|at| is_lost(at, n)).count();
+            (count, n, names.join(", "))
+        });
+        let lost = counted.filter(|(count, ..)| *count != 0);
+        lost.map(|(count, n, names)| {
+            format!(
+                "all keys in {count} of {all} partitions are lost in these buckets with n={n}: {names}"
+            )
+        })
+        .collect()
     }
 
     /// Warns about nodes that get more data than they have room for.
@@ -226,6 +251,18 @@ mod tests {
             found,
             ["writes of bucket b fail after the change: they need 2 nodes, not 1"]
         );
+    }
+
+    #[test]
+    fn keys_without_another_replica_are_lost_with_their_node() {
+        let remove = || [("n1", Change::Remove("n1".to_owned()))];
+        let found = warnings_for((1, 1), remove(), &["n1"], 1 << 40);
+        assert!(
+            found[0].starts_with("all keys in ") && found[0].ends_with("with n=1: b"),
+            "{found:?}"
+        );
+        let found = warnings_for((3, 1), remove(), &["n1"], 1 << 40);
+        assert!(!found.iter().any(|line| line.contains("lost")), "{found:?}");
     }
 
     #[test]

@@ -140,10 +140,14 @@ impl ScanOp {
 
     /// True if enough replicas of every partition have answered.
     fn is_whole(&self) -> bool {
-        let has_answered = |node: &&NodeId| self.answers.contains_key(node);
+        self.are_enough(|node| self.answers.contains_key(node))
+    }
+
+    /// True if this holds for enough replicas of every partition.
+    fn are_enough(&self, holds: impl Fn(&NodeId) -> bool) -> bool {
         self.replicas.iter().all(|replicas| {
             let needed = usize::from(self.bucket.info.r).min(replicas.len());
-            needed <= replicas.iter().filter(has_answered).count()
+            needed <= replicas.iter().filter(|node| holds(node)).count()
         })
     }
 
@@ -274,7 +278,8 @@ impl Operation for ScanOp {
     }
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.deadline <= cx.now.mono {
+        let may_answer = |node: &NodeId| self.answers.contains_key(node) || cx.cluster.is_up(*node);
+        if self.deadline <= cx.now.mono || !self.are_enough(may_answer) {
             let silent = self
                 .asked
                 .iter()

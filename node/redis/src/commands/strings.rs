@@ -161,10 +161,19 @@ pub(crate) fn strlen(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
     Ok(Reply::count(bytes(entry)?.len()))
 }
 
+/// As [`places`], but an end before the first place means the first.
+fn part(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
+    if start < 0 && end < start {
+        return 0..0;
+    }
+    let first = i64::try_from(len).unwrap_or(i64::MAX).wrapping_neg();
+    places(start, end.max(first), len)
+}
+
 pub(crate) fn getrange(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     let (start, end) = (integer_of(rest, 0)?, integer_of(rest, 1)?);
     let held = bytes(entry)?;
-    Ok(Reply::Bulk(held.slice(places(start, end, held.len()))))
+    Ok(Reply::Bulk(held.slice(part(start, end, held.len()))))
 }
 
 pub(crate) fn setrange(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
@@ -270,9 +279,9 @@ pub(crate) fn bitcount(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcom
     };
     let (start, end) = (integer(range.0)?, integer(range.1)?);
     if !by_bit {
-        return Ok(Reply::count(ones(&held[places(start, end, held.len())])));
+        return Ok(Reply::count(ones(&held[part(start, end, held.len())])));
     }
-    let bits = places(start, end, held.len() * 8);
+    let bits = part(start, end, held.len() * 8);
     let set = bits.filter(|bit| held[bit / 8] >> (7 - bit % 8) & 1 == 1);
     Ok(Reply::count(set.count()))
 }

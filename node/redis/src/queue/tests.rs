@@ -106,34 +106,43 @@ fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
 }
 
 #[test]
-fn conflicting_values_are_deleted_but_not_replaced() {
-    let value = |text: &'static str| Version {
-        value: Some(text.into()),
+fn conflicting_and_damaged_values_can_only_be_deleted() {
+    let value = |bytes: &'static [u8]| Version {
+        value: Some(Bytes::from_static(bytes)),
         ..Version::default()
     };
+    let both = [value(b"a"), value(b"b")];
+    let damaged = [value(b"\xc1Rh")];
     let mut env = Env::new(1);
-    let mut run = |command: &str| {
+    let mut run = |command: &str, siblings: &[Version]| {
         let mut queue = Queue::new("redis-2".to_owned(), "k".into(), false);
         queue.push(job(0, command));
         assert!(matches!(
             queue.advance(None, &mut env).ask,
             Some(Request::Get(_))
         ));
-        let both = GetReply {
-            siblings: vec![value("a"), value("b")],
+        let found = GetReply {
+            siblings: siblings.to_vec(),
             ..GetReply::default()
         };
-        queue.advance(Some(Response::Got(both)), &mut env)
+        queue.advance(Some(Response::Got(found)), &mut env)
     };
     for command in ["get k", "set k c", "append k c"] {
-        let turn = run(command);
-        let error = turn.done[0].1.clone().unwrap_err();
-        assert!(
-            turn.ask.is_none() && shown(&error).starts_with("-SIBLINGS"),
-            "{command}"
-        );
+        for (siblings, start) in [(&both[..], "-SIBLINGS"), (&damaged, "-ERR")] {
+            let turn = run(command, siblings);
+            let error = turn.done[0].1.clone().unwrap_err();
+            assert!(
+                turn.ask.is_none() && shown(&error).starts_with(start),
+                "{command}"
+            );
+        }
     }
-    assert!(matches!(run("del k").ask, Some(Request::Delete(_))));
+    for siblings in [&both[..], &damaged] {
+        assert!(matches!(
+            run("del k", siblings).ask,
+            Some(Request::Delete(_))
+        ));
+    }
 }
 
 /// An answer as `redis-cli` shows it, more or less.

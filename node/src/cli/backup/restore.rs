@@ -140,11 +140,13 @@ impl Restore {
             return Err(Failure::usage(message));
         }
         let existing = client.buckets().await?;
+        let members = client.ring().await?.ring.members().len();
         let mut goals = Vec::new();
         for part in parts {
             let name = self.name.as_ref().unwrap_or(&part.settings.name);
             let bucket = existing.iter().find(|bucket| bucket.name == *name);
             if let Some(bucket) = bucket {
+                reachable(bucket, members)?;
                 self.check(client, part, bucket).await?;
             }
             goals.push(Goal {
@@ -362,6 +364,23 @@ impl Counts {
             "kept": self.kept, "expired": self.expired, "failed": failed.collect::<Vec<_>>(),
         })
     }
+}
+
+/// Checks that the ring has as many nodes as the requests of a bucket need.
+fn reachable(bucket: &BucketInfo, members: usize) -> Result<(), Failure> {
+    let (name, needs) = (&bucket.name, bucket.r.max(bucket.w));
+    if usize::from(needs) <= members {
+        return Ok(());
+    }
+    let instead = if bucket.mode == "strong" {
+        "restore it under another name (--as), which gets fewer replicas".to_owned()
+    } else {
+        format!("run this first: quorate bucket set {name} --r {members} --w {members}")
+    };
+    let message = format!(
+        "bucket {name} needs {needs} nodes, and the ring has {members}: add nodes, or {instead}"
+    );
+    Err(Failure::new(ErrorCode::Unavailable, message))
 }
 
 /// Creates a bucket with the settings of the old one. It has fewer replicas if the cluster is too

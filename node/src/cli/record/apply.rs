@@ -123,15 +123,30 @@ impl Apply {
     fn put(&self, record: &Record, sibling: &Sibling) -> Put<'_> {
         let bucket = self.bucket.name.as_str();
         let put = self.client.put(bucket, &record.key, sibling.value.clone());
+        // A fallback does not know which values the replicas have.
+        let put = if self.is_strong() {
+            put
+        } else {
+            put.sloppy(false)
+        };
         match sibling.expires_at_ms {
             Some(at) => put.expires_at_ms(at),
             None => put.ttl(Duration::ZERO),
         }
     }
 
+    fn is_strong(&self) -> bool {
+        self.bucket.mode == "strong"
+    }
+
     async fn read(&self, record: &Record, tries: &mut Tries<'_>) -> Result<Got, Failure> {
         loop {
             let get = self.client.get(self.bucket.name.as_str(), &record.key);
+            let get = if self.is_strong() {
+                get
+            } else {
+                get.pr(self.bucket.r)
+            };
             match get.send().await {
                 Ok(got) => return Ok(got),
                 Err(error) => tries.again(error.into()).await?,
@@ -243,6 +258,7 @@ mod tests {
             context: None,
             asked: 3,
             answered: 3,
+            fallbacks: 0,
             version: None,
         };
         let record = [sibling("a"), sibling("a"), sibling("b")];

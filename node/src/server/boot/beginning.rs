@@ -110,7 +110,7 @@ fn recover(
     record: &Record,
 ) -> Result<Beginning, ServeError> {
     let dir = &config.data_dir;
-    tracing::warn!(dir = %dir.display(), "the data directory is empty, although this node is a \
+    tracing::warn!(dir = %dir.display(), "the data directory has no store, although this node is a \
         member of the cluster: is the volume mounted? The node is rebuilt from the other members");
     let mut through = asker.through.clone();
     through.extend(record.addresses().filter(|at| !asker.through.contains(at)));

@@ -67,7 +67,7 @@ pub(super) fn answer(
         "client" => client(who, rest),
         "command" => commands(rest),
         "config" => config(rest),
-        "info" => Ok(Reply::text(info(host))),
+        "info" => Ok(Reply::text(info(host, rest))),
         // There are none, so none are left.
         "function" if rest[0].eq_ignore_ascii_case(b"flush") => Ok(Reply::OK),
         "function" => Err(Reply::error("functions and scripts are not supported")),
@@ -190,8 +190,9 @@ fn config(rest: &[Bytes]) -> Result<Reply, Reply> {
     }
 }
 
-fn info(host: &Host) -> String {
-    format!(
+/// The sections with these names, or all.
+fn info(host: &Host, names: &[Bytes]) -> String {
+    let all = format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\n\
          server_name:quorate\r\nquorate_version:{}\r\nnode:{}\r\n\r\n\
          # Persistence\r\nloading:{}\r\n\r\n\
@@ -200,5 +201,16 @@ fn info(host: &Host) -> String {
         host.name,
         u8::from(!host.is_ready()),
         host.ring_epoch(),
-    )
+    );
+    let is_wanted = |section: &&str| {
+        names.is_empty()
+            || names.iter().any(|name| {
+                let title = section.get(2..2 + name.len()).unwrap_or_default();
+                let is_all = ["all", "default", "everything"].map(str::as_bytes);
+                let name = name.to_ascii_lowercase();
+                is_all.contains(&&name[..]) || title.as_bytes().eq_ignore_ascii_case(&name)
+            })
+    };
+    let sections: Vec<&str> = all.split("\r\n\r\n").filter(is_wanted).collect();
+    sections.join("\r\n\r\n")
 }

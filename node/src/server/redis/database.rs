@@ -17,6 +17,7 @@ use quorate_redis::{
 };
 
 use super::{
+    about::DATABASES,
     awaited::one,
     keys::{Database, unexpected},
     session::Session,
@@ -56,6 +57,11 @@ fn is(option: &[u8], word: &str) -> bool {
     option.eq_ignore_ascii_case(word.as_bytes())
 }
 
+/// How Redis frees the memory of a database, which makes no difference here.
+fn is_pace(option: &Bytes) -> bool {
+    is(option, "async") || is(option, "sync")
+}
+
 impl Session {
     /// Carries out a command after all earlier ones.
     pub(super) async fn whole(&self, name: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
@@ -65,6 +71,9 @@ impl Session {
             "keys" => Ok(Reply::strings(&self.all(&database, &rest[0]).await?)),
             "scan" => self.scan(&database, rest).await,
             "randomkey" => self.random_key(&database).await,
+            "flushdb" | "flushall" if !matches!(rest, [] | [_]) || !rest.iter().all(is_pace) => {
+                Err(syntax())
+            }
             "flushdb" => self.flush(&database).await,
             "flushall" => {
                 for number in self.front.keys.used().await? {
@@ -89,7 +98,7 @@ impl Session {
             bucket: database.bucket.clone(),
             cursor: cursor(from),
             limit: limit.clamp(PAGE_MIN, PAGE),
-            timeout_ms: 4 * TIMEOUT_MS,
+            timeout_ms: TIMEOUT_MS,
             ..KeysRequest::default()
         });
         let answer = self.front.keys.ask(request).await;
@@ -239,6 +248,9 @@ impl Session {
                 let number = number.and_then(|number| u32::try_from(number).ok());
                 let invalid = || Reply::error("value is not an integer or out of range");
                 let number = number.ok_or_else(invalid)?;
+                if DATABASES <= number {
+                    return Err(Reply::error("DB index is out of range"));
+                }
                 target = self.front.keys.database(number).await?;
             } else {
                 return Err(syntax());
@@ -284,6 +296,10 @@ impl Session {
         let [what, key] = rest else {
             return Err(Reply::wrong_number("object"));
         };
+        if !is(what, "encoding") && !is(what, "refcount") {
+            let message = "only OBJECT ENCODING and OBJECT REFCOUNT are supported";
+            return Err(Reply::error(message));
+        }
         let kind = self.each(database, "type", std::slice::from_ref(key)).await;
         let encoding = match kind.first() {
             None | Some(Reply::Simple("none")) => return Ok(Reply::Nil),
@@ -293,13 +309,11 @@ impl Session {
             Some(Reply::Simple(_)) => "quicklist",
             Some(error) => return Err(error.clone()),
         };
-        match &what.to_ascii_lowercase()[..] {
-            b"encoding" => Ok(Reply::text(encoding)),
-            b"refcount" => Ok(Reply::Integer(1)),
-            _ => Err(Reply::error(
-                "only OBJECT ENCODING and OBJECT REFCOUNT are supported",
-            )),
-        }
+        Ok(if is(what, "encoding") {
+            Reply::text(encoding)
+        } else {
+            Reply::Integer(1)
+        })
     }
 
     async fn unite(

@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_client::wire::{GetRequest, Request, Response};
-use quorate_core::message::{Principal, Role};
+use quorate_core::{
+    message::{Principal, Role},
+    request::KEY_BYTES_MAX,
+};
 use quorate_redis::{
     command::{Command, Scope, Step, find},
     queue::{TIMEOUT_MS, reply_of},
@@ -181,6 +184,12 @@ impl Session {
             Scope::Several => return Ok(Err(crossing())),
             Scope::Server => return self.serve(command.name, words).await,
         };
+        // If one of several keys is refused later, the others have changed.
+        let is_wrong = |key: &Bytes| key.is_empty() || KEY_BYTES_MAX < key.len();
+        if words[1..].iter().step_by(step).any(is_wrong) {
+            let message = format!("a key has 1 to {KEY_BYTES_MAX} bytes");
+            return Ok(Err(Reply::error(&message)));
+        }
         let database = match self.database().await {
             Ok(database) => database,
             Err(refusal) => return Ok(Err(refusal)),

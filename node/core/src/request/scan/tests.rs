@@ -159,3 +159,12 @@ fn a_page_ends_in_time_although_it_is_not_full() {
     assert!(bench.reply(next).is_none());
     assert!(!questions(&mut bench).is_empty());
 }
+
+#[test]
+fn a_listing_does_not_wait_for_replicas_that_are_down() {
+    let mut bench = Bench::new(3);
+    bench.pass(20_000);
+    let request = list(&mut bench, Bytes::new());
+    bench.pass(1_100);
+    assert_eq!(bench.code(request), "unavailable");
+}
