@@ -127,6 +127,7 @@ impl World {
         // A damaged record may appear in no listing. Only a read of its key finds it.
         self.read_everything();
         self.read_strong()?;
+        self.strong.judge()?;
         self.agree()?;
         // Repairs that nobody answers are forgotten after ten seconds.
         self.run_until(self.now + 12 * SECOND);

@@ -61,7 +61,7 @@ struct Open {
 /// The clients of the strong bucket, and what they were told.
 #[derive(Debug)]
 pub struct StrongClients {
-    pub(crate) registers: Vec<Register>,
+    registers: Vec<Register>,
     /// The keys in use, each with the number of operations that it may still get.
     keys: Vec<(usize, u32)>,
     open: Vec<Option<Open>>,
@@ -102,6 +102,11 @@ impl StrongClients {
             deaf_until: 0,
             answered: 0,
         }
+    }
+
+    /// Checks that the history of every key is linearizable.
+    pub(crate) fn judge(&self) -> Ruling {
+        self.registers.iter().try_for_each(Register::judge)
     }
 
     /// Ends all misbehaviour of clients and votes.
@@ -162,7 +167,7 @@ impl StrongClients {
     fn some_key(&mut self) -> usize {
         let place = self.rng.index(self.keys.len());
         let (key, left) = self.keys[place];
-        if left == 0 || self.registers[key].given_up {
+        if left == 0 || self.registers[key].is_uncertain() {
             self.registers.push(Register::default());
             self.keys[place] = (self.registers.len() - 1, self.options.key_life);
         }
@@ -321,19 +326,13 @@ impl World {
             return;
         };
         let register = &mut self.strong.registers[open.key];
-        let ruling = match told {
+        match told {
             Some(told) => {
                 self.strong.answered += 1;
-                register.told(op, &told, self.now)
+                register.told(op, told, self.now);
             }
-            None if open.deed == Deed::Get => {
-                register.forget(op);
-                Ok(())
-            }
-            None if is_certain => register.never(op, self.now),
-            None => Ok(()),
-        };
-        self.rule(ruling);
+            None => register.failed(op, is_certain),
+        }
         let pause = self.strong.rng.exponential(self.strong.options.interval);
         self.queue.plan(self.now + pause, Event::Strong(client));
     }
@@ -421,7 +420,8 @@ impl World {
         } else {
             told
         };
-        self.strong.registers[key].told(op, &told, self.now)
+        self.strong.registers[key].told(op, told, self.now);
+        Ok(())
     }
 
     /// A client hears of its operation, or gives up waiting.
@@ -452,12 +452,7 @@ impl World {
                 let pause = self.strong.rng.below(options.linger);
                 return self.queue.plan(self.now + pause, Event::Strong(client));
             }
-            if is_read {
-                self.strong.registers[key].forget(op);
-            } else if !doubtful {
-                let ruling = self.strong.registers[key].never(op, self.now);
-                self.rule(ruling);
-            }
+            self.strong.registers[key].failed(op, !doubtful);
         }
         self.strong.open[client] = None;
         let pause = self.strong.rng.exponential(self.strong.options.interval);

@@ -1,10 +1,9 @@
 //! Strong keys are linearizable: every answer fits one order of the operations, in which each takes
 //! effect between its request and its answer.
 //!
-//! The oracle keeps all states that a key can have by now, each with the operations that have not
-//! taken effect. An answer leaves those that explain it (Wing and Gong, 1993, with the memory of states
-//! by Lowe, 2016). An operation without an answer may take effect at any time, or never. A key with too
-//! many possible states is given up.
+//! The oracle records the history of each key, and searches for such an order at the end of the run
+//! (Wing and Gong, 1993, with the memory of states by Lowe, 2016). An operation without an answer may
+//! take effect at any time, or never. No history is excused: a search that takes too long fails, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +12,9 @@ use bytes::Bytes;
 use super::{Broken, Ruling};
 
 const PROMISE: &str = "linearizability (strong keys)";
-const STATES_MAX: usize = 4_096;
+const STATES_MAX: usize = 2_000_000;
+/// Each write that is never answered doubles the states. A key gets no new operations after so many.
+const UNKNOWN_MAX: u32 = 8;
 
 /// When an operation takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +57,13 @@ pub enum Told {
 }
 
 impl Told {
+    const fn version(&self) -> Option<u64> {
+        match self {
+            Self::Value(_, version) | Self::Done(version, _) => *version,
+            Self::Refused => None,
+        }
+    }
+
     /// The same for a client that does not learn the version.
     #[must_use]
     pub fn without_version(self) -> Self {
@@ -78,32 +86,34 @@ struct State {
     mortal: bool,
 }
 
+/// The beginning of an order of operations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Possible {
+struct Prefix {
+    /// The number of answers that it explains.
+    explained: usize,
+    /// The operations that have taken effect, and are answered later or never. Sorted.
+    early: Vec<u32>,
     state: State,
-    /// Operations that have not taken effect.
-    open: BTreeSet<u32>,
-    /// Operations that have taken effect and were not answered, with the answer they have to get.
-    done: BTreeMap<u32, Told>,
+}
+
+/// The moment at which a client got an answer.
+#[derive(Debug)]
+struct Answer {
+    op: u32,
+    at: u64,
+    /// The other operations that were in progress.
+    concurrent: Vec<u32>,
 }
 
 /// The history of one key.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Register {
+    /// All operations that may have taken effect.
     deeds: BTreeMap<u32, Deed>,
-    possible: BTreeSet<Possible>,
-    /// True if too many states were possible.
-    pub given_up: bool,
-}
-
-impl Default for Register {
-    fn default() -> Self {
-        Self {
-            deeds: BTreeMap::new(),
-            possible: BTreeSet::from([Possible::default()]),
-            given_up: false,
-        }
-    }
+    told: BTreeMap<u32, Told>,
+    answers: Vec<Answer>,
+    open: BTreeSet<u32>,
+    unknown: u32,
 }
 
 impl State {
@@ -221,91 +231,86 @@ impl Register {
     /// A client sends an operation.
     pub fn begins(&mut self, op: u32, deed: Deed) {
         self.deeds.insert(op, deed);
-        self.change(|possible| {
-            possible.open.insert(op);
-            true
-        });
-    }
-
-    fn change(&mut self, change: impl Fn(&mut Possible) -> bool) {
-        let all = std::mem::take(&mut self.possible).into_iter();
-        let changed = all.filter_map(|mut possible| change(&mut possible).then_some(possible));
-        self.possible = changed.collect();
-    }
-
-    /// An operation has certainly had no effect, and will have none.
-    pub fn never(&mut self, op: u32, at: u64) -> Ruling {
-        self.change(|possible| {
-            possible.open.remove(&op);
-            !possible.done.contains_key(&op)
-        });
-        let what = format_args!("was refused for certain, and yet has taken effect");
-        self.check(op, what, at)
-    }
-
-    /// A client no longer waits for a read.
-    pub fn forget(&mut self, op: u32) {
-        self.change(|possible| {
-            possible.open.remove(&op);
-            possible.done.remove(&op);
-            true
-        });
+        self.open.insert(op);
     }
 
     /// A client is told what has become of an operation.
-    pub fn told(&mut self, op: u32, told: &Told, at: u64) -> Ruling {
-        if self.given_up {
-            return Ok(());
-        }
-        let mut left = BTreeSet::new();
-        let mut seen = BTreeSet::new();
-        let mut next: Vec<Possible> = std::mem::take(&mut self.possible).into_iter().collect();
-        let before = next.first().cloned();
-        while let Some(mut possible) = next.pop() {
-            if STATES_MAX < seen.len() {
-                self.given_up = true;
-                return Ok(());
-            }
-            if let Some(due) = possible.done.remove(&op) {
-                if fits(&due, told) {
-                    left.insert(possible);
-                }
-                continue;
-            }
-            for other in possible.open.clone() {
-                for (state, due) in possible.state.after(&self.deeds[&other]) {
-                    let mut after = possible.clone();
-                    after.state = state;
-                    after.open.remove(&other);
-                    if other == op {
-                        let version = match told {
-                            Told::Value(_, version) | Told::Done(version, _) => *version,
-                            Told::Refused => None,
-                        };
-                        let known = version.is_none_or(|version| after.state.learn(version));
-                        if known && fits(&due, told) {
-                            left.insert(after);
-                        }
-                    } else {
-                        after.done.insert(other, due);
-                        if seen.insert(after.clone()) {
-                            next.push(after);
-                        }
-                    }
-                }
-            }
-        }
-        self.possible = left;
-        let what = format_args!("was answered {told:?}; possible before: {before:?}");
-        self.check(op, what, at)
+    pub fn told(&mut self, op: u32, told: Told, at: u64) {
+        self.open.remove(&op);
+        self.told.insert(op, told);
+        let concurrent = self.open.iter().copied().collect();
+        self.answers.push(Answer { op, at, concurrent });
     }
 
-    fn check(&self, op: u32, what: std::fmt::Arguments<'_>, at: u64) -> Ruling {
-        if !self.possible.is_empty() || self.given_up {
-            return Ok(());
+    /// An operation has failed. `is_certain` says that it has had no effect, and will have none.
+    pub fn failed(&mut self, op: u32, is_certain: bool) {
+        if is_certain || self.deeds[&op] == Deed::Get {
+            self.open.remove(&op);
+            self.deeds.remove(&op);
+        } else {
+            self.unknown += 1;
         }
-        let detail = format!("operation {op} ({:?}) {what}", self.deeds.get(&op));
+    }
+
+    /// True if so many outcomes are unknown that more operations would make the search too long.
+    #[must_use]
+    pub const fn is_uncertain(&self) -> bool {
+        UNKNOWN_MAX <= self.unknown
+    }
+
+    /// Searches for an order of the operations that explains all answers.
+    pub fn judge(&self) -> Ruling {
+        let mut seen = BTreeSet::new();
+        let mut stack = vec![Prefix::default()];
+        while let Some(prefix) = stack.pop().filter(|_| seen.len() < STATES_MAX) {
+            let Some(answer) = self.answers.get(prefix.explained) else {
+                return Ok(());
+            };
+            if seen.insert(prefix.clone()) {
+                self.extend(prefix, answer, &mut stack);
+            }
+        }
+        let longest = seen.last().expect("the empty prefix is there");
+        let Answer { op, at, .. } = self.answers[longest.explained];
+        let (deed, told, count) = (&self.deeds[&op], &self.told[&op], seen.len());
+        let detail = format!(
+            "operation {op} ({deed:?}) was answered {told:?}, which none of {count} states explains; \
+             possible before: {longest:?}"
+        );
         Err(Broken::new(PROMISE, at, detail))
+    }
+
+    /// Pushes every prefix that is one step longer, the likeliest one last.
+    fn extend(&self, mut prefix: Prefix, answer: &Answer, stack: &mut Vec<Prefix>) {
+        if let Ok(place) = prefix.early.binary_search(&answer.op) {
+            prefix.early.remove(place);
+            prefix.explained += 1;
+            return stack.push(prefix);
+        }
+        let mut ops = answer.concurrent.clone();
+        ops.sort_by_key(|op| self.told.contains_key(op));
+        ops.push(answer.op);
+        for op in ops {
+            let (Some(deed), Err(place)) = (self.deeds.get(&op), prefix.early.binary_search(&op))
+            else {
+                continue;
+            };
+            for (mut state, due) in prefix.state.after(deed).into_iter().rev() {
+                let is_possible = match self.told.get(&op) {
+                    Some(told) => fits(&due, told) && told.version().is_none_or(|v| state.learn(v)),
+                    None => state != prefix.state,
+                };
+                if is_possible {
+                    let mut early = prefix.early.clone();
+                    early.insert(place, op);
+                    stack.push(Prefix {
+                        explained: prefix.explained,
+                        early,
+                        state,
+                    });
+                }
+            }
+        }
     }
 }
 
@@ -326,24 +331,27 @@ mod tests {
         let mut register = Register::default();
         register.begins(1, put(Wanted::Any));
         register.begins(2, Deed::Get);
-        register.told(2, &read("a", 1), 0).unwrap();
+        register.told(2, read("a", 1), 0);
+        register.judge().unwrap();
         register.begins(3, Deed::Get);
-        register
-            .told(3, &Told::Value(None, Some(0)), 0)
-            .unwrap_err();
+        register.told(3, Told::Value(None, Some(0)), 0);
+        register.judge().unwrap_err();
     }
 
     #[test]
     fn a_value_that_expires_does_so_once() {
         let mut register = Register::default();
         register.begins(1, Deed::Lend(Bytes::from_static(b"a")));
-        register.told(1, &Told::Done(Some(1), None), 0).unwrap();
+        register.told(1, Told::Done(Some(1), None), 0);
+        register.judge().unwrap();
         for (op, told) in [(2, read("a", 1)), (3, Told::Value(None, Some(2)))] {
             register.begins(op, Deed::Get);
-            register.told(op, &told, 0).unwrap();
+            register.told(op, told, 0);
+            register.judge().unwrap();
         }
         register.begins(4, Deed::Get);
-        register.told(4, &read("a", 1), 0).unwrap_err();
+        register.told(4, read("a", 1), 0);
+        register.judge().unwrap_err();
     }
 
     #[test]
@@ -352,8 +360,10 @@ mod tests {
         for op in [1, 2] {
             register.begins(op, put(Wanted::Absent));
         }
-        register.told(1, &Told::Done(Some(1), None), 0).unwrap();
-        register.told(2, &Told::Done(Some(2), None), 0).unwrap_err();
+        register.told(1, Told::Done(Some(1), None), 0);
+        register.judge().unwrap();
+        register.told(2, Told::Done(Some(2), None), 0);
+        register.judge().unwrap_err();
     }
 
     #[test]
@@ -361,10 +371,35 @@ mod tests {
         let mut register = Register::default();
         register.begins(1, Deed::Increment(1));
         register.begins(2, Deed::Increment(1));
-        register.told(2, &Told::Done(Some(1), Some(1)), 0).unwrap();
+        register.told(2, Told::Done(Some(1), Some(1)), 0);
+        register.judge().unwrap();
         register.begins(3, Deed::Get);
-        register.told(3, &read("2", 2), 0).unwrap();
+        register.told(3, read("2", 2), 0);
+        register.judge().unwrap();
         register.begins(4, Deed::Get);
-        register.told(4, &read("3", 3), 0).unwrap_err();
+        register.told(4, read("3", 3), 0);
+        register.judge().unwrap_err();
+    }
+
+    #[test]
+    fn an_operation_that_failed_for_certain_explains_nothing() {
+        for is_certain in [false, true] {
+            let mut register = Register::default();
+            register.begins(1, put(Wanted::Any));
+            register.begins(2, Deed::Get);
+            register.told(2, read("a", 1), 0);
+            register.failed(1, is_certain);
+            assert_eq!(register.judge().is_err(), is_certain);
+        }
+    }
+
+    #[test]
+    fn the_version_of_a_write_is_judged_although_a_read_has_seen_it_first() {
+        let mut register = Register::default();
+        register.begins(1, put(Wanted::Any));
+        register.begins(2, Deed::Get);
+        register.told(2, read("a", 1), 0);
+        register.told(1, Told::Done(Some(2), None), 0);
+        register.judge().unwrap_err();
     }
 }
