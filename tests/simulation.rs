@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 34] = [
+const FAILED: [(Generation, u64, &str); 35] = [
     (
         Generation::First,
         1000,
@@ -174,6 +174,11 @@ const FAILED: [(Generation, u64, &str); 34] = [
         Generation::Tenth,
         3_074_996_382,
         "a replica without space did not hand a write to a fallback, and no other one was up",
+    ),
+    (
+        Generation::Newest,
+        27_001_805,
+        "a node whose join was aborted quarantined its hints",
     ),
 ];
 

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use quorate_client::wire::{ErrorCode, Response, Verified, WriteReply};
 use quorate_core::{
     event::Event as NodeEvent,
+    storage::quarantine::Why,
     storage::{
         Table,
         format::{self, Record},
@@ -93,6 +94,10 @@ impl World {
                 false
             }
             NodeEvent::Fenced { .. } => self.judge_fenced(node),
+            // The operator gives no node up, so one that leaves the ring has to deliver all its records.
+            NodeEvent::Quarantined { records: 1.., why } if *why == Why::Away.as_str() => {
+                self.never("handover (P1, W7)", event)
+            }
             // The old state that was restored is out of the way now.
             NodeEvent::Quarantined { .. } | NodeEvent::Rebuilt => {
                 self.displaced.remove(&node);

@@ -90,7 +90,11 @@ impl Directory {
         let comes = cx.cluster.config.phase == Phase::Moving
             && cx.cluster.config.ring.member(cx.cluster.me).is_some()
             && old.is_some_and(|old| old.member(cx.cluster.me).is_none());
-        if comes && cx.replica.generations.is_away() && !cx.replica.is_quarantining() {
+        // If this change is aborted, the node notes that it leaves before that is in force. Its
+        // records are then of this membership, and may be the only copies of acknowledged writes.
+        let generations = &cx.replica.generations;
+        let was_away = generations.is_away() && generations.left_at() <= cx.cluster.config.epoch;
+        if comes && was_away && !cx.replica.is_quarantining() {
             let writes = self.begin_quarantine(cx, Why::Away);
             cx.out
                 .persist(writes.into_iter().collect(), Then::Quarantine);

@@ -459,17 +459,22 @@ impl WriteOp {
     fn late(&self, cx: &Cx<'_>) -> ErrorBody {
         let key = show_key(&self.plan.address.key);
         let silent = cx.cluster.names(self.waiting.keys().copied());
-        let mut error = ErrorBody::new(
-            ErrorCode::UnknownOutcome,
-            format!(
-                "{} of {} replicas of key {key} confirmed in time, w={} needed (silent: {}). The \
-                 write may appear later",
-                self.stored.len() + self.hinted.len(),
-                self.plan.replicas.len(),
-                self.plan.w.max(self.plan.pw),
-                silent.join(", "),
-            ),
+        let (count, w) = (
+            self.stored.len() + self.hinted.len(),
+            self.plan.w.max(self.plan.pw),
         );
+        let lack = if count < usize::from(w) {
+            let all = self.plan.replicas.len();
+            format!("{count} of {all} replicas of key {key} confirmed in time, w={w} needed")
+        } else {
+            // Fallbacks do not count for pw, and a ring change needs a quorum in both rings.
+            format!("{count} nodes confirmed key {key} in time, but too few of its own replicas")
+        };
+        let message = format!(
+            "{lack} (silent: {}). The write may appear later",
+            silent.join(", ")
+        );
+        let mut error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
         error.stored_on = cx.cluster.names(self.everywhere());
         error
     }
