@@ -30,6 +30,9 @@ use quorate_client::wire::{ErrorBody, ErrorCode};
 
 use options::{Cli, Run, Verb};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let outcome = match Cli::parse().verb {
         Verb::Run(options) => run(*options),

@@ -83,6 +83,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
                 pr: None,
                 seen: Vec::new(),
                 timeout_ms: 500,
+                background: false,
             }),
             "26000000010000010100000000000000\
              85a66275636b6574a162a36b6579c4016ba17202a27072c0aa74696d656f75745f6d73cd\
@@ -96,6 +97,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
                 pr: None,
                 seen: vec![bytes("c"), bytes("d")],
                 timeout_ms: 500,
+                background: false,
             }),
             "32000000010000010100000000000000\
              86a66275636b6574a162a36b6579c4016ba172c0a27072c0a47365656e92c40163c40164\
@@ -245,6 +247,7 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
                 answered: 2,
                 fallbacks: 0,
                 version: None,
+                share: None,
             }),
             "6b000000650000010100000000000000\
              84a87369626c696e67739185a3646f74a3613a31a576616c7565c40176a9746f6d627374\
@@ -493,6 +496,7 @@ fn unknown_fields_are_skipped_and_missing_ones_defaulted() {
         pr: None,
         seen: Vec::new(),
         timeout_ms: 5,
+        background: false,
     };
     assert_eq!(
         Request::decode(kind::GET, body).unwrap(),
@@ -613,6 +617,7 @@ fn any_got() -> impl Strategy<Value = GetReply> {
                 answered,
                 fallbacks,
                 version,
+                share: None,
             },
         )
 }

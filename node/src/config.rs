@@ -13,10 +13,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_core::versions::RECENT_WINDOW_MS;
+use quorate_core::{cluster::buckets, versions::RECENT_WINDOW_MS};
 use quorate_ring::{Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, Partitions};
 use quorate_store::Durability;
 use serde::{Deserialize, Serialize};
+
+/// The number of databases that Redis clients can select.
+pub(crate) const REDIS_DATABASES: u32 = 16;
 
 /// One node's configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +39,12 @@ pub struct NodeConfig {
     /// The address for Redis clients, `IP:PORT`. Without it there is no Redis interface.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis: Option<String>,
+    /// The buckets of the first Redis databases, from database 0 on. The others are `redis-N`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub redis_buckets: Vec<String>,
+    /// The certificate for Redis clients, if it is not the node's own. Reloaded at SIGHUP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redis_tls: Option<RedisTls>,
     /// Host names that HTTP requests may use for this node, in addition to IP addresses and
     /// `localhost`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -152,6 +161,16 @@ pub struct TlsFiles {
     pub cluster_key: PathBuf,
 }
 
+/// A certificate from any authority.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RedisTls {
+    /// The certificate, followed by its intermediates.
+    pub cert: PathBuf,
+    /// Its private key.
+    pub key: PathBuf,
+}
+
 /// Settings on which all members agree permanently.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -259,7 +278,38 @@ impl NodeConfig {
         ] {
             *path = dir.join(&*path);
         }
+        if let Some(RedisTls { cert, key }) = &mut config.redis_tls {
+            (*cert, *key) = (dir.join(&*cert), dir.join(&*key));
+        }
         Ok(config)
+    }
+
+    /// The bucket of each Redis database.
+    pub(crate) fn redis_databases(&self) -> Vec<String> {
+        let name = |number| match (self.redis_buckets.get(number as usize), number) {
+            (Some(name), _) => name.clone(),
+            (None, 0) => "redis".to_owned(),
+            (None, _) => format!("redis-{number}"),
+        };
+        (0..REDIS_DATABASES).map(name).collect()
+    }
+
+    fn check_redis(&self, problems: &mut Vec<String>) {
+        let names = self.redis_databases();
+        if names.len() < self.redis_buckets.len() {
+            problems.push(format!(
+                "redis_buckets has more than {REDIS_DATABASES} names"
+            ));
+        }
+        for (at, name) in names.iter().enumerate() {
+            if let Err(error) = buckets::check_name(name) {
+                problems.push(format!("redis_buckets: {name:?}: {}", error.message));
+            } else if names[..at].contains(name) {
+                problems.push(format!(
+                    "redis_buckets: {name:?} is the bucket of two databases"
+                ));
+            }
+        }
     }
 
     /// Checks the configuration, and returns all problems at once.
@@ -315,6 +365,7 @@ impl NodeConfig {
                 ));
             }
         }
+        self.check_redis(&mut problems);
         self.check_members(&mut problems);
         if problems.is_empty() {
             Ok(())
@@ -524,5 +575,17 @@ mod tests {
         let config = config();
         let text = toml::to_string(&config).unwrap();
         assert_eq!(NodeConfig::parse(&text, Path::new("")).unwrap(), config);
+    }
+
+    #[test]
+    fn each_redis_database_has_a_bucket_of_its_own() {
+        let with = |name: &str| NodeConfig {
+            redis_buckets: vec![name.to_owned()],
+            ..config()
+        };
+        assert_eq!(with("carts").redis_databases()[..2], ["carts", "redis-1"]);
+        with("carts").validate().unwrap();
+        with("redis-1").validate().unwrap_err();
+        with("no name").validate().unwrap_err();
     }
 }

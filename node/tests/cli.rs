@@ -23,6 +23,8 @@ mod manual;
 mod process;
 #[path = "cli/readme.rs"]
 mod readme;
+#[path = "cli/redis.rs"]
+mod redis;
 #[path = "cli/refusals.rs"]
 mod refusals;
 

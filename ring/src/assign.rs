@@ -194,7 +194,7 @@ fn level(nodes: &[Candidate], load: &mut Load<'_>, lists: &mut [Vec<Option<usize
                 let before = lists[at].clone();
                 lists[at] = exchanged(&before, place, poor);
                 load.follow(&before, &lists[at]);
-                debug_assert_eq!(before[place], Some(rich));
+                assert_eq!(before[place], Some(rich));
             }
             None => {
                 stuck.insert(poor);

@@ -27,7 +27,7 @@ pub(crate) fn binary() -> &'static Path {
         if !binary.exists() {
             let status = Command::new(env!("CARGO"))
                 .args(["build", "--quiet", "--workspace", "--bin", "quorate"])
-                .args((!cfg!(debug_assertions)).then_some("--release"))
+                .args(profile.ends_with("release").then_some("--release"))
                 .status()
                 .expect("cargo runs");
             assert!(status.success(), "the quorate binary does not build");

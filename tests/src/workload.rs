@@ -461,6 +461,7 @@ impl Workload {
             pr: None,
             seen: Vec::new(),
             timeout_ms,
+            background: false,
         });
         let target = self.rng.index(self.nodes);
         let budget = u64::from(timeout_ms) * 1_000_000;

@@ -47,6 +47,7 @@ impl Client {
                 .collect(),
             r: None,
             pr: None,
+            background: false,
             timeout: None,
             concurrency: CONCURRENCY,
         }
@@ -103,6 +104,7 @@ pub struct GetMany<'a> {
     keys: Vec<Bytes>,
     r: Option<u8>,
     pr: Option<u8>,
+    background: bool,
     timeout: Option<Duration>,
     concurrency: usize,
 }
@@ -117,6 +119,12 @@ impl GetMany<'_> {
     /// How many of these replicas must be primaries.
     pub const fn pr(mut self, pr: u8) -> Self {
         self.pr = Some(pr);
+        self
+    }
+
+    /// Marks the reads as background work, such as a backup. Each answer then has a [`Got::share`].
+    pub const fn background(mut self, background: bool) -> Self {
+        self.background = background;
         self
     }
 
@@ -138,7 +146,7 @@ impl GetMany<'_> {
         let reads = self.keys.into_iter().map(|key| {
             let (client, bucket) = (self.client.clone(), bucket.clone());
             async move {
-                let mut get = client.get(bucket, key);
+                let mut get = client.get(bucket, key).background(self.background);
                 if let Some(r) = r {
                     get = get.r(r);
                 }

@@ -78,6 +78,9 @@ pub struct Got {
     /// In strong buckets: rises with each write of the key; 0 if the key does not exist. It can
     /// serve as a fencing token.
     pub version: Option<u64>,
+    /// Of a background read: the share of the time that the node can spare for such work, in
+    /// thousandths. The reader should rest for the remainder.
+    pub share: Option<u32>,
 }
 
 impl Got {
@@ -100,6 +103,7 @@ impl From<GetReply> for Got {
             answered: reply.answered,
             fallbacks: reply.fallbacks,
             version: reply.version,
+            share: reply.share,
         }
     }
 }
@@ -141,6 +145,11 @@ impl<'a> Get<'a> {
 
     pub(crate) const fn within(mut self, session: &'a Session) -> Self {
         self.session = Some(session);
+        self
+    }
+
+    pub(crate) const fn background(mut self, background: bool) -> Self {
+        self.request.background = background;
         self
     }
 

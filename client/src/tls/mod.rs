@@ -163,13 +163,7 @@ impl Credentials {
     pub fn load(ca: &Path, certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let authorities = certificates(ca)?;
         let chain = certificates(certificate)?;
-        refuse_open_key(key)?;
-        let key = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|source| TlsError::Pem {
-            path: key.to_owned(),
-            expected: "a private key",
-            source,
-        })?;
-        Self::new(authorities, chain, key)
+        Self::new(authorities, chain, private_key(key)?)
     }
 
     /// Uses an authority, certificate and key that are already in memory.
@@ -260,15 +254,19 @@ impl Credentials {
         config.migration(false);
         Ok(config)
     }
+}
 
-    /// The configuration for clients without certificates, which identify themselves otherwise.
-    pub fn open_server_config(&self) -> Result<rustls::ServerConfig, TlsError> {
-        let tls = rustls::ServerConfig::builder_with_provider(self.provider.clone())
-            .with_protocol_versions(&[&TLS13])?
-            .with_no_client_auth()
-            .with_single_cert(self.chain.clone(), self.key.clone_key())?;
-        Ok(tls)
-    }
+/// The configuration of a server for clients without certificates, which identify themselves
+/// otherwise. Its certificate may be from any authority.
+pub fn open_server_config(
+    certificate: &Path,
+    key: &Path,
+) -> Result<rustls::ServerConfig, TlsError> {
+    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_protocol_versions(&[&TLS13])?
+        .with_no_client_auth()
+        .with_single_cert(certificates(certificate)?, private_key(key)?)?;
+    Ok(tls)
 }
 
 /// The identity of the peer and the protocol of a connection, once checked that the role permits
@@ -303,6 +301,15 @@ pub fn peer_identity(connection: &quinn::Connection) -> Result<(Identity, Alpn),
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     fs::read(path).map_err(|source| TlsError::Read {
         path: path.to_owned(),
+        source,
+    })
+}
+
+fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    refuse_open_key(path)?;
+    PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|source| TlsError::Pem {
+        path: path.to_owned(),
+        expected: "a private key",
         source,
     })
 }

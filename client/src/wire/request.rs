@@ -50,6 +50,9 @@ pub struct GetRequest {
     /// of them, or is an error with code `stale`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub seen: Vec<Bytes>,
+    /// True if nobody waits for this read, as in a backup. The answer then has a `share`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub background: bool,
     /// The remaining time in milliseconds.
     pub timeout_ms: u32,
 }

@@ -48,6 +48,9 @@ pub struct GetReply {
     /// In strong buckets: rises by one with each write of the key. 0 if there never was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
+    /// Of a background read: the share of the time that such work may take, in thousandths.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share: Option<u32>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]

@@ -37,7 +37,8 @@ pub(crate) enum Origin {
     Client {
         id: RequestId,
         bytes: usize,
-        since: Instant,
+        /// When the request arrived. None for background work, whose latency does not matter.
+        since: Option<Instant>,
     },
     Peer {
         node: NodeId,
@@ -145,7 +146,12 @@ pub(crate) struct Load {
 
 impl Load {
     /// A request of a client has begun.
-    pub(crate) const fn begin(&mut self, id: RequestId, bytes: usize, since: Instant) -> Origin {
+    pub(crate) const fn begin(
+        &mut self,
+        id: RequestId,
+        bytes: usize,
+        since: Option<Instant>,
+    ) -> Origin {
         self.requests += 1;
         self.bytes += bytes;
         Origin::Client { id, bytes, since }
@@ -154,14 +160,15 @@ impl Load {
 
 impl Cx<'_> {
     /// Replies to a client or a peer. A client's request no longer counts towards the limits.
-    pub(crate) fn reply(&mut self, origin: Origin, response: Response) {
+    pub(crate) fn reply(&mut self, origin: Origin, mut response: Response) {
         match origin {
             Origin::Client { id, bytes, since } => {
                 // Other requests wait for many nodes, so their latency does not show this node's
                 // load.
-                let took = self.now.mono.since(since);
-                if let Some(asked) = Asked::of(&response) {
-                    self.governor.observe(asked, took);
+                if let (Some(since), Some(asked)) = (since, Asked::of(&response)) {
+                    self.governor.observe(asked, self.now.mono.since(since));
+                } else if let Response::Got(got) = &mut response {
+                    got.share = Some(self.governor.lend());
                 }
                 self.load.requests -= 1;
                 self.load.bytes -= bytes;

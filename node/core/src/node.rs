@@ -117,7 +117,9 @@ impl Node {
         self.shared.cluster.now = now;
         match admit(&self.shared.cx(), &request, self.failed) {
             Ok(bytes) => {
-                let origin = self.shared.load.begin(id, bytes, now.mono);
+                let is_urgent = !matches!(&request, Request::Get(get) if get.background);
+                let since = is_urgent.then_some(now.mono);
+                let origin = self.shared.load.begin(id, bytes, since);
                 if let Err(error) = self.begin(origin, principal, request) {
                     self.shared.cx().reply(origin, Response::Error(error));
                 }

@@ -389,8 +389,13 @@ impl Step {
     pub fn new(command: &Command, apply: Apply, rest: Words) -> Self {
         let by = |by: Option<i64>| by.map_or(Known::Nothing, Known::Adds);
         let number = || integer(rest.first()?).ok();
+        // A command with any other time may fail, and then leaves the value as it is.
+        let is_ttl = |word| integer(word).is_ok_and(|time| (1..1 << 40).contains(&time));
+        let is_unit = |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"ex" | b"px");
         let known = match (command.name, rest.len()) {
             ("set", 1) | ("mset", _) => Known::Replaces,
+            ("set", 3) if is_unit(&rest[1]) && is_ttl(&rest[2]) => Known::Replaces,
+            ("setex" | "psetex", _) if is_ttl(&rest[0]) => Known::Replaces,
             ("del" | "unlink", _) => Known::Deletes,
             ("incr", _) => Known::Adds(1),
             ("decr", _) => Known::Adds(-1),

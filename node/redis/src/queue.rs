@@ -86,6 +86,8 @@ pub struct Queue<W> {
     /// The state after the last write.
     known: Option<Base>,
     losses: u32,
+    /// So many of the next jobs are carried out one by one.
+    singly: usize,
 }
 
 impl<W> Queue<W> {
@@ -100,6 +102,7 @@ impl<W> Queue<W> {
             phase: Phase::Idle,
             known: None,
             losses: 0,
+            singly: 0,
         }
     }
 
@@ -113,7 +116,9 @@ impl<W> Queue<W> {
         let mut done = Vec::new();
         let mut ask = answer.and_then(|answer| self.answered(answer, env, &mut done));
         while ask.is_none() && !self.waiting.is_empty() {
-            let count = self.waiting.len().min(JOBS_MAX);
+            let most = if self.singly == 0 { JOBS_MAX } else { 1 };
+            self.singly = self.singly.saturating_sub(1);
+            let count = self.waiting.len().min(most);
             let jobs = self.waiting.drain(..count).collect();
             self.losses = 0;
             ask = self.begin(jobs, env, &mut done);
@@ -260,6 +265,13 @@ impl<W> Queue<W> {
             {
                 self.losses += 1;
                 return Some(self.read(jobs));
+            }
+            // The value has become too large. Only the job that is to blame may fail.
+            (Phase::Writing(jobs, ..), Response::Error(error))
+                if error.code == ErrorCode::InvalidArgument && 1 < jobs.len() =>
+            {
+                self.singly = jobs.len();
+                self.waiting = jobs.into_iter().chain(self.waiting.drain(..)).collect();
             }
             (
                 Phase::Reading(jobs) | Phase::Writing(jobs, ..) | Phase::Adding(jobs, _),

@@ -9,8 +9,8 @@ use std::slice;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
-pub use self::reply::Reply;
 pub(crate) use self::reply::double;
+pub use self::reply::{Encoder, Reply};
 
 /// Most arguments of a command.
 const ARGUMENTS_MAX: i64 = 1 << 20;

@@ -5,12 +5,14 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use quorate_client::{
-    tls::{Credentials, Role},
+    tls::{Credentials, Role, open_server_config},
     transport::EndpointKeys,
 };
+use tokio_rustls::TlsAcceptor;
 
 use super::error::ServeError;
 use crate::config::{NodeConfig, ParseError};
@@ -66,6 +68,15 @@ pub(super) fn credentials(config: &NodeConfig) -> Result<Credentials, ServeError
         });
     }
     Ok(credentials)
+}
+
+/// Loads the certificate for Redis clients.
+pub(super) fn redis_tls(config: &NodeConfig) -> Result<TlsAcceptor, ServeError> {
+    let (cert, key) = match &config.redis_tls {
+        Some(other) => (&other.cert, &other.key),
+        None => (&config.tls.cert, &config.tls.key),
+    };
+    Ok(Arc::new(open_server_config(cert, key)?).into())
 }
 
 /// Reads the cluster's secret: 64 hex digits, in a file that only its owner may read.

@@ -58,6 +58,8 @@ pub(super) struct Host {
     sooner: Notify,
     /// Notified when the node wants to read a page of the store.
     pages: Notify,
+    /// Notified when writes wait for the store.
+    writes: Notify,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
     pub(super) feed: Feed,
@@ -205,6 +207,7 @@ impl Host {
             }),
             sooner: Notify::new(),
             pages: Notify::new(),
+            writes: Notify::new(),
             clock: parts.clock,
             metrics: parts.metrics,
             feed: Feed::default(),
@@ -396,7 +399,9 @@ impl Host {
                 }
             }
         }
-        inner.store.submit();
+        if inner.store.has_waiting() {
+            self.writes.notify_one();
+        }
         if ring_changed {
             self.clients
                 .tell(&Response::Ring(inner.node.view().ring_reply()));
@@ -512,6 +517,16 @@ impl Host {
                 Some(next) => sleep.as_mut().reset(self.clock.timer(next)),
                 None => return,
             }
+        }
+    }
+
+    /// Submits the node's writes to the store, once every task that has input has had its turn. So
+    /// the requests of all connections share a sync, and copies leave for the other replicas first.
+    pub(super) async fn run_writes(&self) {
+        loop {
+            self.writes.notified().await;
+            tokio::task::yield_now().await;
+            self.inner().store.submit();
         }
     }
 

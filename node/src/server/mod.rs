@@ -62,7 +62,7 @@ use quorate_ring::NodeId;
 use tokio::{
     runtime::Builder,
     signal::unix::{SignalKind, signal},
-    sync::mpsc,
+    sync::{mpsc, watch},
     task::JoinHandle,
     time::{Instant, interval, sleep, sleep_until, timeout},
 };
@@ -213,7 +213,8 @@ struct Server {
     host: Arc<Host>,
     endpoint: Endpoint,
     http: tokio::net::TcpListener,
-    redis: Option<(tokio::net::TcpListener, TlsAcceptor, u64)>,
+    redis: Option<(tokio::net::TcpListener, redis::Settings)>,
+    redis_tls: watch::Sender<TlsAcceptor>,
     tokens: TokenKey,
     revoked: Revoked,
     /// The host names under which HTTP requests may address this node.
@@ -245,6 +246,7 @@ async fn live(
                 name: config.name.clone(),
                 host: host.clone(),
                 endpoint: endpoint.clone(),
+                redis_tls: server.redis_tls.clone(),
                 revoked: server.revoked.clone(),
             };
             tasks.spawn(reload.run(ended.clone()));
@@ -288,12 +290,16 @@ fn assemble(
     )
     .map_err(ServeError::Start)?;
     let http = tokio::net::TcpListener::from_std(sockets.http).map_err(ServeError::Start)?;
+    let (redis_tls, tls) = watch::channel(files::redis_tls(config)?);
     let redis = match sockets.redis {
         Some(listener) => {
             let listener = tokio::net::TcpListener::from_std(listener);
-            let tls = Arc::new(booted.credentials.open_server_config()?);
+            let buckets = config.redis_databases();
             let seed = u64::from_le_bytes(random::random()?);
-            Some((listener.map_err(ServeError::Start)?, tls.into(), seed))
+            Some((
+                listener.map_err(ServeError::Start)?,
+                redis::Settings { tls, buckets, seed },
+            ))
         }
         None => None,
     };
@@ -328,6 +334,7 @@ fn assemble(
         endpoint,
         http,
         redis,
+        redis_tls,
         tokens: booted.tokens,
         revoked: Revoked::new(&config.revoked_tokens),
         names: config.http_allowed_hosts.clone(),
@@ -363,9 +370,9 @@ impl Server {
         };
         tasks.spawn(acceptor.run(self.endpoint));
         let tokens = (self.tokens, self.revoked);
-        if let Some((listener, tls, seed)) = self.redis {
+        if let Some((listener, settings)) = self.redis {
             let (tokens, tasks, ended) = (tokens.clone(), tasks.clone(), ended.clone());
-            let front = Front::new(host.clone(), tokens, tls, tasks.clone(), ended, seed);
+            let front = Front::new(host.clone(), tokens, settings, tasks.clone(), ended);
             tasks.spawn(redis::serve(Arc::new(front), listener));
         }
         let web = Web::new(
@@ -384,6 +391,8 @@ impl Server {
         tasks.spawn(reload::watch_expiry(host.clone(), ended.clone()));
         let (scanning, stop) = (host.clone(), ended.clone());
         tasks.spawn(async move { stop.run_until_cancelled(scanning.run_scans()).await });
+        let (writing, stop) = (host.clone(), ended.clone());
+        tasks.spawn(async move { stop.run_until_cancelled(writing.run_writes()).await });
         let (timing, ended) = (host.clone(), ended.clone());
         tasks.spawn(async move { timing.run_timer(ended).await });
         let completions = self.store.completions;

@@ -15,13 +15,15 @@ use quinn::Endpoint;
 use quorate_core::message::Principal;
 use tokio::{
     signal::unix::{SignalKind, signal},
+    sync::watch,
     time::interval,
 };
+use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::{
     error::ServeError,
-    files::{LoadError, credentials, load_config},
+    files::{LoadError, credentials, load_config, redis_tls},
     host::Host,
     token::{TokenKey, token_id},
 };
@@ -66,6 +68,7 @@ pub(super) struct Reload {
     pub(super) name: String,
     pub(super) host: Arc<Host>,
     pub(super) endpoint: Endpoint,
+    pub(super) redis_tls: watch::Sender<TlsAcceptor>,
     pub(super) revoked: Revoked,
 }
 
@@ -106,7 +109,9 @@ impl Reload {
             return Err(Unusable::OtherCluster);
         }
         let server = credentials.server_config()?;
+        let redis = redis_tls(&config)?;
         self.host.renew(Arc::new(credentials))?;
+        self.redis_tls.send_replace(redis);
         self.endpoint.set_server_config(Some(server));
         self.revoked.set(&config.revoked_tokens);
         Ok(())

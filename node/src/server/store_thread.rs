@@ -1,16 +1,14 @@
 //! Runs the store: writes on a thread of its own, reads on the node's thread.
 //!
-//! A commit blocks for milliseconds, so it needs its own thread; a read does not. Commands go
-//! through a bounded channel. Commands that do not fit wait in a queue, whose length the node
-//! itself bounds.
+//! A commit blocks for milliseconds, so it needs its own thread; a read does not. The channel for
+//! commands has no limit of its own: the node bounds what it has submitted.
 
 use std::{
-    collections::VecDeque,
-    io,
+    io, mem,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
-        mpsc::{SyncSender, TrySendError, sync_channel},
+        mpsc::{Sender, channel},
     },
     thread::{self, JoinHandle},
     time::{Duration, Instant},
@@ -23,8 +21,6 @@ use quorate_store::{
 };
 use tokio::sync::mpsc;
 
-/// The capacity of the channel for commands. A group has at most 256.
-const COMMANDS_MAX: usize = 1_024;
 /// The capacity of the channel for groups of completions.
 const COMPLETIONS_MAX: usize = 64;
 const DISK_BYTES_EVERY: Duration = Duration::from_secs(5);
@@ -32,8 +28,8 @@ const DISK_BYTES_EVERY: Duration = Duration::from_secs(5);
 /// The node's access to the store.
 #[derive(Debug)]
 pub(super) struct Store {
-    commands: Option<SyncSender<Command>>,
-    waiting: VecDeque<Command>,
+    commands: Option<Sender<Vec<Command>>>,
+    waiting: Vec<Command>,
     reader: FjallReader,
 }
 
@@ -54,7 +50,7 @@ pub(super) fn start(
     durability: Durability,
     syncs: Histogram,
 ) -> io::Result<(Store, StoreThread)> {
-    let (commands, received) = sync_channel(COMMANDS_MAX);
+    let (commands, received) = channel();
     let (done, completions) = mpsc::channel(COMPLETIONS_MAX);
     let reader = engine.reader();
     let disk_bytes = Arc::new(AtomicU64::new(engine.disk_bytes()));
@@ -75,7 +71,7 @@ pub(super) fn start(
         })?;
     let store = Store {
         commands: Some(commands),
-        waiting: VecDeque::new(),
+        waiting: Vec::new(),
         reader,
     };
     let thread = StoreThread {
@@ -117,27 +113,23 @@ impl Store {
                 })
             }
             Command::Write { .. } => {
-                self.waiting.push_back(command);
+                self.waiting.push(command);
                 None
             }
         }
     }
 
-    /// Passes the waiting writes to the thread, as many as fit. Call it after a whole batch of
-    /// inputs: the thread wakes at the first command and commits what it finds, so a command
-    /// submitted alone would get a sync of its own.
+    pub(super) const fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Passes the waiting writes to the thread.
     pub(super) fn submit(&mut self) {
-        let Some(commands) = &self.commands else {
-            return;
-        };
-        while let Some(command) = self.waiting.pop_front() {
-            match commands.try_send(command) {
-                Ok(()) => {}
-                Err(TrySendError::Full(command) | TrySendError::Disconnected(command)) => {
-                    self.waiting.push_front(command);
-                    return;
-                }
-            }
+        if let Some(commands) = &self.commands
+            && self.has_waiting()
+        {
+            // The thread only ends when the sender is dropped.
+            let _ = commands.send(mem::take(&mut self.waiting));
         }
     }
 

@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{filter::Targets, fmt, prelude::*};
 
 const FILTER: &str = "QUORATE_LOG";
 const FORMAT: &str = "QUORATE_LOG_FORMAT";
@@ -66,17 +66,22 @@ pub(crate) fn init(usual: &str) {
     if started.is_err() || WRITER.set(writer).is_err() {
         return;
     }
-    let filter = EnvFilter::try_from_env(FILTER).unwrap_or_else(|_| EnvFilter::new(usual));
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let chosen = env::var(FILTER)
+        .ok()
+        .and_then(|text| text.parse::<Targets>().ok());
+    let filter = chosen.or_else(|| usual.parse().ok()).unwrap_or_default();
+    let registry = tracing_subscriber::registry().with(filter);
+    let lines = fmt::layer()
         // The subscriber would report errors with a macro that panics if standard error is closed.
         .log_internal_errors(false)
         .with_writer(|| Lines);
     // An error means that another subscriber is installed already, which is fine.
     let _ = if env::var(FORMAT).is_ok_and(|format| format == "json") {
-        builder.json().flatten_event(true).try_init()
+        registry.with(lines.json().flatten_event(true)).try_init()
     } else {
-        builder.with_ansi(io::stderr().is_terminal()).try_init()
+        registry
+            .with(lines.with_ansi(io::stderr().is_terminal()))
+            .try_init()
     };
 }
 

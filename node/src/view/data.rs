@@ -286,6 +286,7 @@ mod tests {
             answered: 2,
             fallbacks: 0,
             version: None,
+            share: None,
         };
         let at = "1970-01-01T00:00:00.000Z";
         let expected = json!({

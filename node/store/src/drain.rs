@@ -6,6 +6,7 @@
 
 use quorate_core::storage::{Command, Completion};
 use std::{
+    collections::VecDeque,
     sync::mpsc::{Receiver, RecvTimeoutError},
     time::{Duration, Instant},
 };
@@ -20,12 +21,15 @@ const MARK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Executes commands until every sender is dropped, then makes everything durable.
 ///
+/// Commands arrive in lists: the thread wakes at the first message, and a command that came alone
+/// would get a sync of its own.
+///
 /// `sink` receives the completions of each group at once. After a failure, every further command
 /// completes as failed; the loop still runs until all senders are dropped, and then returns the
 /// failure.
 pub fn run<E: Engine>(
     worker: &mut Worker<E>,
-    commands: &Receiver<Command>,
+    commands: &Receiver<Vec<Command>>,
     mut sink: impl FnMut(Vec<Completion>),
 ) -> Result<(), CommitError> {
     let every = match worker.durability() {
@@ -35,9 +39,11 @@ pub fn run<E: Engine>(
     };
     let mut flushed_at = Instant::now();
     let mut dirty = false;
+    let mut waiting = VecDeque::new();
     loop {
         // Without unflushed commits there is no deadline, so wait for a command only.
         let received = match every {
+            _ if !waiting.is_empty() => Ok(Vec::new()),
             Some(every) if dirty => {
                 commands.recv_timeout(every.saturating_sub(flushed_at.elapsed()))
             }
@@ -45,12 +51,13 @@ pub fn run<E: Engine>(
         };
         match received {
             Ok(first) => {
-                let group = gather(first, commands);
+                waiting.extend(first.into_iter().chain(commands.try_iter().flatten()));
+                let count = group_len(&waiting);
                 if !dirty {
                     flushed_at = Instant::now();
                     dirty = true;
                 }
-                sink(worker.execute(group));
+                sink(worker.execute(waiting.drain(..count)));
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return worker.flush(),
@@ -63,17 +70,19 @@ pub fn run<E: Engine>(
     }
 }
 
-fn gather(first: Command, commands: &Receiver<Command>) -> Vec<Command> {
-    let mut bytes = first.bytes();
-    let mut group = vec![first];
-    while group.len() < GROUP_COMMANDS_MAX && bytes < GROUP_BYTES_MAX {
-        let Ok(command) = commands.try_recv() else {
-            break;
-        };
+/// How many of the waiting commands form the next group.
+fn group_len(waiting: &VecDeque<Command>) -> usize {
+    let mut bytes = 0;
+    let has_room = |command: &&Command| {
+        let before = bytes;
         bytes += command.bytes();
-        group.push(command);
-    }
-    group
+        before < GROUP_BYTES_MAX
+    };
+    waiting
+        .iter()
+        .take(GROUP_COMMANDS_MAX)
+        .take_while(has_room)
+        .count()
 }
 
 #[cfg(test)]
@@ -105,7 +114,7 @@ mod tests {
         let mut worker = Worker::new(MemoryEngine::new(), durability);
         let (sender, receiver) = sync_channel(600);
         for ticket in 0..600 {
-            sender.send(put(ticket)).unwrap();
+            sender.send(vec![put(ticket)]).unwrap();
         }
         drop(sender);
         let mut groups = Vec::new();
@@ -125,7 +134,7 @@ mod tests {
         worker.engine_mut().fail_next_sync();
         let (sender, receiver) = sync_channel(600);
         for ticket in 0..600 {
-            sender.send(put(ticket)).unwrap();
+            sender.send(vec![put(ticket)]).unwrap();
         }
         drop(sender);
         let mut failed = 0;

@@ -489,7 +489,8 @@ fn shorten(name: &str) -> String {
     name.chars().take(BUCKET_NAME_BYTES_MAX).collect()
 }
 
-fn check_name(name: &str) -> Result<(), ErrorBody> {
+/// Checks the name of a bucket. The error says which names are valid.
+pub fn check_name(name: &str) -> Result<(), ErrorBody> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if name.is_empty() || BUCKET_NAME_BYTES_MAX < name.len() || !name.bytes().all(good) {
         return Err(invalid(format!(

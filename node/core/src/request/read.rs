@@ -558,6 +558,7 @@ impl ReadOp {
             answered: u8::try_from(self.counted()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallbacks_answered()).unwrap_or(u8::MAX),
             version: None,
+            share: None,
         }
     }
 }

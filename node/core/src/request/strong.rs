@@ -85,6 +85,7 @@ fn got(
         answered: count(answered),
         fallbacks: 0,
         version: Some(number),
+        share: None,
     }
 }
 

@@ -6,7 +6,7 @@
 )]
 
 use bytes::Bytes;
-use quorate_client::wire::{Condition, Response, WriteRequest};
+use quorate_client::wire::{Condition, GetRequest, Request, Response, WriteRequest};
 
 use crate::{
     bench::Bench,
@@ -280,4 +280,24 @@ fn what_cannot_be_right_is_refused_at_once() {
     let nowhere = bench.put("k", |write| write.bucket = "nowhere".to_owned());
     assert_eq!(bench.code(nowhere), "unknown_bucket");
     assert!(bench.copies().is_empty());
+}
+
+#[test]
+fn background_reads_get_all_the_time_until_other_clients_come() {
+    let mut bench = Bench::new(3);
+    let mut share = |background| {
+        bench.pass(300);
+        let get = bench.ask(Request::Get(GetRequest {
+            bucket: "default".to_owned(),
+            key: "k".into(),
+            r: Some(1),
+            background,
+            timeout_ms: 1_000,
+            ..GetRequest::default()
+        }));
+        bench.got(get).share
+    };
+    assert_eq!([true; 5].map(&mut share), [Some(1_000); 5]);
+    assert_eq!([false; 5].map(&mut share), [None; 5]);
+    assert!(share(true).unwrap() <= 500);
 }

@@ -10,9 +10,12 @@ use crate::{
     entry::{Entry, Rest},
     env::Env,
     glob,
-    resp::{ARGUMENT_BYTES_MAX, Reply},
+    resp::Reply,
     value::Value,
 };
+
+/// Most random elements in one answer, if they may repeat.
+const DRAWS_MAX: usize = 100_000;
 
 pub(crate) fn wrong_type() -> Reply {
     let message = "WRONGTYPE Operation against a key holding the wrong kind of value";
@@ -50,7 +53,7 @@ pub(crate) fn draw<T: Clone>(
         items.truncate(wanted);
         return Ok(items);
     }
-    if ARGUMENT_BYTES_MAX >> 4 < wanted {
+    if DRAWS_MAX < wanted {
         return Err(Reply::error("value is out of range"));
     }
     Ok((0..wanted)

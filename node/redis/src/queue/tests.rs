@@ -5,7 +5,12 @@ use proptest::prelude::*;
 use quorate_client::wire::Version;
 
 use super::*;
-use crate::command::{Scope, find};
+use crate::{
+    command::{Scope, find},
+    resp::Encoder,
+};
+
+const VALUE_BYTES_MAX: usize = 10_000;
 
 /// A strong key as the cluster keeps it.
 #[derive(Default)]
@@ -48,6 +53,9 @@ impl Register {
             .is_some_and(|version| version != self.version)
         {
             return conflict();
+        }
+        if VALUE_BYTES_MAX < write.value.as_ref().map_or(0, Bytes::len) {
+            return Response::Error(ErrorBody::new(ErrorCode::InvalidArgument, "too large"));
         }
         let mut number = None;
         if write.update == Update::Increment {
@@ -105,6 +113,45 @@ fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
     replies
 }
 
+/// Runs commands that all wait at once. Returns their answers, and the number of requests.
+fn together(register: &mut Register, commands: &[&str]) -> (Vec<Answers>, usize) {
+    let mut queue = Queue::new("redis".to_owned(), "k".into(), true);
+    for command in commands {
+        queue.push(job(0, command));
+    }
+    let (mut env, mut answers, mut requests, mut response) = (Env::new(1), Vec::new(), 0, None);
+    loop {
+        let turn = queue.advance(response, &mut env);
+        answers.extend(turn.done.into_iter().map(|(_, answers)| answers));
+        let Some(request) = turn.ask else {
+            return (answers, requests);
+        };
+        requests += 1;
+        response = Some(register.answer(&request));
+    }
+}
+
+#[test]
+fn a_value_that_is_too_large_fails_no_other_command() {
+    let mut register = Register::default();
+    let commands = ["append k a", "setrange k 20000 x", "append k b", "get k"];
+    let (answers, _) = together(&mut register, &commands);
+    let passed: Vec<bool> = answers.iter().map(Result::is_ok).collect();
+    assert_eq!(passed, [true, false, true, true]);
+    assert_eq!(register.value.unwrap(), "ab");
+}
+
+#[test]
+fn a_value_with_a_valid_expiry_is_written_without_a_read() {
+    let mut register = Register::default();
+    for command in ["set k a EX 10", "psetex k 10 a", "setex k 1099511627775 a"] {
+        let done = vec![Ok(Some(vec![Reply::OK]))];
+        assert_eq!(together(&mut register, &[command]), (done, 1));
+    }
+    together(&mut register, &["set k x EX 0", "append k b"]);
+    assert_eq!(register.value.unwrap(), "ab");
+}
+
 #[test]
 fn conflicting_and_damaged_values_can_only_be_deleted() {
     let value = |bytes: &'static [u8]| Version {
@@ -148,7 +195,7 @@ fn conflicting_and_damaged_values_can_only_be_deleted() {
 /// An answer as `redis-cli` shows it, more or less.
 fn shown(reply: &Reply) -> String {
     let mut out = BytesMut::new();
-    reply.write(&mut out, 2);
+    Encoder::new(reply.clone(), 2).fill(&mut out, usize::MAX);
     let text = String::from_utf8_lossy(&out).into_owned();
     let lines = text.split_terminator("\r\n");
     // Lengths say nothing new.

@@ -80,36 +80,62 @@ impl Reply {
     pub fn strings<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Self {
         Self::Array(items.into_iter().cloned().map(Self::Bulk).collect())
     }
+}
 
-    /// Appends the answer in version 2 or 3 of the protocol.
-    pub fn write(&self, out: &mut BytesMut, version: u8) {
-        let is_new = version == 3;
-        match self {
-            Self::Simple(text) => line(out, b'+', text),
-            Self::Error(text) => line(out, b'-', &text.replace(['\r', '\n'], " ")),
-            Self::Integer(number) => line(out, b':', &number.to_string()),
-            Self::Double(number) if is_new => line(out, b',', &double(*number)),
-            Self::Double(number) => bulk(out, double(*number).as_bytes()),
-            Self::Bulk(bytes) => bulk(out, bytes),
-            Self::Nil | Self::NilArray if is_new => out.put_slice(b"_\r\n"),
-            Self::Nil => out.put_slice(b"$-1\r\n"),
-            Self::NilArray => out.put_slice(b"*-1\r\n"),
-            Self::Array(items) => many(out, b'*', items, version),
-            Self::Set(items) => many(out, if is_new { b'~' } else { b'*' }, items, version),
-            Self::Map(pairs) | Self::Pairs(pairs) => {
-                let nests = is_new && matches!(self, Self::Pairs(_));
-                let mark = if is_new && !nests { b'%' } else { b'*' };
-                let length = if is_new { pairs.len() } else { pairs.len() * 2 };
-                line(out, mark, &length.to_string());
-                for (key, value) in pairs {
-                    if nests {
-                        line(out, b'*', "2");
-                    }
-                    key.write(out, version);
-                    value.write(out, version);
-                }
-            }
+/// Encodes an answer piece by piece. A short command can ask for the same large value any number of
+/// times, so the bytes of a whole answer may not fit into memory.
+#[derive(Debug)]
+pub struct Encoder {
+    /// The parts that are left, the next one last.
+    left: Vec<Reply>,
+    is_new: bool,
+}
+
+impl Encoder {
+    /// An encoder for version 2 or 3 of the protocol.
+    #[must_use]
+    pub fn new(reply: Reply, version: u8) -> Self {
+        Self {
+            left: vec![reply],
+            is_new: version == 3,
         }
+    }
+
+    /// Appends parts until `out` has at least `bytes`. True if the answer is complete.
+    pub fn fill(&mut self, out: &mut BytesMut, bytes: usize) -> bool {
+        while out.len() < bytes
+            && let Some(part) = self.left.pop()
+        {
+            self.write(part, out);
+        }
+        self.left.is_empty()
+    }
+
+    fn write(&mut self, part: Reply, out: &mut BytesMut) {
+        let is_new = self.is_new;
+        let flat =
+            |pairs: Vec<(Reply, Reply)>| pairs.into_iter().flat_map(<[_; 2]>::from).collect();
+        let (mark, count, items) = match part {
+            Reply::Simple(text) => return line(out, b'+', text),
+            Reply::Error(text) => return line(out, b'-', &text.replace(['\r', '\n'], " ")),
+            Reply::Integer(number) => return line(out, b':', &number.to_string()),
+            Reply::Double(number) if is_new => return line(out, b',', &double(number)),
+            Reply::Double(number) => return bulk(out, double(number).as_bytes()),
+            Reply::Bulk(bytes) => return bulk(out, &bytes),
+            Reply::Nil | Reply::NilArray if is_new => return out.put_slice(b"_\r\n"),
+            Reply::Nil => return out.put_slice(b"$-1\r\n"),
+            Reply::NilArray => return out.put_slice(b"*-1\r\n"),
+            Reply::Set(items) if is_new => (b'~', items.len(), items),
+            Reply::Array(items) | Reply::Set(items) => (b'*', items.len(), items),
+            Reply::Map(pairs) if is_new => (b'%', pairs.len(), flat(pairs)),
+            Reply::Pairs(pairs) if is_new => {
+                let nested = |(key, value)| Reply::Array(vec![key, value]);
+                (b'*', pairs.len(), pairs.into_iter().map(nested).collect())
+            }
+            Reply::Map(pairs) | Reply::Pairs(pairs) => (b'*', pairs.len() * 2, flat(pairs)),
+        };
+        line(out, mark, &count.to_string());
+        self.left.extend(items.into_iter().rev());
     }
 }
 
@@ -123,13 +149,6 @@ fn bulk(out: &mut BytesMut, bytes: &[u8]) {
     line(out, b'$', &bytes.len().to_string());
     out.put_slice(bytes);
     out.put_slice(b"\r\n");
-}
-
-fn many(out: &mut BytesMut, mark: u8, items: &[Reply], version: u8) {
-    line(out, mark, &items.len().to_string());
-    for item in items {
-        item.write(out, version);
-    }
 }
 
 /// The shortest text that means this number.

@@ -88,13 +88,22 @@ fn answers_have_two_forms() {
     ]);
     let written = |version| {
         let mut out = BytesMut::new();
-        reply.write(&mut out, version);
+        assert!(Encoder::new(reply.clone(), version).fill(&mut out, usize::MAX));
         String::from_utf8(out.to_vec()).unwrap()
     };
     let old = "*5\r\n+OK\r\n$-1\r\n$3\r\n1.5\r\n*2\r\n$1\r\na\r\n:-1\r\n-ERR no line\r\n";
     assert_eq!(written(2), old);
     let new = "*5\r\n+OK\r\n_\r\n,1.5\r\n%1\r\n$1\r\na\r\n:-1\r\n-ERR no line\r\n";
     assert_eq!(written(3), new);
+}
+
+#[test]
+fn an_answer_of_many_gigabytes_is_encoded_in_pieces() {
+    let value = Reply::Bulk(vec![0; 1 << 20].into());
+    let mut encoder = Encoder::new(Reply::Array(vec![value; 100_000]), 2);
+    let mut out = BytesMut::new();
+    assert!(!encoder.fill(&mut out, 1_000));
+    assert!(out.starts_with(b"*100000\r\n$1048576\r\n") && out.len() < 2 << 20);
 }
 
 #[test]

@@ -285,7 +285,7 @@ impl Job {
         let (sender, pages) = mpsc::channel(PAGES);
         // Compression and disk must not keep the reads waiting.
         let writing = spawn_blocking(move || self.write(manifest, pages));
-        let mut source = Pages::new(client, &name, None, patience, cursor, tally);
+        let mut source = Pages::new(client, &name, None, patience, cursor, tally).paced();
         while let Some(page) = source.next().await? {
             if let Some(record) = page.records.last() {
                 let token = Token::of(seed, &name, &record.key).get();

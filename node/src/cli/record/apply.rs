@@ -260,6 +260,7 @@ mod tests {
             answered: 3,
             fallbacks: 0,
             version: None,
+            share: None,
         };
         let record = [sibling("a"), sibling("a"), sibling("b")];
         for (values, missing, others) in [

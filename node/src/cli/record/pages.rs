@@ -1,6 +1,6 @@
 //! Reads a whole bucket, page by page.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_client::{Client, Got, Keys, Page, ReadError, wire::ErrorCode};
@@ -19,6 +19,9 @@ const READS: usize = 128;
 const KEYS: u64 = 1_000;
 /// The size of a page in bytes, if its values are as long as those before.
 const BYTES: u64 = 16 << 20;
+/// Shares of the time are in thousandths.
+const SHARE_ALL: u32 = 1_000;
+const REST_MAX: Duration = Duration::from_secs(2);
 
 /// All keys of a bucket with their values, in the order of their tokens. While one page is read,
 /// the next one is listed.
@@ -36,6 +39,7 @@ struct Reader<'a> {
     client: &'a Client,
     bucket: &'a str,
     r: Option<u8>,
+    is_paced: bool,
     patience: Duration,
     tally: &'a Tally,
 }
@@ -48,6 +52,8 @@ pub(crate) struct Read {
     pub(crate) damaged: Vec<(Bytes, Failure)>,
     /// Where the next page begins.
     pub(crate) cursor: Option<Bytes>,
+    /// The least share of the time that a node can spare.
+    share: u32,
 }
 
 impl<'a> Pages<'a> {
@@ -65,6 +71,7 @@ impl<'a> Pages<'a> {
             client,
             bucket,
             r,
+            is_paced: false,
             patience: patience.unwrap_or(PATIENCE),
             tally,
         };
@@ -76,6 +83,12 @@ impl<'a> Pages<'a> {
         }
     }
 
+    /// Yields to other clients, as the background work of the nodes does.
+    pub(crate) const fn paced(mut self) -> Self {
+        self.reader.is_paced = true;
+        self
+    }
+
     /// The next page; `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Read>, Failure> {
         let page = match self.next.take() {
@@ -85,6 +98,7 @@ impl<'a> Pages<'a> {
                 None => return Ok(None),
             },
         };
+        let began = Instant::now();
         let listed = list(&mut self.keys, self.most, self.reader.tries());
         let read = self.reader.read(page);
         let (listed, read) = tokio::join!(listed, read);
@@ -92,8 +106,13 @@ impl<'a> Pages<'a> {
         let read = read?;
         let bytes: u64 = read.records.iter().map(Record::bytes).sum();
         if let Some(each) = bytes.checked_div(read.records.len() as u64) {
-            let most = (BYTES / each.max(1)).clamp(1, KEYS);
-            self.most = u32::try_from(most).unwrap_or(1);
+            let most = (BYTES / each.max(1)).min(KEYS);
+            // A request may wait behind a whole page, so pages shrink with the share.
+            self.most = (u32::try_from(most).unwrap_or(1) * read.share / SHARE_ALL).max(1);
+        }
+        if read.share < SHARE_ALL {
+            let rest = began.elapsed() * (SHARE_ALL - read.share) / read.share.max(1);
+            tokio::time::sleep(rest.min(REST_MAX)).await;
         }
         Ok(Some(read))
     }
@@ -118,7 +137,8 @@ impl<'a> Reader<'a> {
             }
             let mut reads = self
                 .client
-                .get_many(self.bucket, open.iter().map(|at| &page.keys[*at]));
+                .get_many(self.bucket, open.iter().map(|at| &page.keys[*at]))
+                .background(self.is_paced);
             if let Some(r) = self.r {
                 reads = reads.r(r);
             }
@@ -133,7 +153,13 @@ impl<'a> Reader<'a> {
                 tries.again(error.into()).await?;
             }
         }
+        let shares = results
+            .iter()
+            .flatten()
+            .flatten()
+            .filter_map(|got| got.share);
         let mut read = Read {
+            share: shares.fold(SHARE_ALL, u32::min),
             cursor: page.cursor,
             ..Read::default()
         };

@@ -283,6 +283,7 @@ fn request(operation: Operation, key: Bytes, timeout_ms: u32) -> Result<wire::Re
             pr: operation.pr,
             seen: Vec::new(),
             timeout_ms,
+            background: false,
         }));
     }
     if operation.r.is_some() || operation.pr.is_some() {

@@ -116,6 +116,7 @@ async fn read(
         pr: query.pr,
         seen,
         timeout_ms: timeout_ms(query.timeout.as_deref())?,
+        background: false,
     });
     let wire::Response::Got(reply) = web.ask(request, principal).await? else {
         return Err(Refusal::odd());

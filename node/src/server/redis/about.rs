@@ -18,8 +18,6 @@ pub(super) struct Who {
     pub(super) database: u32,
 }
 
-/// Databases that `SELECT` accepts.
-pub(super) const DATABASES: u32 = 16;
 /// The release of Redis whose answers these are. Clients choose their commands by it.
 const REDIS_VERSION: &str = "7.2.0";
 

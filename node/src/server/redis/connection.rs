@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use quorate_redis::resp::{Parser, Reply, held_by};
+use quorate_redis::resp::{Encoder, Parser, Reply, held_by};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, WriteHalf, split},
     sync::{OwnedSemaphorePermit, mpsc},
@@ -154,14 +154,20 @@ async fn write<S: AsyncWrite>(
                 }
             };
             if let Some(reply) = reply {
-                let before = buffer.len();
-                reply.write(&mut buffer, version);
+                let mut encoder = Encoder::new(reply, version);
+                let (mut bytes, mut is_complete) = (0, false);
+                while !is_complete {
+                    let before = buffer.len();
+                    is_complete = encoder.fill(&mut buffer, WRITE_BYTES);
+                    bytes += buffer.len() - before;
+                    answer_bytes.fetch_max(bytes, Ordering::Relaxed);
+                    if WRITE_BYTES <= buffer.len() && !send(&mut writer, &mut buffer).await {
+                        return;
+                    }
+                }
                 // Large answers are remembered for a while.
                 let estimate = answer_bytes.load(Ordering::Relaxed) / 4 * 3;
-                answer_bytes.store(estimate.max(buffer.len() - before), Ordering::Relaxed);
-            }
-            if WRITE_BYTES < buffer.len() && !send(&mut writer, &mut buffer).await {
-                return;
+                answer_bytes.store(estimate.max(bytes), Ordering::Relaxed);
             }
             next = waiting.try_recv().ok();
         }

@@ -17,11 +17,11 @@ use quorate_redis::{
 };
 
 use super::{
-    about::DATABASES,
     awaited::one,
     keys::{Database, unexpected},
     session::Session,
 };
+use crate::config::REDIS_DATABASES;
 
 /// Most keys in one page of a listing.
 const PAGE: u32 = 1_000;
@@ -190,10 +190,16 @@ impl Session {
 
     async fn random_key(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
         let somewhere = self.front.keys.random();
-        for from in [somewhere, 0] {
-            let page = self.page(database, from, 1).await?;
-            if let Some(key) = page.keys.first() {
-                return Ok(Reply::Bulk(key.clone()));
+        for mut from in [somewhere, 0] {
+            // A page can be empty although keys follow, if other buckets have many records.
+            loop {
+                let page = self.page(database, from, PAGE).await?;
+                let any = usize::try_from(somewhere % page.keys.len().max(1) as u64).unwrap_or(0);
+                match (page.keys.get(any), page.next) {
+                    (Some(key), _) => return Ok(Reply::Bulk(key.clone())),
+                    (None, 0) => break,
+                    (None, next) => from = next,
+                }
             }
         }
         Ok(Reply::Nil)
@@ -248,7 +254,7 @@ impl Session {
                 let number = number.and_then(|number| u32::try_from(number).ok());
                 let invalid = || Reply::error("value is not an integer or out of range");
                 let number = number.ok_or_else(invalid)?;
-                if DATABASES <= number {
+                if REDIS_DATABASES <= number {
                     return Err(Reply::error("DB index is out of range"));
                 }
                 target = self.front.keys.database(number).await?;

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use quorate_core::message::Principal;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -18,13 +18,22 @@ const CONNECTIONS_MAX: usize = 10_000;
 /// Most bytes of large commands and transactions that have not fully arrived, over all connections.
 const BYTES_MAX: usize = 256 << 20;
 
+/// What the Redis interface starts with.
+pub(in crate::server) struct Settings {
+    /// Changes when the certificates are reloaded.
+    pub(in crate::server) tls: watch::Receiver<TlsAcceptor>,
+    /// The bucket of each database.
+    pub(in crate::server) buckets: Vec<String>,
+    pub(in crate::server) seed: u64,
+}
+
 /// The node, and the limits of its Redis interface.
 pub(in crate::server) struct Front {
     pub(super) host: Arc<Host>,
     pub(super) keys: Arc<Keys>,
     tokens: TokenKey,
     revoked: Revoked,
-    pub(super) tls: TlsAcceptor,
+    pub(super) tls: watch::Receiver<TlsAcceptor>,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
     pub(super) connections: Arc<Semaphore>,
@@ -37,13 +46,12 @@ impl Front {
     pub(in crate::server) fn new(
         host: Arc<Host>,
         (tokens, revoked): (TokenKey, Revoked),
-        tls: TlsAcceptor,
+        Settings { tls, buckets, seed }: Settings,
         tasks: TaskTracker,
         stop: CancellationToken,
-        seed: u64,
     ) -> Self {
         Self {
-            keys: Arc::new(Keys::new(host.clone(), tasks.clone(), seed)),
+            keys: Arc::new(Keys::new(host.clone(), tasks.clone(), buckets, seed)),
             host,
             tokens,
             revoked,

@@ -45,6 +45,8 @@ pub(super) fn unexpected() -> Reply {
 pub(super) struct Keys {
     host: Arc<Host>,
     tasks: TaskTracker,
+    /// The bucket of each database.
+    names: Vec<String>,
     inner: Mutex<Inner>,
     /// The queues ask for all clients together, whose roles are checked before.
     principal: Principal,
@@ -57,10 +59,11 @@ struct Inner {
 }
 
 impl Keys {
-    pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, seed: u64) -> Self {
+    pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, names: Vec<String>, seed: u64) -> Self {
         Self {
             host,
             tasks,
+            names,
             inner: Mutex::new(Inner {
                 queues: HashMap::new(),
                 databases: BTreeMap::new(),
@@ -153,10 +156,7 @@ impl Keys {
         {
             return Ok(database.clone());
         }
-        let name = match number {
-            0 => "redis".to_owned(),
-            number => format!("redis-{number}"),
-        };
+        let name = self.names[number as usize].clone();
         let info = match self.bucket("show", &name).await {
             Err(error) if error.code == ErrorCode::UnknownBucket => {
                 match self.bucket("create", &name).await {
@@ -190,11 +190,9 @@ impl Keys {
         let Response::Buckets(buckets) = answer else {
             return Err(unexpected());
         };
-        let number = |info: BucketInfo| match info.name.strip_prefix("redis")? {
-            "" => Some(0),
-            rest => rest.strip_prefix('-')?.parse().ok(),
-        };
-        Ok(buckets.into_iter().filter_map(number).collect())
+        let exists = |name: &String| buckets.iter().any(|info| info.name == *name);
+        let used = (0..).zip(&self.names).filter(|(_, name)| exists(name));
+        Ok(used.map(|(number, _)| number).collect())
     }
 
     /// A new operation id.

@@ -1,7 +1,9 @@
 //! The Redis interface: any Redis client reads and writes buckets.
 //!
-//! Database 0 is the bucket `redis`, database N the bucket `redis-N`. They are created at their first
-//! use as strong buckets. `quorate-redis` knows the protocol and the commands; this module owns the
+//! Database 0 is the bucket `redis`, database N the bucket `redis-N`, unless `redis_buckets` names
+//! others. They are created at their first use as strong buckets.
+//!
+//! `quorate-redis` knows the protocol and the commands; this module owns the
 //! sockets, and passes requests to the node like those of any other client.
 //!
 //! | part | task |
@@ -33,7 +35,7 @@ use tokio::{
 };
 
 use self::connection::converse;
-pub(super) use self::front::Front;
+pub(super) use self::front::{Front, Settings};
 use self::strangers::Stranger;
 use super::listener::accept;
 
@@ -86,10 +88,11 @@ async fn greet(front: &Arc<Front>, stream: TcpStream, stranger: Stranger) {
     };
     match peeked {
         Ok(1) if first == [TLS_HANDSHAKE] => {
+            let handshake = front.tls.borrow().accept(stream);
             let shaken = tokio::select! {
                 biased;
                 () = stranger.replaced.cancelled() => return,
-                shaken = timeout(HANDSHAKE_TIMEOUT, front.tls.accept(stream)) => shaken,
+                shaken = timeout(HANDSHAKE_TIMEOUT, handshake) => shaken,
             };
             match shaken {
                 Ok(Ok(stream)) => converse(front, stream, stranger).await,

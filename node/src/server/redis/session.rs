@@ -21,6 +21,7 @@ use super::{
     front::Front,
     keys::{Database, unexpected},
 };
+use crate::config::REDIS_DATABASES;
 
 /// How long a token is believed.
 const CHECKED_FOR: Duration = Duration::from_secs(10);
@@ -387,7 +388,7 @@ impl Session {
             .ok()
             .and_then(|text| text.parse().ok());
         let number = number.ok_or_else(|| Reply::error("invalid DB index"))?;
-        if about::DATABASES <= number {
+        if REDIS_DATABASES <= number {
             return Err(Reply::error("DB index is out of range"));
         }
         self.who.database = number;
