@@ -4,12 +4,15 @@ import os
 import sys
 import time
 import unittest
+from importlib.metadata import version
 
 import cachelib
 import redis
 from django.conf import settings
 from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import caches
+
+from table import row
 
 URL = os.environ["QUORATE_REDIS"]
 
@@ -127,14 +130,14 @@ class Cachelib(unittest.TestCase):
         self.assertFalse(self.cache.has("c"))
 
 
-def run(case):
+def run(case, package):
     """Returns whether no test has failed."""
     result = unittest.TestResult()
     unittest.defaultTestLoader.loadTestsFromTestCase(case).run(result)
     failed = result.failures + result.errors
     for _, trace in failed:
         print(trace)
-    print(f"{case.__doc__}: {result.testsRun - len(failed)} passed, {len(failed)} failed")
+    row(case.__doc__, version(package), result.testsRun - len(failed), len(failed))
     return not failed
 
 
@@ -143,4 +146,4 @@ if __name__ == "__main__":
     other = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": f"{URL}/2"}
     other["OPTIONS"] = {"REDIS_CLIENT_CLASS": "__main__.Client"}
     settings.configure(CACHES={"default": own, "other": other})
-    sys.exit(not all([run(Django), run(DjangoRedis), run(Cachelib)]))
+    sys.exit(not all([run(Django, "django"), run(DjangoRedis, "django-redis"), run(Cachelib, "cachelib")]))

@@ -3,7 +3,7 @@
 import pytest
 import redis
 
-REFUSALS = ["unknown command", "is not supported", "is supported", "are supported", "cannot be set by clients"]
+from table import refusal, row
 
 # The tests first ask what kind of server it is.
 info = redis.Redis.info
@@ -13,8 +13,14 @@ redis.Redis.info = lambda *args, **more: {"arch_bits": 64, "cluster_enabled": 0}
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item, call):
     report = (yield).get_result()
-    error = call.excinfo and str(call.excinfo.value)
-    several = call.excinfo and call.excinfo.errisinstance(redis.exceptions.ClusterCrossSlotError)
-    if several or (error and any(refusal in error for refusal in REFUSALS)):
+    if why := call.excinfo and refusal(str(call.excinfo.value)):
         report.outcome = "skipped"
-        report.longrepr = (str(item.path), 0, error)
+        report.longrepr = (str(item.path), 0, why)
+        report.why = why
+
+
+def pytest_terminal_summary(terminalreporter):
+    kinds = ("passed", "failed", "error", "skipped", "deselected")
+    passed, failed, broken, skipped, left = (terminalreporter.stats.get(kind, []) for kind in kinds)
+    reasons = [getattr(report, "why", "for other servers") for report in skipped] + ["inside of Redis"] * len(left)
+    row("redis-py: commands", redis.__version__, len(passed), len(failed + broken), reasons)

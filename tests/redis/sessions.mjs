@@ -1,6 +1,7 @@
 // Keeps the sessions of an HTTP server on a node, by way of connect-redis and two client libraries.
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { appendFileSync, readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 import { RedisStore } from "connect-redis";
@@ -88,13 +89,16 @@ async function run(library, store) {
     }
   }
   server.close();
-  console.log(`${library}: ${Object.keys(tests).length - failed} passed, ${failed} failed`);
+  const { version } = JSON.parse(readFileSync(`node_modules/${library}/package.json`));
+  const row = `| sessions: connect-redis over ${library} | ${version} | ${Object.keys(tests).length - failed} | ${failed} | 0 |`;
+  console.log(row);
+  appendFileSync(process.env.ROWS, `${row}\n`);
   return failed === 0;
 }
 
 const client = await createClient({ url }).connect();
 const well = [
-  await run("connect-redis over node-redis", new RedisStore({ client })),
-  await run("connect-redis 8 over ioredis", new RedisStore8({ client: new Redis(url) })),
+  await run("redis", new RedisStore({ client })),
+  await run("ioredis", new RedisStore8({ client: new Redis(url) })),
 ];
 process.exit(well.every(Boolean) ? 0 : 1);

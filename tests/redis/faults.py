@@ -1,0 +1,101 @@
+"""Clients of redis-py increment, append and set, while nodes are killed and paused.
+
+usage: faults.py QUORATE DEV-DIRECTORY FIRST-PORT [ROUNDS]
+
+The model: an answered command has taken effect once, a refused one never, any other at most once.
+"""
+
+import collections
+import itertools
+import pathlib
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from table import row
+
+QUORATE, DIRECTORY, PORT = sys.argv[1], sys.argv[2], int(sys.argv[3])
+ROUNDS = int(sys.argv[4]) if sys.argv[4:] else 4
+CLIENTS = 6
+REFUSED, UNKNOWN = object(), object()
+REFUSALS = (redis.exceptions.ClusterDownError, redis.exceptions.TryAgainError, redis.BusyLoadingError)
+
+
+def connect(node, timeout, retries):
+    token = pathlib.Path(DIRECTORY, "http.token").read_text().strip()
+    options = {"socket_timeout": timeout, "retry": Retry(NoBackoff(), retries), "decode_responses": True}
+    return redis.Redis("127.0.0.1", PORT + node, db=5, password=token, **options)
+
+
+def work(client, stop):
+    """Returns the answers to all increments, and those to all appends by their word."""
+    nodes = itertools.cycle([connect((client + turn) % 3, timeout=0.5, retries=0) for turn in range(3)])
+
+    def send(*words):
+        try:
+            return next(nodes).execute_command(*words)
+        except REFUSALS:
+            return REFUSED
+        except redis.RedisError:
+            return UNKNOWN
+
+    sums, appended, last, unknown = [], {}, None, set()
+    while not stop.is_set():
+        word = f"{client}.{len(sums)}"
+        sums.append(send("INCR", "sum"))
+        appended[word] = send("APPEND", "log", f"{word} ")
+        answer = send("SET", f"own{client}", word)
+        if answer is UNKNOWN:
+            unknown.add(word)
+        elif answer is not REFUSED:
+            last = word
+        found = send("GET", f"own{client}")
+        if found not in (REFUSED, UNKNOWN, last):
+            assert found in unknown, f"read {found} after {last}"
+            unknown.remove(found)
+            last = found
+    return sums, appended
+
+
+def harm():
+    for turn in range(ROUNDS):
+        for action in ("pause", "resume") if turn % 2 else ("kill", "start"):
+            time.sleep(1)
+            words = [QUORATE, "dev", "node", action, f"n{turn % 3 + 1}", "--dir", DIRECTORY]
+            subprocess.run(words, check=True, stdout=subprocess.DEVNULL)
+
+
+def main():
+    # The node that was harmed the longest time ago.
+    reader = connect(ROUNDS % 3, timeout=30, retries=3)
+    reader.flushdb()
+    stop = threading.Event()
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        clients = [pool.submit(work, client, stop) for client in range(CLIENTS)]
+        try:
+            harm()
+        finally:
+            stop.set()
+    sums = [answer for client in clients for answer in client.result()[0]]
+    answered = [answer for answer in sums if isinstance(answer, int)]
+    total, unknown = int(reader.get("sum")), sums.count(UNKNOWN)
+    assert len(set(answered)) == len(answered), "two increments were told the same sum"
+    assert max(answered) <= total <= len(answered) + unknown, (total, len(answered), unknown)
+    log = reader.get("log")
+    counts = collections.Counter(log.split())
+    for client in clients:
+        for word, answer in client.result()[1].items():
+            assert counts.pop(word, 0) <= (answer is not REFUSED), f"{word} was appended too often"
+            assert not isinstance(answer, int) or log.endswith(f"{word} ", 0, answer), f"{word} is lost"
+    assert not counts, f"nobody appended {counts}"
+    print(f"{len(answered)} increments answered, {unknown} unknown; the sum is {total}")
+    row("`INCR`, `APPEND` and `SET` of redis-py under faults", redis.__version__, 3)
+
+
+main()
