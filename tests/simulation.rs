@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 35] = [
+const FAILED: [(Generation, u64, &str); 36] = [
     (
         Generation::First,
         1000,
@@ -179,6 +179,11 @@ const FAILED: [(Generation, u64, &str); 35] = [
         Generation::Newest,
         27_001_805,
         "a node whose join was aborted quarantined its hints",
+    ),
+    (
+        Generation::Newest,
+        28_000_767,
+        "a restarted member took a node back that still had records to deliver",
     ),
 ];
 

@@ -11,6 +11,7 @@ use quorate_client::{
     Client,
     wire::{PlanReply, RingAnswer, RingRequest},
 };
+use quorate_core::api::NOT_EMPTY;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -209,6 +210,9 @@ fn plan_lines(answer: &RingAnswer, plan: &PlanReply) -> Vec<String> {
     lines
 }
 
+/// How long a commit waits for the first report of a node that has just started.
+const REPORTS_WITHIN: Duration = Duration::from_secs(5);
+
 /// Apply the plan with this digest.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Commit {
@@ -238,7 +242,18 @@ impl Commit {
             cluster,
             ..RingRequest::default()
         };
-        let answer = ask(client, request).await?;
+        let began = Instant::now();
+        let answer = loop {
+            match client.change_ring(request.clone()).await {
+                Err(error)
+                    if error.body().limit.as_deref() == Some(NOT_EMPTY)
+                        && began.elapsed() < REPORTS_WITHIN =>
+                {
+                    tokio::time::sleep(REPORTS_WITHIN / 50).await;
+                }
+                answer => break answer?,
+            }
+        };
         out.answer(state_json(&answer), || {
             let next = "watch    quorate ring transfers --watch      stop      quorate ring abort";
             vec![state_line(&answer), next.to_owned()]

@@ -42,9 +42,6 @@ pub(crate) struct RingChange {
     pub(super) reports: BTreeMap<NodeId, Progress>,
     /// Nodes outside the ring that have reported that they are empty.
     pub(super) empty_outside: BTreeSet<NodeId>,
-    /// Nodes that have left the ring since this process started, and have not reported that they
-    /// are empty.
-    pub(super) full_outside: BTreeSet<NodeId>,
     /// All write generations rise with the configuration of this epoch, which is being stored.
     pub(super) raising: Option<RingEpoch>,
     pub(super) stash: VecDeque<(NodeId, Message)>,
@@ -89,7 +86,6 @@ impl RingChange {
             staged,
             reports: BTreeMap::new(),
             empty_outside: BTreeSet::new(),
-            full_outside: BTreeSet::new(),
             raising: None,
             stash: VecDeque::new(),
             fenced: BTreeMap::new(),

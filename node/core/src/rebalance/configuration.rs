@@ -273,11 +273,11 @@ impl RingChange {
             *self.fenced.entry(waiting).or_default() += 1;
         }
         self.reports.clear();
-        // A node that leaves the ring may hold records until it reports that it is empty.
-        let gone = |node: &NodeId| !takes_part(&config, *node);
-        self.empty_outside.retain(gone);
-        self.full_outside.extend(before.concerned());
-        self.full_outside.retain(gone);
+        // A report of being empty ends when the node joins, which a missed change may have let it do.
+        let has_missed_a_change =
+            before.epoch.get() + 1 < config.epoch.get() && before.epoch <= config.base;
+        self.empty_outside
+            .retain(|node| !has_missed_a_change && !takes_part(&config, *node));
         self.ready_since = None;
         self.accepted_since = None;
         self.acceptor = Some(Acceptor::new(config.epoch.get() + 1));

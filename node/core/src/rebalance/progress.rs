@@ -262,7 +262,6 @@ impl RingChange {
             let empty = &mut self.empty_outside;
             empty.retain(|node| cx.cluster.knows(*node));
             empty.insert(node);
-            self.full_outside.remove(&node);
         } else {
             self.empty_outside.remove(&node);
         }

@@ -18,6 +18,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::warnings::PlanWarnings;
 use crate::{
+    api::NOT_EMPTY,
     context::{Cx, Origin},
     event::Event,
     lifecycle::directory::Directory,
@@ -206,24 +207,26 @@ impl RingChange {
         Ok(())
     }
 
-    /// Refuses a plan that takes a node back before its cleanup has ended. Tombstones may have been
-    /// collected since it left, and then no other node merges its old records.
+    /// Refuses a plan with a new member that has not reported that it is empty. A node that rejoins
+    /// quarantines the records that it has not delivered yet, and they may be the only copies.
     fn all_clean(&self, cx: &Cx<'_>, plan: &Plan) -> Result<(), ErrorBody> {
         let old = &cx.cluster.config.ring;
-        let joins = plan.ring.members().iter().map(|member| member.id);
         let reports = self.progresses(cx);
-        let busy = |node: &NodeId| {
-            self.full_outside.contains(node)
-                || reports.get(node).is_some_and(|report| !report.clean)
+        let is_empty = |node| match reports.get(&node) {
+            Some(report) => report.clean,
+            None => self.empty_outside.contains(&node),
         };
-        let mut busy = joins.filter(|node| old.member(*node).is_none() && busy(node));
-        match busy.next() {
+        let mut members = plan.ring.members().iter();
+        match members.find(|member| old.member(member.id).is_none() && !is_empty(member.id)) {
             None => Ok(()),
-            Some(node) => Err(conflict(format!(
-                "{} still hands over what it held when it left the ring (quorate ring transfers); \
-                 commit again when it is through",
-                cx.cluster.name(node)
-            ))),
+            Some(member) => Err(ErrorBody {
+                limit: Some(NOT_EMPTY.to_owned()),
+                ..conflict(format!(
+                    "{} has not reported that it is empty: it is down, or still delivers what it held \
+                     when it left the ring (quorate ring transfers). Commit again later",
+                    member.name
+                ))
+            }),
         }
     }
 

@@ -232,6 +232,8 @@ fn a_node_that_still_hands_over_its_records_cannot_come_back() {
     let mut bench = Bench::new(4);
     let without = settled(&bench.config(), &[1, 2, 3]);
     bench.adopt(&without);
+    // A new process does not know who has left.
+    bench.restart();
     stage_one(&mut bench, "join", "n4");
     let digest = plan(&mut bench);
     let early = commit(&mut bench, &digest);
