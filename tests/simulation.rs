@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 36] = [
+const FAILED: [(Generation, u64, &str); 37] = [
     (
         Generation::First,
         1000,
@@ -184,6 +184,11 @@ const FAILED: [(Generation, u64, &str); 36] = [
         Generation::Newest,
         28_000_767,
         "a restarted member took a node back that still had records to deliver",
+    ),
+    (
+        Generation::Newest,
+        28_002_624,
+        "the oracle took a replica for away whose disk had just been full",
     ),
 ];
 

@@ -214,3 +214,35 @@ fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
         "others are served"
     );
 }
+
+#[test]
+fn a_command_that_computes_for_minutes_stops_nobody_else() {
+    let dev = Dev::of(1);
+    let open = || Connection::open(&dev.redis(1), &token(&dev)).expect("the node answers");
+    let (mut slow, long) = (open(), "a".repeat(4_000_000));
+    let added = slow.line(&format!(
+        "*3\r\n$4\r\nSADD\r\n$1\r\ns\r\n$4000000\r\n{long}"
+    ));
+    assert_eq!(added.as_deref(), Some(":1"));
+    write!(
+        slow.0.get_mut(),
+        "SSCAN s 0 MATCH *{}b\r\n",
+        &long[..60_000]
+    )
+    .expect("it reads on");
+    thread::sleep(Duration::from_millis(500));
+    let mut other = open();
+    for (command, answer) in [
+        ("INCR k", ":1"),
+        ("MULTI", "+OK"),
+        ("MGET k", "+QUEUED"),
+        ("EXEC", "*1"),
+    ] {
+        assert_eq!(other.line(command).as_deref(), Some(answer));
+    }
+    assert_eq!(
+        other.next_line().as_deref(),
+        Some("*1"),
+        "MGET answers an array"
+    );
+}

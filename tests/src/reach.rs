@@ -34,6 +34,8 @@ struct Wellness {
     stores: Option<u64>,
     /// There is plenty of space.
     has_room: Option<u64>,
+    /// Until when it was up with a full or slow disk; `u64::MAX` while it is.
+    ails_until: u64,
 }
 
 /// What is known of nodes and links.
@@ -111,6 +113,11 @@ impl World {
             let stores = runs && !process.disk.is_full();
             let has_room = stores && !process.is_low;
             let known = &mut self.reach.nodes[node];
+            known.ails_until = if process.is_up() && !has_room {
+                u64::MAX
+            } else {
+                known.ails_until.min(now)
+            };
             for (well, since) in [
                 (runs, &mut known.runs),
                 (stores, &mut known.stores),
@@ -344,8 +351,7 @@ impl World {
         }
         // A fallback keeps a hint for a replica that is away, but not for one that answers and refuses.
         let is_there = |owner: usize| {
-            let process = &self.processes[owner];
-            process.is_up() && (process.disk.is_full() || process.disk.is_slow() || process.is_low)
+            self.processes[owner].is_up() && began < self.reach.nodes[owner].ails_until
         };
         let absent = owners.iter().filter(|owner| !all.contains(owner));
         let away = absent.filter(|owner| !is_there(**owner)).count();

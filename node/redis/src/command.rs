@@ -8,7 +8,7 @@ use crate::{
     commands::{hashes, integer, keys, lists, sets, sorted, strings},
     entry::{Apply, Entry},
     env::Env,
-    resp::{Reply, Words},
+    resp::{ARGUMENT_BYTES_MAX, Reply, Words, held_by},
 };
 
 /// How the answers for several keys become one.
@@ -368,6 +368,10 @@ pub struct Step {
     pub(crate) writes: bool,
     /// What can be said of the operation without knowing the key.
     pub(crate) known: Known,
+    /// How many bytes it may have to work on, besides the value.
+    pub(crate) bytes: usize,
+    /// True if the answer is the only element of an array.
+    is_listed: bool,
 }
 
 /// What can be said of an operation without knowing its key.
@@ -403,17 +407,37 @@ impl Step {
             ("decrby", _) => by(number().and_then(i64::checked_neg)),
             _ => Known::Nothing,
         };
+        let bytes = match command.name {
+            // A short offset, count or pattern can ask for any amount of work.
+            "setrange" | "setbit" | "hrandfield" | "srandmember" | "zrandmember" | "hscan"
+            | "sscan" | "zscan" => ARGUMENT_BYTES_MAX,
+            _ => held_by(&rest),
+        };
         Self {
             apply,
             rest,
             writes: command.writes,
             known,
+            bytes,
+            is_listed: false,
+        }
+    }
+
+    /// A whole command with one key, as in a transaction.
+    #[must_use]
+    pub fn whole(command: &Command, apply: Apply, rest: Words) -> Self {
+        Self {
+            is_listed: matches!(command.scope, Scope::Each(.., Joined::Array)),
+            ..Self::new(command, apply, rest)
         }
     }
 
     /// Carries it out.
     pub fn run(&self, entry: &mut Entry, env: &mut Env) -> Reply {
-        (self.apply)(entry, &self.rest, env).unwrap_or_else(|error| error)
+        match (self.apply)(entry, &self.rest, env) {
+            Ok(reply) if self.is_listed => Reply::Array(vec![reply]),
+            Ok(reply) | Err(reply) => reply,
+        }
     }
 }
 

@@ -30,6 +30,8 @@ use crate::{
 const JOBS_MAX: usize = 256;
 /// How often a write may find that somebody else was faster.
 const LOSSES_MAX: u32 = 200;
+/// Steps times bytes of a turn that takes a few milliseconds at most.
+const LIGHT_MAX: usize = 256 << 10;
 /// Budget of a request, in milliseconds.
 pub const TIMEOUT_MS: u32 = 5_000;
 
@@ -88,6 +90,8 @@ pub struct Queue<W> {
     losses: u32,
     /// So many of the next jobs are carried out one by one.
     singly: usize,
+    /// The size of the last value that was written.
+    written: usize,
 }
 
 impl<W> Queue<W> {
@@ -103,12 +107,32 @@ impl<W> Queue<W> {
             known: None,
             losses: 0,
             singly: 0,
+            written: 0,
         }
     }
 
     /// Adds a job. If the queue was new, [`advance`](Self::advance) has to be called.
     pub fn push(&mut self, job: Job<W>) {
         self.waiting.push_back(job);
+    }
+
+    /// False if [`advance`](Self::advance) may take so long with this answer that others would notice.
+    #[must_use]
+    pub fn is_light(&self, answer: Option<&Response>) -> bool {
+        let (mut bytes, mut begun) = (self.written, &[][..]);
+        match (&self.phase, answer) {
+            (Phase::Reading(jobs), Some(Response::Got(reply))) => {
+                let values = reply.siblings.iter().filter_map(|only| only.value.as_ref());
+                (bytes, begun) = (values.map(Bytes::len).sum(), jobs);
+            }
+            (Phase::Writing(jobs, ..), Some(Response::Error(_))) => begun = jobs,
+            _ => {}
+        }
+        let steps = begun.iter().chain(&self.waiting).flat_map(|job| &job.steps);
+        steps.zip(1..).all(|(step, count)| {
+            bytes += 1 + step.bytes;
+            bytes * count <= LIGHT_MAX
+        })
     }
 
     /// Handles the answer to the last request, and begins the next one.
@@ -218,6 +242,7 @@ impl<W> Queue<W> {
             context: base.context,
             ..self.write(env)
         };
+        self.written = write.value.as_ref().map_or(0, Bytes::len);
         let is_delete = entry.value.is_none();
         self.phase = Phase::Writing(jobs, answers, entry);
         Some(if is_delete {
@@ -374,6 +399,11 @@ pub fn reply_of(error: &ErrorBody) -> Reply {
         // The reasons speak of operation ids, which Redis clients do not have.
         let message = "UNKNOWN the command may have been carried out: too few replicas answered in \
                        time. Read the key before you try again";
+        return Reply::Error(message.to_owned());
+    }
+    if error.code == ErrorCode::UnknownBucket {
+        let message = "TRYAGAIN the bucket of this database was just dropped, or cannot be created \
+                       until a change of the ring has ended";
         return Reply::Error(message.to_owned());
     }
     let kinds = [

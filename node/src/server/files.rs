@@ -9,9 +9,10 @@ use std::{
 };
 
 use quorate_client::{
-    tls::{Credentials, Role, open_server_config},
+    tls::{Credentials, Identity, Role, open_server_config},
     transport::EndpointKeys,
 };
+use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
 use tokio_rustls::TlsAcceptor;
 
 use super::error::ServeError;
@@ -76,7 +77,18 @@ pub(super) fn redis_tls(config: &NodeConfig) -> Result<TlsAcceptor, ServeError> 
         Some(other) => (&other.cert, &other.key),
         None => (&config.tls.cert, &config.tls.key),
     };
-    Ok(Arc::new(open_server_config(cert, key)?).into())
+    let tls = open_server_config(cert, key).map_err(|error| {
+        ServeError::io(
+            cert,
+            io::Error::other(format!("for Redis clients: {error}")),
+        )
+    })?;
+    let own = CertificateDer::from_pem_file(cert).ok();
+    let end = own.and_then(|own| Identity::expiry(&own).ok());
+    if config.redis_tls.is_some() && end < Some(UnixTime::now().as_secs()) {
+        tracing::error!(file = %cert.display(), "the certificate in redis_tls has expired");
+    }
+    Ok(Arc::new(tls).into())
 }
 
 /// Reads the cluster's secret: 64 hex digits, in a file that only its owner may read.

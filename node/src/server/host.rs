@@ -3,7 +3,7 @@
 //! Everything runs on one thread, so the node needs no queue in front of it. A task that has read a
 //! chunk from a connection passes all its frames to the node at once. The node's answers and
 //! messages are encoded directly into the buffers of lanes, and one writer per lane sends each
-//! buffer as a whole. The lock is never contended, and never held across an `await`.
+//! buffer as a whole. The lock is hardly ever contended, and never held across an `await`.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},

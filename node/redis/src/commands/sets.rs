@@ -75,7 +75,9 @@ pub(crate) fn spop(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome 
     let wanted = i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX);
     let drawn = draw(members.iter().cloned().collect(), wanted, env)?;
     if !drawn.is_empty() {
-        members.retain(|member| !drawn.contains(member));
+        for member in &drawn {
+            members.remove(member);
+        }
         entry.store(Value::Set(members));
     }
     if count.is_none() {

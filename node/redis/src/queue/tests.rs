@@ -153,6 +153,24 @@ fn a_value_with_a_valid_expiry_is_written_without_a_read() {
 }
 
 #[test]
+fn many_steps_large_values_and_patterns_are_heavy() {
+    let is_light = |command, times, bytes| {
+        let mut queue = Queue::new("redis".to_owned(), "k".into(), true);
+        (0..times).for_each(|_| queue.push(job(0, command)));
+        let read = queue.advance(None, &mut Env::new(1)).ask.unwrap();
+        let mut register = Register {
+            value: Some(vec![0; bytes].into()),
+            ..Register::default()
+        };
+        queue.is_light(Some(&register.answer(&read)))
+    };
+    assert!(is_light("bitcount k", 1, 10_000));
+    assert!(!is_light("bitcount k", 100, 10_000));
+    assert!(!is_light("bitcount k", 1, 1_000_000));
+    assert!(!is_light("sscan k 0 match *a", 1, 10));
+}
+
+#[test]
 fn conflicting_and_damaged_values_can_only_be_deleted() {
     let value = |bytes: &'static [u8]| Version {
         value: Some(Bytes::from_static(bytes)),

@@ -1,6 +1,10 @@
 //! Writes the records of one bucket into files.
 
-use std::{io::Write as _, iter::Peekable};
+use std::{
+    io::Write as _,
+    iter::Peekable,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
@@ -21,6 +25,8 @@ use crate::{
 const BLOCK_BYTES: usize = 64 << 10;
 /// A file ends after about this many bytes of lines. An interrupted backup repeats the last one.
 const FILE_BYTES: usize = 16 << 20;
+/// The same after this time, for backups that are slow or have few changes.
+const FILE_TIME: Duration = Duration::from_secs(30);
 
 /// A block in the file with the keys.
 #[derive(Serialize)]
@@ -53,6 +59,7 @@ pub(super) struct Writer<'a, I: Iterator<Item = (Place, Known)>> {
     /// Records and bytes of lines in this file.
     records: u64,
     bytes: usize,
+    began: Instant,
 }
 
 impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
@@ -69,6 +76,7 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
             index: Vec::new(),
             records: 0,
             bytes: 0,
+            began: Instant::now(),
         };
         // What was written before an interruption has been compared.
         if let Some(next) = writer.part().next.clone()
@@ -118,7 +126,10 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
             self.last = record.key;
         }
         match page.cursor {
-            Some(cursor) if FILE_BYTES <= self.bytes => self.end_file(Some(&cursor)),
+            Some(cursor) if FILE_BYTES <= self.bytes || FILE_TIME < self.began.elapsed() => {
+                self.began = Instant::now();
+                self.end_file(Some(&cursor))
+            }
             Some(_) => Ok(()),
             None => {
                 self.delete_before(None)?;

@@ -21,6 +21,8 @@ const KEYS: u64 = 1_000;
 const BYTES: u64 = 16 << 20;
 /// Shares of the time are in thousandths.
 const SHARE_ALL: u32 = 1_000;
+/// More than the nodes grant their own work at least: somebody waits for a backup.
+const SHARE_LEAST: u32 = 200;
 const REST_MAX: Duration = Duration::from_secs(2);
 
 /// All keys of a bucket with their values, in the order of their tokens. While one page is read,
@@ -111,7 +113,7 @@ impl<'a> Pages<'a> {
             self.most = (u32::try_from(most).unwrap_or(1) * read.share / SHARE_ALL).max(1);
         }
         if read.share < SHARE_ALL {
-            let rest = began.elapsed() * (SHARE_ALL - read.share) / read.share.max(1);
+            let rest = began.elapsed() * (SHARE_ALL - read.share) / read.share;
             tokio::time::sleep(rest.min(REST_MAX)).await;
         }
         Ok(Some(read))
@@ -159,7 +161,7 @@ impl<'a> Reader<'a> {
             .flatten()
             .filter_map(|got| got.share);
         let mut read = Read {
-            share: shares.fold(SHARE_ALL, u32::min),
+            share: shares.fold(SHARE_ALL, u32::min).max(SHARE_LEAST),
             cursor: page.cursor,
             ..Read::default()
         };

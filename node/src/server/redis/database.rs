@@ -120,13 +120,21 @@ impl Session {
         })
     }
 
+    async fn matching(&self, mut keys: Vec<Bytes>, pattern: &[u8]) -> Vec<Bytes> {
+        let pattern = pattern.to_vec();
+        let matching = move || {
+            keys.retain(|key| glob::matches(&pattern, key));
+            keys
+        };
+        self.front.keys.compute(matching).await
+    }
+
     /// All keys that match a pattern.
     async fn all(&self, database: &Database, pattern: &[u8]) -> Result<Vec<Bytes>, Reply> {
         let (mut found, mut from) = (Vec::new(), 0);
         loop {
             let page = self.page(database, from, PAGE).await?;
-            let keys = page.keys.into_iter();
-            found.extend(keys.filter(|key| glob::matches(pattern, key)));
+            found.extend(self.matching(page.keys, pattern).await);
             if page.next == 0 {
                 return Ok(found);
             }
@@ -154,8 +162,9 @@ impl Session {
             }
         }
         let page = self.page(database, from, limit).await?;
-        let mut keys = page.keys;
-        keys.retain(|key| pattern.is_none_or(|pattern| glob::matches(pattern, key)));
+        let mut keys = self
+            .matching(page.keys, pattern.map_or(b"*", |pattern| pattern))
+            .await;
         if let Some(kind) = kind {
             let kinds = self.each(database, "type", &keys).await;
             let is_it =
@@ -329,8 +338,23 @@ impl Session {
         keys: &[Bytes],
         most: usize,
     ) -> Result<Reply, Reply> {
-        let sets = self.each(database, "smembers", keys).await;
-        command::unite(name, sets, most)
+        // One set after the other, so that only two are in memory.
+        let mut sets = Vec::new();
+        for (count, key) in (1..).zip(keys.chunks(1)) {
+            sets.extend(self.each(database, "smembers", key).await);
+            let most = if count == keys.len() {
+                most
+            } else {
+                usize::MAX
+            };
+            let name = name.to_owned();
+            let united = self
+                .front
+                .keys
+                .compute(move || command::unite(&name, sets, most));
+            sets = vec![united.await?];
+        }
+        sets.pop().ok_or_else(unexpected)
     }
 
     /// `SINTERCARD COUNT KEY... [LIMIT N]`.

@@ -18,19 +18,27 @@ use quorate_redis::{
     queue::{Answers, Job, Queue, TIMEOUT_MS, reply_of},
     resp::Reply,
 };
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::{Semaphore, oneshot},
+    task::spawn_blocking,
+    time::Instant,
+};
 use tokio_util::task::TaskTracker;
 
 use crate::server::host::Host;
 
 /// How long a bucket's settings are believed.
 const FRESH: Duration = Duration::from_secs(5);
+/// Most threads that compute for Redis clients at a time.
+const THREADS_MAX: usize = 4;
 
 /// A database, which is a bucket.
 #[derive(Debug)]
 pub(super) struct Database {
     pub(super) bucket: String,
     pub(super) is_strong: bool,
+    /// True if the bucket gives every value an expiry.
+    pub(super) has_ttl: bool,
 }
 
 type Place = (Arc<str>, Bytes);
@@ -47,13 +55,15 @@ pub(super) struct Keys {
     tasks: TaskTracker,
     /// The bucket of each database.
     names: Vec<String>,
+    threads: Semaphore,
     inner: Mutex<Inner>,
     /// The queues ask for all clients together, whose roles are checked before.
     principal: Principal,
 }
 
 struct Inner {
-    queues: HashMap<Place, Queue<Waiter>>,
+    /// For each key that has a task: the jobs that the task has not taken yet.
+    arrived: HashMap<Place, Vec<Job<Waiter>>>,
     databases: BTreeMap<u32, (Instant, Arc<Database>)>,
     env: Env,
 }
@@ -64,8 +74,9 @@ impl Keys {
             host,
             tasks,
             names,
+            threads: Semaphore::new(THREADS_MAX),
             inner: Mutex::new(Inner {
-                queues: HashMap::new(),
+                arrived: HashMap::new(),
                 databases: BTreeMap::new(),
                 env: Env::new(seed),
             }),
@@ -107,46 +118,68 @@ impl Keys {
             watched,
         };
         let place = (Arc::from(&*database.bucket), key.clone());
-        match self.inner().queues.entry(place) {
-            Entry::Occupied(mut queue) => queue.get_mut().push(job),
+        match self.inner().arrived.entry(place) {
+            Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
             Entry::Vacant(vacant) => {
                 let place = vacant.key().clone();
                 let bucket = database.bucket.clone();
                 let queue = Queue::new(bucket, key.clone(), database.is_strong);
-                vacant.insert(queue).push(job);
-                self.tasks.spawn(self.clone().carry_out(place));
+                vacant.insert(vec![job]);
+                self.tasks.spawn(self.clone().carry_out(place, queue));
             }
         }
         answers
     }
 
+    /// Does work that may take long on another thread. The node has only one, and would look dead.
+    pub(super) async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let _thread = self.threads.acquire().await;
+        spawn_blocking(work)
+            .await
+            .expect("a panic ends the process")
+    }
+
     /// Runs a queue until nobody waits any more.
-    async fn carry_out(self: Arc<Self>, place: Place) {
-        let mut answer = None;
-        loop {
-            let now_ms = self.host.time_ms();
-            let turn = {
-                let mut inner = self.inner();
-                let Inner { queues, env, .. } = &mut *inner;
-                env.now_ms = now_ms;
-                let Some(queue) = queues.get_mut(&place) else {
-                    return;
-                };
-                let turn = queue.advance(answer.take(), env);
-                if turn.ask.is_none() {
-                    queues.remove(&place);
-                }
-                turn
+    async fn carry_out(self: Arc<Self>, place: Place, mut queue: Queue<Waiter>) {
+        let (mut env, mut answer) = (Env::new(self.random()), None);
+        while let Some(jobs) = self.take(&place, answer.is_none()) {
+            for job in jobs {
+                queue.push(job);
+            }
+            let (is_light, keys) = (queue.is_light(answer.as_ref()), self.clone());
+            let advance = move || {
+                env.now_ms = keys.host.time_ms();
+                (queue.advance(answer, &mut env), queue, env)
+            };
+            let turn;
+            (turn, queue, env) = if is_light {
+                advance()
+            } else {
+                self.compute(advance).await
             };
             for (waiter, answers) in turn.done {
                 // An error means that the client is gone.
                 drop(waiter.send(answers));
             }
-            let Some(request) = turn.ask else {
-                return;
+            answer = match turn.ask {
+                Some(request) => Some(self.ask(request).await.unwrap_or_else(Response::Error)),
+                None => None,
             };
-            answer = Some(self.ask(request).await.unwrap_or_else(Response::Error));
         }
+    }
+
+    /// The new jobs for a key. None if an idle queue has none: then its task has to end.
+    fn take(&self, place: &Place, is_idle: bool) -> Option<Vec<Job<Waiter>>> {
+        let mut inner = self.inner();
+        let jobs = std::mem::take(inner.arrived.get_mut(place)?);
+        if is_idle && jobs.is_empty() {
+            inner.arrived.remove(place);
+            return None;
+        }
+        Some(jobs)
     }
 
     /// The bucket of a database. It is created as a strong one if there is none.
@@ -173,6 +206,7 @@ impl Keys {
         let database = Arc::new(Database {
             bucket: name,
             is_strong: info.mode == "strong",
+            has_ttl: info.ttl_ms != 0,
         });
         let entry = (Instant::now(), database.clone());
         self.inner().databases.insert(number, entry);

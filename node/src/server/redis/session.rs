@@ -195,6 +195,10 @@ impl Session {
             Ok(database) => database,
             Err(refusal) => return Ok(Err(refusal)),
         };
+        if database.has_ttl && command.name == "persist" {
+            let message = format!("bucket {} has a ttl, so every key expires", database.bucket);
+            return Ok(Err(Reply::error(&message)));
+        }
         let submit = |words: &[Bytes]| {
             let steps = vec![Step::new(command, apply, words[1..].to_vec())];
             self.front.keys.submit(&database, &words[0], steps, None)
@@ -234,7 +238,7 @@ impl Session {
         }
         transaction.key = Some(key);
         transaction.bytes += held_by(&rest);
-        transaction.steps.push(Step::new(command, apply, rest));
+        transaction.steps.push(Step::whole(command, apply, rest));
         Ok(Reply::Simple("QUEUED"))
     }
 

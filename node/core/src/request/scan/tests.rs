@@ -8,7 +8,7 @@
 use quorate_client::wire::{BucketRequest, KeysReply, KeysRequest, Request, Response};
 
 use super::*;
-use crate::bench::Bench;
+use crate::bench::{Bench, node};
 
 /// A client asks for the page that begins here.
 fn list(bench: &mut Bench, cursor: Bytes) -> u64 {
@@ -163,7 +163,8 @@ fn a_page_ends_in_time_although_it_is_not_full() {
 #[test]
 fn a_listing_does_not_wait_for_replicas_that_are_down() {
     let mut bench = Bench::new(3);
-    bench.pass(20_000);
+    bench.stop(node(2));
+    bench.stop(node(3));
     let request = list(&mut bench, Bytes::new());
     bench.pass(1_100);
     assert_eq!(bench.code(request), "unavailable");
