@@ -327,7 +327,9 @@ fn has_ended(pid: u32) -> bool {
     let state = stat
         .rsplit_once(") ")
         .and_then(|(_, rest)| rest.chars().next());
-    matches!(state, Some('Z' | 'X'))
+    // The state is that of the first thread. The ports stay open until the last one has ended.
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+    matches!(state, Some('Z' | 'X')) && threads <= 1
 }
 
 /// Sends a signal with the `kill` program, because the standard library cannot, and unsafe code is
