@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 37] = [
+const FAILED: [(Generation, u64, &str); 38] = [
     (
         Generation::First,
         1000,
@@ -189,6 +189,11 @@ const FAILED: [(Generation, u64, &str); 37] = [
         Generation::Newest,
         28_002_624,
         "the oracle took a replica for away whose disk had just been full",
+    ),
+    (
+        Generation::Newest,
+        28_004_001,
+        "the oracle tried every order of unanswered appends",
     ),
 ];
 

@@ -95,7 +95,10 @@ impl World {
             }
             NodeEvent::Fenced { .. } => self.judge_fenced(node),
             // The operator gives no node up, so one that leaves the ring has to deliver all its records.
-            NodeEvent::Quarantined { records: 1.., why } if *why == Why::Away.as_str() => {
+            // Only a restored directory can have some again.
+            NodeEvent::Quarantined { records: 1.., why }
+                if *why == Why::Away.as_str() && !self.displaced.contains(&node) =>
+            {
                 self.never("handover (P1, W7)", event)
             }
             // The old state that was restored is out of the way now.

@@ -114,6 +114,10 @@ pub struct Register {
     answers: Vec<Answer>,
     open: BTreeSet<u32>,
     unknown: u32,
+    /// The values that were read.
+    read: BTreeSet<Bytes>,
+    /// True if any answer has a version.
+    has_versions: bool,
 }
 
 impl State {
@@ -237,6 +241,10 @@ impl Register {
     /// A client is told what has become of an operation.
     pub fn told(&mut self, op: u32, told: Told, at: u64) {
         self.open.remove(&op);
+        self.has_versions |= told.version().is_some();
+        if let Told::Value(Some(value), _) = &told {
+            self.read.insert(value.clone());
+        }
         self.told.insert(op, told);
         let concurrent = self.open.iter().copied().collect();
         self.answers.push(Answer { op, at, concurrent });
@@ -280,6 +288,22 @@ impl Register {
         Err(Broken::new(PROMISE, at, detail))
     }
 
+    /// Makes states equal that no answer can tell apart. Otherwise every order of unanswered appends
+    /// would be a state of its own.
+    fn blur(&self, state: &mut State) {
+        if !self.has_versions {
+            state.version = 0;
+        }
+        if let Some(value) = &mut state.value
+            && number(value).is_none()
+        {
+            let next = self.read.range(value.clone()..).next();
+            if !next.is_some_and(|read| read.starts_with(value)) {
+                *value = Bytes::from_static(b"never read");
+            }
+        }
+    }
+
     /// Pushes every prefix that is one step longer, the likeliest one last.
     fn extend(&self, mut prefix: Prefix, answer: &Answer, stack: &mut Vec<Prefix>) {
         if let Ok(place) = prefix.early.binary_search(&answer.op) {
@@ -296,6 +320,7 @@ impl Register {
                 continue;
             };
             for (mut state, due) in prefix.state.after(deed).into_iter().rev() {
+                self.blur(&mut state);
                 let is_possible = match self.told.get(&op) {
                     Some(told) => fits(&due, told) && told.version().is_none_or(|v| state.learn(v)),
                     None => state != prefix.state,

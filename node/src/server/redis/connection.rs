@@ -16,7 +16,9 @@ use std::{
 use bytes::BytesMut;
 use quorate_redis::resp::{Encoder, Parser, Reply, held_by};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, WriteHalf, split},
+    io::{
+        AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, WriteHalf, copy, sink, split,
+    },
     sync::{OwnedSemaphorePermit, mpsc},
     time::timeout,
 };
@@ -30,6 +32,8 @@ const PIPELINE_MAX: usize = 256;
 const WRITE_BYTES: usize = 64 << 10;
 /// A client that accepts no data for this time is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
+/// How long a client may go on sending after its last answer.
+const LINGER: Duration = Duration::from_millis(200);
 /// What each connection may keep in memory without asking.
 const FREE_BYTES: usize = 64 << 10;
 /// Most bytes of commands without an answer, and of their answers, on one connection.
@@ -120,6 +124,10 @@ where
     drop(session);
     // The answers to the last commands are still written.
     let _ = writing.await;
+    // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
+    if stranger.is_none() {
+        let _ = timeout(LINGER, copy(&mut reader, &mut sink())).await;
+    }
 }
 
 /// Waits until the connection has to close for another one, which only happens to strangers.
