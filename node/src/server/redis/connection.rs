@@ -32,8 +32,9 @@ const PIPELINE_MAX: usize = 256;
 const WRITE_BYTES: usize = 64 << 10;
 /// A client that accepts no data for this time is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
-/// How long a client may go on sending after its last answer.
+/// How long, and how much, a client may go on sending after its last answer.
 const LINGER: Duration = Duration::from_millis(200);
+const LINGER_BYTES: u64 = 4 << 20;
 /// What each connection may keep in memory without asking.
 const FREE_BYTES: usize = 64 << 10;
 /// Most bytes of commands without an answer, and of their answers, on one connection.
@@ -126,7 +127,7 @@ where
     let _ = writing.await;
     // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
     if stranger.is_none() {
-        let _ = timeout(LINGER, copy(&mut reader, &mut sink())).await;
+        let _ = timeout(LINGER, copy(&mut reader.take(LINGER_BYTES), &mut sink())).await;
     }
 }
 
