@@ -21,7 +21,7 @@ SKIPPED = {
     "slow": "issue #4906",
 }
 # Thousands of writes, one after the other; or a verdict that depends on the speed of the machine.
-LENGTHY = "fuzzing|[Ss]tress|expired volatile|consistency|Mass|histogram|desync|precision|sub-second|actively|lazy"
+LENGTHY = "fuzzing|[Ss]tress|expired volatile|order consistency|Mass|histogram|desync|precision|sub-second|actively|lazy"
 
 
 def reason(state, name, details):
