@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 38] = [
+const FAILED: [(Generation, u64, &str); 40] = [
     (
         Generation::First,
         1000,
@@ -194,6 +194,16 @@ const FAILED: [(Generation, u64, &str); 38] = [
         Generation::Newest,
         28_004_001,
         "the oracle tried every order of unanswered appends",
+    ),
+    (
+        Generation::Newest,
+        28_007_626,
+        "the oracle took a collected tombstone for one that a writer had seen",
+    ),
+    (
+        Generation::Newest,
+        28_009_003,
+        "the oracle compared a tree before the audit had come to a damaged record",
     ),
 ];
 

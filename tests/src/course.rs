@@ -155,6 +155,14 @@ impl World {
             }
         }
         for node in 0..self.processes.len() {
+            // Not all strong keys are read at the end, so the audit has to find their damage.
+            while self.strong.harmed.contains(&node)
+                && merkle::truth(&self.processes[node], self.now).is_err()
+                && self.broken.is_none()
+                && self.now < limit
+            {
+                self.run_until(self.now + SECOND);
+            }
             // A tree cannot include commits that its node has not heard of yet.
             while let Some(told) = self.processes[node].disk.is_ahead(self.now)
                 && self.broken.is_none()

@@ -309,7 +309,7 @@ impl World {
             ops.push(index);
         }
         let listing = Listing { key, at, ops };
-        causality::listed(&self.history, &listing)?;
+        causality::listed(&self.history, &self.reaped_ops, &listing)?;
         outcome::listed(&self.history, &listing)?;
         idempotence::listed(&self.history, &listing)?;
         conditional::listed(&self.history, &self.session, &listing)?;

@@ -47,7 +47,10 @@ pub fn truth(process: &Process, at: u64) -> Ruling {
     let Some(node) = &process.machine else {
         return Ok(());
     };
-    let objects = process.disk.objects().unwrap_or_default();
+    let Some(objects) = process.disk.objects() else {
+        let detail = format!("{}: a record is still unreadable", process.name);
+        return Err(Broken::new(PROMISE, at, detail));
+    };
     match node.view().audit_tree(&objects) {
         None => Ok(()),
         Some(detail) => {
