@@ -13,7 +13,7 @@ fn every_planted_bug_still_has_its_place() {
     assert!(20 <= mutants.len(), "there are {}", mutants.len());
     let lost: Vec<String> = mutants
         .iter()
-        .filter_map(|mutant| mutant.plant(&root).err())
+        .filter_map(|mutant| mutant::plant(std::slice::from_ref(mutant), &root).err())
         .map(|error| error.to_string())
         .collect();
     assert!(lost.is_empty(), "{}", lost.join("\n"));

@@ -1,8 +1,8 @@
-//! Tests the oracles: plants bugs in a copy of the sources, one at a time, and runs seeds until a
-//! promise breaks.
+//! Tests the oracles: plants bugs in a copy of the sources, switches one on at a time, and runs seeds
+//! until a promise breaks.
 //!
 //! A planted bug is a file under `tests/mutants/` (see [`mutant`] for its form). The copy, the
-//! builds and the runs are in [`scratch`]. The product has no switches for this.
+//! build and the runs are in [`scratch`]. The product has no switches for this.
 
 pub mod mutant;
 pub mod scratch;
@@ -46,14 +46,9 @@ pub enum StrengthError {
     /// The lines that a bug replaces are no longer there.
     #[error("{0}")]
     Mutant(#[from] mutant::MutantError),
-    /// A copy does not compile.
-    #[error("{name} does not compile:\n{output}")]
-    Build {
-        /// The bug.
-        name: String,
-        /// The compiler's output.
-        output: String,
-    },
+    /// The copy does not compile.
+    #[error("a planted bug does not compile:\n{0}")]
+    Build(String),
     /// A promise breaks without any planted bug.
     #[error("a promise is broken without a planted bug: {0}")]
     Unsound(String),
@@ -66,8 +61,7 @@ pub enum StrengthError {
 ///
 /// # Errors
 ///
-/// If a bug cannot be planted or built, or a promise breaks without any bug. A bug that does not
-/// compile does not stop the others.
+/// If a bug cannot be planted or built, or a promise breaks without any bug.
 pub fn strength(
     options: &Strength,
     mut say: impl FnMut(&Verdict),
@@ -78,33 +72,23 @@ pub fn strength(
             return Err(StrengthError::Unknown(name.clone()));
         }
     }
+    let scratch = Scratch::new(&options.source, &options.scratch, &mutants)?;
+    scratch.build()?;
     mutants.retain(|mutant| options.only.is_empty() || options.only.contains(&mutant.name));
-    let scratch = Scratch::copy(&options.source, &options.scratch)?;
-    scratch.build("the copy without a bug")?;
     if options.only.is_empty() {
-        let ran = scratch.run(options.seeds, options.jobs, TIME_MAX)?;
+        let ran = scratch.run(None, options.seeds, options.jobs, TIME_MAX)?;
         if ran.caught {
             return Err(StrengthError::Unsound(ran.said));
         }
     }
     let mut verdicts = Vec::with_capacity(mutants.len());
-    let mut unbuilt = None;
     for mutant in mutants {
-        scratch.plant(&mutant)?;
-        let built = scratch.build(&mutant.name);
-        let ran = built.and_then(|()| scratch.run(options.seeds, options.jobs, TIME_MAX));
-        scratch.restore(&mutant)?;
-        match ran {
-            // A full round takes an hour, so continue with the others.
-            Err(error @ StrengthError::Build { .. }) => unbuilt = unbuilt.or(Some(error)),
-            ran => {
-                let verdict = Verdict { mutant, ran: ran? };
-                say(&verdict);
-                verdicts.push(verdict);
-            }
-        }
+        let ran = scratch.run(Some(&mutant), options.seeds, options.jobs, TIME_MAX)?;
+        let verdict = Verdict { mutant, ran };
+        say(&verdict);
+        verdicts.push(verdict);
     }
-    unbuilt.map_or(Ok(verdicts), Err)
+    Ok(verdicts)
 }
 
 /// A bug may cause an endless run, which counts as found.

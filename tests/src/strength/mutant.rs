@@ -4,7 +4,7 @@
 //! # Breaks: a node goes on under an epoch of an earlier process
 //! # Failures: 5 (W1)
 //! # Promise: P1
-//! FILE node/src/causality/rules.rs
+//! FILE node/core/src/versions/rules.rs
 //! FIND in fn restart
 //! 0 < local.0 && local.0 < boot_epoch
 //! REPLACE
@@ -12,11 +12,15 @@
 //! END
 //! ```
 //!
-//! Lines are found however they are formatted, and must be there exactly once, in the function named
-//! if one is named. That survives most refactorings, unlike a diff; what does not survive is noticed
-//! by a test.
+//! Lines are found however they are formatted, and must be in the function exactly once. That
+//! survives most refactorings, unlike a diff; what does not survive is noticed by a test.
+//!
+//! A bug that few seeds find names one of them in a line `# Seed: N`. The search begins there.
 
-use std::{fs, io, path::Path};
+use std::{collections::BTreeMap, fmt::Write as _, fs, io, ops::Range, path::Path};
+
+/// The variable of the environment that switches a planted bug on, by its name.
+pub const SWITCH: &str = "QUORATE_PLANTED";
 
 /// A bug that can be planted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +33,8 @@ pub struct Mutant {
     pub failures: String,
     /// The promise that it breaks.
     pub promise: String,
+    /// The first seed to try.
+    pub seed: u64,
     /// The lines that it replaces.
     pub edits: Vec<Edit>,
 }
@@ -39,7 +45,7 @@ pub struct Edit {
     /// Path from the root of the workspace.
     pub file: String,
     /// The function that contains them.
-    pub within: Option<String>,
+    pub within: String,
     /// The lines to find.
     pub find: Vec<String>,
     /// Their replacement.
@@ -114,9 +120,9 @@ impl Mutant {
             match (part, line) {
                 (Part::Outside, _) if line.starts_with('#') || line.is_empty() => {}
                 (Part::Outside, _) if line.starts_with("FILE ") => file = Some(&line[5..]),
-                (Part::Outside, _) if line.starts_with("FIND") => {
+                (Part::Outside, _) if line.starts_with("FIND in ") => {
                     let file = file.ok_or_else(|| wrong("FIND before FILE"))?;
-                    let within = line.strip_prefix("FIND in ").map(str::to_owned);
+                    let within = line[8..].to_owned();
                     edits.push(Edit {
                         file: file.to_owned(),
                         within,
@@ -137,44 +143,72 @@ impl Mutant {
         if edits.iter().any(|edit| edit.find.is_empty()) {
             return Err(wrong("nothing to find"));
         }
+        let seed = header("Seed").map_or(Ok(0), |seed| seed.parse());
         Ok(Self {
             name: name.to_owned(),
             breaks: header("Breaks").ok_or_else(|| wrong("no line `# Breaks: `"))?,
             failures: header("Failures").ok_or_else(|| wrong("no line `# Failures: `"))?,
             promise: header("Promise").ok_or_else(|| wrong("no line `# Promise: `"))?,
+            seed: seed.map_err(|_| wrong("the seed is no number"))?,
             edits,
         })
     }
 
-    /// The files that it changes, under `root`, each with its new text.
-    ///
-    /// # Errors
-    ///
-    /// If the lines to replace do not occur exactly once.
-    pub fn plant(&self, root: &Path) -> Result<Vec<(String, String)>, MutantError> {
-        let mut files: Vec<(String, String)> = Vec::new();
-        for edit in &self.edits {
-            let known = files.iter().position(|(file, _)| *file == edit.file);
-            let at = match known {
-                Some(at) => at,
-                None => {
-                    let text = fs::read_to_string(root.join(&edit.file))
-                        .map_err(|error| MutantError::Io(edit.file.clone(), error))?;
-                    files.push((edit.file.clone(), text));
-                    files.len() - 1
-                }
+    /// The bodies of the functions that it changes in a file, by the line at which they begin.
+    fn bodies(&self, file: &str, lines: &[&str]) -> Result<BTreeMap<usize, String>, MutantError> {
+        let mut bodies = BTreeMap::new();
+        for edit in self.edits.iter().filter(|edit| edit.file == file) {
+            let lost = |times| MutantError::Place {
+                name: self.name.clone(),
+                file: file.to_owned(),
+                times,
+                lines: edit.find.join("\n"),
             };
-            files[at].1 = edit
-                .apply(&files[at].1)
-                .map_err(|times| MutantError::Place {
-                    name: self.name.clone(),
-                    file: edit.file.clone(),
-                    times,
-                    lines: edit.find.join("\n"),
-                })?;
+            let range = body(lines, &edit.within).ok_or_else(|| lost(0))?;
+            let text = bodies
+                .entry(range.start)
+                .or_insert_with(|| lines[range].join("\n"));
+            *text = edit.apply(text).map_err(lost)?;
         }
-        Ok(files)
+        Ok(bodies)
     }
+}
+
+/// Plants all bugs at once, so that one build is enough (mutant schemata: Untch, Offutt and Harrold,
+/// 1993). Returns the new text of each file under `root` that they change.
+///
+/// # Errors
+///
+/// If the lines to replace do not occur exactly once.
+pub fn plant(mutants: &[Mutant], root: &Path) -> Result<BTreeMap<String, String>, MutantError> {
+    let mut files = BTreeMap::new();
+    for Edit { file, .. } in mutants.iter().flat_map(|mutant| &mutant.edits) {
+        if !files.contains_key(file) {
+            let text = fs::read_to_string(root.join(file))
+                .map_err(|error| MutantError::Io(file.clone(), error))?;
+            files.insert(file.clone(), planted(mutants, file, &text)?);
+        }
+    }
+    Ok(files)
+}
+
+/// A file in which each function begins with its faulty bodies, each behind its switch.
+fn planted(mutants: &[Mutant], file: &str, text: &str) -> Result<String, MutantError> {
+    let lines: Vec<&str> = text.lines().collect();
+    let mut new: Vec<String> = text.lines().map(str::to_owned).collect();
+    for mutant in mutants {
+        for (first, body) in mutant.bodies(file, &lines)? {
+            let (name, head) = (&mutant.name, &mut new[first - 1]);
+            *head = head.replacen("const fn", "fn", 1);
+            let _ = write!(
+                head,
+                "\n{{ static ON: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| \
+                 std::env::var({SWITCH:?}).is_ok_and(|name| name == {name:?}));\n\
+                 if *ON {{ return {{\n{body}}}; }} }}"
+            );
+        }
+    }
+    Ok(new.join("\n"))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -188,15 +222,11 @@ impl Edit {
     /// The text with the lines replaced; or how often they occur, if not once.
     fn apply(&self, text: &str) -> Result<String, usize> {
         let lines: Vec<&str> = text.lines().collect();
-        let (first, end) = match &self.within {
-            None => (0, lines.len()),
-            Some(name) => function(&lines, name).ok_or(0_usize)?,
-        };
         let wanted = squeezed(&self.find);
-        let found: Vec<(usize, usize)> = (first..end)
+        let found: Vec<(usize, usize)> = (0..lines.len())
             .filter(|at| !lines[*at].trim().is_empty())
             .filter_map(|at| {
-                let mut ends = at + 1..=end;
+                let mut ends = at + 1..=lines.len();
                 ends.find(|last| wanted.len() <= squeezed(&lines[at..*last]).len())
                     .filter(|last| wanted == squeezed(&lines[at..*last]))
                     .map(|last| (at, last))
@@ -227,8 +257,8 @@ fn squeezed(lines: &[impl AsRef<str>]) -> String {
     text
 }
 
-/// First line and end of a formatted function: it ends where its own indentation closes.
-fn function(lines: &[&str], name: &str) -> Option<(usize, usize)> {
+/// The lines between the braces of a formatted function: it ends where its own indentation closes.
+fn body(lines: &[&str], name: &str) -> Option<Range<usize>> {
     let starts = |line: &&str| {
         line.find(name).is_some_and(|at| {
             let rest = &line[at + name.len()..];
@@ -239,7 +269,8 @@ fn function(lines: &[&str], name: &str) -> Option<(usize, usize)> {
     let indent = lines[first].len() - lines[first].trim_start().len();
     let close = format!("{}}}", " ".repeat(indent));
     let length = lines[first..].iter().position(|line| *line == close)?;
-    Some((first, first + length + 1))
+    let head = lines[first..].iter().position(|line| line.ends_with('{'))?;
+    Some(first + head + 1..first + length)
 }
 
 #[cfg(test)]
@@ -253,22 +284,12 @@ mod tests {
     #[test]
     fn lines_are_replaced_in_the_function_that_is_meant() {
         let mutant = Mutant::parse("all", TEXT).expect("it has the form");
-        let edit = &mutant.edits[0];
-        let planted = edit.apply(CODE);
-        assert_eq!(
-            planted,
-            Ok(CODE.replacen(
-                "1;\n}\nfn two() {\n    return 1",
-                "1;\n}\nfn two() {\n    return 2",
-                1
-            ))
-        );
-        let anywhere = Edit {
-            within: None,
-            ..edit.clone()
-        };
-        assert_eq!(anywhere.apply(CODE), Err(2));
-        assert_eq!(anywhere.apply("fn two() {}"), Err(0));
+        assert_eq!(mutant.edits[0].apply(CODE), Err(2));
+        let mutants = [mutant];
+        let text = planted(&mutants, "a.rs", CODE).expect("the lines are there");
+        assert!(text.starts_with("fn one() {\n    return 1;\n}\nfn two() {\n{ static ON"));
+        assert!(text.ends_with("if *ON { return {\n    return 2;\n}; } }\n    return 1;\n}"));
+        assert!(planted(&mutants, "a.rs", "fn two() {}").is_err());
     }
 
     #[test]

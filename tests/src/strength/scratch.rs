@@ -1,10 +1,7 @@
 //! The copy of the sources in which bugs are planted, built and run.
-//!
-//! Only changed files are written, and the copy has its own build directory. So only what a bug
-//! touches is compiled again. There is no optimisation across crates: such a build takes seconds,
-//! not a minute, and runs nearly as fast.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -12,7 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{StrengthError, mutant::Mutant};
+use super::{
+    StrengthError,
+    mutant::{self, Mutant},
+};
 
 /// The parts of the workspace that a build needs.
 const PARTS: [&str; 10] = [
@@ -31,7 +31,6 @@ const PARTS: [&str; 10] = [
 /// The copy.
 #[derive(Debug)]
 pub struct Scratch {
-    source: PathBuf,
     root: PathBuf,
 }
 
@@ -49,45 +48,23 @@ pub struct Ran {
 }
 
 impl Scratch {
-    /// Makes the copy, or updates an old one.
+    /// Makes the copy, or updates an old one, and plants the bugs in it.
     ///
     /// # Errors
     ///
-    /// If files cannot be read or written.
-    pub fn copy(source: &Path, root: &Path) -> io::Result<Self> {
+    /// If files cannot be read or written, or the lines to replace are no longer there.
+    pub fn new(source: &Path, root: &Path, mutants: &[Mutant]) -> Result<Self, StrengthError> {
+        let planted = mutant::plant(mutants, source)?.into_iter();
+        let planted = planted
+            .map(|(file, text)| (source.join(file), text))
+            .collect();
         for part in PARTS {
             if source.join(part).exists() {
-                copy(&source.join(part), &root.join(part))?;
+                copy(&source.join(part), &root.join(part), &planted)?;
             }
         }
-        Ok(Self {
-            source: source.to_owned(),
-            root: root.to_owned(),
-        })
-    }
-
-    /// Plants a bug.
-    ///
-    /// # Errors
-    ///
-    /// If the lines to replace are no longer there.
-    pub fn plant(&self, mutant: &Mutant) -> Result<(), StrengthError> {
-        for (file, text) in mutant.plant(&self.source)? {
-            fs::write(self.root.join(file), text)?;
-        }
-        Ok(())
-    }
-
-    /// Removes a bug again.
-    ///
-    /// # Errors
-    ///
-    /// If files cannot be read or written.
-    pub fn restore(&self, mutant: &Mutant) -> io::Result<()> {
-        for edit in &mutant.edits {
-            copy(&self.source.join(&edit.file), &self.root.join(&edit.file))?;
-        }
-        Ok(())
+        let root = root.to_owned();
+        Ok(Self { root })
     }
 
     fn target(&self) -> PathBuf {
@@ -99,17 +76,12 @@ impl Scratch {
     /// # Errors
     ///
     /// If it does not compile.
-    pub fn build(&self, name: &str) -> Result<(), StrengthError> {
+    pub fn build(&self) -> Result<(), StrengthError> {
         let output = Command::new("cargo")
             .args(["build", "--release", "--locked", "-p", "quorate-sim"])
             .args(["--bin", "quorate-sim", "--target-dir"])
             .arg(self.target())
             .current_dir(&self.root)
-            .env("CARGO_PROFILE_RELEASE_LTO", "off")
-            .env("CARGO_PROFILE_RELEASE_DEBUG", "false")
-            .env("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "16")
-            .env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "2")
-            .env("CARGO_INCREMENTAL", "1")
             .env_remove("CARGO_TARGET_DIR")
             .stdin(Stdio::null())
             .output()?;
@@ -121,22 +93,27 @@ impl Scratch {
             .lines()
             .skip_while(|l| !l.starts_with("error"))
             .collect();
-        Err(StrengthError::Build {
-            name: name.to_owned(),
-            output: errors.join("\n"),
-        })
+        Err(StrengthError::Build(errors.join("\n")))
     }
 
-    /// Runs seeds from 0 on until a promise breaks.
+    /// Runs seeds with one bug switched on, or none, until a promise breaks.
     ///
     /// # Errors
     ///
     /// If the simulator cannot be started.
-    pub fn run(&self, seeds: u64, jobs: usize, most: Duration) -> Result<Ran, StrengthError> {
+    pub fn run(
+        &self,
+        bug: Option<&Mutant>,
+        seeds: u64,
+        jobs: usize,
+        most: Duration,
+    ) -> Result<Ran, StrengthError> {
         let log = self.root.join("target/strength.log");
+        let (name, seed) = bug.map_or(("", 0), |bug| (&bug.name, bug.seed));
         let started = Instant::now();
         let mut child = Command::new(self.target().join("release/quorate-sim"))
-            .args(["soak", "--no-shrink", "--seed", "0"])
+            .args(["soak", "--no-shrink", "--seed", &seed.to_string()])
+            .env(mutant::SWITCH, name)
             .args(["--seeds", &seeds.to_string()])
             .args(["--jobs", &jobs.to_string()])
             .stdin(Stdio::null())
@@ -186,11 +163,14 @@ impl Ran {
     }
 }
 
-/// Copies a file or a directory. Equal files are not written, and files that no longer exist are
-/// deleted.
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
+/// Copies a file or a directory, with the `planted` texts instead of their files. Equal files are not
+/// written, so that they are not compiled again. Files that no longer exist are deleted.
+fn copy(from: &Path, to: &Path, planted: &BTreeMap<PathBuf, String>) -> io::Result<()> {
     if from.is_file() {
-        let text = fs::read(from)?;
+        let text = match planted.get(from) {
+            Some(text) => text.clone().into_bytes(),
+            None => fs::read(from)?,
+        };
         if fs::read(to).is_ok_and(|old| old == text) {
             return Ok(());
         }
@@ -212,7 +192,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
         }
     }
     for name in wanted.iter().filter(|name| *name != "target") {
-        copy(&from.join(name), &to.join(name))?;
+        copy(&from.join(name), &to.join(name), planted)?;
     }
     Ok(())
 }

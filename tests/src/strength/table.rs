@@ -52,7 +52,11 @@ fn result(verdict: &Verdict) -> String {
     } else {
         "**missed**"
     };
-    format!("{} | {} s | {by}", ran.seeds, ran.simulated)
+    let from = match verdict.mutant.seed {
+        0 => String::new(),
+        seed => format!(", from {seed}"),
+    };
+    format!("{}{from} | {} s | {by}", ran.seeds, ran.simulated)
 }
 
 /// The same cells from an earlier run.
@@ -74,6 +78,7 @@ mod tests {
             breaks: breaks.to_owned(),
             failures: String::new(),
             promise: String::new(),
+            seed: 0,
             edits: Vec::new(),
         }
     }
