@@ -317,6 +317,7 @@ async fn keys_are_listed_page_by_page() {
             let until = (from + 3).min(10);
             let key = |n: u8| KeyItem {
                 key: Bytes::copy_from_slice(&[b'p', n]),
+                digest: None,
             };
             Reaction::Answer(Response::Keys(KeysReply {
                 items: (from..until).map(key).collect(),

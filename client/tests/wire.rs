@@ -274,7 +274,10 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
         ),
         (
             Response::Keys(KeysReply {
-                items: vec![KeyItem { key: bytes("k") }],
+                items: vec![KeyItem {
+                    key: bytes("k"),
+                    digest: None,
+                }],
                 cursor: Some(bytes("c")),
             }),
             "1a000000670000010100000000000000\

@@ -60,6 +60,8 @@ pub struct Keys<'a> {
 pub struct Page {
     /// At most 1,000 keys, in the order of their tokens.
     pub keys: Vec<Bytes>,
+    /// The [digest](KeyItem::digest) of each key.
+    pub digests: Vec<Option<u64>>,
     /// Where the next page begins; `None` at the end. It stays valid when the ring changes.
     pub cursor: Option<Bytes>,
 }
@@ -116,6 +118,7 @@ impl<'a> Keys<'a> {
         };
         self.left -= self.left.min(reply.items.len() as u64);
         Some(Ok(Page {
+            digests: reply.items.iter().map(|item| item.digest).collect(),
             keys: reply.items.into_iter().map(|item| item.key).collect(),
             cursor: reply.cursor,
         }))

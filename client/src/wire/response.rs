@@ -91,6 +91,10 @@ pub struct WriteReply {
 pub struct KeyItem {
     /// The key.
     pub key: Bytes,
+    /// Changes whenever the key's values do: the sum of the XXH3-64 hashes of their dots. Absent if
+    /// too many copies are damaged; then the key may not exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<u64>,
 }
 
 /// One page of keys.

@@ -149,7 +149,8 @@ pub struct ScannedKey {
     /// The key.
     #[serde(rename = "k", with = "slice")]
     pub key: Bytes,
-    /// The record with its values left out: each live value is present but empty.
+    /// The record with its values left out: each live value is present but empty. No bytes if the
+    /// record is unreadable.
     #[serde(rename = "r", with = "slice")]
     pub record: Bytes,
 }

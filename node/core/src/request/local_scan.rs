@@ -40,12 +40,20 @@ impl LocalScans {
         let Message::Scan { id, .. } = message else {
             return;
         };
-        if cx.limits.scans_max <= self.running.len() {
+        let refusal = if !cx.replica.counts() {
+            // A key that is missing here would look as if it had never been written.
+            Some("this replica may lack records")
+        } else if cx.limits.scans_max <= self.running.len() {
+            Some("limit scans is reached")
+        } else {
+            None
+        };
+        if let Some(refusal) = refusal {
             let answer = Message::Scanned {
                 id,
                 items: Vec::new(),
                 end: None,
-                error: Some("limit scans is reached".to_owned()),
+                error: Some(refusal.to_owned()),
             };
             return cx.out.send(from, Class::Data, answer);
         }
@@ -190,7 +198,7 @@ impl LocalScan {
         }
     }
 
-    /// Unreadable records are left out: the other replicas list the key.
+    /// Adds a record to the answer. An unreadable one is sent empty, so that it does not look absent.
     fn take(&mut self, store_key: &Bytes, value: &Bytes) {
         let Some((token, bucket, key)) = format::parse_object_key(store_key) else {
             return;
@@ -198,14 +206,18 @@ impl LocalScan {
         if bucket != self.bucket.0 || !key.starts_with(&self.prefix) {
             return;
         }
-        let Ok(record) = format::decode(bucket, key, value) else {
-            return;
-        };
-        let record = Record {
-            container: record.container.without_values(),
-            ..record
-        };
-        let record = format::encode(bucket, key, &record);
+        let record = format::decode(bucket, key, value).map(|record| {
+            let container = record.container.without_values();
+            format::encode(
+                bucket,
+                key,
+                &Record {
+                    container,
+                    ..record
+                },
+            )
+        });
+        let record = record.unwrap_or_default();
         self.bytes += key.len() + record.len();
         let key = Bytes::copy_from_slice(key);
         self.items.push(ScannedKey { token, key, record });

@@ -4,6 +4,9 @@
 //! of each key are merged as in a read, so a key is listed if a read with that quorum would find it.
 //! Each replica reads a limited number of records for one answer. So of several answers, only what
 //! lies before the first end counts.
+//!
+//! A damaged copy does not count towards the quorum. A key with too few sound copies is listed without
+//! a digest: only a read can tell whether it exists, and a backup must not miss it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +22,7 @@ use crate::{
     operation::{Answer, Flow, Operation},
     replica::OpKey,
     storage::format,
-    versions::Container,
+    versions::{Container, listed_digest},
 };
 
 /// Most nodes that are asked for one step. A small cluster lists a page in a single step.
@@ -31,6 +34,14 @@ type Place = (u64, Bytes);
 struct Answered {
     items: Vec<ScannedKey>,
     end: Option<Place>,
+}
+
+/// What the answers say about one key.
+#[derive(Debug, Default)]
+struct Merged {
+    container: Container,
+    /// The number of unreadable or suspect copies.
+    damaged: usize,
 }
 
 #[derive(Debug)]
@@ -146,8 +157,7 @@ impl ScanOp {
     /// True if this holds for enough replicas of every partition.
     fn are_enough(&self, holds: impl Fn(&NodeId) -> bool) -> bool {
         self.replicas.iter().all(|replicas| {
-            let needed = usize::from(self.bucket.info.r).min(replicas.len());
-            needed <= replicas.iter().filter(|node| holds(node)).count()
+            self.needed(replicas) <= replicas.iter().filter(|node| holds(node)).count()
         })
     }
 
@@ -183,7 +193,7 @@ impl ScanOp {
     fn merge(&mut self, cx: &mut Cx<'_>) -> Flow {
         let ends = self.answers.values();
         let end = ends.filter_map(|answered| answered.end.clone()).min();
-        let mut merged: BTreeMap<Place, Container> = BTreeMap::new();
+        let mut merged: BTreeMap<Place, Merged> = BTreeMap::new();
         let partitions = cx.cluster.ring.partitions();
         for (node, answered) in &self.answers {
             for item in &answered.items {
@@ -196,25 +206,25 @@ impl ScanOp {
                     // It has another partition of this step. This record is left from an earlier ring.
                     continue;
                 }
-                if let Ok(record) = format::decode(self.bucket.id.0, &item.key, &item.record) {
-                    // Values are left out, so equal dots cannot differ.
-                    let _ = merged.entry(place).or_default().sync(&record.container);
+                let merged = merged.entry(place).or_default();
+                match format::decode(self.bucket.id.0, &item.key, &item.record) {
+                    Ok(record) => {
+                        // Values are left out, so equal dots cannot differ.
+                        let _ = merged.container.sync(&record.container);
+                        merged.damaged += usize::from(record.suspect);
+                    }
+                    Err(_) => merged.damaged += 1,
                 }
             }
         }
-        let now = cx.time_ms();
         let mut last = end;
         let done = last.is_none();
-        for (place, container) in merged {
+        for (place, merged) in merged {
             if self.limit <= self.found.len() {
                 let end = self.after.clone();
                 return self.end(cx, end);
             }
-            if container.live_values(now).next().is_some() {
-                self.found.push(KeyItem {
-                    key: place.1.clone(),
-                });
-            }
+            self.found.extend(self.item(cx, &place, &merged));
             self.after = Some(place);
         }
         if self.limit <= self.found.len() {
@@ -237,6 +247,25 @@ impl ScanOp {
             return self.end(cx, here.or_else(|| Some((self.first, Bytes::new()))));
         }
         self.ask_anew(cx)
+    }
+
+    /// The entry of a key in the page. None if the key has no value.
+    fn item(&self, cx: &Cx<'_>, (token, key): &Place, merged: &Merged) -> Option<KeyItem> {
+        let replicas = self.replicas(cx, cx.cluster.ring.partitions().of(Token::new(*token)));
+        let answered = replicas
+            .iter()
+            .filter(|node| self.answers.contains_key(node));
+        let is_sure = self.needed(replicas) + merged.damaged <= answered.count();
+        let mut live = merged.container.live_values(cx.time_ms()).peekable();
+        (live.peek().is_some() || !is_sure).then(|| KeyItem {
+            key: key.clone(),
+            digest: is_sure.then(|| listed_digest(live.map(|(dot, _)| dot.to_string()))),
+        })
+    }
+
+    /// The read quorum of a partition with these replicas.
+    fn needed(&self, replicas: &[NodeId]) -> usize {
+        usize::from(self.bucket.info.r).min(replicas.len())
     }
 
     fn end(&mut self, cx: &mut Cx<'_>, place: Option<Place>) -> Flow {
@@ -286,7 +315,8 @@ impl Operation for ScanOp {
                 .filter(|node| !self.answers.contains_key(node));
             let silent = cx.cluster.names(silent.copied()).join(", ");
             let message = format!(
-                "too few replicas of bucket {:?} answered in time, r={} needed (silent: {silent})",
+                "too few replicas of bucket {:?} answered in time, r={} needed \
+                 (no usable answer from {silent})",
                 self.bucket.info.name, self.bucket.info.r,
             );
             let error = ErrorBody::new(ErrorCode::Unavailable, message);

@@ -5,7 +5,7 @@
 //! only one version, and each replica removes expired values at its own time.
 
 use bytes::{BufMut as _, BytesMut};
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::{codec, container::Container};
 
@@ -20,6 +20,12 @@ pub(crate) fn digest(container: &Container) -> u128 {
         out.put_u8(u8::from(sibling.value.is_some()));
     }
     xxh3_128(&out)
+}
+
+/// The digest of a key in a listing, from the dots of its live values as clients see them, in any
+/// order. A client can compute it from the answer to a read.
+pub fn listed_digest(dots: impl Iterator<Item: AsRef<[u8]>>) -> u64 {
+    dots.fold(0, |sum, dot| sum.wrapping_add(xxh3_64(dot.as_ref())))
 }
 
 #[cfg(test)]

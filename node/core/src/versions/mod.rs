@@ -30,6 +30,7 @@ pub(crate) mod tests;
 
 pub(crate) use container::Kept;
 pub(crate) use digest::digest;
+pub use digest::listed_digest;
 
 pub use clock::Clock;
 pub use container::{

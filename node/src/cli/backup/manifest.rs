@@ -58,6 +58,9 @@ pub(super) struct Part {
     pub(super) settings: BucketInfo,
     /// The number of keys that the bucket had, also if they are in an earlier backup.
     pub(super) keys: u64,
+    /// The number of keys whose values were read. The listing has shown that the others are unchanged.
+    #[serde(default)]
+    pub(super) read: u64,
     pub(super) siblings: u64,
     /// Bytes of keys and values.
     pub(super) bytes: u64,

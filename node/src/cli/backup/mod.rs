@@ -281,14 +281,17 @@ impl Job {
         }
         let next = manifest.part(&name).and_then(|part| part.next.as_ref());
         let cursor = next.map_or_else(Bytes::new, Next::cursor);
-        let seed = manifest.seed;
+        let (seed, earlier) = (manifest.seed, self.earlier.clone());
         let (sender, pages) = mpsc::channel(PAGES);
         // Compression and disk must not keep the reads waiting.
         let writing = spawn_blocking(move || self.write(manifest, pages));
         let mut source = Pages::new(client, &name, None, patience, cursor, tally).paced();
+        if let Some(chain) = &*earlier {
+            source = source.since(Box::new(chain.outlines(&name)));
+        }
         while let Some(page) = source.next().await? {
-            if let Some(record) = page.records.last() {
-                let token = Token::of(seed, &name, &record.key).get();
+            if let Some((key, _)) = page.outlines.last() {
+                let token = Token::of(seed, &name, key).get();
                 place.store(begins + (token >> 32), Ordering::Relaxed);
             }
             if sender.send(page).await.is_err() {

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use flate2::bufread::{GzDecoder, MultiGzDecoder};
 use quorate_client::wire::ErrorCode;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
@@ -18,7 +18,7 @@ use super::{
     manifest::{Manifest, Pair, Place},
 };
 use crate::{
-    cli::record::{self, Record},
+    cli::record::{self, Outline, Record},
     view::failure::Failure,
 };
 
@@ -26,12 +26,12 @@ use crate::{
 pub(super) const DELETED: u64 = 0;
 
 /// What a backup has of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Known {
-    /// A record, whose line has this hash.
-    Hash(u64),
-    /// It was deleted.
-    Deleted,
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Known {
+    /// The hash of its line, or [`DELETED`].
+    pub(super) hash: u64,
+    /// Absent for a deleted key, and in backups of 0.1.0.
+    pub(super) outline: Option<Outline>,
 }
 
 /// A record of a backup.
@@ -54,6 +54,7 @@ struct KnownLine {
     key: Option<String>,
     key_base64: Option<String>,
     hash: u64,
+    outline: Option<Outline>,
 }
 
 /// A backup and the earlier ones that it builds on, the newest first.
@@ -123,16 +124,19 @@ impl Chain {
                 .iter()
                 .flat_map(move |pair| blocks(folder, pair).unwrap_or_default());
             let keys = blocks.flat_map(|(_, keys)| keys);
-            keys.map(move |(key, hash)| {
-                let known = if hash == DELETED {
-                    Known::Deleted
-                } else {
-                    Known::Hash(hash)
-                };
-                (manifest.place(bucket, key), known)
-            })
+            keys.map(move |(key, known)| (manifest.place(bucket, key), known))
         });
         newest(layers.collect())
+    }
+
+    /// Looks up the outlines of a bucket's keys, which must be asked for in order.
+    pub(super) fn outlines<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Bytes) -> Option<Outline> {
+        let mut known = self.known(bucket).peekable();
+        move |key| {
+            let place = self.newest().place(bucket, key.clone());
+            while known.next_if(|(there, _)| *there < place).is_some() {}
+            known.next_if(|(there, _)| *there == place)?.1.outline
+        }
     }
 
     /// The newest record of each key of a bucket, in order. Damage is noted on the way.
@@ -169,7 +173,7 @@ fn newest<T>(layers: Vec<impl Iterator<Item = (Place, T)>>) -> impl Iterator<Ite
 
 /// The blocks of a file: where each begins, and its keys with their hashes. `None` if the file with
 /// the keys is missing or damaged.
-type Blocks = Vec<(usize, Vec<(Bytes, u64)>)>;
+type Blocks = Vec<(usize, Vec<(Bytes, Known)>)>;
 
 fn blocks(folder: &Folder, pair: &Pair) -> Option<Blocks> {
     let bytes = folder.read(&pair.keys_file()).ok()??;
@@ -186,7 +190,8 @@ fn blocks(folder: &Folder, pair: &Pair) -> Option<Blocks> {
         let block: Block = serde_json::from_slice(line).ok()?;
         let keys = block.keys.into_iter().map(|known| {
             let key = record::bytes("key", known.key, known.key_base64).ok()?;
-            Some((key, known.hash))
+            let KnownLine { hash, outline, .. } = known;
+            Some((key, Known { hash, outline }))
         });
         Some((block.at, keys.collect::<Option<_>>()?))
     };
@@ -220,7 +225,7 @@ fn read(folder: &Folder, pair: &Pair, damage: &mut Damage) -> Vec<(Bytes, Found)
         let block = lines(GzDecoder::new(data.get(at..).unwrap_or_default()));
         let block = block.into_iter().map(|record| (record.key.clone(), record));
         let mut block: HashMap<Bytes, Record> = block.collect();
-        for (key, hash) in keys {
+        for (key, Known { hash, .. }) in keys {
             // The decoder also returns what it has read before it notices damage.
             let record = block.remove(&key).filter(|record| match hash {
                 DELETED => record.siblings.is_empty(),

@@ -40,7 +40,8 @@ struct BlockView<'a> {
 struct KnownView<'a> {
     #[serde(flatten)]
     key: KeyView<'a>,
-    hash: u64,
+    #[serde(flatten)]
+    known: Known,
 }
 
 /// Writes the last bucket of a manifest.
@@ -53,7 +54,7 @@ pub(super) struct Writer<'a, I: Iterator<Item = (Place, Known)>> {
     /// The last key that was listed.
     last: Bytes,
     lines: Vec<u8>,
-    keys: Vec<(Bytes, u64)>,
+    keys: Vec<(Bytes, Known)>,
     data: Vec<u8>,
     index: Vec<u8>,
     /// Records and bytes of lines in this file.
@@ -110,20 +111,24 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
     pub(super) fn take(&mut self, page: Read) -> Result<(), Failure> {
         let unreadable = page.damaged.iter().map(|(key, _)| encode(key));
         self.part().unreadable.extend(unreadable);
-        for record in page.records {
-            let place = self.place(record.key.clone());
+        self.part().read += page.records.len() as u64;
+        let mut records = page.records.into_iter().peekable();
+        for (key, outline) in page.outlines {
+            let place = self.place(key.clone());
             self.delete_before(Some(&place))?;
-            let line = record.to_line();
-            let hash = xxh3_64(&line);
             let known = self.earlier.next_if(|(there, _)| *there == place);
-            if known.is_none_or(|(_, known)| known != Known::Hash(hash)) {
-                self.add(record.key.clone(), hash, &line)?;
+            if let Some(record) = records.next_if(|record| record.key == key) {
+                let line = record.to_line();
+                let (hash, outline) = (xxh3_64(&line), Some(outline));
+                if known.is_none_or(|(_, known)| known.hash != hash) {
+                    self.add(record.key, Known { hash, outline }, &line)?;
+                }
             }
             let part = self.part();
             part.keys += 1;
-            part.siblings += record.siblings.len() as u64;
-            part.bytes += record.bytes();
-            self.last = record.key;
+            part.siblings += outline.siblings;
+            part.bytes += outline.bytes;
+            self.last = key;
         }
         match page.cursor {
             Some(cursor) if FILE_BYTES <= self.bytes || FILE_TIME < self.began.elapsed() => {
@@ -143,22 +148,23 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
         let before = |there: &Place| place.is_none_or(|place| there < place);
         while let Some(((_, key), known)) = self.earlier.next_if(|(there, _)| before(there)) {
             let is_there = self.part().unreadable.contains(&encode(&key));
-            if known != Known::Deleted && !is_there {
+            if known.hash != DELETED && !is_there {
                 let record = Record {
                     key,
                     siblings: Vec::new(),
                 };
                 let line = record.to_line();
-                self.add(record.key, DELETED, &line)?;
+                let (hash, outline) = (DELETED, None);
+                self.add(record.key, Known { hash, outline }, &line)?;
             }
         }
         Ok(())
     }
 
-    fn add(&mut self, key: Bytes, hash: u64, line: &[u8]) -> Result<(), Failure> {
+    fn add(&mut self, key: Bytes, known: Known, line: &[u8]) -> Result<(), Failure> {
         self.lines.extend_from_slice(line);
         self.lines.push(b'\n');
-        self.keys.push((key, hash));
+        self.keys.push((key, known));
         self.records += 1;
         self.bytes += line.len();
         if BLOCK_BYTES <= self.lines.len() {
@@ -171,9 +177,9 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
         if self.keys.is_empty() {
             return Ok(());
         }
-        let keys = self.keys.iter().map(|(key, hash)| KnownView {
+        let keys = self.keys.iter().map(|(key, known)| KnownView {
             key: KeyView::new(key),
-            hash: *hash,
+            known: *known,
         });
         let block = BlockView {
             at: self.data.len(),

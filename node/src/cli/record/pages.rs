@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_client::{Client, Got, Keys, Page, ReadError, wire::ErrorCode};
+use quorate_core::versions::listed_digest;
+use serde::{Deserialize, Serialize};
 
 use super::line::Record;
 use crate::{
@@ -33,6 +35,20 @@ pub(crate) struct Pages<'a> {
     next: Option<Page>,
     /// The number of keys in the next page. The first one is small, to learn how long values are.
     most: u32,
+    earlier: Box<Earlier<'a>>,
+}
+
+/// Tells what an earlier reading has found of a key. Keys are asked for in order.
+type Earlier<'a> = dyn FnMut(&Bytes) -> Option<Outline> + Send + 'a;
+
+/// A key's state without its values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Outline {
+    /// What a listing shows as long as the key has these values.
+    digest: u64,
+    pub(crate) siblings: u64,
+    /// Bytes of the key and its values.
+    pub(crate) bytes: u64,
 }
 
 /// Reads the values of keys.
@@ -50,6 +66,8 @@ struct Reader<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Read {
     pub(crate) records: Vec<Record>,
+    /// All keys in order: those of the records, and the unchanged ones that were not read.
+    pub(crate) outlines: Vec<(Bytes, Outline)>,
     /// The keys that no replica can read, and why.
     pub(crate) damaged: Vec<(Bytes, Failure)>,
     /// Where the next page begins.
@@ -82,12 +100,19 @@ impl<'a> Pages<'a> {
             keys: client.keys(bucket).after(cursor),
             next: None,
             most: 16,
+            earlier: Box::new(|_| None),
         }
     }
 
     /// Yields to other clients, as the background work of the nodes does.
     pub(crate) const fn paced(mut self) -> Self {
         self.reader.is_paced = true;
+        self
+    }
+
+    /// Does not read the keys that are still as `earlier` describes them.
+    pub(crate) fn since(mut self, earlier: Box<Earlier<'a>>) -> Self {
+        self.earlier = earlier;
         self
     }
 
@@ -100,14 +125,23 @@ impl<'a> Pages<'a> {
                 None => return Ok(None),
             },
         };
+        let listed = page.keys.iter().zip(&page.digests);
+        let unchanged = listed.map(|(key, digest)| {
+            (self.earlier)(key).filter(|outline| Some(outline.digest) == *digest)
+        });
+        let mut unchanged: Vec<_> = unchanged.collect();
+        // Only the answer to a read says how much time the nodes can spare.
+        if let Some(first) = unchanged.first_mut() {
+            *first = None;
+        }
         let began = Instant::now();
         let listed = list(&mut self.keys, self.most, self.reader.tries());
-        let read = self.reader.read(page);
+        let read = self.reader.read(page, unchanged);
         let (listed, read) = tokio::join!(listed, read);
         self.next = listed?;
         let read = read?;
-        let bytes: u64 = read.records.iter().map(Record::bytes).sum();
-        if let Some(each) = bytes.checked_div(read.records.len() as u64) {
+        let bytes: u64 = read.outlines.iter().map(|(_, outline)| outline.bytes).sum();
+        if let Some(each) = bytes.checked_div(read.outlines.len() as u64) {
             let most = (BYTES / each.max(1)).min(KEYS);
             // A request may wait behind a whole page, so pages shrink with the share.
             self.most = (u32::try_from(most).unwrap_or(1) * read.share / SHARE_ALL).max(1);
@@ -125,13 +159,13 @@ impl<'a> Reader<'a> {
         Tries::new(self.tally, Some(self.patience))
     }
 
-    async fn read(self, page: Page) -> Result<Read, Failure> {
+    async fn read(self, page: Page, unchanged: Vec<Option<Outline>>) -> Result<Read, Failure> {
         let mut tries = self.tries();
         let mut results: Vec<Option<Result<Got, ReadError>>> = vec![None; page.keys.len()];
         loop {
             let open = results.iter().enumerate();
             let open: Vec<usize> = open
-                .filter(|(_, result)| result.is_none())
+                .filter(|(at, result)| result.is_none() && unchanged[*at].is_none())
                 .map(|(at, _)| at)
                 .collect();
             if open.is_empty() {
@@ -144,15 +178,23 @@ impl<'a> Reader<'a> {
             if let Some(r) = self.r {
                 reads = reads.r(r);
             }
-            let mut trouble = None;
+            let mut failed = Vec::new();
             for (at, result) in open.into_iter().zip(reads.concurrency(READS).send().await) {
                 match result {
-                    Err(error) if is_passing(&error) => trouble = Some(error),
+                    Err(error) if is_passing(&error) => failed.push((at, error)),
                     result => results[at] = Some(result),
                 }
             }
-            if let Some(error) = trouble {
-                tries.again(error.into()).await?;
+            if let Some((_, error)) = failed.last()
+                && let Err(failure) = tries.again(error.clone().into()).await
+            {
+                // Keys whose copies the listing has found damaged must not hold up all others.
+                if failed.iter().any(|(at, _)| page.digests[*at].is_some()) {
+                    return Err(failure);
+                }
+                for (at, error) in failed {
+                    results[at] = Some(Err(error));
+                }
             }
         }
         let shares = results
@@ -165,18 +207,34 @@ impl<'a> Reader<'a> {
             cursor: page.cursor,
             ..Read::default()
         };
-        for (key, result) in page.keys.into_iter().zip(results.into_iter().flatten()) {
+        for ((key, result), unchanged) in page.keys.into_iter().zip(results).zip(unchanged) {
+            let Some(result) = result else {
+                read.outlines
+                    .extend(unchanged.map(|outline| (key, outline)));
+                continue;
+            };
             match result {
                 // A key may have been deleted after it was listed.
                 Ok(got) if got.siblings.is_empty() => {}
-                Ok(got) => read.records.push(Record::new(key, got.siblings)),
-                Err(error) if error.body().code == ErrorCode::Internal => {
+                Ok(got) => {
+                    // Not the digest of the listing, which may have seen a write that the read has not.
+                    let digest = listed_digest(got.siblings.iter().map(|version| &version.dot));
+                    let record = Record::new(key.clone(), got.siblings);
+                    let outline = Outline {
+                        digest,
+                        siblings: record.siblings.len() as u64,
+                        bytes: record.bytes(),
+                    };
+                    read.outlines.push((key, outline));
+                    read.records.push(record);
+                }
+                Err(error) if is_passing(&error) || error.body().code == ErrorCode::Internal => {
                     read.damaged.push((key, error.into()));
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        self.tally.done(read.records.len() as u64);
+        self.tally.done(read.outlines.len() as u64);
         Ok(read)
     }
 }

@@ -6,6 +6,7 @@
 )]
 
 use quorate_client::wire::{BucketRequest, KeysReply, KeysRequest, Request, Response};
+use quorate_ring::{NodeUuid, Voter};
 
 use super::*;
 use crate::bench::{Bench, node};
@@ -168,4 +169,48 @@ fn a_listing_does_not_wait_for_replicas_that_are_down() {
     let request = list(&mut bench, Bytes::new());
     bench.pass(1_100);
     assert_eq!(bench.code(request), "unavailable");
+}
+
+#[test]
+fn a_replica_that_may_lack_records_does_not_count() {
+    let mut bench = Bench::new(3);
+    bench.name_directories();
+    let lost = Voter {
+        node: node(1),
+        uuid: NodeUuid::NONE,
+    };
+    bench.adopt(&bench.config().naming(&[lost], "lost".to_owned()));
+    let request = list(&mut bench, Bytes::new());
+    let asked = questions(&mut bench);
+    answer(&mut bench, asked[0], Vec::new());
+    assert!(
+        bench.reply(request).is_none(),
+        "the third replica may have the only copy"
+    );
+    answer(&mut bench, asked[1], Vec::new());
+    assert_eq!(page(&bench, request).items, []);
+}
+
+#[test]
+fn a_key_with_too_few_sound_copies_is_listed_without_a_digest() {
+    let mut bench = Bench::new(3);
+    bench.plant("cart", Bytes::from_static(b"rotten"));
+    let request = list(&mut bench, Bytes::new());
+    let asked = questions(&mut bench);
+    answer(&mut bench, asked[0], Vec::new());
+    let (key, digest) = (Bytes::from_static(b"cart"), None);
+    assert_eq!(page(&bench, request).items, [KeyItem { key, digest }]);
+}
+
+#[test]
+fn the_digest_of_a_key_is_that_of_a_read() {
+    let mut bench = Bench::new(1);
+    let mut digests = BTreeSet::new();
+    for _ in 0..3 {
+        bench.put("cart", |write| write.w = Some(1));
+        let (listing, read) = (list(&mut bench, Bytes::new()), bench.get("cart", 1));
+        let digest = listed_digest(bench.got(read).siblings.iter().map(|version| &version.dot));
+        assert_eq!(page(&bench, listing).items[0].digest, Some(digest));
+        assert!(digests.insert(digest), "every write changes it");
+    }
 }
