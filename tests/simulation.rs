@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 40] = [
+const FAILED: [(Generation, u64, &str); 44] = [
     (
         Generation::First,
         1000,
@@ -204,6 +204,26 @@ const FAILED: [(Generation, u64, &str); 40] = [
         Generation::Newest,
         28_009_003,
         "the oracle compared a tree before the audit had come to a damaged record",
+    ),
+    (
+        Generation::Newest,
+        29_000_963,
+        "the only fallback stayed with a replica that had answered after all",
+    ),
+    (
+        Generation::Newest,
+        29_002_177,
+        "a write that waited long for a quorum got a higher stamp than its retry",
+    ),
+    (
+        Generation::Newest,
+        29_003_272,
+        "verify was blamed for a strong key whose last round one replica had refused",
+    ),
+    (
+        Generation::Newest,
+        29_005_504,
+        "an order to drain arrived after all faults were over",
     ),
 ];
 

@@ -13,7 +13,7 @@ use quorate_core::{storage::format, trie::leaf_of};
 
 use crate::{
     history::place,
-    options::{Extras, Options},
+    options::{Extras, Options, STRONG_BUCKET},
     oracle::{Ruling, care},
     rng::Rng,
     world::{Event, World},
@@ -211,7 +211,9 @@ impl World {
                 continue;
             };
             // A repaired record is a suspect until all replicas have answered.
-            let waits = page.differences.iter().any(|found| found.what == "suspect");
+            // And a replica may miss the round that settles a strong key before it is collected.
+            let mut found = page.differences.iter();
+            let waits = found.any(|found| found.what == "suspect" || found.bucket == STRONG_BUCKET);
             if waits && self.now < limit {
                 continue;
             }

@@ -473,11 +473,12 @@ impl World {
         for key in keys.map(|(key, _)| *key).collect::<Vec<_>>() {
             for deed in [Deed::Get, Deed::Append(Bytes::from_static(b"0")), Deed::Get] {
                 let before = self.strong.answered;
-                // A node that drains sends clients to another one.
                 for _ in 0..ATTEMPTS_MAX {
                     if self.strong.answered != before || self.broken.is_some() {
                         break;
                     }
+                    // An order to drain may have arrived late.
+                    self.let_back();
                     self.strong_begin(0, key, deed.clone());
                     for _ in 0..400 {
                         if self.strong.open[0].is_none() || self.broken.is_some() {

@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 use quorate_client::wire::{Condition, GetRequest, Request, Response, WriteRequest};
+use quorate_ring::NodeId;
 
 use crate::{
     bench::Bench,
@@ -15,7 +16,7 @@ use crate::{
 
 /// Takes the questions for a record that the node has sent, without those that only measure the
 /// latency of a replica.
-fn fetches(bench: &mut Bench) -> Vec<(quorate_ring::NodeId, RpcId)> {
+fn fetches(bench: &mut Bench) -> Vec<(NodeId, RpcId)> {
     bench.take(|message| match message {
         Message::Fetch { id, full_max, .. } if *full_max != Some(0) => Some(*id),
         _ => None,
@@ -23,9 +24,20 @@ fn fetches(bench: &mut Bench) -> Vec<(quorate_ring::NodeId, RpcId)> {
 }
 
 /// Takes the writes that the node has forwarded.
-fn forwards(bench: &mut Bench) -> Vec<(quorate_ring::NodeId, (RpcId, WriteRequest))> {
+fn forwards(bench: &mut Bench) -> Vec<(NodeId, (RpcId, WriteRequest))> {
     bench.take(|message| match message {
         Message::Forward { id, write, .. } => Some((*id, write.clone())),
+        _ => None,
+    })
+}
+
+/// Takes the hints that the node has sent, each with the replica that it is for.
+fn hints(bench: &mut Bench) -> Vec<(NodeId, (RpcId, NodeId))> {
+    bench.take(|message| match message {
+        Message::Hint {
+            id,
+            body: HintMessage::Store { owner, .. },
+        } => Some((*id, *owner)),
         _ => None,
     })
 }
@@ -78,16 +90,42 @@ fn a_fallback_keeps_a_hint_for_a_silent_replica() {
     let copies = bench.copies();
     bench.durable(copies[0].0, copies[0].1);
     bench.pass(2_000);
-    let hints = bench.take(|message| match message {
-        Message::Hint {
-            id,
-            body: HintMessage::Store { owner, .. },
-        } => Some((*id, *owner)),
-        _ => None,
-    });
-    let (fallback, (id, owner)) = hints[0];
+    let (fallback, (id, owner)) = hints(&mut bench)[0];
     assert_eq!(owner, copies[1].0, "the hint is for the silent replica");
     assert!(!copies.iter().any(|(replica, _)| *replica == fallback));
+    bench.durable(fallback, id);
+    assert_eq!(bench.written(put).hinted, 1);
+}
+
+#[test]
+fn a_fallback_is_used_again_if_its_replica_answers_after_all() {
+    let mut bench = Bench::new(4);
+    let put = bench.put(&bench.key(true), |write| {
+        write.w = Some(3);
+        write.timeout_ms = 20_000;
+    });
+    bench.pass(1_500);
+    let (fallback, (first, slow)) = hints(&mut bench)[0];
+    bench.durable(fallback, first);
+    bench.durable(slow, first);
+    bench.pass(5_000);
+    let (to, (second, silent)) = hints(&mut bench)[0];
+    assert!(to == fallback && silent != slow);
+    bench.durable(fallback, first);
+    assert!(bench.reply(put).is_none(), "that is the old receipt");
+    bench.durable(fallback, second);
+    assert_eq!(bench.written(put).durable_on.len(), 3);
+}
+
+#[test]
+fn a_fallback_is_asked_again_under_a_new_configuration() {
+    let mut bench = Bench::new(4);
+    let put = bench.put(&bench.key(true), |write| write.w = Some(2));
+    bench.pass(1_500);
+    assert!(!hints(&mut bench).is_empty());
+    bench.adopt(&bench.config().naming(&[], String::new()));
+    bench.pass(1_500);
+    let (fallback, (id, _)) = hints(&mut bench)[0];
     bench.durable(fallback, id);
     assert_eq!(bench.written(put).hinted, 1);
 }

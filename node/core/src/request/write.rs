@@ -144,7 +144,7 @@ pub(crate) struct WriteOp {
     fallbacks: BTreeMap<NodeId, NodeId>,
     /// The fallbacks that have the hint on disk.
     hinted: BTreeSet<NodeId>,
-    /// Rises with each ring change: answers to questions of an earlier round do not count.
+    /// Rises when the ring changes or a fallback is reused. Answers of earlier rounds do not count.
     round: u8,
     /// The client's request, in case that another replica has to coordinate it.
     request: Option<Box<Request>>,
@@ -587,6 +587,8 @@ impl Operation for WriteOp {
                 if let Phase::Asking(since) = self.phase
                     && FRESH < cx.now.mono.since(since)
                 {
+                    // Another coordinator may apply it right now, so both must use the same stamp.
+                    self.plan.retry = true;
                     return self.ask_first(cx, spawn);
                 }
                 self.mint(cx, Some(container), generation);

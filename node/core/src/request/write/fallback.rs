@@ -2,7 +2,7 @@
 //!
 //! A replica that gossip considers down gets a fallback at once. A silent replica gets one after
 //! its time limit, if the quorum still needs it. A replica that answers never gets one, even if it
-//! answers that it is overloaded. Each fallback replaces only one replica of a write, and counts
+//! answers that it is overloaded. Each fallback replaces only one replica at a time, and counts
 //! when it has the hint on disk. Towards W, each replica counts once, whether it has the write
 //! itself or a fallback holds a hint for it. Towards PW, only replicas count.
 
@@ -75,10 +75,14 @@ impl WriteOp {
             .fallbacks_up(&self.plan.address, self.plan.bucket.info.n);
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
         if let Some(holder) = fallbacks.into_iter().find(free) {
-            cx.out.event(Event::FallbackUsed { owner, holder });
-            self.fallbacks.insert(holder, owner);
-            self.dispatch(cx, holder);
+            self.ask_fallback(cx, holder, owner);
         }
+    }
+
+    fn ask_fallback(&mut self, cx: &mut Cx<'_>, holder: NodeId, owner: NodeId) {
+        cx.out.event(Event::FallbackUsed { owner, holder });
+        self.fallbacks.insert(holder, owner);
+        self.dispatch(cx, holder);
     }
 
     /// A fallback refused the hint: asks the next one, if the hint is still needed.
@@ -111,13 +115,49 @@ impl WriteOp {
                 Some(owner) => self.use_fallback(cx, owner),
             }
         }
+        self.reuse_fallback(cx);
+    }
+
+    /// Gives a silent replica that has run out of fallbacks the fallback of a replica that has
+    /// answered after all.
+    fn reuse_fallback(&mut self, cx: &mut Cx<'_>) {
+        let is_spare = |(holder, owner): &(&NodeId, &NodeId)| {
+            **holder != cx.cluster.me && self.hinted.contains(holder) && self.stored.contains(owner)
+        };
+        let Some((&holder, _)) = self.fallbacks.iter().find(is_spare) else {
+            return;
+        };
+        // The replicas that may still answer, themselves or through a fallback.
+        let awaited: Vec<NodeId> = self
+            .waiting
+            .iter()
+            .filter(|(_, copy)| copy.given_up.is_some())
+            .map(|(node, _)| *self.fallbacks.get(node).unwrap_or(node))
+            .collect();
+        let lacking = self.waiting.iter().find(|(node, copy)| {
+            let is_silent = self.is_owned_by(**node) && copy.refusals == 0;
+            is_silent && !awaited.contains(node) && !self.is_kept(**node)
+        });
+        let Some((&owner, _)) = lacking else {
+            return;
+        };
+        // A repeated receipt for the first hint must not count for the second.
+        self.round = self.round.wrapping_add(1);
+        for node in self.waiting.keys() {
+            self.send(cx, *node);
+        }
+        self.hinted.remove(&holder);
+        self.durable.remove(&holder);
+        self.ask_fallback(cx, holder, owner);
     }
 
     /// After a ring change, forgets the fallbacks that no longer count: their replica is no owner
-    /// any more, they are owners themselves, or they may have lost their hints.
+    /// any more, they are owners themselves, or they may have lost their hints. Those that have not
+    /// answered yet are forgotten too, so that they are asked again in the new round.
     pub(super) fn forget_fallbacks(&mut self, cx: &Cx<'_>, holders: &[NodeId]) {
         let useful = |holder: &NodeId, owner: &mut NodeId| {
-            let keeps = *holder == cx.cluster.me || !cx.cluster.config.suspends(*holder);
+            let has_hint = self.hinted.contains(holder) && !cx.cluster.config.suspends(*holder);
+            let keeps = *holder == cx.cluster.me || has_hint;
             keeps && holders.contains(owner) && !holders.contains(holder)
         };
         self.fallbacks.retain(useful);
