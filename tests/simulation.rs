@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 44] = [
+const FAILED: [(Generation, u64, &str); 45] = [
     (
         Generation::First,
         1000,
@@ -224,6 +224,11 @@ const FAILED: [(Generation, u64, &str); 44] = [
         Generation::Newest,
         29_005_504,
         "an order to drain arrived after all faults were over",
+    ),
+    (
+        Generation::Newest,
+        29_010_641,
+        "a replica kept a tombstone that the others had collected, and the oracle took it for replaced",
     ),
 ];
 

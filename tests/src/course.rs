@@ -396,7 +396,10 @@ impl World {
             dropped.extend(self.dropped(key, record.container.clock()));
         }
         let live_ops = live.values().flatten().chain(&dropped);
-        let all: Vec<OpIndex> = live_ops.chain(&self.reaped_ops).copied().collect();
+        let all: Vec<OpIndex> = live_ops
+            .chain(&self.history.collected_ops)
+            .copied()
+            .collect();
         if self.options.lww {
             let held = |key| {
                 let owner = self.layout.owners[place(key)][0];

@@ -6,7 +6,10 @@
 //! context. Following that relation back from the live versions shows which writes were rightly
 //! replaced. The product contributes only answers and reports of minted dots.
 
-use std::{collections::BTreeMap, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use bytes::Bytes;
 use quorate_client::wire::Condition;
@@ -155,6 +158,8 @@ pub struct History {
     /// Per key, when its tombstone was last collected, and all operation ids with it, although older
     /// requests may still be under way.
     pub collected: Vec<u64>,
+    /// Garbage-collected deletes and expired values.
+    pub collected_ops: BTreeSet<OpIndex>,
     /// True if the clocks of most nodes may be wrong. Then nodes may take recent ids for old ones.
     pub clocks_differ: bool,
     search: u32,
@@ -198,11 +203,16 @@ impl History {
     /// was minted several times. A context names a limited number of operations, and no deletes or
     /// expired values. Of these it replaces only what its clock covers, so a later retry leaves
     /// another tombstone.
+    ///
+    /// No clock covers a collected tombstone any more, so it may return from a slow replica. It hides
+    /// nothing, and [`reap`](crate::oracle::reap) checks that no value returns with it.
     #[must_use]
     pub fn replaces(&self, seen: &Seen, other: OpIndex) -> bool {
         let op = self.op(other);
         let named = seen.ops.len() < SEEN_MAX && !op.may_hide();
-        seen.ops.contains(&other) && (named || op.dots.len() < 2)
+        seen.ops.contains(&other)
+            && (named || op.dots.len() < 2)
+            && !self.collected_ops.contains(&other)
     }
 
     /// Whether the id of an operation that was executed twice may be forgotten. Then a late copy

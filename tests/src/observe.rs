@@ -309,7 +309,7 @@ impl World {
             ops.push(index);
         }
         let listing = Listing { key, at, ops };
-        causality::listed(&self.history, &self.reaped_ops, &listing)?;
+        causality::listed(&self.history, &listing)?;
         outcome::listed(&self.history, &listing)?;
         idempotence::listed(&self.history, &listing)?;
         conditional::listed(&self.history, &self.session, &listing)?;
@@ -490,7 +490,7 @@ impl World {
         let op = self.history.op(index);
         let seen = self.reaped_clocks.get(&op.key);
         let covered = seen.is_some_and(|seen| op.dots.iter().any(|&dot| seen.covers(dot)));
-        covered || self.reaped_ops.contains(&index)
+        covered || self.history.collected_ops.contains(&index)
     }
 
     /// The record of a key on a node's synced disk, if it exists and is readable.

@@ -30,7 +30,7 @@ use crate::{
     clock::Clock,
     disk::Disk,
     event_queue::EventQueue,
-    history::{History, OpIndex, Seen},
+    history::{History, Seen},
     kept::{Asked, Counts},
     layout::Layout,
     message_oracle::MessageOracle,
@@ -167,8 +167,6 @@ pub struct World {
     pub deleted: BTreeSet<u32>,
     /// Garbage-collected records (true) and compacted clocks (false).
     pub reaped: BTreeMap<bool, u64>,
-    /// Garbage-collected deletes.
-    pub reaped_ops: BTreeSet<OpIndex>,
     /// Per key: covers every version that was live before the key was garbage-collected.
     pub dead_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
     /// Nodes whose directory was restored, copied or truncated, and is not quarantined yet.
@@ -274,7 +272,6 @@ impl World {
             rotted: BTreeSet::new(),
             deleted: BTreeSet::new(),
             reaped: BTreeMap::new(),
-            reaped_ops: BTreeSet::new(),
             dead_clocks: BTreeMap::new(),
             displaced: BTreeSet::new(),
             touched: BTreeSet::new(),

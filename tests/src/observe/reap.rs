@@ -73,13 +73,13 @@ impl World {
         dead.join(state.clock());
         for index in self.dropped(number, state.clock()) {
             self.session.reaped(&mut self.history, index, None);
-            self.reaped_ops.insert(index);
+            self.history.collected_ops.insert(index);
         }
         for (_, version) in state.siblings() {
             if let Some(index) = self.history.find_number(version.op.id) {
                 let history = &mut self.history;
                 self.session.reaped(history, index, version.stamp);
-                self.reaped_ops.insert(index);
+                self.history.collected_ops.insert(index);
             }
         }
     }

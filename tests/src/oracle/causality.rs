@@ -41,11 +41,7 @@ pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -
 
 /// No answer lists a version beside one whose author had seen it, even if it was minted several
 /// times.
-///
-/// Every author counts as having seen the `collected` tombstones, but no clock covers them any more.
-/// A late message may bring one back. It hides nothing, and [`reap`](super::reap) checks that no
-/// value comes with it.
-pub fn listed(history: &History, collected: &BTreeSet<OpIndex>, listing: &Listing) -> Ruling {
+pub fn listed(history: &History, listing: &Listing) -> Ruling {
     if listing.ops.len() < 2 {
         return Ok(());
     }
@@ -54,7 +50,7 @@ pub fn listed(history: &History, collected: &BTreeSet<OpIndex>, listing: &Listin
             continue;
         };
         for &other in &listing.ops {
-            if other != index && history.replaces(seen, other) && !collected.contains(&other) {
+            if other != index && history.replaces(seen, other) {
                 let key = listing.key;
                 let detail = format!("key {key} lists {other:?} beside {index:?}, which saw it");
                 return Err(Broken::new(PROMISE, listing.at, detail));
