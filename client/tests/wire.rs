@@ -218,6 +218,7 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
 
 fn bucket() -> BucketInfo {
     BucketInfo {
+        id: None,
         name: "b".to_owned(),
         n: 3,
         r: 2,

@@ -209,6 +209,9 @@ pub struct BucketInfo {
     pub siblings_warn: u32,
     /// Number of siblings from which blind writes are refused.
     pub siblings_max: u32,
+    /// Only in the answer to `show`. A bucket that is dropped and created again gets another id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<u64>,
 }
 
 /// The ring, for routing.

@@ -172,7 +172,10 @@ impl Bucket {
                 });
             }
             Self::Set { name, settings } => client.set_bucket(name, settings.into()).await?,
-            Self::Show { name } => client.bucket(name).await?,
+            Self::Show { name } => BucketInfo {
+                id: None,
+                ..client.bucket(name).await?
+            },
             Self::List => {
                 let buckets = &client.buckets().await?;
                 return out.answer(BucketsView { buckets }, || {

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::{
     output::{Out, note},
-    record::{Pages, Record},
+    record::{Pages, Record, still_exists},
     tally::Tally,
     words::show_key,
 };
@@ -70,6 +70,7 @@ impl Export {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let (tally, mut odd) = (Tally::default(), Odd::default());
+        let bucket = client.bucket(&self.bucket).await?;
         let mut pages = Pages::new(client, &self.bucket, self.r, patience, Bytes::new(), &tally);
         out.begin_items();
         while let Some(page) = pages.next().await? {
@@ -89,6 +90,7 @@ impl Export {
             }
         }
         out.flush()?;
+        still_exists(client, &bucket).await?;
         Ok(odd.tell())
     }
 

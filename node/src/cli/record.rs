@@ -7,5 +7,5 @@ mod pages;
 pub(crate) use self::{
     apply::{Apply, Outcome, Policy},
     line::{Record, bytes},
-    pages::{Outline, Pages, Read},
+    pages::{Outline, Pages, Read, still_exists},
 };

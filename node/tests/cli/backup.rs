@@ -135,6 +135,68 @@ fn values_that_have_expired_since_replace_nothing() {
 }
 
 #[test]
+fn a_merge_completes_its_own_siblings_and_keeps_a_resolved_conflict() {
+    let dev = Dev::start();
+    for value in ["milk", "salt", "tea"] {
+        dev.ok(&["put", "default", "cart", value, "--w", "3"]);
+    }
+    dev.ok(&["backup", "b"]);
+    dev.ok(&["get", "default", "cart"]);
+    dev.ok(&["put", "default", "cart", "milk", "--context", "last"]);
+    assert_eq!(
+        dev.ok(&["restore", "b", "--merge"]).json["buckets"][0]["kept"],
+        1
+    );
+    assert_eq!(dev.ok(&["get", "default", "cart"]).values(), ["milk"]);
+
+    // The limit interrupts the restore of the key.
+    dev.ok(&[
+        "bucket",
+        "create",
+        "copy",
+        "--w",
+        "3",
+        "--siblings-warn",
+        "2",
+        "--siblings-max",
+        "2",
+    ]);
+    let merge = ["restore", "b", "--as", "copy", "--merge"];
+    assert_eq!(dev.run(&merge).exit, 1);
+    dev.ok(&["bucket", "set", "copy", "--siblings-max", "3"]);
+    dev.ok(&merge);
+    assert_eq!(
+        dev.ok(&["get", "copy", "cart"]).values(),
+        ["milk", "salt", "tea"]
+    );
+}
+
+#[test]
+fn a_bucket_that_is_dropped_during_a_backup_is_not_mixed_with_its_successor() {
+    let dev = Dev::start();
+    dev.ok(&["bucket", "create", "day", "--mode", "lww"]);
+    dev.ok(&["put", "day", "old", "v"]);
+    for name in ["gone", "anew", "cut"] {
+        // As if it had been interrupted after its first file.
+        dev.ok(&["backup", name, "--bucket", "day"]);
+        let mut manifest = dev.ok(&["backup", "show", name]).json;
+        manifest["buckets"][0]["next"] = json!({"cursor": "", "key": ""});
+        let folder = dev.dir.path().join(name);
+        fs::remove_file(folder.join("backup.json")).unwrap();
+        fs::write(folder.join("unfinished.json"), manifest.to_string()).unwrap();
+    }
+    fs::write(dev.dir.path().join("cut/day.1.jsonl.gz"), "").unwrap();
+    dev.refused(1, "internal", &["backup", "cut"]);
+    dev.ok(&["bucket", "drop", "day", "--yes"]);
+    assert_eq!(dev.ok(&["backup", "gone"]).json["keys"], 0);
+    dev.ok(&["bucket", "create", "day"]);
+    dev.ok(&["put", "day", "new", "v"]);
+    assert_eq!(dev.ok(&["backup", "anew"]).json["keys"], 1);
+    dev.ok(&["restore", "anew", "--as", "copy"]);
+    assert_eq!(export(&dev, "copy"), export(&dev, "day"));
+}
+
+#[test]
 fn damage_is_named_and_the_rest_is_restored() {
     let dev = Dev::start();
     // Lines that compress badly, so that there are several blocks.
@@ -183,6 +245,13 @@ fn damage_is_named_and_the_rest_is_restored() {
         dev.run(&["backup", "verify", "b"]).json["damaged_unnamed"],
         1_000
     );
+    let manifest = fs::read_to_string(file("backup.json")).unwrap();
+    fs::write(
+        file("backup.json"),
+        manifest.replace(r#""n": 3"#, r#""n": 2"#),
+    )
+    .unwrap();
+    dev.refused(1, "internal", &["restore", "b", "--merge"]);
     fs::write(file("backup.json"), r#"{"format":99}"#).unwrap();
     let newer = dev.refused(2, "invalid_argument", &["restore", "b"]);
     assert!(

@@ -143,6 +143,7 @@ pub struct BadCatalogue;
 
 fn default_info(name: &str) -> BucketInfo {
     BucketInfo {
+        id: None,
         name: name.to_owned(),
         n: REPLICAS,
         r: 2,

@@ -120,7 +120,9 @@ impl RingChange {
         match request.verb.as_str() {
             "list" => cx.reply(origin, Response::Buckets(catalogue.list())),
             "show" => {
-                let info = catalogue.find(&request.name)?.info;
+                let bucket = catalogue.find(&request.name)?;
+                let mut info = bucket.info;
+                info.id = Some(bucket.id.0);
                 cx.reply(origin, Response::Buckets(vec![info]));
             }
             "create" | "set" | "drop" => {

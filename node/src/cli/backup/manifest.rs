@@ -176,6 +176,8 @@ impl Manifest {
         #[derive(Deserialize)]
         struct Any {
             format: u32,
+            /// Absent in backups of 0.1.0.
+            checksum: Option<String>,
         }
         let Some(bytes) = folder.read(name)? else {
             return Ok(None);
@@ -183,11 +185,22 @@ impl Manifest {
         let at = folder.at(name);
         let damaged =
             |error| Failure::new(ErrorCode::Internal, format!("{at} is damaged: {error}"));
-        let Any { format } = serde_json::from_slice(&bytes).map_err(damaged)?;
+        let Any { format, checksum } = serde_json::from_slice(&bytes).map_err(damaged)?;
         if FORMAT < format {
             return Err(Failure::usage(format!(
                 "{at} has format {format}, written by a newer release; this one reads {FORMAT}"
             )));
+        }
+        let rest = bytes
+            .splitn(3, |byte| *byte == b'\n')
+            .last()
+            .unwrap_or_default();
+        if checksum.is_some_and(|checksum| checksum != blake3::hash(rest).to_string()) {
+            let message = format!(
+                "{at} is damaged: its checksum is wrong. If you can repair the text, delete the line \
+                 with the checksum"
+            );
+            return Err(Failure::new(ErrorCode::Internal, message));
         }
         serde_json::from_slice(&bytes).map_err(damaged).map(Some)
     }
@@ -203,9 +216,27 @@ impl Manifest {
         folder.remove(UNFINISHED)
     }
 
+    /// Removes a bucket and its files from a backup that is being written.
+    pub(super) fn remove(&mut self, folder: &Folder, bucket: &str) -> Result<(), Failure> {
+        let parts = self
+            .buckets
+            .extract_if(.., |part| part.settings.name == bucket);
+        let files: Vec<Pair> = parts.flat_map(|part| part.files).collect();
+        self.store(folder)?;
+        for pair in files {
+            folder.remove(&pair.records_file())?;
+            folder.remove(&pair.keys_file())?;
+        }
+        Ok(())
+    }
+
+    /// The text of the file. Its second line has the BLAKE3 of all following lines.
     fn to_json(&self) -> Result<Vec<u8>, Failure> {
-        let json = serde_json::to_vec_pretty(self);
-        json.map_err(|error| Failure::usage(error.to_string()))
+        let json = serde_json::to_string_pretty(self);
+        let json = json.map_err(|error| Failure::usage(error.to_string()))?;
+        let rest = json.trim_start_matches("{\n");
+        let checksum = blake3::hash(rest.as_bytes());
+        Ok(format!("{{\n  \"checksum\": \"{checksum}\",\n{rest}").into_bytes())
     }
 
     pub(super) fn part(&self, bucket: &str) -> Option<&Part> {

@@ -38,7 +38,7 @@ use self::{
 use super::{
     output::{Out, note},
     progress::Progress,
-    record::{Pages, Read},
+    record::{Pages, Read, still_exists},
     tally::Tally,
     words::program,
 };
@@ -123,8 +123,11 @@ impl Backup {
         let earlier = earlier.map(|since| Chain::open(since.open(&folder)?.0));
         let earlier = earlier.transpose()?;
         if let Some(earlier) = &earlier {
-            earlier.check()?;
+            for (folder, manifest) in &earlier.layers {
+                read::check(folder, manifest, "make a backup without --since")?;
+            }
         }
+        read::check(&folder, &manifest, "begin again in a new directory")?;
         manifest.store(&folder)?;
         warn_of_hints(client).await?;
         let again = format!("`{} backup {}` continues it", program(), target.display());
@@ -239,7 +242,7 @@ async fn copy(
             place: (at as u64) << 32,
             patience,
         };
-        match job.run(client, manifest.clone(), &tally, &place).await {
+        match job.finish(client, manifest.clone(), &tally, &place).await {
             Ok(now) => manifest = now,
             Err(failure) => {
                 copied = Err(failure);
@@ -255,6 +258,7 @@ async fn copy(
 }
 
 /// Copies one bucket.
+#[derive(Clone)]
 struct Job {
     folder: Arc<Folder>,
     earlier: Arc<Option<Chain>>,
@@ -265,6 +269,41 @@ struct Job {
 }
 
 impl Job {
+    /// Copies the bucket. If it is dropped meanwhile, its part is removed; a new bucket with its name is
+    /// copied from the beginning.
+    async fn finish(
+        self,
+        client: &Client,
+        mut manifest: Manifest,
+        tally: &Tally,
+        place: &AtomicU64,
+    ) -> Result<Manifest, Failure> {
+        loop {
+            let failure = match self.clone().run(client, manifest, tally, place).await {
+                Err(failure) if failure.code == ErrorCode::UnknownBucket => failure,
+                ended => return ended,
+            };
+            manifest = Manifest::unfinished(&self.folder)?.ok_or(failure)?;
+            let name = &self.name;
+            manifest.remove(&self.folder, name)?;
+            if !client
+                .buckets()
+                .await?
+                .iter()
+                .any(|bucket| bucket.name == *name)
+            {
+                note(&format!(
+                    "bucket {name} was dropped meanwhile, and is left out"
+                ));
+                manifest.chosen.retain(|chosen| chosen != name);
+                return Ok(manifest);
+            }
+            note(&format!(
+                "bucket {name} was created again, and is copied anew"
+            ));
+        }
+    }
+
     async fn run(
         self,
         client: &Client,
@@ -273,12 +312,17 @@ impl Job {
         place: &AtomicU64,
     ) -> Result<Manifest, Failure> {
         let (name, begins, patience) = (self.name.clone(), self.place, self.patience);
-        if manifest.part(&name).is_none() {
-            manifest.buckets.push(Part {
-                settings: client.bucket(&name).await?,
-                ..Part::default()
-            });
-        }
+        let bucket = match manifest.part(&name) {
+            Some(part) => part.settings.clone(),
+            None => {
+                let settings = client.bucket(&name).await?;
+                manifest.buckets.push(Part {
+                    settings: settings.clone(),
+                    ..Part::default()
+                });
+                settings
+            }
+        };
         let next = manifest.part(&name).and_then(|part| part.next.as_ref());
         let cursor = next.map_or_else(Bytes::new, Next::cursor);
         let (seed, earlier) = (manifest.seed, self.earlier.clone());
@@ -289,18 +333,25 @@ impl Job {
         if let Some(chain) = &*earlier {
             source = source.since(Box::new(chain.outlines(&name)));
         }
-        while let Some(page) = source.next().await? {
-            if let Some((key, _)) = page.outlines.last() {
-                let token = Token::of(seed, &name, key).get();
-                place.store(begins + (token >> 32), Ordering::Relaxed);
+        let reading = async move {
+            while let Some(page) = source.next().await? {
+                if page.cursor.is_none() {
+                    still_exists(client, &bucket).await?;
+                }
+                if let Some((key, _)) = page.outlines.last() {
+                    let token = Token::of(seed, &bucket.name, key).get();
+                    place.store(begins + (token >> 32), Ordering::Relaxed);
+                }
+                if sender.send(page).await.is_err() {
+                    // The writer has failed, and says why.
+                    break;
+                }
             }
-            if sender.send(page).await.is_err() {
-                // The writer has failed, and says why.
-                break;
-            }
-        }
-        drop(sender);
-        let written = writing.await;
+            Ok::<(), Failure>(())
+        };
+        // The writer must have ended before anybody else touches the files.
+        let (read, written) = (reading.await, writing.await);
+        read?;
         written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?
     }
 

@@ -90,32 +90,6 @@ impl Chain {
         &self.layers[0].1
     }
 
-    /// Checks that another backup can build on this one: the keys can be read, and no file is missing
-    /// or truncated.
-    pub(super) fn check(&self) -> Result<(), Failure> {
-        for (folder, manifest) in &self.layers {
-            for pair in manifest.buckets.iter().flat_map(|part| &part.files) {
-                let records = pair.records_file();
-                let damaged = if folder.size(&records)? != Some(pair.bytes) {
-                    records
-                } else if blocks(folder, pair).is_none() {
-                    pair.keys_file()
-                } else {
-                    continue;
-                };
-                return Err(Failure::new(
-                    ErrorCode::Internal,
-                    format!(
-                        "{} is damaged or missing, so no other backup can build on it; make one \
-                         without --since",
-                        folder.at(&damaged)
-                    ),
-                ));
-            }
-        }
-        Ok(())
-    }
-
     /// What is known of each key of a bucket, in order.
     pub(super) fn known<'a>(&'a self, bucket: &'a str) -> impl Iterator<Item = (Place, Known)> {
         let layers = self.layers.iter().map(|(folder, manifest)| {
@@ -154,6 +128,23 @@ impl Chain {
         });
         newest(layers.collect())
     }
+}
+
+/// Checks that a backup can be built on: its keys can be read, and no file is missing or truncated.
+pub(super) fn check(folder: &Folder, manifest: &Manifest, advice: &str) -> Result<(), Failure> {
+    for pair in manifest.buckets.iter().flat_map(|part| &part.files) {
+        let records = pair.records_file();
+        let damaged = if folder.size(&records)? != Some(pair.bytes) {
+            records
+        } else if blocks(folder, pair).is_none() {
+            pair.keys_file()
+        } else {
+            continue;
+        };
+        let message = format!("{} is damaged or missing; {advice}", folder.at(&damaged));
+        return Err(Failure::new(ErrorCode::Internal, message));
+    }
+    Ok(())
 }
 
 /// Merges layers that are in order. Of each place, only the newest layer counts.

@@ -82,7 +82,8 @@ impl Sum {
         }
         if self.unnamed != 0 {
             lines.push(format!(
-                "{} more keys are damaged; their names, too",
+                "{} more keys are damaged; their names, too. If an earlier backup has them, a restore \
+                 gives them those older values",
                 self.unnamed
             ));
         }

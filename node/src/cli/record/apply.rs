@@ -3,15 +3,19 @@
 use std::time::Duration;
 
 use quorate_client::{
-    Client, Got, Put,
+    Client, Got, OpId, Put,
     wire::{BucketInfo, ErrorCode},
 };
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::line::{Record, Sibling};
 use crate::{
     cli::tally::{Tally, Tries},
     view::failure::Failure,
 };
+
+/// An operation id keeps 42 random bits beside its mark and its millisecond.
+const MARK_BYTES: usize = 4;
 
 /// What happens to a key that has other values than its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,8 +56,8 @@ pub(crate) struct Apply {
 /// Sends a write until its outcome is known. All attempts have the same operation id, so it is
 /// applied once.
 macro_rules! send {
-    ($apply:expr, $tries:expr, $write:expr) => {{
-        let id = $apply.client.op_id();
+    ($id:expr, $tries:expr, $write:expr) => {{
+        let id = $id;
         let mut result = $write.new_op_id(id).send().await;
         loop {
             match result {
@@ -101,7 +105,9 @@ impl Apply {
             let (missing, others) = compare(&got, &record.siblings);
             let outcome = match (missing.len(), others) {
                 (0, 0) => return Ok(Outcome::Same),
-                (_, 0) => Outcome::Added,
+                (_, 0) if self.policy == Policy::Replace || is_unfinished(&got, record) => {
+                    Outcome::Added
+                }
                 _ if self.policy == Policy::Keep => return Ok(Outcome::Kept),
                 _ => Outcome::Replaced,
             };
@@ -118,6 +124,18 @@ impl Apply {
                 return Ok(outcome);
             }
         }
+    }
+
+    /// A new id for a write of this record.
+    fn op_id(&self, record: &Record) -> OpId {
+        let id = self.client.op_id();
+        if record.siblings.len() < 2 {
+            return id;
+        }
+        let random = xxh3_128(id.as_bytes()).to_be_bytes();
+        let mut bytes = *OpId::from_parts(self.client.time_ms(), random).as_bytes();
+        bytes[16 - MARK_BYTES..].copy_from_slice(&mark(record));
+        OpId::from_bytes(bytes)
     }
 
     fn put(&self, record: &Record, sibling: &Sibling) -> Put<'_> {
@@ -161,7 +179,11 @@ impl Apply {
         sibling: &Sibling,
         tries: &mut Tries<'_>,
     ) -> Result<bool, Failure> {
-        let written = send!(self, tries, self.put(record, sibling).if_absent());
+        let written = send!(
+            self.op_id(record),
+            tries,
+            self.put(record, sibling).if_absent()
+        );
         match written {
             // Those are values, too.
             Err(failure) if failure.code == ErrorCode::TooManySiblings => Ok(false),
@@ -189,8 +211,12 @@ impl Apply {
         }
         let (bucket, key) = (self.bucket.name.as_str(), &record.key);
         settled(match record.siblings.first() {
-            Some(first) => send!(self, tries, after!(self.put(record, first))),
-            None => send!(self, tries, after!(self.client.delete(bucket, key))),
+            Some(first) => send!(self.op_id(record), tries, after!(self.put(record, first))),
+            None => send!(
+                self.op_id(record),
+                tries,
+                after!(self.client.delete(bucket, key))
+            ),
         })
     }
 
@@ -202,10 +228,23 @@ impl Apply {
         tries: &mut Tries<'_>,
     ) -> Result<(), Failure> {
         for sibling in siblings {
-            send!(self, tries, self.put(record, sibling))?;
+            send!(self.op_id(record), tries, self.put(record, sibling))?;
         }
         Ok(())
     }
+}
+
+/// The end of the operation ids with which the siblings of a record are written.
+fn mark(record: &Record) -> [u8; MARK_BYTES] {
+    let sum = xxh3_64(&record.key) ^ record.bytes();
+    std::array::from_fn(|at| sum.to_le_bytes()[at])
+}
+
+/// True if all values of the key are from an interrupted attempt to write the record. A client that
+/// has resolved the siblings by choosing one leaves the same values, but no mark.
+fn is_unfinished(got: &Got, record: &Record) -> bool {
+    let mark = mark(record);
+    got.siblings.iter().all(|live| live.op_id.ends_with(&mark))
 }
 
 /// Whether a conditional write was applied.

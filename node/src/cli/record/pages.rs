@@ -3,7 +3,10 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, Got, Keys, Page, ReadError, wire::ErrorCode};
+use quorate_client::{
+    Client, Got, Keys, Page, ReadError,
+    wire::{BucketInfo, ErrorCode},
+};
 use quorate_core::versions::listed_digest;
 use serde::{Deserialize, Serialize};
 
@@ -237,6 +240,19 @@ impl<'a> Reader<'a> {
         self.tally.done(read.outlines.len() as u64);
         Ok(read)
     }
+}
+
+/// Fails with `unknown_bucket` if the bucket was dropped, even if another one has its name now.
+pub(crate) async fn still_exists(client: &Client, bucket: &BucketInfo) -> Result<(), Failure> {
+    let ids = client.bucket(&bucket.name).await?.id.zip(bucket.id);
+    if ids.is_none_or(|(now, then)| now == then) {
+        return Ok(());
+    }
+    let message = format!(
+        "bucket {} was dropped and created again while it was read",
+        bucket.name
+    );
+    Err(Failure::new(ErrorCode::UnknownBucket, message))
 }
 
 async fn list(
