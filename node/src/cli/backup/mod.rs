@@ -242,7 +242,7 @@ async fn copy(
             place: (at as u64) << 32,
             patience,
         };
-        match job.finish(client, manifest.clone(), &tally, &place).await {
+        match Box::pin(job.finish(client, manifest.clone(), &tally, &place)).await {
             Ok(now) => manifest = now,
             Err(failure) => {
                 copied = Err(failure);
