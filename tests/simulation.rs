@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 45] = [
+const FAILED: [(Generation, u64, &str); 46] = [
     (
         Generation::First,
         1000,
@@ -229,6 +229,11 @@ const FAILED: [(Generation, u64, &str); 45] = [
         Generation::Newest,
         29_010_641,
         "a replica kept a tombstone that the others had collected, and the oracle took it for replaced",
+    ),
+    (
+        Generation::Newest,
+        29_031_605,
+        "a fallback that refused a hint was asked again without a pause",
     ),
 ];
 
