@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 46] = [
+const FAILED: [(Generation, u64, &str); 47] = [
     (
         Generation::First,
         1000,
@@ -176,64 +176,69 @@ const FAILED: [(Generation, u64, &str); 46] = [
         "a replica without space did not hand a write to a fallback, and no other one was up",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         27_001_805,
         "a node whose join was aborted quarantined its hints",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         28_000_767,
         "a restarted member took a node back that still had records to deliver",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         28_002_624,
         "the oracle took a replica for away whose disk had just been full",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         28_004_001,
         "the oracle tried every order of unanswered appends",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         28_007_626,
         "the oracle took a collected tombstone for one that a writer had seen",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         28_009_003,
         "the oracle compared a tree before the audit had come to a damaged record",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         29_000_963,
         "the only fallback stayed with a replica that had answered after all",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         29_002_177,
         "a write that waited long for a quorum got a higher stamp than its retry",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         29_003_272,
         "verify was blamed for a strong key whose last round one replica had refused",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         29_005_504,
         "an order to drain arrived after all faults were over",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         29_010_641,
         "a replica kept a tombstone that the others had collected, and the oracle took it for replaced",
     ),
     (
-        Generation::Newest,
+        Generation::Eleventh,
         29_031_605,
-        "a fallback that refused a hint was asked again without a pause",
+        "a fallback that had left the ring was asked for a second hint, without end",
+    ),
+    (
+        Generation::Eleventh,
+        29_028_598,
+        "a reused operation id got a new stamp, and the oracle took it for the first write",
     ),
 ];
 

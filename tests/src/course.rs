@@ -68,6 +68,7 @@ pub fn run(options: Options, print: bool) -> Report {
         let pause = SECOND / 2 + world.operator.pause();
         world.queue.plan(pause, Event::Operator);
     }
+    world.list_some();
     world.plan_drain();
     world.plan_define();
     world.plan_strong();

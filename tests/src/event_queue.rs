@@ -40,6 +40,12 @@ impl<E> EventQueue<E> {
         self.events.iter().flatten()
     }
 
+    /// The number of planned events.
+    #[must_use]
+    pub fn pending(&self) -> usize {
+        self.order.len()
+    }
+
     /// The time of the next event.
     #[must_use]
     pub fn next_at(&self) -> Option<u64> {

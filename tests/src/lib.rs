@@ -26,6 +26,7 @@ pub mod history;
 pub mod kept;
 pub mod knobs;
 pub mod layout;
+mod listings;
 pub mod message_oracle;
 pub mod nemesis;
 pub mod net;

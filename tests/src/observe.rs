@@ -226,7 +226,7 @@ impl World {
         {
             self.verified = Some(Verified::clone(verified));
         }
-        if let Response::Keys(reply) = &response {
+        if let (Call::Operate, Response::Keys(reply)) = (&attempt.call, &response) {
             self.listed = Some(reply.clone());
         }
         if let Call::Queue(key, life) = attempt.call {
@@ -266,7 +266,10 @@ impl World {
                 self.judge_definition(*mark, response)?;
                 Ok(None)
             }
-            (Call::Read(_) | Call::Reuse(_), Response::Error(_))
+            (Call::List(reads), Response::Keys(page)) => {
+                self.judge_page(reads, page).map(|()| None)
+            }
+            (Call::Read(_) | Call::List(_) | Call::Reuse(_), Response::Error(_))
             | (Call::Operate | Call::Queue(..), _) => Ok(None),
             (Call::Reuse(index), Response::Written(_)) => {
                 if self.remembers_operations(self.history.op(*index).key) {
@@ -290,7 +293,7 @@ impl World {
                 self.judge_read(node, read, counted, &listing, seen.as_ref())?;
                 Ok(seen)
             }
-            (Call::Read(_) | Call::Write(_) | Call::Reuse(_), _) => {
+            (Call::Read(_) | Call::List(_) | Call::Write(_) | Call::Reuse(_), _) => {
                 let detail = format!("{:?} was answered by {response:?}", attempt.call);
                 Err(Broken::new("no phantom (P8)", self.now, detail))
             }

@@ -261,6 +261,8 @@ pub struct Options {
     pub ring_interval: Option<u64>,
     /// Mean time between two drains of nodes; none if there are none.
     pub drain_interval: Option<u64>,
+    /// Mean time between two listings of keys, in nanoseconds; none if nobody lists during faults.
+    pub listing_interval: Option<u64>,
     /// Mean time between changes of buckets; none if there are none.
     pub bucket_interval: Option<u64>,
     /// Replicas of each key.
@@ -327,11 +329,18 @@ impl Options {
             Generation::Eighth => Self::of(seed, Generation::Seventh).with_replacements(),
             Generation::Ninth => Self::of(seed, Generation::Eighth).with_promptness(),
             Generation::Tenth => Self::of(seed, Generation::Ninth).with_strong_keys(),
-            Generation::Newest => Self::of(seed, Generation::Tenth)
+            Generation::Eleventh => Self::of(seed, Generation::Tenth)
                 .with_duels()
                 .without_late_retries()
                 .with_neighbours(),
+            Generation::Newest => Self::of(seed, Generation::Eleventh).with_listings(),
         }
+    }
+
+    /// In a third of the runs, clients list keys during faults.
+    fn with_listings(mut self) -> Self {
+        self.listing_interval = *Rng::new(self.seed, 0x091f).pick(&[None, None, Some(500 * MS)]);
+        self
     }
 
     /// In half of the runs, some keys share leaves.
@@ -594,6 +603,7 @@ impl Options {
             spare: 0,
             ring_interval: None,
             drain_interval: None,
+            listing_interval: None,
             bucket_interval: None,
             replicas: 3,
             classes,

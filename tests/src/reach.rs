@@ -287,6 +287,7 @@ impl World {
             Call::Write(index) => self.history.op(*index).key,
             Call::Reuse(_)
             | Call::Operate
+            | Call::List(_)
             | Call::Define(_)
             | Call::Strong(..)
             | Call::Queue(..) => return None,

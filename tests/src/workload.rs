@@ -24,7 +24,7 @@ use crate::{
     rng::{Rng, nanos},
 };
 
-const R_DEFAULT: u8 = 2;
+pub(crate) const R_DEFAULT: u8 = 2;
 const W_DEFAULT: u8 = 2;
 const ATTEMPTS_MAX: u32 = 4;
 /// The largest value that the bucket allows.
@@ -49,6 +49,8 @@ fn neighbours_first(keys: &mut [Bytes], bucket: &str) {
 pub enum Call {
     /// A get.
     Read(Read),
+    /// A listing of keys, with what a read of each key would have to see.
+    List(Rc<[Read]>),
     /// A put or delete.
     Write(OpIndex),
     /// Another put under the operation id of this one, which was acknowledged.
@@ -610,6 +612,7 @@ impl Workload {
             Call::Operate
             | Call::Define(_)
             | Call::Reuse(_)
+            | Call::List(_)
             | Call::Strong(..)
             | Call::Queue(..) => {
                 return;

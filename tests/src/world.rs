@@ -74,6 +74,8 @@ pub enum Event {
     Operation,
     /// A client that waits for an attempt sends another to a different node.
     Again(u64),
+    /// A client lists keys.
+    List,
     /// The nemesis chooses a fault.
     Strike,
     /// A planned fault begins.
@@ -331,6 +333,7 @@ impl World {
             return;
         };
         self.now = at;
+        self.rule(bounds::in_flight(self.queue.pending(), at));
         match event {
             Event::Deliver { from, to, payload } => self.deliver(from, to, payload),
             Event::Request(attempt) => self.request(attempt),
@@ -352,6 +355,7 @@ impl World {
             }
             Event::Operator => self.operate(),
             Event::TakeBack(node, serial) => self.take_back(node, serial),
+            Event::List => self.list_some(),
             Event::Drain => self.drain_some(),
             Event::Define => self.define_some(),
             Event::Strong(client) => self.strong_operation(client),

@@ -24,12 +24,14 @@ pub enum Generation {
     Ninth,
     /// Clients of strong keys.
     Tenth,
+    /// Competing proposers, and keys that share leaves.
+    Eleventh,
     /// All classes.
     Newest,
 }
 
 impl Generation {
-    const NAMED: [(&'static str, Self); 10] = [
+    const NAMED: [(&'static str, Self); 11] = [
         ("first", Self::First),
         ("second", Self::Second),
         ("third", Self::Third),
@@ -40,6 +42,7 @@ impl Generation {
         ("eighth", Self::Eighth),
         ("ninth", Self::Ninth),
         ("tenth", Self::Tenth),
+        ("eleventh", Self::Eleventh),
     ];
 
     /// The generation of that name; none if there is none. The newest one has no name yet.

@@ -15,6 +15,18 @@ pub const SLACK: u64 = 50_000_000;
 /// The most outputs after one input. More means an endless loop.
 pub const OUTPUTS_MAX: u32 = 100_000;
 
+/// The most events that may be planned at once. More means that messages multiply.
+const EVENTS_MAX: usize = 200_000;
+
+/// Nodes cause no storm of messages. Without this check, such a run would never end.
+pub fn in_flight(events: usize, at: u64) -> Ruling {
+    if events <= EVENTS_MAX {
+        return Ok(());
+    }
+    let detail = format!("more than {EVENTS_MAX} messages and timers are pending");
+    Err(Broken::new(PROMISE, at, detail))
+}
+
 /// The size of one table or queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Level {

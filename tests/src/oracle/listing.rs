@@ -4,7 +4,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{Broken, Ruling};
+use super::{
+    Broken, Ruling,
+    session::{Read, Session},
+};
+use crate::history::{History, OpIndex, place};
 
 const PROMISE: &str = "listing (P1)";
 
@@ -19,6 +23,34 @@ pub fn compare(listed: &[Bytes], must: &BTreeSet<Bytes>, may: &BTreeSet<Bytes>, 
     let twice = listed.len() - unique.len();
     let detail = format!("a listing lacks {missing:?}, has {extra:?} too many and {twice} twice");
     Err(Broken::new(PROMISE, at, detail))
+}
+
+/// A listing leaves out the key of `read`. That is wrong if a read would have to see a value, unless
+/// a delete or an expiring value may have replaced it.
+pub fn left_out(history: &History, session: &Session, read: &Read, at: u64) -> Ruling {
+    let may_be_gone = |value: OpIndex| {
+        let least = history.op(value).stamps.iter().min();
+        history.dots[place(read.key)].values().any(|&index| {
+            let other = history.op(index);
+            let outranks = least.is_some() && least <= other.stamps.iter().max();
+            other.may_hide() && (value <= index || outranks)
+        })
+    };
+    let mut known = read
+        .front
+        .iter()
+        .chain(read.latest.iter().map(|(_, known)| known));
+    let owed =
+        known.find(|known| session.reaches(read.key, read.r, known) && !may_be_gone(known.op));
+    match owed.filter(|_| !session.is_moot(read)) {
+        Some(known) => {
+            let (key, started) = (read.key, read.started);
+            let detail =
+                format!("a listing started at {started} lacks key {key}, despite {known:?}");
+            Err(Broken::new(PROMISE, at, detail))
+        }
+        None => Ok(()),
+    }
 }
 
 /// A listing does not end.

@@ -7,7 +7,7 @@
 use quorate_core::versions::Stamp;
 
 use super::{Broken, Ruling};
-use crate::history::{History, OpIndex, Outcome, place};
+use crate::history::{History, OpIndex, Outcome, Reuse, place};
 
 const PROMISE: &str = "stamps (P1)";
 /// A write that begins so long after it was sent counts as a late one.
@@ -85,7 +85,11 @@ impl Stamps {
             );
             return Err(Broken::new(PROMISE, at, detail));
         }
-        let Some(last) = known.last.filter(|last| *last != index) else {
+        // Another write under the same id has a time of its own.
+        let Some(last) = known
+            .last
+            .filter(|last| *last != index && op.reuse == Reuse::No)
+        else {
             return Ok(());
         };
         let other = history.op(last);

@@ -657,9 +657,7 @@ impl Operation for WriteOp {
         let verdict = match answer {
             Answer::Replicated(verdict) => verdict,
             Answer::Stale => {
-                // A fallback may refuse under this very ring. Only its timer asks it again, or the two
-                // nodes would exchange messages without a pause.
-                if self.waiting.contains_key(&from) && !self.fallbacks.contains_key(&from) {
+                if self.waiting.contains_key(&from) {
                     self.send(cx, from);
                 }
                 return self.wait();

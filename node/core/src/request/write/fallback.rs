@@ -12,6 +12,7 @@ use quorate_ring::NodeId;
 
 use super::{Phase, Plan, WriteOp};
 use crate::{
+    cluster::takes_part,
     context::Cx,
     event::Event,
     message::{Message, RpcId, hint::HintMessage},
@@ -122,7 +123,9 @@ impl WriteOp {
     /// answered after all.
     fn reuse_fallback(&mut self, cx: &mut Cx<'_>) {
         let is_spare = |(holder, owner): &(&NodeId, &NodeId)| {
-            **holder != cx.cluster.me && self.hinted.contains(holder) && self.stored.contains(owner)
+            // A node that has left the ring since still delivers its hint, but takes no new one.
+            let takes_hints = **holder != cx.cluster.me && takes_part(&cx.cluster.config, **holder);
+            takes_hints && self.hinted.contains(holder) && self.stored.contains(owner)
         };
         let Some((&holder, _)) = self.fallbacks.iter().find(is_spare) else {
             return;
