@@ -304,7 +304,12 @@ fn plant_bugs(options: &Strength, table: Option<&Path>) -> ExitCode {
         verdicts.len(),
         options.seeds
     ));
-    if caught == verdicts.len() {
+    let by_tests = verdicts
+        .iter()
+        .filter(|verdict| verdict.test.is_some())
+        .count();
+    say(&format!("unit tests caught {by_tests} of the others"));
+    if caught + by_tests == verdicts.len() {
         ExitCode::SUCCESS
     } else {
         ExitCode::from(1)

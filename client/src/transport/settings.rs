@@ -23,6 +23,11 @@ const PEER_IDLE: Duration = Duration::from_secs(5);
 const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// Buffer for datagrams that have not been read; the oldest are dropped first.
 const DATAGRAM_BUFFER_BYTES: usize = 256 << 10;
+/// Packets that a peer may leave unacknowledged: fewer than the first congestion window holds.
+const PEER_UNACKNOWLEDGED_MAX: u32 = 7;
+/// How long it may do so. This bounds the stall when losses have shrunk the window below that.
+const PEER_ACK_DELAY: Duration = Duration::from_millis(5);
+
 fn common(idle: Duration) -> TransportConfig {
     let mut config = TransportConfig::default();
     let idle = IdleTimeout::try_from(idle).expect("a few seconds are a valid timeout");
@@ -55,6 +60,12 @@ pub fn client() -> TransportConfig {
 pub fn peer() -> TransportConfig {
     let mut config = common(PEER_IDLE);
     config.keep_alive_interval(Some(PEER_KEEP_ALIVE));
+    // Data flows one way on such a connection, so each acknowledgement is a packet of its own, and
+    // wakes a thread. Ask for fewer than one for every second packet.
+    let mut acks = quinn::AckFrequencyConfig::default();
+    acks.ack_eliciting_threshold(VarInt::from_u32(PEER_UNACKNOWLEDGED_MAX))
+        .max_ack_delay(Some(PEER_ACK_DELAY));
+    config.ack_frequency_config(Some(acks));
     config
 }
 

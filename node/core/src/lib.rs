@@ -34,6 +34,7 @@ mod notice;
 mod operation;
 mod options;
 mod outbox;
+mod parts;
 pub mod rebalance;
 mod replica;
 pub mod request;

@@ -282,6 +282,13 @@ impl Replica {
             return self.refuse(caller, address, "replica_keys");
         }
         let remembered = self.recent.find(&address).map(Held::Present);
+        if let (Job::Read, Some(held)) = (&job, &remembered) {
+            // Most reads end here. They wait for nothing, so they need no entry.
+            self.extend_lease(tickets);
+            return self
+                .done
+                .push_back((caller, address, Done::Read(held.clone())));
+        }
         let held = remembered.clone().unwrap_or(Held::Absent);
         let entry = Entry {
             loading: remembered.is_none(),

@@ -28,7 +28,7 @@ use crate::{
     replica::Address,
     request::{local_scan::LocalScans, status},
     sync::{
-        Mechanism,
+        anti_entropy::AntiEntropy,
         inspect::{INSPECTIONS_MAX, Inspections},
     },
 };
@@ -40,7 +40,7 @@ pub struct View<'a> {
     pub(crate) operations: &'a Operations,
     pub(crate) listings: &'a LocalScans,
     pub(crate) hints: &'a Hints,
-    pub(crate) sync: &'a dyn Mechanism,
+    pub(crate) sync: &'a AntiEntropy,
     pub(crate) inspections: &'a Inspections,
     pub(crate) gc: &'a TombstoneGc,
     pub(crate) directory: &'a Directory,
@@ -234,7 +234,7 @@ impl<'a> View<'a> {
         trees: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
         let cluster = &self.shared.cluster;
-        self.sync.audit_stored(cluster, objects, trees)
+        AntiEntropy::audit_stored(cluster, objects, trees)
     }
 
     /// Number of hints kept for others, and the bytes they count as. None while that is unknown.

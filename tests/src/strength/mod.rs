@@ -35,6 +35,8 @@ pub struct Verdict {
     pub mutant: Mutant,
     /// The result of its runs.
     pub ran: Ran,
+    /// If no seed has found it: a unit test that does.
+    pub test: Option<String>,
 }
 
 /// Why the bugs could not be tested.
@@ -84,7 +86,12 @@ pub fn strength(
     let mut verdicts = Vec::with_capacity(mutants.len());
     for mutant in mutants {
         let ran = scratch.run(Some(&mutant), options.seeds, options.jobs, TIME_MAX)?;
-        let verdict = Verdict { mutant, ran };
+        let test = if ran.caught {
+            None
+        } else {
+            scratch.failing_test(&mutant)?
+        };
+        let verdict = Verdict { mutant, ran, test };
         say(&verdict);
         verdicts.push(verdict);
     }
@@ -118,6 +125,9 @@ impl fmt::Display for Verdict {
         )?;
         if !said.is_empty() {
             write!(f, ", by {}", self.oracle())?;
+        }
+        if let Some(test) = &self.test {
+            write!(f, ", but the unit test {test} fails")?;
         }
         Ok(())
     }

@@ -71,20 +71,33 @@ impl Scratch {
         self.root.join("target")
     }
 
+    fn cargo(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new("cargo");
+        command
+            .args(arguments)
+            .args(["--locked", "--target-dir"])
+            .arg(self.target())
+            .current_dir(&self.root)
+            .env_remove("CARGO_TARGET_DIR")
+            .stdin(Stdio::null());
+        command
+    }
+
     /// Builds the simulator.
     ///
     /// # Errors
     ///
     /// If it does not compile.
     pub fn build(&self) -> Result<(), StrengthError> {
-        let output = Command::new("cargo")
-            .args(["build", "--release", "--locked", "-p", "quorate-sim"])
-            .args(["--bin", "quorate-sim", "--target-dir"])
-            .arg(self.target())
-            .current_dir(&self.root)
-            .env_remove("CARGO_TARGET_DIR")
-            .stdin(Stdio::null())
-            .output()?;
+        let build = [
+            "build",
+            "--release",
+            "-p",
+            "quorate-sim",
+            "--bin",
+            "quorate-sim",
+        ];
+        let output = self.cargo(&build).output()?;
         if output.status.success() {
             return Ok(());
         }
@@ -139,6 +152,24 @@ impl Scratch {
             ran.said = "no death of the simulator".into();
         }
         Ok(ran)
+    }
+
+    /// The name of a unit test of the core that fails with this bug, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// If the tests cannot be started.
+    pub fn failing_test(&self, bug: &Mutant) -> Result<Option<String>, StrengthError> {
+        let mut tests = self.cargo(&["test", "-p", "quorate-core", "--lib"]);
+        let output = tests.env(mutant::SWITCH, &bug.name).output()?;
+        let said = String::from_utf8_lossy(&output.stdout);
+        let failed = said
+            .lines()
+            .filter_map(|line| line.strip_suffix(" ... FAILED"))
+            .min();
+        Ok(failed
+            .and_then(|path| path.rsplit("::").next())
+            .map(str::to_owned))
     }
 }
 

@@ -47,10 +47,10 @@ fn updated(text: &str, mutants: &[Mutant], verdict: Option<&Verdict>) -> Option<
 /// The last three cells of a row.
 fn result(verdict: &Verdict) -> String {
     let ran = &verdict.ran;
-    let by = if ran.caught {
-        verdict.oracle()
-    } else {
-        "**missed**"
+    let by = match &verdict.test {
+        _ if ran.caught => verdict.oracle().to_owned(),
+        Some(test) => format!("**no seed**; the unit test `{test}`"),
+        None => "**missed**".to_owned(),
     };
     let from = match verdict.mutant.seed {
         0 => String::new(),
@@ -95,6 +95,7 @@ mod tests {
         let verdict = Verdict {
             mutant: bugs[1].clone(),
             ran,
+            test: None,
         };
         let old = "| `a` | old words | 5 | 9 s | age |\n| `b` | bb | 7 | 8 s | x |\n\
             | `gone` | - | 1 | 1 s | y |\n";

@@ -179,6 +179,24 @@ fn a_quarantine_that_was_interrupted_goes_on_after_a_restart() {
 }
 
 #[test]
+fn a_write_on_its_way_to_the_disk_does_not_count_after_a_quarantine() {
+    let (mut bench, key) = with_record();
+    bench.opinion = Some(Opinion::Refused);
+    bench.hold_disk();
+    let put = bench.put(&key, |write| {
+        write.w = Some(1);
+        write.timeout_ms = 20_000;
+    });
+    bench.pass(2_500);
+    bench.release_disk();
+    bench.adopt(&naming(&bench.config(), uuid(&bench)));
+    register(&mut bench, 2, true);
+    register(&mut bench, 3, true);
+    assert!(bench.may_acknowledge() && bench.stored(&key).is_none());
+    assert!(bench.reply(put).is_none(), "no replica has it");
+}
+
+#[test]
 fn during_a_quarantine_no_record_is_sent() {
     let (mut bench, key) = with_record();
     bench.opinion = Some(Opinion::Refused);

@@ -9,7 +9,8 @@
 //! is cheaper than strict LRU.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::VecDeque,
+    hash::{BuildHasherDefault, DefaultHasher},
     sync::Arc,
 };
 
@@ -23,8 +24,8 @@ const RECORD_BYTES: usize = 1_200;
 /// A record larger than this fraction of the cache is not cached.
 const SHARE: usize = 16;
 
-/// The key of the cache. A lookup compares many keys, and whole addresses are long and scattered in
-/// memory. If two addresses share a key, the later record replaces the earlier one.
+/// The key of the cache. Whole addresses are long, and scattered in memory.
+/// If two addresses share a key, the later record replaces the earlier one.
 type Short = (u64, Option<NodeId>);
 
 fn short(address: &Address) -> Short {
@@ -39,12 +40,16 @@ struct Kept {
     used: bool,
 }
 
+/// In a tree, every level of a lookup would miss the processor's cache.
+#[expect(clippy::disallowed_types, reason = "it is never iterated")]
+type Records = std::collections::HashMap<Short, Box<Kept>, BuildHasherDefault<DefaultHasher>>;
+
 /// The cache.
 #[derive(Debug)]
 pub(super) struct Recent {
     bytes_max: usize,
     bytes: usize,
-    records: BTreeMap<Short, Box<Kept>>,
+    records: Records,
     /// The clock's order. Contains each record once.
     hand: VecDeque<Short>,
 }
@@ -54,7 +59,7 @@ impl Recent {
         Self {
             bytes_max,
             bytes: 0,
-            records: BTreeMap::new(),
+            records: Records::with_hasher(BuildHasherDefault::new()),
             hand: VecDeque::new(),
         }
     }

@@ -10,7 +10,7 @@ use quorate_client::wire::{Condition, GetRequest, Request, Response, WriteReques
 use quorate_ring::NodeId;
 
 use crate::{
-    bench::Bench,
+    bench::{Bench, node, settled},
     message::{Message, ReplicaState, RpcId, Verdict, hint::HintMessage},
 };
 
@@ -115,6 +115,23 @@ fn a_fallback_is_used_again_if_its_replica_answers_after_all() {
     assert!(bench.reply(put).is_none(), "that is the old receipt");
     bench.durable(fallback, second);
     assert_eq!(bench.written(put).durable_on.len(), 3);
+}
+
+#[test]
+fn a_fallback_that_has_left_the_ring_gets_no_second_hint() {
+    let mut bench = Bench::new(4);
+    bench.put(&bench.key(true), |write| {
+        write.w = Some(3);
+        write.timeout_ms = 20_000;
+    });
+    bench.pass(1_500);
+    let (fallback, (first, slow)) = hints(&mut bench)[0];
+    bench.durable(fallback, first);
+    bench.durable(slow, first);
+    let others: Vec<usize> = (1..=4).filter(|other| node(*other) != fallback).collect();
+    bench.adopt(&settled(&bench.config(), &others));
+    bench.pass(5_000);
+    assert_eq!(hints(&mut bench), []);
 }
 
 #[test]
@@ -281,6 +298,14 @@ fn a_retry_is_applied_once() {
     let siblings = &bench.written(second).siblings;
     assert_eq!(siblings.len(), 1);
     assert_eq!(siblings[0].dot, dot);
+}
+
+#[test]
+fn a_retry_asks_the_other_replicas_before_it_writes() {
+    let mut bench = Bench::new(3);
+    bench.put("cart", |write| write.retry = true);
+    assert!(!fetches(&mut bench).is_empty());
+    assert!(bench.stored("cart").is_none(), "they may have applied it");
 }
 
 #[test]

@@ -220,3 +220,22 @@ impl Scrub {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bench::{address, shared};
+
+    #[test]
+    fn a_pass_is_not_over_while_damage_waits_to_be_read_again() {
+        for is_damaged in [false, true] {
+            let mut shared = shared(3);
+            let damaged = is_damaged.then(|| address(&shared.cluster, "cart"));
+            let mut scrub = Scrub::new(Instant::START);
+            scrub.begin();
+            scrub.page(1, 100, damaged.into_iter().collect());
+            scrub.round(&mut shared.cx());
+            assert_eq!(scrub.ended().is_none(), is_damaged);
+        }
+    }
+}

@@ -27,7 +27,6 @@ use self::{
     trees::Trees,
 };
 use super::{
-    Load, Mechanism,
     expiry::Expiry,
     merkle::forest::{Forest, saved::BATCH_LEAVES},
     scrub::{LOOK_TASK, Scrub},
@@ -468,27 +467,36 @@ impl AntiEntropy {
             self.scrub.round(cx);
         }
     }
-}
 
-impl Mechanism for AntiEntropy {
-    fn changed(&mut self, cx: &Cx<'_>, change: Change) {
+    /// A stored record has changed; the change is as durable as this node's writes are.
+    pub(crate) fn changed(&mut self, cx: &Cx<'_>, change: Change) {
         self.forest.changed(&change, &cx.cluster.catalogue);
     }
 
-    fn writing(&mut self, cx: &Cx<'_>, ticket: Ticket, writes: &mut Vec<Write>) {
+    /// A write is about to go to the store. The sum of its leaf is stored in the same batch.
+    pub(crate) fn writing(&mut self, cx: &Cx<'_>, ticket: Ticket, writes: &mut Vec<Write>) {
         let catalogue = &cx.cluster.catalogue;
         self.forest.writing(ticket, writes, cx.replica, catalogue);
     }
 
-    fn saved(&mut self, is_stored: bool) {
+    /// A batch of the stored trees is on disk, or was refused.
+    pub(crate) fn saved(&mut self, is_stored: bool) {
         self.forest.saved(is_stored);
     }
 
-    fn doubted(&mut self, token: u64) {
+    /// A record with this token is unreadable or suspect.
+    pub(crate) fn doubted(&mut self, token: u64) {
         self.forest.doubt(leaf_of(token));
     }
 
-    fn message(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, message: TreeMessage) {
+    /// A question or an answer of a peer.
+    pub(crate) fn message(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        message: TreeMessage,
+    ) {
         self.refresh(cx);
         match message {
             TreeMessage::Ask { .. } => self.ask(cx, from, id, &message),
@@ -512,7 +520,8 @@ impl Mechanism for AntiEntropy {
         }
     }
 
-    fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &Address, done: Done) {
+    /// The replica has completed a job of anti-entropy.
+    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &Address, done: Done) {
         if task == LOOK_TASK {
             return self.scrub.looked(cx, address, &done);
         }
@@ -537,7 +546,14 @@ impl Mechanism for AntiEntropy {
         }
     }
 
-    fn scanned(&mut self, cx: &mut Cx<'_>, ticket: Ticket, items: Found<'_>, more: bool) {
+    /// A page has been read for anti-entropy.
+    pub(crate) fn scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        ticket: Ticket,
+        items: Found<'_>,
+        more: bool,
+    ) {
         if self.forest.loads(ticket) {
             self.forest.loaded(items, more, &cx.cluster.catalogue);
             // Half of the time, however busy the node is: peers wait for this.
@@ -578,7 +594,8 @@ impl Mechanism for AntiEntropy {
         }
     }
 
-    fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
+    /// A peer is up again, and may have missed writes.
+    pub(crate) fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
         for ((_, _), pair) in self.pairs.range_mut((peer, 0)..=(peer, u8::MAX)) {
             let soon = cx.now.mono + cx.jitter(Duration::from_secs(1));
             pair.next = pair.next.min(soon);
@@ -586,7 +603,8 @@ impl Mechanism for AntiEntropy {
         }
     }
 
-    fn timeout(&mut self, cx: &mut Cx<'_>) {
+    /// Time has passed; early calls change nothing.
+    pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         if self.next_tick <= now {
             self.tick(cx);
@@ -606,7 +624,8 @@ impl Mechanism for AntiEntropy {
         }
     }
 
-    fn poll_timeout(&self) -> Instant {
+    /// When `timeout` should be called next.
+    pub(crate) fn poll_timeout(&self) -> Instant {
         let expiry = self.expiry.wakes(self.next_tick);
         let wakes = self.sessions.values().filter_map(Session::wake).min();
         let mut next = wakes.map_or(self.next_tick, |wake| wake.min(self.next_tick));
@@ -625,11 +644,13 @@ impl Mechanism for AntiEntropy {
         expiry.map_or(next, |expiry| next.min(expiry))
     }
 
-    fn pairs(&self, me: NodeId, now: Instant) -> Vec<PairReport> {
+    /// The state of synchronisation with each peer.
+    pub(crate) fn pairs(&self, me: NodeId, now: Instant) -> Vec<PairReport> {
         self.pairs_of(me, now)
     }
 
-    fn scrub(&mut self, cx: &Cx<'_>, begin: bool) -> ScrubProgress {
+    /// The progress of the scrub. `begin` starts a new pass now.
+    pub(crate) fn scrub(&mut self, cx: &Cx<'_>, begin: bool) -> ScrubProgress {
         let now = cx.now.mono;
         if begin {
             if self.scrub.wish(now) {
@@ -640,7 +661,8 @@ impl Mechanism for AntiEntropy {
         self.scrub.progress(now, self.forest.reached_millionths())
     }
 
-    fn load(&self) -> Load {
+    /// How full the tables are: name, size and maximum.
+    pub(crate) fn load(&self) -> Vec<(&'static str, usize, usize)> {
         vec![
             ("tree_sessions", self.sessions.len(), SESSIONS_MAX),
             ("tree_answers", self.answers.len(), ANSWERS_MAX),
@@ -648,23 +670,29 @@ impl Mechanism for AntiEntropy {
         ]
     }
 
-    fn behind(&self) -> (u64, Option<(NodeId, Instant)>) {
+    /// Keys known to differ from a peer. The peer whose last agreement is the oldest, and its
+    /// instant.
+    pub(crate) fn behind(&self) -> (u64, Option<(NodeId, Instant)>) {
         self.behind
     }
 
-    fn scrubbed(&self) -> Option<Instant> {
+    /// When the last pass of the scrub ended.
+    pub(crate) fn scrubbed(&self) -> Option<Instant> {
         self.scrub.ended()
     }
 
-    fn audit(&self, cluster: &Cluster, objects: &[(Bytes, Bytes)]) -> Option<String> {
+    /// Compares the trees with the records of a store, and describes a difference. None
+    /// if there is none, or if the trees are not ready for a comparison.
+    pub(crate) fn audit(&self, cluster: &Cluster, objects: &[(Bytes, Bytes)]) -> Option<String> {
         let secret = (&cluster.context_key, cluster.me);
         self.is_ready()
             .then(|| self.forest.differs(secret, objects, &cluster.catalogue))
             .flatten()
     }
 
-    fn audit_stored(
-        &self,
+    /// Describes a difference between these records and the stored trees. None
+    /// if there is none, or if the next process would not use them.
+    pub(crate) fn audit_stored(
         cluster: &Cluster,
         objects: &[(Bytes, Bytes)],
         stored: Vec<(Bytes, Bytes)>,
@@ -677,7 +705,8 @@ impl Mechanism for AntiEntropy {
             .flatten()
     }
 
-    fn is_ready(&self) -> bool {
+    /// True if the trees cover all stored records.
+    pub(crate) fn is_ready(&self) -> bool {
         self.forest.is_sure()
     }
 }

@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use crate::{
     bench::{Bench, address},
     event::Event,
+    lifecycle::incarnations::Opinion,
     storage::{Table, trees},
     trie::leaf_of,
 };
@@ -170,4 +171,19 @@ fn a_seal_counts_only_if_the_last_process_has_renewed_it() {
         "it was built from the records"
     );
     assert!(is_ready(&bench) && check(&bench));
+}
+
+#[test]
+fn a_quarantine_breaks_the_seal() {
+    let mut bench = Bench::new(3);
+    bench.put("key", |write| write.w = Some(1));
+    bench.pass(2_000);
+    assert!(check(&bench));
+    bench.opinion = Some(Opinion::Refused);
+    bench.put("another", |write| write.w = Some(1));
+    bench.hold_disk();
+    bench.pass(2_500);
+    bench.release_disk();
+    assert_eq!(bench.quarantined(), 2);
+    assert!(!check(&bench));
 }
