@@ -12,7 +12,7 @@ use quorate_ring::{NodeId, Token};
 use crate::{
     api::Surroundings,
     bench::{Bench, node, record, settled},
-    message::{Message, RpcId, Verdict, hint::HintMessage},
+    message::{Message, RpcId, Verdict, hint::HintMessage, ring::RingMessage},
     versions::{
         Clock,
         tests::sample::{minter, put},
@@ -287,4 +287,23 @@ fn without_disk_space_a_node_keeps_only_deletes_for_others() {
         bench.hear(2, Message::Hint { id: RpcId(1), body });
         assert_eq!(held(&bench), expected);
     }
+}
+
+#[test]
+fn a_node_that_has_left_the_ring_is_not_clean_while_it_keeps_a_hint() {
+    let says_clean = |mut bench: Bench| {
+        bench.adopt(&settled(&bench.config(), &[2, 3, 4, 5]));
+        bench.take(|_| Some(()));
+        bench.pass(10_000);
+        let reports = bench.take(|message| match message {
+            Message::Ring {
+                message: RingMessage::Beat(progress),
+                ..
+            } => Some(progress.clean),
+            _ => None,
+        });
+        reports.iter().any(|(_, clean)| *clean)
+    };
+    assert!(says_clean(Bench::new(5)));
+    assert!(!says_clean(keeper(&Bench::new(5).key(false)).0));
 }
