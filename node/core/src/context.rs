@@ -49,6 +49,9 @@ pub(crate) enum Origin {
 /// The reason in a refusal while copies on this node do not count yet.
 pub(crate) const UNHEARD: &str = "unheard";
 
+/// The reason in a refusal of a record that was read under an outdated write generation.
+pub(crate) const OLD_GENERATION: &str = "write_generation";
+
 /// Everything that a part of the node may use besides its own state. The cluster's facts are
 /// read-only.
 #[derive(Debug)]

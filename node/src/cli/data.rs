@@ -11,6 +11,7 @@ use serde_json::json;
 use super::{
     input::{Encoding, Source},
     output::Out,
+    record::still_exists,
     state::{self, Seen},
     words::{program, quote, show_key},
 };
@@ -507,6 +508,7 @@ fn got_lines(bucket: &str, key: &[u8], got: &Got) -> Vec<String> {
 
 impl Keys {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let bucket = client.bucket(&self.bucket).await?;
         let mut keys = client.keys(self.bucket.as_str());
         keys = keys.prefix(self.prefix.as_bytes());
         if let Some(limit) = self.limit {
@@ -517,7 +519,8 @@ impl Keys {
             let key = key?;
             out.item(|| KeyView::new(&key), || show_key(&key))?;
         }
-        out.flush()
+        out.flush()?;
+        still_exists(client, &bucket).await
     }
 }
 

@@ -35,6 +35,7 @@ use super::{
     lines::{LineFormat, Lines, Read},
     output::Out,
     progress::Progress,
+    record::still_exists,
     tally::Tally,
 };
 use crate::view::failure::Failure;
@@ -138,7 +139,16 @@ impl Import {
         });
         let worked = self.work(workers, lines, &tally).await;
         progress.end().await;
-        worked?;
+        worked.map_err(|mut failure| {
+            if let done @ 1.. = tally.done_count() {
+                failure.message = format!(
+                    "{}; at least {done} lines were imported before",
+                    failure.message
+                );
+            }
+            failure
+        })?;
+        still_exists(client, &bucket).await?;
         self.report(&tally, began.elapsed(), out)
     }
 

@@ -27,6 +27,9 @@ use crate::view::failure::Failure;
 
 /// The bytes with which some editors begin UTF-8 files.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// Empty lines that are appended to a table. The parser skips them unless a quote is still open, which it
+/// would not report by itself.
+const TABLE_END: &str = "\n\r\r\n\n\r\r\r\n";
 
 /// The format of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -181,7 +184,7 @@ impl Lines {
         if first.starts_with(BYTE_ORDER_MARK) {
             input.consume(BYTE_ORDER_MARK.len());
         }
-        let mut table = csv::Reader::from_reader(input);
+        let mut table = csv::Reader::from_reader(io::Read::chain(input, TABLE_END.as_bytes()));
         let unread = |error: csv::Error| Failure::usage(error.to_string());
         let names = table.headers().map_err(unread)?.clone();
         let field = self.field.as_deref().unwrap_or_default();
@@ -196,6 +199,9 @@ impl Lines {
         loop {
             let parsed = match table.read_record(&mut row) {
                 Ok(false) => return Ok(()),
+                Ok(true) if row.as_slice().ends_with(TABLE_END) => Err(
+                    "a quote is never closed, so the rest of the file was not imported".to_owned(),
+                ),
                 Ok(true) if row[key].is_empty() => Err(format!("column {field:?} is empty")),
                 Ok(true) => Ok((
                     Bytes::copy_from_slice(row[key].as_bytes()),

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::Write as _,
     path::Path,
     process::Stdio,
     thread::sleep,
@@ -329,4 +330,52 @@ fn an_interrupted_backup_is_continued() {
         small.ok(&["import", "import", file.to_str().unwrap()]).json["failed"],
         0
     );
+}
+
+#[test]
+fn a_restore_keeps_the_settings_of_a_bucket_and_changes_no_key_beyond_its_limits() {
+    let dev = Dev::start();
+    for value in ["a", "b", "c"] {
+        dev.ok(&["put", "default", "k", value]);
+    }
+    dev.ok(&["backup", "b"]);
+    dev.ok(&["bucket", "create", "safe", "--w", "3"]);
+    dev.ok(&["restore", "b", "--as", "safe"]);
+    assert_eq!(dev.ok(&["bucket", "show", "safe"]).json["w"], 3);
+    dev.ok(&[
+        "bucket",
+        "create",
+        "few",
+        "--siblings-max=2",
+        "--siblings-warn=1",
+    ]);
+    dev.ok(&["put", "few", "k", "precious"]);
+    let replace = ["restore", "b", "--as", "few", "--replace", "--dry-run"];
+    assert!(!dev.output(&replace).status.success());
+    assert!(!dev.output(&replace[..5]).status.success());
+    assert_eq!(dev.ok(&["get", "few", "k"]).values(), ["precious"]);
+}
+
+#[test]
+fn an_import_fails_at_an_open_quote_and_if_its_bucket_is_dropped() {
+    let dev = Dev::start();
+    let table = ["import", "default", "-", "--format=csv", "--key=id"];
+    assert!(dev.feed(&table, b"id,v\n0,\"a\n\"").status.success());
+    assert!(!dev.feed(&table, b"id,v\n1,\"a\n2,b\n").status.success());
+    assert_eq!(export(&dev, "default").len(), 1);
+
+    dev.ok(&["bucket", "create", "day"]);
+    let mut import = dev.command(&["import", "day", "-"]);
+    let mut import = import
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    import.stdin.as_ref().unwrap().write_all(b"k\tv\n").unwrap();
+    while export(&dev, "day").is_empty() {
+        assert!(import.try_wait().unwrap().is_none());
+    }
+    dev.ok(&["bucket", "drop", "day", "--yes"]);
+    dev.ok(&["bucket", "create", "day"]);
+    assert!(!import.wait().unwrap().success());
 }

@@ -12,7 +12,7 @@ use quorate_ring::NodeId;
 
 use super::targets;
 use crate::{
-    context::Cx,
+    context::{Cx, OLD_GENERATION},
     generations::slot_of,
     message::{Class, Message, RpcId, Verdict, hint::HintMessage},
     notice::{News, Notice, Outcome},
@@ -167,7 +167,7 @@ impl Operation for DeliverOp {
             // The slot was collected since the hint was read. Normally the hint is read and sent
             // again. If it was collected while this node was out of the ring, no node will ever
             // accept the hint.
-            Verdict::Overloaded(limit) if limit == "write_generation" => {
+            Verdict::Overloaded(limit) if limit == OLD_GENERATION => {
                 if !cx
                     .replica
                     .generations

@@ -5,7 +5,7 @@ use quorate_ring::NodeId;
 
 use super::Hints;
 use crate::{
-    context::{Cx, UNHEARD},
+    context::{Cx, OLD_GENERATION, UNHEARD},
     event::Event,
     hints::{
         deliver::DeliverOp,
@@ -234,7 +234,7 @@ pub(crate) fn answer_holder(
         Done::Refused(Refusal::OldGeneration) => {
             // The sender has to read the hint again before it delivers it.
             cx.tell_behind(node, address.token);
-            Verdict::Overloaded("write_generation".to_owned())
+            Verdict::Overloaded(OLD_GENERATION.to_owned())
         }
         Done::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    context::{Cx, UNHEARD},
+    context::{Cx, OLD_GENERATION, UNHEARD},
     event::Event,
     message::{BucketId, Class, Message, RpcId, Verdict},
     operation::{Answer, Operations},
@@ -73,7 +73,7 @@ pub(crate) fn stored(cx: &mut Cx<'_>, (node, id): (NodeId, RpcId), address: &Add
         // The sender has to read the record again before it resends it.
         Done::Refused(Refusal::OldGeneration) => {
             cx.tell_behind(node, address.token);
-            replicated(id, Verdict::Overloaded("write_generation".to_owned()))
+            replicated(id, Verdict::Overloaded(OLD_GENERATION.to_owned()))
         }
         Done::Refused(refusal) => {
             if refusal == Refusal::EqualDotsDiffer {

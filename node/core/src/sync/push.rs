@@ -11,7 +11,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use crate::{
-    context::Cx,
+    context::{Cx, OLD_GENERATION},
     message::{Class, RpcId, Verdict},
     notice::{News, Notice},
     operation::{Answer, Flow, Operation, Spawned},
@@ -98,6 +98,13 @@ impl Operation for PushOp {
                 self.silent.remove(&from);
             }
             Answer::Replicated(Verdict::Failed(_)) => return self.end(cx),
+            // Sending it again would not help, and the whole cleanup would wait. The next pass reads
+            // the record under the generation that the owner has told.
+            Answer::Replicated(Verdict::Overloaded(limit))
+                if limit == OLD_GENERATION && !self.dropping =>
+            {
+                return self.end(cx);
+            }
             Answer::Replicated(_)
             | Answer::Fetched { .. }
             | Answer::Forwarded(_)

@@ -197,10 +197,10 @@ fn read(folder: &Folder, pair: &Pair, damage: &mut Damage) -> Vec<(Bytes, Found)
         .is_some_and(|data| blake3::hash(data).to_string() == pair.blake3);
     let blocks = blocks(folder, pair);
     if !whole {
-        damage.files.push(pair.records_file());
+        damage.files.push(folder.at(&pair.records_file()));
     }
     if blocks.is_none() {
-        damage.files.push(pair.keys_file());
+        damage.files.push(folder.at(&pair.keys_file()));
     }
     let data = data.unwrap_or_default();
     let Some(blocks) = blocks.filter(|_| !whole) else {

@@ -12,6 +12,7 @@ use quorate_client::{
     Client,
     wire::{BucketInfo, BucketOptions, ErrorCode},
 };
+use quorate_core::cluster::buckets::DEFAULT_BUCKET;
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -25,7 +26,7 @@ use crate::{
     cli::{
         output::{Out, note},
         progress::Progress,
-        record::{Apply, Outcome, Policy, Record},
+        record::{Apply, Outcome, Policy, Record, still_exists},
         tally::Tally,
         words::show_key,
     },
@@ -148,6 +149,11 @@ impl Restore {
             if let Some(bucket) = bucket {
                 reachable(bucket, members)?;
                 self.check(client, part, bucket).await?;
+            } else if usize::from(part.settings.n) < members.min(3) {
+                note(&format!(
+                    "bucket {name} gets only n={}, as in the backup; for more replicas, create it first",
+                    part.settings.n
+                ));
             }
             goals.push(Goal {
                 part,
@@ -198,12 +204,16 @@ impl Restore {
         goal: &Goal<'_>,
     ) -> Result<Option<Arc<Apply>>, Failure> {
         let settings = &goal.part.settings;
+        let is_plain = !(self.merge || self.replace || self.dry_run);
+        let is_default = goal.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
         let bucket = match &goal.bucket {
             None if self.dry_run => return Ok(None),
             None => create(client, goal.name, settings).await?,
-            // A bucket that is in use keeps its settings.
-            Some(bucket) if self.merge || self.replace || self.dry_run => bucket.clone(),
-            Some(bucket) if bucket.n == settings.n => {
+            // Every cluster begins with this bucket. The settings of all others were somebody's choice.
+            Some(bucket) if is_plain && is_default && bucket.n == settings.n => {
+                note(&format!(
+                    "bucket {DEFAULT_BUCKET} gets the settings of the backup"
+                ));
                 let changes = BucketOptions {
                     n: None,
                     mode: None,
@@ -269,6 +279,9 @@ impl Restore {
         }
         while let Some(written) = writes.join_next().await {
             counts.take(written, sum)?;
+        }
+        if let Some(apply) = &apply {
+            still_exists(&apply.client, &apply.bucket).await?;
         }
         sum.take(damage.into_inner());
         sum.unreadable(goal.part);

@@ -94,6 +94,7 @@ impl Apply {
         let mut tries = Tries::new(tally, self.patience);
         // Most keys have no value yet, so a write with that condition saves a read.
         if !self.dry_run
+            && self.check_limits(record).is_ok()
             && let [first, others @ ..] = &record.siblings[..]
             && self.begin(record, first, &mut tries).await?
         {
@@ -111,6 +112,7 @@ impl Apply {
                 _ if self.policy == Policy::Keep => return Ok(Outcome::Kept),
                 _ => Outcome::Replaced,
             };
+            self.check_limits(record)?;
             if self.dry_run {
                 return Ok(outcome);
             }
@@ -124,6 +126,25 @@ impl Apply {
                 return Ok(outcome);
             }
         }
+    }
+
+    /// Refuses a record beyond the bucket's limits. The nodes would refuse only a later sibling, after
+    /// the first one has replaced the key's values.
+    fn check_limits(&self, record: &Record) -> Result<(), Failure> {
+        let sizes = record.siblings.iter().map(|sibling| sibling.value.len());
+        let (count, largest) = (sizes.len(), sizes.max().unwrap_or(0));
+        let (code, option, needed) = if (self.bucket.siblings_max.max(1) as usize) < count {
+            (ErrorCode::TooManySiblings, "siblings-max", count)
+        } else if (self.bucket.value_bytes_max as usize) < largest {
+            (ErrorCode::InvalidArgument, "value-bytes-max", largest)
+        } else {
+            return Ok(());
+        };
+        let name = &self.bucket.name;
+        let message = format!(
+            "the key was not changed; it needs: quorate bucket set {name} --{option} {needed}"
+        );
+        Err(Failure::new(code, message))
     }
 
     /// A new id for a write of this record.

@@ -249,7 +249,7 @@ pub(crate) async fn still_exists(client: &Client, bucket: &BucketInfo) -> Result
         return Ok(());
     }
     let message = format!(
-        "bucket {} was dropped and created again while it was read",
+        "bucket {} was dropped and created again meanwhile; repeat the command",
         bucket.name
     );
     Err(Failure::new(ErrorCode::UnknownBucket, message))

@@ -6,6 +6,7 @@ use quorate_ring::Token;
 use super::*;
 use crate::{
     bench::moving,
+    context::OLD_GENERATION,
     message::{Verdict, ring::Item},
     storage::format::object_key,
     sync::merkle::hash::Hasher,
@@ -233,8 +234,8 @@ fn a_message_from_a_later_configuration_waits_until_that_is_known() {
     assert_eq!(acknowledged(&mut bench), Some(true));
 }
 
-#[test]
-fn a_former_owner_deletes_a_record_when_all_owners_have_it() {
+/// A node that has just ceased to own the key that it holds.
+fn former_owner() -> (Bench, String) {
     let mut bench = Bench::new(3);
     let config = settled(&bench.config(), &[1, 2, 3, 4]);
     let key = bench.key_with(|address, _| {
@@ -245,6 +246,25 @@ fn a_former_owner_deletes_a_record_when_all_owners_have_it() {
     bench.written(put);
     bench.copies();
     bench.adopt(&config);
+    (bench, key)
+}
+
+#[test]
+fn a_cleanup_does_not_wait_for_a_record_of_an_old_generation() {
+    let (mut bench, _) = former_owner();
+    let (owner, id) = bench.copies()[0];
+    let verdict = Verdict::Overloaded(OLD_GENERATION.to_owned());
+    bench.answer(owner, Message::Replicated { id, verdict });
+    bench.pass(3_000);
+    assert!(
+        bench.copies().iter().any(|(_, new)| *new != id),
+        "it is read again"
+    );
+}
+
+#[test]
+fn a_former_owner_deletes_a_record_when_all_owners_have_it() {
+    let (mut bench, key) = former_owner();
     let mut pushed = bench.copies();
     assert_eq!(pushed.len(), 3);
     let last = pushed.pop().expect("there are three");
