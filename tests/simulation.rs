@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 47] = [
+const FAILED: [(Generation, u64, &str); 48] = [
     (
         Generation::First,
         1000,
@@ -239,6 +239,11 @@ const FAILED: [(Generation, u64, &str); 47] = [
         Generation::Eleventh,
         29_028_598,
         "a reused operation id got a new stamp, and the oracle took it for the first write",
+    ),
+    (
+        Generation::Newest,
+        30_004_656,
+        "a strong read hid a value that had expired while the owners agreed on it",
     ),
 ];
 

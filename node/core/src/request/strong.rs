@@ -73,7 +73,11 @@ fn got(
     state: &Container,
     (asked, answered): (usize, usize),
 ) -> GetReply {
-    let live = state.live_values(cx.time_ms());
+    // The value may have expired while the owners agreed. It is gone only when they have agreed on that,
+    // or a later read could show it again.
+    let live = state
+        .siblings()
+        .filter(|(_, sibling)| sibling.value.is_some());
     let number = state.strong().map_or(0, |strong| strong.version);
     let count = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     GetReply {
