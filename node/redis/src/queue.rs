@@ -214,7 +214,9 @@ impl<W> Queue<W> {
     ) -> Option<Request> {
         let mut entry = base.entry;
         entry.changed = false;
-        if entry.expires_at_ms.is_some_and(|at| at <= env.now_ms) {
+        // A read has shown what the owners agree on. If this node hid it by its own clock, another node
+        // could show it again. Otherwise, the condition of the write checks the guess.
+        if !was_read && entry.expires_at_ms.is_some_and(|at| at <= env.now_ms) {
             entry = Entry::default();
         }
         let mut answers = Vec::with_capacity(jobs.len());

@@ -142,6 +142,19 @@ fn a_value_that_is_too_large_fails_no_other_command() {
 }
 
 #[test]
+fn the_owners_decide_when_a_value_has_expired() {
+    let get = |expires_at_ms| {
+        let mut register = Register {
+            value: Some("v".into()),
+            expires_at_ms,
+            version: 1,
+        };
+        run(&mut register, &["get k"])
+    };
+    assert_eq!(get(Some(999)), get(None), "this node's clock may be ahead");
+}
+
+#[test]
 fn a_value_with_a_valid_expiry_is_written_without_a_read() {
     let mut register = Register::default();
     for command in ["set k a EX 10", "psetex k 10 a", "setex k 1099511627775 a"] {

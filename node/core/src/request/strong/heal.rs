@@ -166,3 +166,33 @@ impl Operation for HealOp {
         self.rpc
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{
+        bench::{Bench, address, node, record},
+        message::RpcId,
+    };
+
+    #[test]
+    fn a_record_is_healed_only_when_all_other_owners_have_promised() {
+        let mut bench = Bench::new(3);
+        bench.plant("lock", Bytes::from_static(b"rotten"));
+        bench.get("lock", 1);
+        let cx = &mut bench.node.shared.cx();
+        let (key, address) = (cx.out.op_key(), address(cx.cluster, "lock"));
+        let record = record(address.bucket, "lock", Container::new());
+        let mut heal = HealOp::start(cx, key, address).expect("the damage is known");
+        for (owner, is_over) in [(2, false), (2, false), (3, true)] {
+            let body = StrongMessage::Promised {
+                record: record.clone(),
+                generation: 0,
+            };
+            let promise = Answer::Other(Box::new(Message::Strong { id: RpcId(0), body }));
+            assert_eq!(heal.answer(cx, node(owner), promise) == Flow::Over, is_over);
+        }
+    }
+}
