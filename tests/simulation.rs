@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 48] = [
+const FAILED: [(Generation, u64, &str); 51] = [
     (
         Generation::First,
         1000,
@@ -244,6 +244,21 @@ const FAILED: [(Generation, u64, &str); 48] = [
         Generation::Newest,
         30_004_656,
         "a strong read hid a value that had expired while the owners agreed on it",
+    ),
+    (
+        Generation::Newest,
+        30_019_553,
+        "a read that began again counted the repair with its previous result",
+    ),
+    (
+        Generation::Newest,
+        30_022_667,
+        "new owners of a collected strong key began its versions at 1",
+    ),
+    (
+        Generation::Newest,
+        30_011_153,
+        "a promise rotted, and no other replica knew its key",
     ),
 ];
 

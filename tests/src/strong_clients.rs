@@ -8,7 +8,10 @@ use quorate_client::wire::{
     Condition, ErrorCode, GetRequest, Request, Response, Update, WriteRequest,
 };
 
-use quorate_core::message::{BucketId, Message};
+use quorate_core::{
+    message::{BucketId, Message},
+    storage::{Table, format},
+};
 
 use crate::{
     clock::unix_ms,
@@ -72,6 +75,8 @@ pub struct StrongClients {
     bucket: Option<BucketId>,
     /// Nodes on whose disks strong keys were damaged.
     pub(crate) harmed: BTreeSet<usize>,
+    /// The node that takes all requests, instead of a random one.
+    target: Option<usize>,
     rng: Rng,
     delays: Rng,
     /// The nodes that hear of votes late, one bit each, and until when.
@@ -96,6 +101,7 @@ impl StrongClients {
             options: strong,
             bucket,
             harmed: BTreeSet::new(),
+            target: None,
             rng: Rng::new(options.seed, 0x5317),
             delays: Rng::new(options.seed, 0x5318),
             deaf: 0,
@@ -339,6 +345,7 @@ impl World {
 
     fn strong_attempt(&mut self, client: usize) {
         let target = self.strong.rng.index(self.processes.len());
+        let target = self.strong.target.unwrap_or(target);
         let Some(open) = &mut self.strong.open[client] else {
             return;
         };
@@ -479,13 +486,7 @@ impl World {
                     }
                     // An order to drain may have arrived late.
                     self.let_back();
-                    self.strong_begin(0, key, deed.clone());
-                    for _ in 0..400 {
-                        if self.strong.open[0].is_none() || self.broken.is_some() {
-                            break;
-                        }
-                        self.run_until(self.now + 20_000_000);
-                    }
+                    self.strong_alone(key, deed.clone());
                 }
                 if self.broken.is_none() && self.strong.answered == before {
                     let detail = format!("strong key {key} does not answer after all faults");
@@ -493,6 +494,45 @@ impl World {
                 }
             }
         }
+        self.read_unlisted();
         Ok(())
+    }
+
+    /// Reads each key of which no owner has a version, on the owner that cannot list its records. A
+    /// promise may have rotted there, and no comparison can tell that node the name of the key.
+    fn read_unlisted(&mut self) {
+        for node in self.strong.harmed.clone() {
+            if self.processes[node].disk.objects().is_some() {
+                continue;
+            }
+            self.strong.target = Some(node);
+            for key in 0..self.strong.registers.len() {
+                let (owners, stored) = self.layout.strong_place(&name(key), self.options.replicas);
+                let has_version = |owner: &usize| {
+                    let bytes = self.processes[*owner].disk.synced(Table::Objects, &stored);
+                    let decode = |(bytes, bucket): (Bytes, BucketId)| {
+                        format::decode(bucket.0, &name(key), &bytes).ok()
+                    };
+                    let record = bytes.zip(self.layout.strong).and_then(decode);
+                    *owner != node
+                        && record.is_some_and(|record| !record.container.clock().is_empty())
+                };
+                if owners[key % owners.len()] == node && !owners.iter().any(has_version) {
+                    self.strong_alone(key, Deed::Get);
+                }
+            }
+        }
+        self.strong.target = None;
+    }
+
+    /// Runs one operation until it ends, or for eight seconds.
+    fn strong_alone(&mut self, key: usize, deed: Deed) {
+        self.strong_begin(0, key, deed);
+        for _ in 0..400 {
+            if self.strong.open[0].is_none() || self.broken.is_some() {
+                break;
+            }
+            self.run_until(self.now + 20_000_000);
+        }
     }
 }

@@ -265,6 +265,14 @@ impl Bench {
         self.held = Some(VecDeque::new());
     }
 
+    /// Reports the oldest write or scan that was held as complete.
+    pub(crate) fn release_one(&mut self) {
+        let oldest = self.held.as_mut().and_then(VecDeque::pop_front);
+        self.node
+            .handle_completion(self.now, oldest.expect("something is held"));
+        self.settle();
+    }
+
     /// Reports what was held as complete, and the rest at once.
     pub(crate) fn release_disk(&mut self) {
         for completion in self.held.take().into_iter().flatten() {
@@ -310,6 +318,7 @@ impl Bench {
                     next: Bytes::new(),
                     error: None,
                     share: 0,
+                    generations: Vec::new(),
                 };
                 requested.push((from, tokens));
                 self.answer(from, Message::Ring { id, message });

@@ -214,7 +214,7 @@ impl Import {
 
     fn report(&self, tally: &Tally, took: Duration, out: &mut Out) -> Result<u8, Failure> {
         let (imported, failed) = (tally.done_count(), tally.failed_count());
-        let replaced = tally.replaced_count();
+        let (replaced, expired) = (tally.replaced_count(), tally.expired_count());
         let failures = tally.failures();
         let exit = failures
             .first()
@@ -229,7 +229,7 @@ impl Import {
             .collect();
         let json = json!({
             "bucket": self.bucket, "imported": imported, "failed": failed, "replaced": replaced,
-            "seconds": (took.as_secs_f64() * 1e3).round() / 1e3, "errors": errors,
+            "expired": expired, "seconds": (took.as_secs_f64() * 1e3).round() / 1e3, "errors": errors,
         });
         out.answer(json, || {
             let mut text = vec![format!(
@@ -239,6 +239,11 @@ impl Import {
             if replaced != 0 {
                 text.push(format!(
                     "  {replaced} of them replaced an earlier line with the same key"
+                ));
+            }
+            if expired != 0 {
+                text.push(format!(
+                    "  {expired} of them had expired, and changed nothing"
                 ));
             }
             text.extend(

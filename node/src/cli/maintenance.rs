@@ -91,7 +91,7 @@ impl Sum {
         for node in &self.unlisted {
             lines.push(format!(
                 "the store of {node} is so damaged that its keys cannot be listed: run quorate \
-                 repair"
+                 repair; if that does not help, start {node} with an empty data directory"
             ));
         }
         if 0 < self.differences {

@@ -27,6 +27,8 @@ pub(crate) struct Tally {
     done: AtomicU64,
     /// The imported lines whose key had an earlier line.
     replaced: AtomicU64,
+    /// The imported lines whose values had all expired.
+    expired: AtomicU64,
     failed: AtomicU64,
     /// The first failures, each with the number of its line.
     failures: Mutex<Vec<(u64, Failure)>>,
@@ -45,6 +47,10 @@ impl Tally {
 
     pub(crate) fn replaced_count(&self) -> u64 {
         self.replaced.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn expired_count(&self) -> u64 {
+        self.expired.load(Ordering::Relaxed)
     }
 
     pub(crate) fn failures(&self) -> Vec<(u64, Failure)> {
@@ -70,6 +76,10 @@ impl Tally {
 
     pub(crate) fn replaced(&self) {
         self.replaced.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn expired(&self) {
+        self.expired.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn failed(&self, line: u64, failure: &Failure) {

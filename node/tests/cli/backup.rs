@@ -132,6 +132,10 @@ fn values_that_have_expired_since_replace_nothing() {
     dev.ok(&["put", "default", "session", "new"]);
     let restored = dev.ok(&["restore", "b", "--replace"]).json;
     assert_eq!(restored["buckets"][0]["expired"], 1);
+    assert_eq!(
+        dev.ok(&["import", "default", "b/default.1.jsonl.gz"]).json["expired"],
+        1
+    );
     assert_eq!(dev.ok(&["get", "default", "session"]).values(), ["new"]);
 }
 
@@ -177,18 +181,26 @@ fn a_bucket_that_is_dropped_during_a_backup_is_not_mixed_with_its_successor() {
     let dev = Dev::start();
     dev.ok(&["bucket", "create", "day", "--mode", "lww"]);
     dev.ok(&["put", "day", "old", "v"]);
-    for name in ["gone", "anew", "cut"] {
+    for name in ["gone", "named", "anew", "cut", "flipped"] {
         // As if it had been interrupted after its first file.
         dev.ok(&["backup", name, "--bucket", "day"]);
         let mut manifest = dev.ok(&["backup", "show", name]).json;
         manifest["buckets"][0]["next"] = json!({"cursor": "", "key": ""});
+        manifest["ended"] = json!(null);
         let folder = dev.dir.path().join(name);
         fs::remove_file(folder.join("backup.json")).unwrap();
         fs::write(folder.join("unfinished.json"), manifest.to_string()).unwrap();
     }
     fs::write(dev.dir.path().join("cut/day.1.jsonl.gz"), "").unwrap();
     dev.refused(1, "internal", &["backup", "cut"]);
+    let file = dev.dir.path().join("flipped/day.1.jsonl.gz");
+    let mut bytes = fs::read(&file).unwrap();
+    bytes[20] ^= 1;
+    fs::write(file, bytes).unwrap();
+    dev.refused(1, "internal", &["backup", "flipped"]);
     dev.ok(&["bucket", "drop", "day", "--yes"]);
+    let named = dev.run(&["backup", "named", "--bucket", "day"]);
+    assert_eq!(named.json["error"]["code"], "unknown_bucket");
     assert_eq!(dev.ok(&["backup", "gone"]).json["keys"], 0);
     dev.ok(&["bucket", "create", "day"]);
     dev.ok(&["put", "day", "new", "v"]);
@@ -339,6 +351,11 @@ fn a_restore_keeps_the_settings_of_a_bucket_and_changes_no_key_beyond_its_limits
         dev.ok(&["put", "default", "k", value]);
     }
     dev.ok(&["backup", "b"]);
+    dev.refused(
+        2,
+        "invalid_argument",
+        &["restore", "b", "--as", "no name", "--dry-run"],
+    );
     dev.ok(&["bucket", "create", "safe", "--w", "3"]);
     dev.ok(&["restore", "b", "--as", "safe"]);
     assert_eq!(dev.ok(&["bucket", "show", "safe"]).json["w"], 3);

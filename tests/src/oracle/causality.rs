@@ -50,7 +50,10 @@ pub fn listed(history: &History, listing: &Listing) -> Ruling {
             continue;
         };
         for &other in &listing.ops {
-            if other != index && history.replaces(seen, other) {
+            if other != index
+                && history.replaces(seen, other)
+                && !history.may_be_forgotten(other, listing.at)
+            {
                 let key = listing.key;
                 let detail = format!("key {key} lists {other:?} beside {index:?}, which saw it");
                 return Err(Broken::new(PROMISE, listing.at, detail));

@@ -268,19 +268,33 @@ impl Register {
 
     /// Searches for an order of the operations that explains all answers.
     pub fn judge(&self) -> Ruling {
-        let mut seen = BTreeSet::new();
+        // For each prefix without its unanswered operations: the sets of them that it was tried with.
+        let mut seen: BTreeMap<Prefix, Vec<Vec<u32>>> = BTreeMap::new();
+        let mut count = 0;
         let mut stack = vec![Prefix::default()];
-        while let Some(prefix) = stack.pop().filter(|_| seen.len() < STATES_MAX) {
+        while let Some(prefix) = stack.pop().filter(|_| count < STATES_MAX) {
             let Some(answer) = self.answers.get(prefix.explained) else {
                 return Ok(());
             };
-            if seen.insert(prefix.clone()) {
+            let mut answered = prefix.clone();
+            let used = answered
+                .early
+                .extract_if(.., |op| !self.told.contains_key(op));
+            let used: Vec<u32> = used.collect();
+            let tried = seen.entry(answered).or_default();
+            // An unanswered operation need never take effect, so using up more of them gains nothing.
+            if !tried
+                .iter()
+                .any(|fewer| fewer.iter().all(|op| used.contains(op)))
+            {
+                tried.push(used);
+                count += 1;
                 self.extend(prefix, answer, &mut stack);
             }
         }
-        let longest = seen.last().expect("the empty prefix is there");
+        let (longest, _) = seen.last_key_value().expect("the empty prefix is there");
         let Answer { op, at, .. } = self.answers[longest.explained];
-        let (deed, told, count) = (&self.deeds[&op], &self.told[&op], seen.len());
+        let (deed, told) = (&self.deeds[&op], &self.told[&op]);
         let detail = format!(
             "operation {op} ({deed:?}) was answered {told:?}, which none of {count} states explains; \
              possible before: {longest:?}"

@@ -170,6 +170,9 @@ pub enum RingMessage {
         /// receiver paces its transfers accordingly. Zero if unknown.
         #[serde(default, skip_serializing_if = "is_default")]
         share: u32,
+        /// The sender's write generations in the range, by slot, unless they are zero.
+        #[serde(default, skip_serializing_if = "is_default")]
+        generations: Vec<(u8, u64)>,
     },
 }
 

@@ -119,6 +119,7 @@ impl RingChange {
                 next,
                 error,
                 share: 0,
+                generations: Vec::new(),
             };
             return cx.send_ring(from, id, page);
         }
@@ -127,6 +128,7 @@ impl RingChange {
             to: from,
             id,
             after,
+            slots: slot_of(first)..=slot_of(last),
             held: held.into_iter().collect(),
             generations: cx.replica.generations.clone(),
         };
@@ -157,6 +159,7 @@ fn send_page(
         to,
         id,
         after,
+        slots,
         held,
         generations,
     } = serving;
@@ -183,6 +186,10 @@ fn send_page(
         next,
         error,
         share: cx.governor.lend(),
+        generations: slots
+            .map(|slot| (slot, generations.of(slot)))
+            .filter(|(_, generation)| *generation != 0)
+            .collect(),
     };
     let message = crate::message::Message::Ring { id, message: page };
     cx.out.send(to, crate::message::Class::Bulk, message);

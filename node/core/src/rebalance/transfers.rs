@@ -5,6 +5,7 @@ use crate::rebalance::stored::StoredRing;
 use bytes::BufMut as _;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
     time::Duration,
 };
 
@@ -25,6 +26,8 @@ pub(crate) struct Serving {
     pub(crate) to: NodeId,
     pub(crate) id: RpcId,
     pub(crate) after: Bytes,
+    /// The slots that the range touches.
+    pub(crate) slots: RangeInclusive<u8>,
     /// Hashes of records that the new owner already holds.
     pub(crate) held: BTreeSet<u64>,
     /// The write generations at the time of the request.

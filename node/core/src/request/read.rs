@@ -138,6 +138,10 @@ pub(crate) struct ReadOp {
     damage: Option<DamageId>,
     /// The local write generation when the first replica was asked.
     generation: u64,
+    /// Repairs of the local record that are not stored yet.
+    own_repairs: u32,
+    /// How many of them began before the last restart, and so carry an older result.
+    outdated_repairs: u32,
 }
 
 impl ReadOp {
@@ -239,6 +243,8 @@ impl ReadOp {
             own_suspect: false,
             damage: None,
             generation,
+            own_repairs: 0,
+            outdated_repairs: 0,
         };
         op.damage = cx.replica.damage(&op.address);
         op.own_suspect = op.is_recovery();
@@ -476,6 +482,9 @@ impl ReadOp {
 
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.generation = cx.replica.generation(self.address.token);
+        // A repair with the previous result does not make its replica a holder of the next one.
+        cx.repairs.stop_waiting(self.key);
+        self.outdated_repairs = self.own_repairs;
         self.asked.clear();
         self.phase = Phase::Gathering;
         self.own_suspect = self.is_recovery();
@@ -601,7 +610,7 @@ impl Operation for ReadOp {
                 Phase::Gathering => self.failed(cx, cx.cluster.me),
                 Phase::Repairing { .. } => self.not_repaired(cx, cx.cluster.me, refusal.name()),
             },
-            Notice::Local(Done::Stored { .. }) => self.repaired(cx, cx.cluster.me),
+            Notice::Local(Done::Stored { .. }) => self.repaired_here(cx),
             Notice::Repaired(Repaired { replica, refusal }) => match refusal {
                 None => self.repaired(cx, replica),
                 Some(why) => self.not_repaired(cx, replica, why),

@@ -183,6 +183,13 @@ impl Repairs {
         }
     }
 
+    /// The operation is no longer notified of the repairs that it has started.
+    pub(crate) fn stop_waiting(&mut self, op: OpKey) {
+        for repair in self.running.values_mut() {
+            repair.waiting.retain(|waiter| *waiter != op);
+        }
+    }
+
     /// Drops the repairs of a slot: their records were read before its write generation rose.
     pub(crate) fn forget(&mut self, slot: u8) {
         let old = |(address, _): &(Address, NodeId), _: &mut Repair| slot_of(address.token) == slot;

@@ -10,8 +10,9 @@ use quorate_client::wire::{Condition, GetRequest, Request, Response, WriteReques
 use quorate_ring::NodeId;
 
 use crate::{
-    bench::{Bench, node, settled},
+    bench::{Bench, node, record, settled},
     message::{Message, ReplicaState, RpcId, Verdict, hint::HintMessage},
+    versions::tests::sample::{minter, put},
 };
 
 /// Takes the questions for a record that the node has sent, without those that only measure the
@@ -234,6 +235,28 @@ fn a_majority_read_repairs_before_it_answers() {
         bench.got(get).siblings[0].value.as_deref(),
         Some(&b"newer"[..])
     );
+}
+
+#[test]
+fn a_read_that_begins_again_does_not_count_the_repair_with_its_previous_result() {
+    let mut bench = Bench::new(3);
+    let key = bench.key(true);
+    let get = bench.get(&key, 2);
+    let (from, id) = fetches(&mut bench)[0];
+    bench.hold_disk();
+    bench.adopt(&settled(&bench.config(), &[1, 2, 3]));
+    let first = put(None, &mut minter(9), 1, &[], Some("first"));
+    let second = put(Some(&first), &mut minter(8), 2, &[], Some("second"));
+    let bucket = bench.place(&key).bucket;
+    let state = |container| ReplicaState::Present(record(bucket, &key, container));
+    bench.answer(from, fetched(id, state(first)));
+    bench.release_one(); // The new ring: the read begins again.
+    let (from, id) = fetches(&mut bench)[0];
+    bench.answer(from, fetched(id, state(second)));
+    bench.release_one(); // The first repair.
+    assert!(bench.reply(get).is_none());
+    bench.release_disk();
+    assert_eq!(bench.got(get).siblings.len(), 2);
 }
 
 #[test]

@@ -7,6 +7,9 @@
 //! durable here; a lost or refused page is requested again. Between pages, the transfer pauses as
 //! the governors of both nodes require. The local governor alone is not enough: a new owner may
 //! have no clients yet, and would pull as fast as it can.
+//!
+//! The new owner also adopts the write generations of the source. They are all that is left of
+//! collected keys: the versions of a strong key that is created again begin above them.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -20,6 +23,7 @@ use crate::{
     governor::{SHARE_ALL, Work},
     message::{
         Class, Message, RpcId,
+        gc::GcMessage,
         ring::{Item, RingMessage},
     },
     notice::{News, Notice},
@@ -61,6 +65,8 @@ enum Step {
     Resting,
     /// All pages are merged. The transfer ends after a pause, which delays the next one.
     Ending,
+    /// The write generations of the source are being stored.
+    Adopting,
 }
 
 #[derive(Debug)]
@@ -73,6 +79,8 @@ pub(crate) struct PullOp {
     held: Vec<u64>,
     /// Records of the page that are not being merged yet.
     items: VecDeque<Item>,
+    /// The write generations of the source, by slot.
+    generations: Vec<(u8, u64)>,
     outstanding: usize,
     refused: bool,
     /// True if neither node had records of the page.
@@ -93,6 +101,7 @@ impl PullOp {
             step: Step::Comparing,
             held: Vec::new(),
             items: VecDeque::new(),
+            generations: Vec::new(),
             outstanding: 0,
             refused: false,
             empty: true,
@@ -197,9 +206,28 @@ impl PullOp {
         self.wait()
     }
 
-    fn end(&self, cx: &mut Cx<'_>) -> Flow {
+    /// Ends the transfer once the generations of the source are in force here.
+    fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.is_behind(cx) {
+            for &(slot, generation) in &self.generations {
+                let body = GcMessage::Behind { slot, generation };
+                cx.out.send(
+                    cx.cluster.me,
+                    Class::Bulk,
+                    Message::Gc { id: RpcId(0), body },
+                );
+            }
+            self.rest(cx, REST_MAX * 5);
+            self.step = Step::Adopting;
+            return self.wait();
+        }
         cx.out.tell(News::Pulled(self.key));
         Flow::Over
+    }
+
+    fn is_behind(&self, cx: &Cx<'_>) -> bool {
+        let mut theirs = self.generations.iter();
+        theirs.any(|(slot, generation)| cx.replica.generations.of(*slot) < *generation)
     }
 
     fn rest(&mut self, cx: &Cx<'_>, pause: Duration) {
@@ -212,6 +240,13 @@ impl Operation for PullOp {
     /// A transfer belongs to one epoch. The node starts another one if it is still needed.
     fn replan(&mut self, _: &mut Cx<'_>) -> Flow {
         Flow::Over
+    }
+
+    fn refresh(&mut self, cx: &mut Cx<'_>, _: u8) -> Flow {
+        if self.step == Step::Adopting && !self.is_behind(cx) {
+            return self.end(cx);
+        }
+        self.wait()
     }
 
     fn wait(&self) -> Flow {
@@ -257,6 +292,7 @@ impl Operation for PullOp {
                     next,
                     error,
                     share,
+                    generations,
                 },
             ..
         } = *message
@@ -281,6 +317,7 @@ impl Operation for PullOp {
         }
         self.empty = items.is_empty() && self.held.is_empty();
         self.items = items.into();
+        self.generations = generations;
         cx.out.tell(News::Received(bytes));
         self.merge_some(cx);
         self.check(cx)
@@ -289,7 +326,7 @@ impl Operation for PullOp {
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.again <= cx.now.mono {
             match self.step {
-                Step::Ending => return self.end(cx),
+                Step::Ending | Step::Adopting => return self.end(cx),
                 Step::Asking => self.ask(cx),
                 Step::Comparing | Step::Resting => self.compare(cx),
                 Step::Merging(_) => {}

@@ -144,6 +144,15 @@ impl Backup {
             failure.advice = Some(again);
             failure
         })?;
+        if let Some(name) = self
+            .bucket
+            .iter()
+            .find(|name| manifest.part(name).is_none())
+        {
+            let message =
+                format!("the backup is finished without bucket {name}, which was dropped");
+            return Err(Failure::new(ErrorCode::UnknownBucket, message));
+        }
         report(&manifest, began, target.display(), out)
     }
 

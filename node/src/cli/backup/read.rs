@@ -131,10 +131,17 @@ impl Chain {
 }
 
 /// Checks that a backup can be built on: its keys can be read, and no file is missing or truncated.
+/// The records of an unfinished backup are read as well, because they become part of the result.
 pub(super) fn check(folder: &Folder, manifest: &Manifest, advice: &str) -> Result<(), Failure> {
     for pair in manifest.buckets.iter().flat_map(|part| &part.files) {
         let records = pair.records_file();
-        let damaged = if folder.size(&records)? != Some(pair.bytes) {
+        let is_whole = if manifest.ended.is_some() {
+            folder.size(&records)? == Some(pair.bytes)
+        } else {
+            let data = folder.read(&records)?;
+            data.is_some_and(|data| blake3::hash(&data).to_string() == pair.blake3)
+        };
+        let damaged = if !is_whole {
             records
         } else if blocks(folder, pair).is_none() {
             pair.keys_file()

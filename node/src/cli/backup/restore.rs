@@ -12,7 +12,7 @@ use quorate_client::{
     Client,
     wire::{BucketInfo, BucketOptions, ErrorCode},
 };
-use quorate_core::cluster::buckets::DEFAULT_BUCKET;
+use quorate_core::cluster::buckets::{DEFAULT_BUCKET, check_name};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -145,6 +145,7 @@ impl Restore {
         let mut goals = Vec::new();
         for part in parts {
             let name = self.name.as_ref().unwrap_or(&part.settings.name);
+            check_name(name)?;
             let bucket = existing.iter().find(|bucket| bucket.name == *name);
             if let Some(bucket) = bucket {
                 reachable(bucket, members)?;
@@ -178,12 +179,18 @@ impl Restore {
                 part.settings.mode
             )));
         }
-        if self.merge || self.replace || self.dry_run {
+        if self.merge || self.replace {
             return Ok(());
         }
         let mut keys = client.keys(name.as_str()).limit(1);
         if let Some(key) = keys.next().await {
             key?;
+            if self.dry_run {
+                note(&format!(
+                    "bucket {name} has keys, so the restore needs --merge or --replace"
+                ));
+                return Ok(());
+            }
             return Err(Failure::new(
                 ErrorCode::Conflict,
                 format!(

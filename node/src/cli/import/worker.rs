@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     cli::{
         lines::Line,
-        record::{Apply, Policy, Record},
+        record::{Apply, Outcome, Policy, Record},
         tally::{Tally, Tries},
     },
     view::failure::Failure,
@@ -128,7 +128,10 @@ impl Worker {
     async fn write(&mut self, line: &Line, nth: u32) -> Result<bool, Failure> {
         if let Some(apply) = &self.apply {
             let record = Record::parse(&line.value).map_err(Failure::usage)?;
-            return apply.run(&record, &self.tally).await.map(|_| true);
+            if matches!(apply.run(&record, &self.tally).await?, Outcome::Expired) {
+                self.tally.expired();
+            }
+            return Ok(true);
         }
         if nth == 0 {
             match self.write_first(line).await? {

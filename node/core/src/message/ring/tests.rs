@@ -77,6 +77,7 @@ fn samples() -> Vec<Message> {
             next: Bytes::from_static(b"next"),
             error: None,
             share: 500,
+            generations: Vec::new(),
         },
         RingMessage::Page {
             after: Bytes::new(),
@@ -84,6 +85,7 @@ fn samples() -> Vec<Message> {
             next: Bytes::new(),
             error: Some("no".to_owned()),
             share: 0,
+            generations: Vec::new(),
         },
         RingMessage::Pull {
             epoch,

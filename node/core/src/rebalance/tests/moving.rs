@@ -126,6 +126,7 @@ fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
                 },
                 error: None,
                 share: 0,
+                generations: Vec::new(),
             };
             bench.answer(from, Message::Ring { id, message });
         }

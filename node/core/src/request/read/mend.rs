@@ -80,7 +80,7 @@ impl ReadOp {
     }
 
     pub(super) fn repair(
-        &self,
+        &mut self,
         cx: &mut Cx<'_>,
         node: NodeId,
         merged: &Container,
@@ -109,6 +109,7 @@ impl ReadOp {
             blocking,
         });
         let caller = if blocking {
+            self.own_repairs += 1;
             Caller::Op(self.key)
         } else {
             Caller::Nobody
@@ -130,6 +131,16 @@ impl ReadOp {
     /// least one of them. It does not depend on the size of this read's quorum.
     pub(super) fn holders_needed(&self) -> usize {
         self.replicas.len() - self.replicas.len() / 2
+    }
+
+    /// A repair of the local record is stored.
+    pub(super) fn repaired_here(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.own_repairs = self.own_repairs.saturating_sub(1);
+        if 0 < self.outdated_repairs {
+            self.outdated_repairs -= 1;
+            return self.wait();
+        }
+        self.repaired(cx, cx.cluster.me)
     }
 
     pub(super) fn repaired(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
@@ -200,14 +211,14 @@ impl ReadOp {
     }
 
     /// Sends the result to these replicas.
-    fn bring(&self, cx: &mut Cx<'_>, nodes: &[NodeId]) {
+    fn bring(&mut self, cx: &mut Cx<'_>, nodes: &[NodeId]) {
         let Phase::Repairing { merged, .. } = &self.phase else {
             return;
         };
         let record = Record::of(merged.clone());
         let bytes = format::encode(self.address.bucket.0, &self.address.key, &record);
         for node in nodes {
-            self.repair(cx, *node, merged, &bytes, true, false);
+            self.repair(cx, *node, &record.container, &bytes, true, false);
         }
     }
 
