@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 51] = [
+const FAILED: [(Generation, u64, &str); 53] = [
     (
         Generation::First,
         1000,
@@ -259,6 +259,16 @@ const FAILED: [(Generation, u64, &str); 51] = [
         Generation::Newest,
         30_011_153,
         "a promise rotted, and no other replica knew its key",
+    ),
+    (
+        Generation::Newest,
+        31_004_620,
+        "a retry that was known only by its id did not tell what it had replaced",
+    ),
+    (
+        Generation::Newest,
+        31_011_902,
+        "a record that could not be listed kept its neighbour from being pulled",
     ),
 ];
 

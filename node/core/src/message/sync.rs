@@ -245,6 +245,9 @@ pub enum TreeMessage {
         /// True if there are more keys after the last one.
         #[serde(rename = "m")]
         more: bool,
+        /// True if keys are missing, because a part of the store cannot be listed.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        blind: bool,
     },
     /// Asks for these records.
     #[serde(rename = "254")]

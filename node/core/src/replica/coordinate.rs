@@ -51,7 +51,7 @@ impl Replica {
             }
             (latest, None) => latest.container().map(|local| (local.clone(), false)),
         };
-        let (local, base_changed) = match merged {
+        let (local, mut changed) = match merged {
             Some((container, changed)) => (Some(container), changed),
             None => (None, false),
         };
@@ -62,6 +62,8 @@ impl Replica {
         };
         let seen = local.as_ref();
         let rest = seen.and_then(|local| local.without_spent(intent.write.now_ms, kept));
+        let is_known = seen.is_some_and(|local| local.knows(intent.write.op).is_some());
+        let retry = is_known.then(|| intent.write.clone());
         match coordinate(rest.as_ref().or(seen), &mut self.minter, intent.write) {
             Coordinated::Minted {
                 dot,
@@ -80,8 +82,14 @@ impl Replica {
                 Ok((done, Waits::ForNextWrite))
             }
             Coordinated::AlreadyApplied => {
-                let known = local.expect("an operation is known only to a key that is there");
-                if base_changed {
+                let (mut known, retry) = local.zip(retry).expect("the key knows the operation");
+                changed |= known.learn_replaced(
+                    retry.op,
+                    &retry.context,
+                    retry.written_at_ms,
+                    retry.now_ms,
+                );
+                if changed {
                     entry.latest = hold(address, known, suspect);
                 }
                 let Held::Present(stored) = &entry.latest else {
@@ -92,7 +100,7 @@ impl Replica {
                     rule: None,
                     stored: Arc::clone(stored),
                 };
-                let waits = if base_changed {
+                let waits = if changed {
                     Waits::ForNextWrite
                 } else {
                     Waits::ForWhatIsThere

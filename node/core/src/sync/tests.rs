@@ -52,6 +52,7 @@ fn compare(bench: &mut Bench, has: Option<&Entry>) -> (RpcId, TreeMessage) {
                 TreeMessage::AskLeaves { .. } => TreeMessage::Leaves {
                     entries: has.cloned().into_iter().collect(),
                     more: false,
+                    blind: false,
                 },
                 moves => return (id, moves),
             };

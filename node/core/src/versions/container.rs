@@ -647,6 +647,31 @@ impl Container {
         self.forget_oldest();
     }
 
+    /// Handles the retry of a write that this state knows only from the context of a later one: it
+    /// has never learned which operations that write replaced. True if the state changed.
+    ///
+    /// No version is added, so no version may be lost to a reused id. The context must therefore be
+    /// of the past: everything that it covers has been superseded here.
+    pub(crate) fn learn_replaced(
+        &mut self,
+        op: OpId,
+        context: &Context,
+        issued_ms: u64,
+        now_ms: u64,
+    ) -> bool {
+        let Context { clock, seen, .. } = context;
+        let is_news = self.knows(op) == Some(0)
+            && self.stamp().is_none()
+            && seen.iter().any(|op| !holds(&self.recent, op.hash()))
+            && self.clock.dominates(clock)
+            && self.siblings().all(|(dot, _)| !clock.covers(dot))
+            && self.siblings().any(|(_, live)| !seen.contains(&live.op));
+        if is_news {
+            self.discard(context, issued_ms, now_ms);
+        }
+        is_news
+    }
+
     /// Adds a version under a new dot.
     pub(super) fn add(&mut self, dot: Dot, sibling: Sibling) {
         self.clock.insert(dot);

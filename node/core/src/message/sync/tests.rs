@@ -76,6 +76,7 @@ fn samples() -> Vec<Message> {
                 entry(Holds::Unreadable),
             ],
             more: true,
+            blind: false,
         },
         TreeMessage::Pull {
             places: vec![place()],

@@ -256,5 +256,6 @@ fn list(scan: LeafScan) -> TreeMessage {
         // repairs them.
         entries: scan.entries,
         more: scan.more,
+        blind: scan.blind,
     }
 }

@@ -76,7 +76,7 @@ enum Phase {
         own: Option<Vec<Entry>>,
         theirs: Vec<Entry>,
         complete: bool,
-        /// A part of the local store could not be listed.
+        /// A part of either store could not be listed.
         blind: bool,
     },
     Move {
@@ -112,6 +112,7 @@ pub(super) struct Session {
     /// The session pauses until then.
     rests: Instant,
     moved_in_pass: bool,
+    blind_in_pass: bool,
     failed_keys: u64,
 }
 
@@ -133,6 +134,7 @@ impl Session {
             asked: None,
             rests: now,
             moved_in_pass: false,
+            blind_in_pass: false,
             failed_keys: 0,
         }
     }
@@ -226,9 +228,13 @@ impl Session {
         }
         self.tally.passes += 1;
         if !self.moved_in_pass || PASSES_MAX <= self.tally.passes {
+            if self.blind_in_pass {
+                return Outcome::Failed("a part of a store cannot be listed");
+            }
             return Outcome::Agreed;
         }
         self.moved_in_pass = false;
+        self.blind_in_pass = false;
         self.work.push(Prefix::ROOT);
         Outcome::Going
     }
@@ -283,7 +289,15 @@ impl Session {
         else {
             return Outcome::Going;
         };
-        let found = compare(own, theirs);
+        let mut found = compare(own, theirs);
+        if *blind {
+            // A node may hold a newer state of a key that is missing from its list.
+            found.pulls.append(&mut found.pushes);
+            found.pulls.sort_unstable();
+            found.pulls.dedup();
+            found.pushes.clone_from(&found.pulls);
+            self.blind_in_pass = true;
+        }
         for leaf in &self.batch {
             // Equal keys under different hashes: one hash is wrong, or a write came in between.
             if !found.leaves.contains(leaf) && !blind {
@@ -384,14 +398,22 @@ impl Session {
                     "the peer is still building its tree"
                 }
             }),
-            TreeMessage::Leaves { entries, more } => {
+            TreeMessage::Leaves {
+                entries,
+                more,
+                blind: is_blind,
+            } => {
                 if let Phase::Leaves {
-                    theirs, complete, ..
+                    theirs,
+                    complete,
+                    blind,
+                    ..
                 } = &mut self.phase
                 {
                     let stuck = more && entries.is_empty();
                     theirs.extend(entries);
                     *complete = !more;
+                    *blind |= is_blind;
                     if stuck {
                         return Outcome::Failed("the peer cannot list");
                     }
@@ -544,7 +566,7 @@ impl Session {
         }
         if let Phase::Leaves { own, blind, .. } = &mut self.phase {
             *own = Some(scan.entries);
-            *blind = scan.blind;
+            *blind |= scan.blind;
         }
         true
     }

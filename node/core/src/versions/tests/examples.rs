@@ -290,3 +290,18 @@ fn what_one_replica_has_forgotten_no_other_takes_for_new() {
     assert_eq!(other.forgotten_ms(), held.forgotten_ms());
     assert!(!other.clone().sync(&held).expect("no dot is reused"));
 }
+
+#[test]
+fn a_retry_that_is_known_only_by_its_id_tells_what_it_has_replaced() {
+    let mut there = minter(1);
+    let first = put(None, &mut there, 1, &[], Some("first"));
+    let second = put(Some(&first), &mut there, 2, &[&first], Some("second"));
+    // Beyond a partition, a client replaces the second write.
+    let mut here = put(None, &mut minter(2), 3, &[&second], Some("third"));
+    assert_eq!(here.knows(op(1)), None);
+    let reused = here.context();
+    assert!(!here.learn_replaced(op(2), &reused, NOW_MS, NOW_MS));
+    assert!(here.learn_replaced(op(2), &first.context(), NOW_MS, NOW_MS));
+    let late = coordinate(Some(&here), &mut minter(2), write(1, Some("first")));
+    assert_eq!(late, Coordinated::AlreadyApplied);
+}
