@@ -27,7 +27,7 @@ fn questions(bench: &mut Bench) -> Vec<(NodeId, (RpcId, TreeMessage))> {
 }
 
 /// `n2` answers the node's questions until the node asks to move records. `n2` has only this key.
-fn compare(bench: &mut Bench, has: Option<&Entry>) -> (RpcId, TreeMessage) {
+fn compare(bench: &mut Bench, has: Option<&Entry>, blind: bool) -> (RpcId, TreeMessage) {
     let leaf = has.map(|entry| leaf_of(entry.place.token));
     let sum = |prefix: Prefix| {
         let span = prefix.span();
@@ -52,7 +52,7 @@ fn compare(bench: &mut Bench, has: Option<&Entry>) -> (RpcId, TreeMessage) {
                 TreeMessage::AskLeaves { .. } => TreeMessage::Leaves {
                     entries: has.cloned().into_iter().collect(),
                     more: false,
-                    blind: false,
+                    blind,
                 },
                 moves => return (id, moves),
             };
@@ -67,10 +67,19 @@ fn a_replica_that_lacks_a_record_is_sent_it() {
     let mut bench = Bench::new(3);
     let put = bench.put("cart", |write| write.w = Some(1));
     bench.written(put);
-    let (_, moves) = compare(&mut bench, None);
+    let (_, moves) = compare(&mut bench, None, false);
     let record = bench.raw("cart").expect("it is stored");
     let records = vec![(bench.place("cart"), record, 0)];
     assert_eq!(moves, TreeMessage::Push { records });
+}
+
+#[test]
+fn a_replica_that_cannot_list_a_key_is_asked_for_it() {
+    let mut bench = Bench::new(3);
+    bench.put("cart", |write| write.w = Some(1));
+    let (_, moves) = compare(&mut bench, None, true);
+    let places = vec![bench.place("cart")];
+    assert_eq!(moves, TreeMessage::Pull { places });
 }
 
 #[test]
@@ -85,7 +94,7 @@ fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
         place: place.clone(),
         holds: Holds::Record { clock, hash: 1 },
     };
-    let (id, moves) = compare(&mut bench, Some(&entry));
+    let (id, moves) = compare(&mut bench, Some(&entry), false);
     let places = vec![place.clone()];
     assert_eq!(moves, TreeMessage::Pull { places });
     let record = ReplicaState::Present(bench.record("cart", "theirs"));
