@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 53] = [
+const FAILED: [(Generation, u64, &str); 54] = [
     (
         Generation::First,
         1000,
@@ -269,6 +269,11 @@ const FAILED: [(Generation, u64, &str); 53] = [
         Generation::Newest,
         31_011_902,
         "a record that could not be listed kept its neighbour from being pulled",
+    ),
+    (
+        Generation::Newest,
+        32_012_031,
+        "the oracle forgot what a value had replaced that wrong clocks let expire",
     ),
 ];
 

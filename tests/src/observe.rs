@@ -319,6 +319,28 @@ impl World {
         Ok(listing)
     }
 
+    /// The values that a context covers, and whose expiry a wrong clock has set. Such a value may have
+    /// been dropped before its time, and what it had replaced stays replaced.
+    fn expired_early(&self, key: u32, seen: Option<&Seen>) -> Vec<OpIndex> {
+        let name = &self.workload.keys()[place(key)];
+        let secret = ContextKey::new(CONTEXT_SECRET);
+        let open = |seen: &Seen| {
+            secret
+                .open(CLUSTER, self.layout.bucket.0, name, &seen.context)
+                .ok()
+        };
+        let applies = self.options.classes.clock && self.session.latest.is_none();
+        let Some(context) = seen.filter(|_| applies).and_then(open) else {
+            return Vec::new();
+        };
+        let dots = self.history.dots[place(key)].iter();
+        let covered = dots.filter(|(dot, _)| context.clock.covers(**dot));
+        covered
+            .map(|(_, index)| *index)
+            .filter(|index| matches!(self.history.op(*index).expires, Some((0, _))))
+            .collect()
+    }
+
     fn judge_read(
         &mut self,
         node: usize,
@@ -342,8 +364,9 @@ impl World {
         };
         read.front.retain(|known| lasts(known.op));
         let read = &read;
+        let with_expired = [shown, &self.expired_early(read.key, seen)].concat();
         self.session
-            .answered(&mut self.history, read, listing, shown)?;
+            .answered(&mut self.history, read, listing, &with_expired)?;
         // While data moves, or with fallbacks, a read may show versions that a later read does not.
         // Only acknowledged writes must stay visible then.
         let lasts = self.rings.is_stable() && fallbacks == 0 && !self.session.is_moot(read);
