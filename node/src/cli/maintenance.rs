@@ -91,7 +91,8 @@ impl Sum {
         for node in &self.unlisted {
             lines.push(format!(
                 "the store of {node} is so damaged that its keys cannot be listed: run quorate \
-                 repair; if that does not help, start {node} with an empty data directory"
+                 repair; if that does not help, move the data directory of {node} aside and start it \
+                 again; data that only {node} holds (n = 1, or written with w = 1) does not come back"
             ));
         }
         if 0 < self.differences {

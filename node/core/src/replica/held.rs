@@ -27,6 +27,14 @@ impl Stored {
         let sum = OnceLock::new();
         Self { record, bytes, sum }
     }
+
+    /// True if the record was decoded from the same bytes.
+    pub(crate) fn has_bytes(&self, bytes: &[u8]) -> bool {
+        // For `==` on slices, the C library of the static binary compares one byte at a time.
+        let ((ours, our_rest), (theirs, their_rest)) =
+            (self.bytes.as_chunks::<16>(), bytes.as_chunks::<16>());
+        ours.iter().eq(theirs) && our_rest == their_rest
+    }
 }
 
 /// The local state of a key.

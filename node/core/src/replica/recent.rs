@@ -42,7 +42,7 @@ struct Kept {
 
 /// In a tree, every level of a lookup would miss the processor's cache.
 #[expect(clippy::disallowed_types, reason = "it is never iterated")]
-type Records = std::collections::HashMap<Short, Box<Kept>, BuildHasherDefault<DefaultHasher>>;
+type Records = std::collections::HashMap<Short, Kept, BuildHasherDefault<DefaultHasher>>;
 
 /// The cache.
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl Recent {
     /// Returns the cached record if it was decoded from exactly these bytes. Does not mark it as
     /// used.
     pub(super) fn same(&self, address: &Address, bytes: &Bytes) -> Option<&Arc<Stored>> {
-        self.peek(address).filter(|stored| stored.bytes == *bytes)
+        self.peek(address).filter(|stored| stored.has_bytes(bytes))
     }
 
     fn kept(&mut self, address: &Address) -> Option<&mut Kept> {
@@ -109,7 +109,7 @@ impl Recent {
                 stored,
                 used: false,
             };
-            self.records.insert(short, Box::new(kept));
+            self.records.insert(short, kept);
             self.hand.push_back(short);
         }
         self.bytes += size;

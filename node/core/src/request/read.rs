@@ -138,7 +138,8 @@ pub(crate) struct ReadOp {
     damage: Option<DamageId>,
     /// The local write generation when the first replica was asked.
     generation: u64,
-    /// Repairs of the local record that are not stored yet.
+    /// Repairs of the local record that are not stored yet. A refused one stays counted, because a
+    /// refusal does not say which job it belongs to. Too high a count only costs further repairs.
     own_repairs: u32,
     /// How many of them began before the last restart, and so carry an older result.
     outdated_repairs: u32,

@@ -147,9 +147,6 @@ impl ReadOp {
 
     /// The full record of another replica, if its bytes are identical.
     fn has_same(&self, bytes: &Bytes) -> Option<Arc<Stored>> {
-        let full = self.full();
-        full.into_iter()
-            .find(|stored| stored.bytes == *bytes)
-            .cloned()
+        self.full().find(|stored| stored.has_bytes(bytes)).cloned()
     }
 }

@@ -42,7 +42,7 @@ impl ReadOp {
         let mut outline = None;
         let mut same = |known: &Known| match known {
             Known::Nothing => false,
-            Known::Full(stored) => stored.bytes == first.bytes,
+            Known::Full(stored) => Arc::ptr_eq(stored, first) || stored.has_bytes(&first.bytes),
             Known::Digest(record) => {
                 let outline = outline.get_or_insert_with(|| Record {
                     container: first.record.container.without_values(),
