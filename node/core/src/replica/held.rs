@@ -89,3 +89,21 @@ pub(crate) fn hold_vote(
     let bytes = format::encode(address.bucket.0, &address.key, &record);
     Held::Present(Arc::new(Stored::new(record, bytes)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_byte_and_the_length_are_compared() {
+        let stored = Stored::new(Record::of(Container::new()), vec![0; 40].into());
+        for length in 0..60 {
+            assert_eq!(stored.has_bytes(&vec![0; length]), length == 40);
+        }
+        for at in 0..40 {
+            let mut other = [0; 40];
+            other[at] = 1;
+            assert!(!stored.has_bytes(&other));
+        }
+    }
+}

@@ -83,6 +83,32 @@ fn a_replica_that_cannot_list_a_key_is_asked_for_it() {
 }
 
 #[test]
+fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
+    let mut bench = Bench::new(3);
+    bench.put("cart", |write| write.w = Some(1));
+    let record = ReplicaState::Present(bench.raw("cart").expect("it is stored"));
+    for _ in 0..20 {
+        let (id, moves) = compare(&mut bench, None, true);
+        let body = match moves {
+            TreeMessage::Pull { .. } => TreeMessage::Pulled {
+                records: vec![(bench.place("cart"), record.clone(), 0)],
+            },
+            _ => TreeMessage::Pushed { failed: 0 },
+        };
+        bench.answer(node(2), Message::Tree { id, body });
+        let pairs = bench.node.view().pairs();
+        assert!(pairs.iter().all(|pair| pair.agreed_ms_ago.is_none()));
+        if pairs
+            .iter()
+            .any(|pair| pair.trouble.contains("cannot be listed"))
+        {
+            return;
+        }
+    }
+    panic!("the comparison does not fail");
+}
+
+#[test]
 fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
     let mut bench = Bench::new(3);
     let written = bench.put("cart", |write| write.w = Some(1));

@@ -94,6 +94,14 @@ fn samples() -> Vec<Message> {
             after: Bytes::new(),
             held: vec![1, u64::MAX],
         },
+        RingMessage::Page {
+            after: Bytes::new(),
+            items: Vec::new(),
+            next: Bytes::new(),
+            error: None,
+            share: 0,
+            generations: vec![(3, 9)],
+        },
     ];
     let id = RpcId(0x0102);
     messages
@@ -137,6 +145,7 @@ const GOLDEN: &[&str] = &[
     "0a00000018010001020100000000000081a56572726f72a26e6f",
     "1e00000017010001020100000000000083a565706f636807a46c61737401a468656c649201cfffffffffffff\
      ffff",
+    "1100000018010001020100000000000081ab67656e65726174696f6e7391920309",
 ];
 
 #[test]

@@ -99,6 +99,11 @@ fn samples() -> Vec<Message> {
             generation: 2,
             pairs: vec![report()],
         },
+        TreeMessage::Leaves {
+            entries: Vec::new(),
+            more: false,
+            blind: true,
+        },
     ];
     let id = RpcId(0x0102);
     bodies.map(|body| Message::Tree { id, body }).to_vec()
@@ -125,6 +130,7 @@ const GOLDEN: &[&str] = &[
      7061697273918aa47065657202a16e03a4726f6f7404a56c65616473c3aa67656e65726174696f6e05ad6167\
      726565645f6d735f61676f06ab626568696e645f6b65797307aa6d6f7665645f6b65797308ab6d6f7665645f\
      627974657309a774726f75626c65a174",
+    "08000000fd000001020100000000000081a5626c696e64c3",
 ];
 
 #[test]

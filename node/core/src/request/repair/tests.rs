@@ -104,6 +104,17 @@ fn a_repair_that_replaces_another_one_carries_what_that_one_owed() {
 }
 
 #[test]
+fn a_reader_that_begins_again_does_not_hear_of_its_previous_repair() {
+    let mut shared = shared(3);
+    repair(&mut shared, &version(8), 1);
+    repair(&mut shared, &version(8), 2);
+    let sent = repairs(&mut shared);
+    shared.repairs.stop_waiting(OpKey(1));
+    assert!(answer(&mut shared, sent[0].0, &Verdict::Durable));
+    assert_eq!(told(&mut shared), [(2, true)]);
+}
+
+#[test]
 fn a_lost_repair_is_repeated_for_the_next_reader() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);

@@ -146,7 +146,7 @@ impl World {
 
     fn apply(&mut self, replica: usize, op: OpId, context: Context, past: &Events) {
         let mut write = sample::write(op.id, Some("value"));
-        write.context = context;
+        write.context = context.clone();
         let local = self.held[replica].as_ref();
         match coordinate(local, &mut self.minters[replica], write) {
             Coordinated::Minted { container, .. } => {
@@ -154,7 +154,10 @@ impl World {
                 self.known[replica].extend(past);
                 self.known[replica].insert(op);
             }
-            Coordinated::AlreadyApplied => {}
+            Coordinated::AlreadyApplied => {
+                let held = self.held[replica].as_mut().expect("it knows the operation");
+                held.learn_replaced(op, &context, sample::NOW_MS, sample::NOW_MS);
+            }
             Coordinated::OpIdReused | Coordinated::TooOld | Coordinated::LeaseExhausted => {
                 unreachable!("not here")
             }
