@@ -55,6 +55,36 @@ const STRAIGHT: [&str; 8] = [
     "node/src",
 ];
 
+/// The modules of the core, from the bottom to the top. Each imports only from lower layers.
+const LAYERS: &[&[&str]] = &[
+    &[
+        "agreement",
+        "generations",
+        "governor",
+        "limits",
+        "trie",
+        "versions",
+    ],
+    &["storage"],
+    &["identity", "stored_ring"],
+    &["message", "options"],
+    &["event", "replica"],
+    &["api", "notice"],
+    &["outbox"],
+    &["cluster"],
+    &["read_repair"],
+    &["context"],
+    &["operation"],
+    &["gc", "hints", "request"],
+    &["sync"],
+    &["lifecycle"],
+    &["rebalance"],
+    &["view"],
+    &["parts"],
+    &["node"],
+    &["bench"],
+];
+
 struct Source {
     path: String,
     text: String,
@@ -194,6 +224,15 @@ fn files_do_not_import_in_circles() {
         let circle = imports::largest_circle(&root().join(part)).join(", ");
         assert_eq!(circle, "", "files of {part} import each other in a circle");
     }
+}
+
+#[test]
+fn the_core_imports_downwards() {
+    let core = root().join("node/core/src");
+    check(&imports::upwards(&core, LAYERS));
+    let upside_down: Vec<_> = LAYERS.iter().rev().copied().collect();
+    let found = imports::upwards(&core, &upside_down);
+    assert!(found.contains(&"node imports parts".to_owned()));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use quorate_client::wire::ErrorCode;
 use quorate_core::{
-    lifecycle::identity::{Identity, META_IDENTITY_KEY},
+    identity::{Identity, META_IDENTITY_KEY},
     storage::Table,
 };
 use quorate_ring::NodeUuid;

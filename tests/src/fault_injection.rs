@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    lifecycle::{
-        identity::META_IDENTITY_KEY,
-        incarnations::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_better},
+    identity::{
+        META_IDENTITY_KEY,
+        table::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_better},
     },
     storage::Table,
 };

@@ -10,10 +10,7 @@ use std::{
 
 use quorate_core::{
     api::{KnownMembers, Surroundings},
-    lifecycle::{
-        identity::{self, META_CATALOGUE_KEY, META_IDENTITY_KEY},
-        incarnations::META_INCARNATIONS_KEY,
-    },
+    identity::{self, META_CATALOGUE_KEY, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
     limits::Limits,
     message::Message,
     node::{META_MEMBERS_KEY, Node, Options as NodeOptions, StoredRing},

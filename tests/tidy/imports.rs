@@ -1,4 +1,4 @@
-//! Finds which files of a crate import each other, and the circles among them.
+//! Finds which files of a crate import each other, in a circle or upwards.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,19 +9,43 @@ use std::{
 /// A module's path, without the crate.
 type Module = Vec<String>;
 
-/// The largest set of files in which each imports every other one, directly or indirectly.
-pub(crate) fn largest_circle(source: &Path) -> Vec<String> {
+/// What each file of a crate imports.
+fn graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
     let mut texts = BTreeMap::new();
     collect(source, &mut Vec::new(), &mut texts);
     assert!(!texts.is_empty(), "{} has sources", source.display());
     let known: BTreeSet<&Module> = texts.keys().collect();
-    let imports: BTreeMap<&Module, BTreeSet<Module>> = texts
+    texts
         .iter()
-        .map(|(module, text)| (module, imports(module, text, &known)))
-        .collect();
+        .map(|(module, text)| (module.clone(), imports(module, text, &known)))
+        .collect()
+}
+
+/// The imports from a higher layer, or from a neighbour in the same one. A layer lists modules at the top of
+/// the crate; the lowest layer comes first.
+pub(crate) fn upwards(source: &Path, layers: &[&[&str]]) -> Vec<String> {
+    let height = |name: &str| {
+        let height = layers.iter().position(|layer| layer.contains(&name));
+        height.unwrap_or_else(|| panic!("{name} is in no layer"))
+    };
+    let mut found = Vec::new();
+    for (file, imports) in graph(source) {
+        let Some(own) = file.first() else { continue };
+        for import in imports {
+            if *own != import[0] && height(own) <= height(&import[0]) {
+                found.push(format!("{} imports {}", file.join("/"), import.join("/")));
+            }
+        }
+    }
+    found
+}
+
+/// The largest set of files in which each imports every other one, directly or indirectly.
+pub(crate) fn largest_circle(source: &Path) -> Vec<String> {
+    let imports = graph(source);
     let reach: BTreeMap<&Module, BTreeSet<&Module>> = imports
         .keys()
-        .map(|module| (*module, reachable(module, &imports)))
+        .map(|module| (module, reachable(module, &imports)))
         .collect();
     let circles = reach.iter().map(|(module, reached)| {
         let mutual = reached
@@ -34,7 +58,7 @@ pub(crate) fn largest_circle(source: &Path) -> Vec<String> {
 
 fn reachable<'a>(
     from: &Module,
-    imports: &'a BTreeMap<&Module, BTreeSet<Module>>,
+    imports: &'a BTreeMap<Module, BTreeSet<Module>>,
 ) -> BTreeSet<&'a Module> {
     let mut reached = BTreeSet::new();
     let mut open: Vec<&Module> = imports[from].iter().collect();
@@ -74,14 +98,18 @@ fn collect(dir: &Path, at: &mut Module, found: &mut BTreeMap<Module, String>) {
     }
 }
 
-/// The modules that a module names in its `use` declarations.
+/// The modules that a module names in its `use` declarations, or by a path from `crate`.
 fn imports(module: &Module, text: &str, known: &BTreeSet<&Module>) -> BTreeSet<Module> {
     let mut found = BTreeSet::new();
     let uses = text
         .split("use ")
         .skip(1)
         .filter_map(|rest| rest.split(';').next());
-    for path in uses.flat_map(|tree| leaves(&[], tree)) {
+    let ends = |c: char| !c.is_alphanumeric() && c != '_' && c != ':';
+    let paths = text
+        .split(ends)
+        .filter(|word| word.starts_with("crate::") && !word.ends_with(':'));
+    for path in uses.chain(paths).flat_map(|tree| leaves(&[], tree)) {
         let mut target: Module = match path.first().map(String::as_str) {
             Some("crate") => path[1..].to_vec(),
             Some("self") => [module, &path[1..]].concat(),

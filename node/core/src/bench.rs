@@ -30,9 +30,9 @@ use crate::{
     cluster::{Cluster, pending::META_MEMBERS_KEY},
     context::Shared,
     event::Event,
-    lifecycle::{
-        identity::{self, Identity, Incarnations, META_CATALOGUE_KEY, META_IDENTITY_KEY},
-        incarnations::{META_INCARNATIONS_KEY, Opinion},
+    identity::{
+        self, Identity, Incarnations, META_CATALOGUE_KEY, META_IDENTITY_KEY,
+        table::{META_INCARNATIONS_KEY, Opinion},
     },
     limits::Limits,
     message::{

@@ -2,7 +2,9 @@
 //!
 //! [`Shared`] owns them. [`Cx`] lends them to one part for the duration of one call.
 
-use std::{collections::BTreeMap, time::Duration};
+mod stamps;
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::wire::Response;
@@ -15,16 +17,15 @@ use crate::{
     api::{Moment, Output, RequestId},
     cluster::{Cluster, buckets::BadCatalogue, hybrid_clock::HybridClock, peers::Peers},
     event::Event,
-    gc::queue::Queue,
     generations::slot_of,
     governor::{Asked, Governor},
-    lifecycle::state::Lifecycle,
+    identity::state::Lifecycle,
     limits::Limits,
     message::{Class, Message, RpcId, gc::GcMessage, ring::RingMessage},
     options::Options,
     outbox::Outbox,
+    read_repair::Repairs,
     replica::{Address, Caller, Held, Job, OpKey, Refusal, Replica},
-    request::repair::Repairs,
     versions::{Container, Stamp, strong::Round},
 };
 
@@ -63,18 +64,14 @@ pub(crate) struct Cx<'a> {
     pub(crate) replica: &'a mut Replica,
     /// Repairs of other replicas in progress.
     pub(crate) repairs: &'a mut Repairs,
-    /// The operations that propose writes to strong keys.
-    pub(crate) proposers: &'a mut BTreeMap<Address, OpKey>,
     /// How long peers take to answer.
     pub(crate) peers: &'a mut Peers,
     /// Decides what has expired, and creates the stamps of last-write-wins buckets.
-    pub(crate) clock: &'a mut HybridClock,
+    clock: &'a mut HybridClock,
     /// Paces background work.
     pub(crate) governor: &'a mut Governor,
-    /// Candidates for tombstone GC.
-    pub(crate) gc_candidates: &'a mut Queue,
     /// The client requests in progress.
-    pub(crate) load: &'a mut Load,
+    load: &'a mut Load,
     pub(crate) rng: &'a mut Pcg64Mcg,
     pub(crate) out: &'a mut Outbox,
 }
@@ -85,11 +82,9 @@ pub(crate) struct Shared {
     pub(crate) cluster: Cluster,
     pub(crate) replica: Replica,
     pub(crate) repairs: Repairs,
-    pub(crate) proposers: BTreeMap<Address, OpKey>,
     pub(crate) peers: Peers,
     pub(crate) clock: HybridClock,
     pub(crate) governor: Governor,
-    pub(crate) gc_candidates: Queue,
     pub(crate) load: Load,
     pub(crate) rng: Pcg64Mcg,
     pub(crate) out: Outbox,
@@ -110,11 +105,9 @@ impl Shared {
             cluster,
             replica,
             repairs: Repairs::default(),
-            proposers: BTreeMap::new(),
             peers: Peers::default(),
             clock: HybridClock::new(),
             governor: Governor::default(),
-            gc_candidates: Queue::default(),
             load: Load::default(),
             out: Outbox::new(options.me, rng.random::<u64>() >> 9),
             rng,
@@ -128,11 +121,9 @@ impl Shared {
             cluster: &self.cluster,
             replica: &mut self.replica,
             repairs: &mut self.repairs,
-            proposers: &mut self.proposers,
             peers: &mut self.peers,
             clock: &mut self.clock,
             governor: &mut self.governor,
-            gc_candidates: &mut self.gc_candidates,
             load: &mut self.load,
             rng: &mut self.rng,
             out: &mut self.out,
@@ -162,6 +153,11 @@ impl Load {
 }
 
 impl Cx<'_> {
+    /// The client requests in progress.
+    pub(crate) const fn load(&self) -> Load {
+        *self.load
+    }
+
     /// Replies to a client or a peer. A client's request no longer counts towards the limits.
     pub(crate) fn reply(&mut self, origin: Origin, mut response: Response) {
         match origin {
@@ -364,6 +360,12 @@ impl Cx<'_> {
     pub(crate) fn cluster_time_ms(&self) -> Option<u64> {
         let members = self.cluster.ring.members().len();
         self.clock.agreed_ms(self.now, members)
+    }
+
+    /// A time that is certainly past by every trusted clock. None if too few clocks are known.
+    pub(crate) fn past_ms(&self) -> Option<u64> {
+        let members = self.cluster.ring.members().len();
+        self.clock.certainly_past_ms(self.now, members)
     }
 
     /// A stamp for a last-write-wins write, or the limit that refuses it.

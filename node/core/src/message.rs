@@ -40,7 +40,7 @@ use self::{
     strong::StrongMessage,
     sync::TreeMessage,
 };
-use crate::lifecycle::incarnations::{Announcement, KnownIncarnation, Opinion};
+use crate::identity::table::{Announcement, KnownIncarnation, Opinion};
 
 codes!(opinion: Opinion { Welcome, Another, Refused });
 

@@ -36,7 +36,7 @@ use crate::{
 pub use crate::{
     cluster::pending::META_MEMBERS_KEY,
     options::Options,
-    rebalance::stored::{META_CONFIG_KEY, StoredRing},
+    stored_ring::{META_CONFIG_KEY, StoredRing},
     view::View,
 };
 
@@ -45,7 +45,7 @@ pub use crate::{
 pub struct Node {
     /// What all parts are handed.
     pub(crate) shared: Shared,
-    parts: Parts,
+    pub(crate) parts: Parts,
 }
 
 impl Node {

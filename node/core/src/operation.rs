@@ -4,6 +4,8 @@
 //! It returns when it wants to be woken, or that it is over. Its key is also the id of its messages
 //! to peers, so answers find their operation. Late and duplicate answers change nothing.
 
+pub(crate) mod survey;
+
 use std::{
     any::Any,
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +22,7 @@ use crate::{
     context::{Cx, Origin},
     message::{Message, ReplicaState, RpcId, Verdict},
     notice::Notice,
-    replica::OpKey,
+    replica::{Address, OpKey},
 };
 
 /// Whether an operation continues, and when it wants to be woken.
@@ -102,6 +104,11 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
         self.wait()
     }
 
+    /// The strong key for which the operation proposes all writes of this node.
+    fn proposes(&self) -> Option<&Address> {
+        None
+    }
+
     /// The current round of questions.
     fn round(&self) -> u8 {
         0
@@ -137,6 +144,7 @@ struct Running {
 pub(crate) struct Operations {
     running: BTreeMap<OpKey, Running>,
     timers: BTreeSet<(Instant, OpKey)>,
+    proposers: BTreeMap<Address, OpKey>,
 }
 
 impl Operations {
@@ -153,6 +161,9 @@ impl Operations {
 
     fn begin(&mut self, key: OpKey, operation: Box<dyn Operation>) {
         if let Flow::Until(wake) = operation.wait() {
+            if let Some(address) = operation.proposes() {
+                self.proposers.insert(address.clone(), key);
+            }
             self.timers.insert((wake, key));
             self.running.insert(key, Running { operation, wake });
         }
@@ -207,6 +218,9 @@ impl Operations {
         };
         match flow {
             Flow::Over => {
+                if let Some(address) = running.operation.proposes() {
+                    self.proposers.remove(address);
+                }
                 self.timers.remove(&(running.wake, key));
                 self.running.remove(&key);
                 cx.replica.recoveries.ended(key);
@@ -250,8 +264,9 @@ impl Operations {
         self.each(cx, |operation, cx| Some(operation.replan(cx)));
     }
 
-    /// Makes every operation read the states of a slot again.
+    /// Makes every operation read the states of a slot again, and drops the repairs with older ones.
     pub(crate) fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) {
+        cx.repairs.forget(slot);
         self.each(cx, |operation, cx| Some(operation.refresh(cx, slot)));
     }
 
@@ -275,6 +290,11 @@ impl Operations {
         let running = self.running.get_mut(&key)?;
         let any: &mut dyn Any = &mut *running.operation;
         any.downcast_mut()
+    }
+
+    /// The operation that proposes writes to this strong key.
+    pub(crate) fn proposer(&self, address: &Address) -> Option<OpKey> {
+        self.proposers.get(address).copied()
     }
 
     /// The keys of all operations of type `O`.

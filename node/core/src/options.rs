@@ -6,10 +6,7 @@ use bytes::Bytes;
 use quorate_gossip::Config as GossipConfig;
 use quorate_ring::{NodeId, Ring};
 
-use crate::{
-    lifecycle::identity::Identity, limits::Limits, rebalance::stored::StoredRing,
-    versions::ContextKey,
-};
+use crate::{identity::Identity, limits::Limits, stored_ring::StoredRing, versions::ContextKey};
 
 /// Everything that a new node needs.
 #[derive(Debug)]
@@ -30,7 +27,7 @@ pub struct Options {
     /// The identity from `identity::start`. It must be durable already.
     pub identity: Identity,
     /// The stored bucket catalogue, from
-    /// [`META_CATALOGUE_KEY`](crate::lifecycle::identity::META_CATALOGUE_KEY).
+    /// [`META_CATALOGUE_KEY`](crate::identity::META_CATALOGUE_KEY).
     pub catalogue: Option<Bytes>,
     /// True if the store syncs a write before it reports it as complete (`durability = "sync"`).
     pub durable_writes: bool,

@@ -13,7 +13,7 @@ use quorate_ring::{ClusterConfig, NodeId, RingEpoch};
 use crate::{
     api::Output,
     event::Event,
-    lifecycle::identity::Identity,
+    identity::Identity,
     message::{Class, Message, RpcId},
     notice::{News, Notice},
     replica::{Done, OpKey, Refusal},

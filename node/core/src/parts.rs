@@ -14,7 +14,7 @@ use crate::{
     cluster::buckets::Catalogue,
     context::{Origin, QUARANTINING, Shared},
     event::Event,
-    gc::{Facts, TombstoneGc},
+    gc::{Facts, TombstoneGc, queue::Queue},
     hints::{Hints, receive::answer_holder},
     lifecycle::{directory::Directory, quarantine::reads_the_store},
     message::{
@@ -271,7 +271,10 @@ impl Parts {
         let cx = &mut shared.cx();
         match purpose {
             Some(Purpose::Hints) => self.hints.scanned(cx, &page, more),
-            Some(Purpose::Trees) => self.sync.scanned(cx, ticket, &page, more),
+            Some(Purpose::Trees) => {
+                self.sync
+                    .scanned(cx, &mut self.gc.candidates, ticket, &page, more);
+            }
             Some(Purpose::Inspection) => self.inspections.scanned(cx, ticket, &page, more),
             Some(Purpose::Listing) => self.listings.scanned(cx, ticket, page, more),
             Some(Purpose::Transfer) => self.rebalance.scanned(cx, ticket, page, more),
@@ -348,9 +351,9 @@ impl Parts {
             }
             News::QuarantineEnded => {
                 self.sync = AntiEntropy::new(&shared.cluster);
+                self.gc.candidates = Queue::default();
                 self.hints.forget_all(now);
                 for slot in 0..=u8::MAX {
-                    shared.repairs.forget(slot);
                     operations.refresh(&mut shared.cx(), slot);
                 }
                 directory.update_lifecycle(&mut shared.cx());

@@ -50,7 +50,7 @@ use self::{
 };
 use crate::{
     generations::{Generations, slot_of},
-    lifecycle::{identity::Identity, state::Lifecycle},
+    identity::{Identity, state::Lifecycle},
     limits::Limits,
     message::BucketId,
     storage::{Command, Ticket, Unreadable, Write, format::Record},

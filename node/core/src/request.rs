@@ -8,13 +8,10 @@ pub(crate) mod local_scan;
 pub(crate) mod maintenance;
 pub(crate) mod read;
 pub(crate) mod recover;
-pub(crate) mod repair;
-pub(crate) mod salvage;
 pub(crate) mod scan;
 pub(crate) mod serve;
 pub(crate) mod status;
 pub(crate) mod strong;
-pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
 pub(crate) mod version;

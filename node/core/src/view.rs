@@ -16,7 +16,8 @@ use crate::{
     context::Shared,
     gc::TombstoneGc,
     hints::Hints,
-    lifecycle::{directory::Directory, state::Lifecycle},
+    identity::state::Lifecycle,
+    lifecycle::directory::Directory,
     message::{
         BucketId, Message, RpcId,
         hint::HintTotals,
@@ -204,8 +205,8 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn tombstones(self) -> (u64, usize) {
         (
-            self.shared.gc_candidates.tombstones(),
-            self.shared.gc_candidates.waiting(),
+            self.gc.candidates.tombstones(),
+            self.gc.candidates.waiting(),
         )
     }
 
@@ -380,7 +381,7 @@ impl<'a> View<'a> {
         ];
         let (tasks, tasks_max) = self.gc.voter.load();
         gauges.push(("gc_tasks", tasks, tasks_max));
-        let waiting = self.shared.gc_candidates.waiting();
+        let waiting = self.gc.candidates.waiting();
         gauges.push(("gc_waiting", waiting, crate::gc::WAITING_MAX));
         gauges.extend(self.sync.load());
         gauges

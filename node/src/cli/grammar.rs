@@ -7,8 +7,8 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Parser, Subcommand, builder::FalseyValueParser};
 
 use super::{
-    admin, backup, check, data, dev::options::Dev, export, hints, import, maintenance,
-    output::Format, repair, ring, salvage, serve, tls,
+    admin, backup, check, data, dev::options::Dev, export, import, maintenance, output::Format,
+    ring, serve, tls,
 };
 use crate::text::parse_timeout;
 
@@ -125,18 +125,8 @@ pub(crate) enum Command {
     /// Create, change and show buckets.
     #[command(subcommand)]
     Bucket(admin::Bucket),
-    /// Compare all replicas now, and repair the differences.
-    Repair(repair::Repair),
-    /// Show the hints that nodes keep for each other.
-    Hints(hints::Hints),
-    /// Read every record of every node, and report what is wrong.
-    Verify(maintenance::Verify),
-    /// Let every node check all its stored records, and repair damaged ones.
-    Scrub(maintenance::Scrub),
-    /// Stop a node from serving clients, before a restart.
-    Drain(maintenance::Drain),
-    /// Show, restore or discard the records that a node has quarantined.
-    Salvage(salvage::Salvage),
+    #[command(flatten)]
+    Maintenance(maintenance::Command),
     /// See how the cluster is.
     #[command(subcommand)]
     Cluster(Cluster),

@@ -1,4 +1,4 @@
-//! `verify`, `scrub` and `drain`.
+//! The commands for maintenance. `verify`, `scrub` and `drain` are here, the others in files of their own.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,9 @@ use quorate_client::{
 use serde_json::{Value, json};
 
 use super::{
+    hints,
     output::{Format, Out, note},
+    repair, salvage,
     words::show_key,
 };
 use crate::{
@@ -30,6 +32,41 @@ const WAIT_SCRUB: Duration = Duration::from_hours(24);
 const TELL_EVERY: Duration = Duration::from_secs(1);
 /// The maximum number of differences listed in JSON. All are counted.
 const LISTED_MAX: usize = 10_000;
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Compare all replicas now, and repair the differences.
+    Repair(repair::Repair),
+    /// Show the hints that nodes keep for each other.
+    Hints(hints::Hints),
+    /// Read every record of every node, and report what is wrong.
+    Verify(Verify),
+    /// Let every node check all its stored records, and repair damaged ones.
+    Scrub(Scrub),
+    /// Stop a node from serving clients, before a restart.
+    Drain(Drain),
+    /// Show, restore or discard the records that a node has quarantined.
+    Salvage(salvage::Salvage),
+}
+
+impl Command {
+    /// Returns the exit code.
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        timeout: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        match self {
+            Self::Repair(repair) => repair.run(client, timeout, out).await.map(|()| 0),
+            Self::Hints(hints) => hints.run(client, out).await.map(|()| 0),
+            Self::Verify(verify) => verify.run(client, out).await,
+            Self::Scrub(scrub) => scrub.run(client, timeout, out).await.map(|()| 0),
+            Self::Drain(drain) => drain.run(client, out).await.map(|()| 0),
+            Self::Salvage(salvage) => salvage.run(client, out).await,
+        }
+    }
+}
 
 async fn ask(client: &Client, verb: &str, after: Bytes) -> Result<MaintenanceReply, Failure> {
     let request = MaintenanceRequest {
@@ -128,7 +165,7 @@ fn percent(after: &[u8]) -> u64 {
 }
 
 impl Verify {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
+    async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
         let begun = Instant::now();
         let (mut sum, mut listed, mut told) = (Sum::default(), Vec::new(), begun);
         let mut after = Bytes::new();
@@ -214,7 +251,7 @@ fn scrub_lines(rows: &[ScrubStatus]) -> Vec<String> {
 }
 
 impl Scrub {
-    pub(crate) async fn run(
+    async fn run(
         &self,
         client: &Client,
         timeout: Option<Duration>,
@@ -304,7 +341,7 @@ pub(crate) struct Drain {
 }
 
 impl Drain {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let verb = if self.undo { "undrain" } else { "drain" };
         let request = RingRequest {
             verb: verb.to_owned(),

@@ -13,9 +13,8 @@ use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use quorate_client::{tls::Credentials, transport::EndpointKeys};
 use quorate_core::{
     api::KnownMembers,
-    lifecycle::{
-        identity::{self, Identity, META_CATALOGUE_KEY, META_IDENTITY_KEY},
-        incarnations::META_INCARNATIONS_KEY,
+    identity::{
+        self, Identity, META_CATALOGUE_KEY, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY,
     },
     limits::Limits,
     node::{META_MEMBERS_KEY, Node, Options, StoredRing},

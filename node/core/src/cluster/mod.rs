@@ -22,10 +22,7 @@ use crate::{
         pending::PendingMember,
     },
     event::Event,
-    lifecycle::{
-        identity::{Identity, META_CATALOGUE_KEY},
-        state::Lifecycle,
-    },
+    identity::{Identity, META_CATALOGUE_KEY, state::Lifecycle},
     limits::Limits,
     message::{Message, RpcId},
     options::Options,
@@ -42,7 +39,6 @@ pub(crate) mod hybrid_clock;
 pub(crate) mod members;
 pub(crate) mod peers;
 pub mod pending;
-mod stamps;
 
 /// How many nodes along a ring are considered as fallbacks.
 const FALLBACKS_MAX: usize = 16;

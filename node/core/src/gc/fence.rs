@@ -115,7 +115,6 @@ impl TombstoneGc {
             answer_fence(cx, from, id, readiness);
         }
         if first {
-            cx.repairs.forget(slot);
             operations.refresh(cx, slot);
         }
     }

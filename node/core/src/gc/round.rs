@@ -12,7 +12,7 @@ use std::{
 use quorate_gossip::{Instant, State};
 use quorate_ring::{NodeId, Phase, RingEpoch};
 
-use super::voter::Voter;
+use super::{queue::Queue, voter::Voter};
 use crate::{
     context::Cx,
     event::Event,
@@ -68,6 +68,7 @@ struct Round {
 pub(crate) struct TombstoneGc {
     /// Answers the questions of all initiators, this node included.
     pub(crate) voter: Voter,
+    pub(crate) candidates: Queue,
     round: Option<Round>,
     last: u8,
     next: Instant,
@@ -79,6 +80,7 @@ impl TombstoneGc {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             voter: Voter::default(),
+            candidates: Queue::default(),
             round: None,
             last: u8::MAX,
             next: now + IDLE,
@@ -125,7 +127,7 @@ impl TombstoneGc {
             .iter()
             .map(|member| member.id)
             .collect();
-        if cx.gc_candidates.waiting() == 0 || cx.cluster.config.phase != Phase::Stable {
+        if self.candidates.waiting() == 0 || cx.cluster.config.phase != Phase::Stable {
             return;
         }
         let up = |node: &&NodeId| {
@@ -140,7 +142,7 @@ impl TombstoneGc {
             self.next = cx.now.mono + BLOCKED;
             return self.is_blocked(cx, node, UNCLEAN);
         }
-        let Some((slot, candidates)) = cx.gc_candidates.take(self.last) else {
+        let Some((slot, candidates)) = self.candidates.take(self.last) else {
             return;
         };
         self.last = slot;
@@ -287,7 +289,7 @@ impl TombstoneGc {
             && !matches!(round.step, Step::Commit)
         {
             let candidates = round.keys.into_iter().map(|key| key.candidate);
-            cx.gc_candidates.give_back(round.slot, candidates.collect());
+            self.candidates.give_back(round.slot, candidates.collect());
         }
     }
 }

@@ -40,7 +40,7 @@ fn scan(bench: &mut Bench, key: &str) {
     let address = Address::from(&bench.place(key));
     let record = bench.stored(key).expect("it has a tombstone");
     let found = GcCandidate::of(&address, &record.container).expect("there is nothing else");
-    bench.node.shared.gc_candidates.found(vec![found], |_| true);
+    bench.node.parts.gc.candidates.found(vec![found], |_| true);
     bench.pass(1_100);
 }
 

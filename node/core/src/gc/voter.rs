@@ -13,7 +13,7 @@ use super::{
 use crate::{
     context::Cx,
     event::Event,
-    lifecycle::state::Lifecycle,
+    identity::state::Lifecycle,
     message::{
         Class, Message, RpcId,
         gc::{Candidate, GcMessage, GcReadiness, Goal},

@@ -11,7 +11,6 @@
 
 pub(crate) mod deliver;
 pub(crate) mod inquiry;
-pub(crate) mod list;
 pub(crate) mod receive;
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,8 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, NodeUuid, RingEpoch};
 
 use crate::{
-    lifecycle::{identity::Identity, incarnations::IncarnationTable, rebuild::Rebuild},
+    identity::{Identity, table::IncarnationTable},
+    lifecycle::rebuild::Rebuild,
     message::RpcId,
     replica::Replica,
     storage::{

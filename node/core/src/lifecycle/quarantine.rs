@@ -22,12 +22,11 @@ use quorate_ring::Phase;
 use crate::{
     context::{Cx, QUARANTINING},
     event::Event,
-    gc::queue::Queue,
     generations::META_GENERATIONS_KEY,
+    identity::state::Lifecycle,
     lifecycle::{
         directory::{Directory, NEVER, Step},
         rebuild::Rebuild,
-        state::Lifecycle,
     },
     message::{
         BucketId, Message, hint::HintMessage, maintenance::MaintenanceMessage, ring::RingMessage,
@@ -241,7 +240,6 @@ impl Directory {
         cx.out.refuse_unacknowledged(QUARANTINING);
         cx.replica.set_lifecycle(Lifecycle::Unregistered);
         cx.replica.forget_all(cx.limits);
-        *cx.gc_candidates = Queue::default();
         self.salvage.count_again();
         cx.out.tell_first(News::QuarantineEnded);
     }

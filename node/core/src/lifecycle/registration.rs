@@ -20,14 +20,14 @@ use rand::RngExt as _;
 use crate::{
     context::Cx,
     event::Event,
+    identity::{
+        Identity,
+        state::Lifecycle,
+        table::{Announcement, IncarnationTable, KnownIncarnation, META_INCARNATIONS_KEY, Opinion},
+    },
     lifecycle::{
         directory::{Directory, INCARNATION, Registration},
-        identity::Identity,
-        incarnations::{
-            Announcement, IncarnationTable, KnownIncarnation, META_INCARNATIONS_KEY, Opinion,
-        },
         rebuild::Rebuild,
-        state::Lifecycle,
     },
     message::{Class, Message, RpcId, ring::RingMessage},
     notice::News,

@@ -7,10 +7,10 @@
 
 use quorate_ring::{ClusterConfig, NodeUuid, RingEpoch, Voter};
 
-use super::incarnations::Opinion;
+use crate::identity::table::Opinion;
 use crate::{
     bench::{Bench, OWN, node},
-    lifecycle::state::Lifecycle,
+    identity::state::Lifecycle,
     message::{
         Message, RpcId, Verdict,
         gc::{GcMessage, GcReadiness},

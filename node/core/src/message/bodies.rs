@@ -9,9 +9,9 @@ use super::{
     basics::{ReplicaState, RpcId},
     fields::{is_default, slice},
 };
-use crate::lifecycle::{
-    identity::Incarnations,
-    incarnations::{Announcement, KnownIncarnation},
+use crate::identity::{
+    Incarnations,
+    table::{Announcement, KnownIncarnation},
 };
 
 /// The fields of a write in [`Message::Forward`](super::Message::Forward). Clients write absent

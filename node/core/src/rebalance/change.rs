@@ -19,10 +19,10 @@ use quorate_ring::{ClusterConfig, NodeId, RingEpoch, Staged};
 use crate::{
     agreement::{Acceptor, Proposer},
     context::Origin,
-    lifecycle::identity::Identity,
+    identity::Identity,
     message::{Message, RpcId, ring::Progress},
-    rebalance::stored::StoredRing,
     rebalance::transfers::Rebalance,
+    stored_ring::StoredRing,
 };
 
 /// Messages kept until the ring they were planned under is known here.

@@ -16,9 +16,10 @@ use crate::{
     message::BucketId,
     operation::Operations,
     outbox::{Purpose, Then},
-    rebalance::{change::RingChange, stored::META_CLEAN_KEY, transfers::Cleanup},
+    rebalance::{change::RingChange, transfers::Cleanup},
     replica::{Address, Caller, OpKey},
     storage::{Ticket, Unreadable, Write, format},
+    stored_ring::META_CLEAN_KEY,
     sync::{merkle::forest::successor, pull::scan_objects, push::PushOp},
 };
 

@@ -26,11 +26,11 @@ use crate::{
     outbox::Then,
     rebalance::{
         change::{RingChange, STASH_MAX},
-        stored::META_CONFIG_KEY,
         transfers::Rebalance,
     },
     replica::Address,
     storage::{Write, quarantine::Why},
+    stored_ring::META_CONFIG_KEY,
 };
 
 impl RingChange {
@@ -312,7 +312,6 @@ impl RingChange {
             && let Some(epoch) = self.raising.take()
         {
             for slot in cx.replica.generations.raise_all(epoch) {
-                cx.repairs.forget(slot);
                 operations.refresh(cx, slot);
             }
         }

@@ -11,7 +11,6 @@ mod progress;
 mod rebuilding;
 pub(crate) mod stage;
 mod staging;
-pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transfers;

@@ -21,9 +21,10 @@ use crate::{
     },
     operation::Operations,
     outbox::{Purpose, Then},
-    rebalance::{change::RingChange, stored::META_PULLED_KEY, transfers::Serving},
+    rebalance::{change::RingChange, transfers::Serving},
     replica::{Address, Caller, Job, OpKey},
     storage::{Ticket, Unreadable, Write, format},
+    stored_ring::META_PULLED_KEY,
     sync::{
         merkle::hash::Hasher,
         pull::{PullOp, scan},

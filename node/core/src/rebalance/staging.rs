@@ -4,7 +4,7 @@
 //! plan. Only a forced commit changes the ring without a decision of the members.
 
 use super::warnings::replica_bytes;
-use crate::request::begin::drain_node;
+use crate::request::maintenance::drain_node;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -25,8 +25,9 @@ use crate::{
     message::{Principal, RpcId, ring::RingMessage},
     operation::Operations,
     outbox::{StagedWaiter, Then},
-    rebalance::{change::RingChange, stage::StageOp, stored::META_STAGED_KEY},
+    rebalance::{change::RingChange, stage::StageOp},
     storage::Write,
+    stored_ring::META_STAGED_KEY,
 };
 
 fn invalid(message: impl Into<String>) -> ErrorBody {

@@ -1,7 +1,7 @@
 //! The transfers of one ring change: the ranges that a node pulls, the pages it serves, and its
 //! cleanup after the change.
 
-use crate::rebalance::stored::StoredRing;
+use crate::stored_ring::StoredRing;
 use bytes::BufMut as _;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +14,8 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Partition, Phase, Ring, Token};
 
 use crate::{
-    generations::Generations, lifecycle::identity::Identity, message::RpcId, replica::OpKey,
-    storage::Ticket, sync::pull::Range,
+    generations::Generations, identity::Identity, message::RpcId, replica::OpKey, storage::Ticket,
+    sync::pull::Range,
 };
 
 /// How long all members get reports after a change is over here: a single report may be lost.

@@ -22,11 +22,9 @@ use crate::{
     message::{Message, RpcId, ring::RingMessage},
     operation::Operations,
     outbox::Then,
-    rebalance::{
-        change::{Proposing, RingChange},
-        stored::META_ACCEPTOR_KEY,
-    },
+    rebalance::change::{Proposing, RingChange},
     storage::Write,
+    stored_ring::META_ACCEPTOR_KEY,
 };
 
 /// How long a proposer waits before it repeats a message. A random part keeps rivals apart.

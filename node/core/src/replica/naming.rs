@@ -17,7 +17,7 @@ use super::{
     recent::Recent,
 };
 use crate::{
-    lifecycle::identity::Identity,
+    identity::Identity,
     limits::Limits,
     message::BucketId,
     storage::Command,

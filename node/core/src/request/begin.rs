@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 use quorate_client::wire::{
-    Condition, ErrorBody, ErrorCode, GetRequest, KeysRequest, MaintenanceRequest, Request,
-    Response, RingReply, Update, WriteRequest, request::SEEN_MAX,
+    Condition, ErrorBody, ErrorCode, GetRequest, KeysRequest, Request, Response, RingReply, Update,
+    WriteRequest, request::SEEN_MAX,
 };
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
@@ -18,11 +18,7 @@ use crate::{
         show_key,
     },
     context::{Cx, Origin},
-    hints::list::AllHints,
-    message::{
-        Message, Principal, Role,
-        maintenance::{MaintenanceMessage, QUARANTINE_ITEMS_MAX},
-    },
+    message::{Message, Principal, Role},
     operation::Operations,
     replica::Precondition,
     request::{
@@ -30,15 +26,13 @@ use crate::{
         explain::ExplainOp,
         forward::{ForwardOp, Route},
         forward_dedup::ForwardDedup,
-        maintenance::{Order, Scrubs},
+        maintenance,
         read::{Fallbacks, Quorum, ReadOp, Wanted},
-        salvage::page,
         scan::{self, ScanOp, parse_cursor},
         status::{self, AllStatus},
         strong::{self, LATE_MS},
         write::{Plan, WriteOp},
     },
-    sync::{status::RepairStatus, verify::VerifyOp},
     versions::{Clock, Context, OpId, RECENT_WINDOW_MS},
 };
 
@@ -55,10 +49,10 @@ pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usiz
     if failed || drained || refuses(cx.cluster.stopping) {
         return Err("draining");
     }
-    if cx.limits.requests_max <= cx.load.requests {
+    if cx.limits.requests_max <= cx.load().requests {
         return Err("requests_in_flight");
     }
-    if cx.limits.request_bytes_max < cx.load.bytes + bytes {
+    if cx.limits.request_bytes_max < cx.load().bytes + bytes {
         return Err("request_bytes_in_flight");
     }
     Ok(bytes)
@@ -127,12 +121,7 @@ fn needed_role(request: &Request) -> Role {
         | Request::Ring
         | Request::Status
         | Request::RingChange(_) => Role::Read,
-        Request::Maintenance(maintenance)
-            if matches!(maintenance.verb.as_str(), "roots" | "hints" | "scrubs") =>
-        {
-            Role::Read
-        }
-        Request::Maintenance(_) => Role::Admin,
+        Request::Maintenance(request) => maintenance::needed_role(request),
     }
 }
 
@@ -159,9 +148,7 @@ pub(crate) fn begin(
         Request::Put(write) => begin_put(cx, operations, origin, principal, write),
         Request::Delete(write) => begin_delete(cx, operations, origin, principal, write),
         Request::Keys(keys) => begin_keys(cx, operations, origin, keys),
-        Request::Maintenance(maintenance) => {
-            begin_maintenance(cx, operations, origin, &maintenance)
-        }
+        Request::Maintenance(request) => maintenance::begin(cx, operations, origin, request),
         Request::Explain(explain) => {
             let (_, place) = place(cx, &explain.bucket, &explain.key)?;
             let key = cx.out.op_key();
@@ -197,48 +184,6 @@ pub(crate) fn ring_reply(cx: &Cx<'_>) -> RingReply {
         state: cx.cluster.ring_state().to_owned(),
         time_ms: cx.cluster_time_ms().unwrap_or(0),
     }
-}
-
-fn begin_maintenance(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    origin: Origin,
-    maintenance: &MaintenanceRequest,
-) -> Result<(), ErrorBody> {
-    let key = cx.out.op_key();
-    let compare = match maintenance.verb.as_str() {
-        "hints" => {
-            let key = cx.out.op_key();
-            let op = AllHints::survey(cx, key, origin);
-            operations.run(key, op);
-            return Ok(());
-        }
-        "compare" => true,
-        "roots" => false,
-        "scrub" | "scrubs" => {
-            let begin = maintenance.verb == "scrub";
-            let op = Scrubs::survey(cx, key, origin, begin);
-            operations.run(key, op);
-            return Ok(());
-        }
-        "salvage" | "salvage-discard" => return begin_salvage(cx, operations, origin, maintenance),
-        "verify" => {
-            let deadline = cx.cluster.deadline(maintenance.timeout_ms);
-            let first = maintenance.after.clone();
-            let op = VerifyOp::start(cx, key, origin, first, deadline);
-            operations.run(key, op);
-            return Ok(());
-        }
-        other => return Err(invalid(format!("maintenance knows no verb {other:?}"))),
-    };
-    let n = if maintenance.bucket.is_empty() {
-        None
-    } else {
-        Some(cx.cluster.catalogue.find(&maintenance.bucket)?.info.n)
-    };
-    let op = RepairStatus::survey(cx, key, origin, n, compare);
-    operations.run(key, op);
-    Ok(())
 }
 
 fn place(
@@ -571,58 +516,6 @@ fn begin_keys(
         after,
     };
     let op = ScanOp::start(cx, key, origin, range, deadline);
-    operations.run(key, op);
-    Ok(())
-}
-
-/// Lists or drops quarantined records of a node, for an operator.
-pub(crate) fn begin_salvage(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    origin: Origin,
-    request: &MaintenanceRequest,
-) -> Result<(), ErrorBody> {
-    let invalid = |message: String| ErrorBody::new(ErrorCode::InvalidArgument, message);
-    let node = NodeId::of_name(&request.node);
-    if node != cx.cluster.me && !cx.cluster.knows(node) {
-        let name = &request.node;
-        let message = format!("there is no node {name:?}; see quorate cluster status");
-        return Err(invalid(message));
-    }
-    let body = if request.verb == "salvage" {
-        MaintenanceMessage::ListQuarantine {
-            first: request.after.clone(),
-        }
-    } else {
-        if QUARANTINE_ITEMS_MAX < request.ids.len() {
-            let message = format!("at most {QUARANTINE_ITEMS_MAX} records are dropped at one time");
-            return Err(invalid(message));
-        }
-        let keys = request.ids.clone();
-        MaintenanceMessage::Discard { keys }
-    };
-    let key = cx.out.op_key();
-    let deadline = cx.cluster.deadline(request.timeout_ms);
-    let op = Order::survey(cx, key, origin, (node, body), (page, deadline));
-    operations.run(key, op);
-    Ok(())
-}
-
-/// Makes a node refuse requests of clients, or accept them again, for an operator.
-pub(crate) fn drain_node(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    origin: Origin,
-    name: &str,
-    on: bool,
-) -> Result<(), ErrorBody> {
-    let node = NodeId::of_name(name);
-    if node != cx.cluster.me && !cx.cluster.knows(node) {
-        let message = format!("there is no node {name:?}; see quorate cluster status");
-        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
-    }
-    let key = cx.out.op_key();
-    let op = Order::drain(cx, key, origin, node, on);
     operations.run(key, op);
     Ok(())
 }

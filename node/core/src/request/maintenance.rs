@@ -1,30 +1,124 @@
-//! Asks nodes about their scrubs, or one node to drain or to list its quarantine, and reports the
-//! answers. Silent nodes are reported as silent.
+//! Starts the requests of operators: which verbs there are, who may use them, and who is asked.
+//!
+//! Most of them are a [`Survey`]. Silent nodes are reported as silent.
+
+mod hints;
+mod pairs;
+mod salvage;
+mod verify;
 
 use std::collections::BTreeMap;
 
-use quorate_client::wire::{ErrorBody, ErrorCode, MaintenanceReply, Response, ScrubStatus};
+use quorate_client::wire::{
+    ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Response, ScrubStatus,
+};
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use super::survey::{Question, Survey};
+use self::{hints::AllHints, pairs::RepairStatus, verify::VerifyOp};
 use crate::{
     context::{Cx, Origin},
     message::{
-        Message, RpcId,
-        maintenance::{MaintenanceMessage, ScrubProgress},
+        Message, Role, RpcId,
+        maintenance::{MaintenanceMessage, QUARANTINE_ITEMS_MAX, ScrubProgress},
+    },
+    operation::{
+        Operations,
+        survey::{Question, Survey},
     },
     replica::OpKey,
 };
 
+pub(super) fn needed_role(request: &MaintenanceRequest) -> Role {
+    match request.verb.as_str() {
+        "roots" | "hints" | "scrubs" => Role::Read,
+        _ => Role::Admin,
+    }
+}
+
+pub(super) fn begin(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    origin: Origin,
+    request: MaintenanceRequest,
+) -> Result<(), ErrorBody> {
+    let key = cx.out.op_key();
+    let deadline = cx.cluster.deadline(request.timeout_ms);
+    let verb = request.verb.as_str();
+    match verb {
+        "hints" => operations.run(key, AllHints::survey(cx, key, origin)),
+        "scrub" | "scrubs" => operations.run(key, Scrubs::survey(cx, key, origin, verb == "scrub")),
+        "verify" => {
+            let op = VerifyOp::start(cx, key, origin, request.after, deadline);
+            operations.run(key, op);
+        }
+        "compare" | "roots" => {
+            let n = match request.bucket.as_str() {
+                "" => None,
+                bucket => Some(cx.cluster.catalogue.find(bucket)?.info.n),
+            };
+            let op = RepairStatus::survey(cx, key, origin, n, verb == "compare");
+            operations.run(key, op);
+        }
+        "salvage" | "salvage-discard" => {
+            let node = known_node(cx, &request.node)?;
+            let body = if verb == "salvage" {
+                MaintenanceMessage::ListQuarantine {
+                    first: request.after,
+                }
+            } else if request.ids.len() <= QUARANTINE_ITEMS_MAX {
+                MaintenanceMessage::Discard { keys: request.ids }
+            } else {
+                return Err(invalid(format!(
+                    "at most {QUARANTINE_ITEMS_MAX} records are dropped at one time"
+                )));
+            };
+            let op = Order::survey(cx, key, origin, (node, body), (salvage::page, deadline));
+            operations.run(key, op);
+        }
+        _ => return Err(invalid(format!("maintenance knows no verb {verb:?}"))),
+    }
+    Ok(())
+}
+
+/// Makes a node refuse requests of clients, or accept them again.
+pub(crate) fn drain_node(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    origin: Origin,
+    name: &str,
+    on: bool,
+) -> Result<(), ErrorBody> {
+    let order = (known_node(cx, name)?, MaintenanceMessage::Drain { on });
+    let key = cx.out.op_key();
+    let deadline = cx.now.mono + cx.limits.status_wait;
+    let op = Order::survey(cx, key, origin, order, (drained, deadline));
+    operations.run(key, op);
+    Ok(())
+}
+
+fn known_node(cx: &Cx<'_>, name: &str) -> Result<NodeId, ErrorBody> {
+    let node = NodeId::of_name(name);
+    if node != cx.cluster.me && !cx.cluster.knows(node) {
+        return Err(invalid(format!(
+            "there is no node {name:?}; see quorate cluster status"
+        )));
+    }
+    Ok(node)
+}
+
+fn invalid(message: String) -> ErrorBody {
+    ErrorBody::new(ErrorCode::InvalidArgument, message)
+}
+
 #[derive(Debug)]
-pub(crate) struct Scrubs {
+struct Scrubs {
     origin: Origin,
 }
 
 impl Scrubs {
     /// Asks all members for the progress of their scrubs; `begin` starts a new pass.
-    pub(crate) fn survey(cx: &mut Cx<'_>, key: OpKey, origin: Origin, begin: bool) -> Survey<Self> {
+    fn survey(cx: &mut Cx<'_>, key: OpKey, origin: Origin, begin: bool) -> Survey<Self> {
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
         let members = members.collect();
         let message = Message::Maintenance {
@@ -77,13 +171,13 @@ type Read = fn(&Cx<'_>, &MaintenanceMessage) -> Option<MaintenanceReply>;
 
 /// A request to one node, which has to answer it.
 #[derive(Debug)]
-pub(crate) struct Order {
+struct Order {
     origin: Origin,
     read: Read,
 }
 
 impl Order {
-    pub(crate) fn survey(
+    fn survey(
         cx: &mut Cx<'_>,
         key: OpKey,
         origin: Origin,
@@ -94,19 +188,6 @@ impl Order {
         let message = Message::Maintenance { id, body };
         let order = Self { origin, read };
         Survey::start(cx, order, (vec![node], &message), deadline)
-    }
-
-    /// Asks one node to drain, or to accept requests again.
-    pub(crate) fn drain(
-        cx: &mut Cx<'_>,
-        key: OpKey,
-        origin: Origin,
-        node: NodeId,
-        on: bool,
-    ) -> Survey<Self> {
-        let deadline = cx.now.mono + cx.limits.status_wait;
-        let body = MaintenanceMessage::Drain { on };
-        Self::survey(cx, key, origin, (node, body), (drained, deadline))
     }
 }
 

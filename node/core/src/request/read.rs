@@ -27,7 +27,7 @@ use crate::{
     context::{Cx, Origin},
     event::Event,
     generations::slot_of,
-    lifecycle::state::Lifecycle,
+    identity::state::Lifecycle,
     message::{Class, Message, RpcId, hint::HintMessage},
     notice::{Notice, ReadOutcome, Repaired},
     operation::{Answer, Flow, Operation, Spawned},

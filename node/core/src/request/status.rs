@@ -11,7 +11,7 @@ use quorate_gossip::{Instant, State};
 use quorate_ring::{Member, NodeId, Ring};
 use rand::RngExt as _;
 
-use super::survey::{Question, Survey};
+use crate::operation::survey::{Question, Survey};
 use crate::{
     cluster::Cluster,
     context::{Cx, Origin},

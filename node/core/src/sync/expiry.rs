@@ -39,7 +39,7 @@ pub(crate) struct Expiry {
 impl Expiry {
     /// A page of the scan has these records with expiring values, each with its first expiry time.
     pub(crate) fn found(&mut self, cx: &Cx<'_>, mortal: Vec<(Address, u64)>) {
-        if let Some(past_ms) = past_ms(cx) {
+        if let Some(past_ms) = cx.past_ms() {
             let over = mortal.into_iter().filter(|(_, at_ms)| *at_ms <= past_ms);
             self.due.extend(over.map(|(address, _)| address));
         }
@@ -51,7 +51,7 @@ impl Expiry {
         if self.due.is_empty() || self.rests.is_some_and(|rests| now < rests) {
             return;
         }
-        let Some(before_ms) = past_ms(cx) else {
+        let Some(before_ms) = cx.past_ms() else {
             return self.due.clear();
         };
         self.rests = Some(now + STEP + cx.governor.rest_of(Work::Expiry, STEP));
@@ -73,10 +73,4 @@ impl Expiry {
     pub(crate) fn wakes(&self, now: Instant) -> Option<Instant> {
         (!self.due.is_empty()).then(|| self.rests.unwrap_or(now))
     }
-}
-
-/// A time that is certainly past by every trusted clock; None if too few clocks are known.
-fn past_ms(cx: &Cx<'_>) -> Option<u64> {
-    let members = cx.cluster.ring.members().len();
-    cx.clock.certainly_past_ms(cx.now, members)
 }

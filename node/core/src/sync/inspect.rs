@@ -4,7 +4,7 @@
 //! cannot even list the keys at some place, the search for the next readable key doubles its steps.
 //! The whole part in between is reported as unlisted.
 //!
-//! Not decided here: what is wrong with the records (`sync::verify`).
+//! Not decided here: what is wrong with the records (`request::maintenance::verify`).
 
 use std::collections::BTreeMap;
 

@@ -13,8 +13,6 @@ pub mod merkle;
 pub(crate) mod pull;
 pub(crate) mod push;
 pub(crate) mod scrub;
-pub(crate) mod status;
-pub(crate) mod verify;
 
 #[cfg(test)]
 mod tests;

@@ -10,7 +10,7 @@
 use bytes::Bytes;
 use quorate_core::{
     cluster::pending::Welcome,
-    lifecycle::identity::META_CATALOGUE_KEY,
+    identity::META_CATALOGUE_KEY,
     node::{META_CONFIG_KEY, META_MEMBERS_KEY},
     storage::{Table, Write},
 };

@@ -5,6 +5,17 @@ use crate::message::{Message, RpcId, wire::golden};
 
 const VALUE: Bytes = Bytes::from_static(b"value");
 
+const fn empty_page(error: Option<String>, generations: Vec<(u8, u64)>) -> RingMessage {
+    RingMessage::Page {
+        after: Bytes::new(),
+        items: Vec::new(),
+        next: Bytes::new(),
+        error,
+        share: 0,
+        generations,
+    }
+}
+
 fn samples() -> Vec<Message> {
     let epoch = RingEpoch::new(7);
     let ballot = |round| Ballot {
@@ -79,14 +90,7 @@ fn samples() -> Vec<Message> {
             share: 500,
             generations: Vec::new(),
         },
-        RingMessage::Page {
-            after: Bytes::new(),
-            items: Vec::new(),
-            next: Bytes::new(),
-            error: Some("no".to_owned()),
-            share: 0,
-            generations: Vec::new(),
-        },
+        empty_page(Some("no".to_owned()), Vec::new()),
         RingMessage::Pull {
             epoch,
             first: 0,
@@ -94,14 +98,7 @@ fn samples() -> Vec<Message> {
             after: Bytes::new(),
             held: vec![1, u64::MAX],
         },
-        RingMessage::Page {
-            after: Bytes::new(),
-            items: Vec::new(),
-            next: Bytes::new(),
-            error: None,
-            share: 0,
-            generations: vec![(3, 9)],
-        },
+        empty_page(None, vec![(3, 9)]),
     ];
     let id = RpcId(0x0102);
     messages

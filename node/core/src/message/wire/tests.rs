@@ -11,9 +11,9 @@ use quorate_ring::{NodeId, NodeUuid, RingEpoch};
 
 use super::*;
 use crate::{
-    lifecycle::{
-        identity::Incarnations,
-        incarnations::{Announcement, KnownIncarnation, Opinion},
+    identity::{
+        Incarnations,
+        table::{Announcement, KnownIncarnation, Opinion},
     },
     message::{BucketId, Principal, ReplicaState, Role, ScannedKey, Verdict},
 };

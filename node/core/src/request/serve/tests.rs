@@ -12,7 +12,7 @@ use crate::{
     bench::{Bench, node, record},
     event::Event,
     generations::slot_of,
-    lifecycle::incarnations::Opinion,
+    identity::table::Opinion,
     message::{BucketId, Message, ReplicaState, RpcId, Verdict, gc::GcMessage},
     versions::tests::sample::{minter, put},
 };

@@ -112,8 +112,7 @@ pub(crate) fn begin_write(
         return Err(ErrorBody::overloaded("disk_full", message));
     }
     let ask = Ask::new(origin, command, deadline);
-    let running = cx.proposers.get(&address).copied();
-    if let Some(key) = running
+    if let Some(key) = operations.proposer(&address)
         && let Some(op) = operations.get::<ProposeOp>(key)
     {
         op.join(ask);
@@ -122,7 +121,6 @@ pub(crate) fn begin_write(
         return Ok(());
     }
     let key = cx.out.op_key();
-    cx.proposers.insert(address.clone(), key);
     let op = ProposeOp::start(cx, key, bucket, (address, owners), ask);
     operations.run(key, op);
     Ok(())

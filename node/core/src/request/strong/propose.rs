@@ -338,15 +338,10 @@ impl ProposeOp {
 
     fn proceed(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.waiting.is_empty() {
-            return self.end(cx);
+            return Flow::Over;
         }
         self.apply(cx, None);
         self.wait()
-    }
-
-    fn end(&self, cx: &mut Cx<'_>) -> Flow {
-        cx.proposers.remove(&self.address);
-        Flow::Over
     }
 
     /// The round is lost, or cannot be used: its writes wait for another one.
@@ -509,6 +504,10 @@ impl Operation for ProposeOp {
         Flow::Until(deadlines.fold(self.again, Instant::min))
     }
 
+    fn proposes(&self) -> Option<&Address> {
+        Some(&self.address)
+    }
+
     fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: PeerAnswer) -> Flow {
         let message = match answer {
             PeerAnswer::Other(message) => *message,
@@ -614,7 +613,7 @@ impl Operation for ProposeOp {
             Phase::Preparing { .. } | Phase::Resting => true,
         };
         if is_idle && self.waiting.is_empty() {
-            return self.end(cx);
+            return Flow::Over;
         }
         if self.again <= cx.now.mono {
             if let Phase::Resting = self.phase {
@@ -682,6 +681,6 @@ impl ProposeOp {
             };
             cx.reply(ask.origin, Response::Error(error));
         }
-        self.end(cx)
+        Flow::Over
     }
 }

@@ -35,7 +35,7 @@ use crate::{
     cluster::Cluster,
     context::Cx,
     event::Event,
-    gc,
+    gc::{self, queue::Queue},
     governor::Work,
     message::{
         Class, Message, RpcId,
@@ -156,7 +156,7 @@ impl AntiEntropy {
         let now = cx.now.mono;
         self.next_tick = now + TICK;
         cx.governor
-            .tick(now, cx.load.requests, cx.limits.requests_max);
+            .tick(now, cx.load().requests, cx.limits.requests_max);
         self.refresh(cx);
         self.forest.learn(&cx.cluster.catalogue);
         self.save(cx);
@@ -420,7 +420,14 @@ impl AntiEntropy {
         answer::send(cx, from, id, body);
     }
 
-    fn scanned_own(&mut self, cx: &mut Cx<'_>, ticket: Ticket, items: Found<'_>, more: bool) {
+    fn scanned_own(
+        &mut self,
+        cx: &mut Cx<'_>,
+        candidates: &mut Queue,
+        ticket: Ticket,
+        items: Found<'_>,
+        more: bool,
+    ) {
         let (replica, catalogue) = (&cx.replica, &cx.cluster.catalogue);
         let progress = self.forest.scanned(ticket, items, more, replica, catalogue);
         let sizes = items
@@ -441,12 +448,10 @@ impl AntiEntropy {
             let records = std::mem::take(&mut self.removed);
             cx.out.event(Event::DroppedRemoved { records });
         }
-        let mut queue = std::mem::take(cx.gc_candidates);
-        queue.found(progress.gc_candidates, |key| gc::is_due(cx, key));
+        candidates.found(progress.gc_candidates, |key| gc::is_due(cx, key));
         if progress.round {
-            queue.round();
+            candidates.round();
         }
-        *cx.gc_candidates = queue;
         if 0 < progress.corrected {
             let leaves = progress.corrected;
             cx.out.event(Event::TreeCorrected { leaves });
@@ -515,7 +520,7 @@ impl AntiEntropy {
                     });
                 }
             }
-            // These are answers for `sync::status`, not for a comparison.
+            // These are answers for `request::maintenance::pairs`, not for a comparison.
             TreeMessage::Roots { .. } => {}
         }
     }
@@ -546,10 +551,11 @@ impl AntiEntropy {
         }
     }
 
-    /// A page has been read for anti-entropy.
+    /// A page has been read for anti-entropy. The scrub adds the `candidates` for tombstone GC.
     pub(crate) fn scanned(
         &mut self,
         cx: &mut Cx<'_>,
+        candidates: &mut Queue,
         ticket: Ticket,
         items: Found<'_>,
         more: bool,
@@ -562,7 +568,7 @@ impl AntiEntropy {
             return;
         }
         if self.forest.is_waiting_for(ticket) {
-            return self.scanned_own(cx, ticket, items, more);
+            return self.scanned_own(cx, candidates, ticket, items, more);
         }
         let mut trees = Trees {
             forest: &mut self.forest,

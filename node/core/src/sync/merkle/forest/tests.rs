@@ -7,7 +7,7 @@ use quorate_ring::NodeUuid;
 use super::*;
 use crate::{
     generations::Generations,
-    lifecycle::identity::{Identity, Incarnations},
+    identity::{Identity, Incarnations},
     limits::Limits,
     storage::{Unreadable, format::Record},
     versions::{Actor, Clock, Container, Dot, OpId, Sibling},

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use crate::{
     bench::{Bench, address},
     event::Event,
-    lifecycle::incarnations::Opinion,
+    identity::table::Opinion,
     storage::{Table, trees},
     trie::leaf_of,
 };

@@ -17,7 +17,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid};
 use serde::{Deserialize, Serialize};
 
-use super::identity::{Identity, Incarnations};
+use crate::identity::{Identity, Incarnations};
 
 /// Key of the incarnation table in [`Table::Meta`](crate::storage::Table::Meta).
 pub const META_INCARNATIONS_KEY: &[u8] = b"register";

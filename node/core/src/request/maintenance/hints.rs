@@ -11,11 +11,9 @@ use crate::{
         Message, RpcId,
         hint::{HintMessage, HintTotals},
     },
+    operation::survey::{Question, Survey},
     replica::OpKey,
-    request::{
-        status,
-        survey::{Question, Survey},
-    },
+    request::status,
 };
 
 #[derive(Debug)]

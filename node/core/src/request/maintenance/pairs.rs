@@ -15,8 +15,8 @@ use crate::{
         Message, RpcId,
         sync::{PairReport, TreeMessage},
     },
+    operation::survey::{Question, Survey},
     replica::OpKey,
-    request::survey::{Question, Survey},
 };
 
 /// Maximum number of reasons in an answer.

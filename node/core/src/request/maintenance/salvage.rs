@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_client::wire::{MaintenanceReply, QuarantinePage, QuarantineRow};
 use quorate_ring::NodeId;
 
-use super::version::version;
+use crate::request::version::version;
 use crate::{
     context::Cx,
     message::{BucketId, maintenance::MaintenanceMessage},

@@ -15,6 +15,8 @@
 //! does about such a directory (`incarnations`, `registration`).
 
 mod incarnations;
+pub(crate) mod state;
+pub mod table;
 
 use bytes::BufMut as _;
 use bytes::{Bytes, BytesMut};

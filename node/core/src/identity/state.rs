@@ -1,4 +1,4 @@
-//! The state of this process. `registration` decides it.
+//! The state of this process. `lifecycle::registration` decides it.
 
 /// Whether this process may act for its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
