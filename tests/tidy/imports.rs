@@ -91,6 +91,8 @@ fn collect(dir: &Path, at: &mut Module, found: &mut BTreeMap<Module, String>) {
                 .lines()
                 .filter(|line| !line.trim_start().starts_with("//"));
             let code = code.collect::<Vec<_>>().join("\n");
+            // A visibility imports nothing.
+            let code = code.replace("pub(in crate::", "pub(in ");
             // In a module within the file, `super` is the file itself.
             found.insert(module, code.replace("    use super::", "    use inner::"));
         }
