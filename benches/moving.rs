@@ -191,7 +191,7 @@ fn what_requests_pay_for_hints_that_are_handed_over() {
         }
         let took = began.elapsed().as_secs_f64();
         let rate = ratio(before, began.elapsed().as_secs());
-        eprintln!("{before} hints handed over in {took:.0} s or less, {rate:.0}/s");
+        eprintln!("{before} hints delivered in {took:.0} s or less, {rate:.0}/s");
         cluster.ok("cluster wait-converged --timeout 10m");
     }
     tell(&quiet, &busy);

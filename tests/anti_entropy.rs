@@ -119,7 +119,7 @@ fn silently_lost_records_come_back() {
 }
 
 #[test]
-fn a_rotten_record_is_mended_without_being_read() {
+fn a_rotten_record_is_repaired_without_being_read() {
     for seed in 0..6 {
         let mut story = wide(30 + seed);
         let (a, victim) = (story.owner(KEY, 0), story.owner(KEY, 1));

@@ -5,7 +5,7 @@
 //! | rows | where |
 //! |---|---|
 //! | 1, 3, 5, 12, 19, 21, 26, 31, 42 | here |
-//! | 23, 24, 25, 27, 28, 29 | `storage`; 25 also `care` |
+//! | 23, 24, 25, 27, 28, 29 | `storage`; 25 also `maintenance` |
 //! | 2, 35 | `clocks` |
 //! | 7, 39, 48 | `identity` |
 //! | 18, 32, 44, 45 | `network` |
@@ -19,9 +19,9 @@
 //! | 4, 10, 14 to 17 | `hints` |
 //! | 9 | no story: oracle W7 in every run, planted bug `hint_deleted_on_send` |
 //! | 11, 13, 36 to 38 | `ring`; 37 also `buckets` |
-//! | 6, 33, 44 | `reaping` |
+//! | 6, 33, 44 | `gc` |
 //! | 7, 34, 48 once more | `quarantine` |
-//! | 34 of a node that left | `reaping` |
+//! | 34 of a node that left | `gc` |
 //! | 41 | counters are not offered |
 //!
 //! The product does not survive a disk that acknowledges a write and keeps the old version (the
@@ -35,16 +35,18 @@ use quorate_sim::{Options, story::Story};
 mod availability;
 #[path = "scenarios/buckets.rs"]
 mod buckets;
-#[path = "scenarios/care.rs"]
-mod care;
 #[path = "scenarios/clients.rs"]
 mod clients;
 #[path = "scenarios/clocks.rs"]
 mod clocks;
+#[path = "scenarios/gc.rs"]
+mod gc;
 #[path = "scenarios/hints.rs"]
 mod hints;
 #[path = "scenarios/identity.rs"]
 mod identity;
+#[path = "scenarios/maintenance.rs"]
+mod maintenance;
 #[path = "scenarios/membership.rs"]
 mod membership;
 #[path = "scenarios/network.rs"]
@@ -53,8 +55,6 @@ mod network;
 mod quarantine;
 #[path = "scenarios/reads.rs"]
 mod reads;
-#[path = "scenarios/reaping.rs"]
-mod reaping;
 #[path = "scenarios/ring.rs"]
 mod ring;
 #[path = "scenarios/sessions.rs"]

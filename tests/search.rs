@@ -5,7 +5,7 @@
 
 use quorate_core::versions::Rule;
 use quorate_sim::search::{
-    self, Reports, reap,
+    self, Reports, gc,
     transition::{Change, Need},
 };
 
@@ -95,16 +95,16 @@ fn no_rule_of_a_ring_change_can_be_left_out() {
 }
 
 #[test]
-fn no_history_of_a_reaped_key_brings_back_what_was_deleted() {
-    let outcome = reap::reaping(2, None);
+fn no_history_of_a_collected_key_brings_back_what_was_deleted() {
+    let outcome = gc::gc(2, None);
     assert!(outcome.broken.is_none(), "{outcome}");
 }
 
 #[test]
-fn no_rule_of_reaping_can_be_left_out() {
-    for need in reap::Need::ALL {
+fn no_rule_of_gc_can_be_left_out() {
+    for need in gc::Need::ALL {
         let mut few = 2..=3;
-        let found = few.find(|writes| reap::reaping(*writes, Some(need)).broken.is_some());
+        let found = few.find(|writes| gc::gc(*writes, Some(need)).broken.is_some());
         assert!(found.is_some(), "nothing breaks without {need:?}");
     }
 }

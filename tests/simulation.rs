@@ -18,7 +18,7 @@ const FAILED: [(Generation, u64, &str); 54] = [
     (
         Generation::First,
         2382,
-        "a healed record without versions was told from an absent one",
+        "a recovered record without versions was told from an absent one",
     ),
     (
         Generation::First,
@@ -38,7 +38,7 @@ const FAILED: [(Generation, u64, &str); 54] = [
     (
         Generation::Second,
         278,
-        "a comparison that began before a ring change brought back what had been handed over",
+        "a comparison that began before a ring change brought back what had been delivered",
     ),
     (
         Generation::Second,
@@ -103,12 +103,12 @@ const FAILED: [(Generation, u64, &str); 54] = [
     (
         Generation::Sixth,
         1_492_993_199,
-        "a read had to see what only a stand-in had left after the one replica's copy was damaged",
+        "a read had to see what only a fallback had left after the one replica's copy was damaged",
     ),
     (
         Generation::Sixth,
         3_702_627_510,
-        "a rebuilt directory had to hold what a stand-in handed over after it had been rebuilt",
+        "a rebuilt directory had to hold what a fallback delivered after it had been rebuilt",
     ),
     (
         Generation::Sixth,
@@ -133,7 +133,7 @@ const FAILED: [(Generation, u64, &str); 54] = [
     (
         Generation::Seventh,
         84_334,
-        "verify was blamed for a tombstone that had come back from a disk that was slow to reap it",
+        "verify was blamed for a tombstone that had come back from a disk that was slow to collect it",
     ),
     (
         Generation::Seventh,

@@ -81,7 +81,7 @@ impl Ledger {
     }
 
     /// Checks a read. `known` is the highest number that was acknowledged before the read began.
-    pub(crate) fn judge(&self, record: usize, values: &[Bytes], known: u64) -> Verdict {
+    pub(crate) fn check(&self, record: usize, values: &[Bytes], known: u64) -> Verdict {
         let numbers = || {
             values
                 .iter()
@@ -117,12 +117,12 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    fn judged(ledger: &Ledger, numbers: &[u64]) -> Verdict {
+    fn checked(ledger: &Ledger, numbers: &[u64]) -> Verdict {
         let values: Vec<_> = numbers
             .iter()
             .map(|number| value::make(3, *number, 20))
             .collect();
-        ledger.judge(3, &values, ledger.acknowledged(3))
+        ledger.check(3, &values, ledger.acknowledged(3))
     }
 
     #[test]
@@ -131,13 +131,13 @@ mod tests {
         ledger.acknowledge(3, 5);
         ledger.acknowledge(3, 4);
         assert_eq!(ledger.acknowledged(3), 5);
-        assert!(judged(&ledger, &[4]).stale);
-        assert!(judged(&ledger, &[]).stale);
-        assert!(!judged(&ledger, &[2, 5]).stale);
-        assert!(!judged(&ledger, &[6]).stale);
+        assert!(checked(&ledger, &[4]).stale);
+        assert!(checked(&ledger, &[]).stale);
+        assert!(!checked(&ledger, &[2, 5]).stale);
+        assert!(!checked(&ledger, &[6]).stale);
         let other = [value::make(2, 9, 20)];
         assert_eq!(
-            ledger.judge(3, &other, 5).newest,
+            ledger.check(3, &other, 5).newest,
             0,
             "a value of another record"
         );
@@ -147,23 +147,23 @@ mod tests {
     fn a_replaced_value_beside_its_successor_is_resurrected() {
         let ledger = Ledger::new(4, 2);
         ledger.acknowledge(3, 6);
-        assert!(judged(&ledger, &[5, 6]).resurrected);
+        assert!(checked(&ledger, &[5, 6]).resurrected);
         ledger.doubt(3, 5);
         assert_eq!(
-            judged(&ledger, &[5, 6]),
+            checked(&ledger, &[5, 6]),
             Verdict {
                 newest: 6,
                 ..Verdict::default()
             }
         );
-        assert!(judged(&ledger, &[4, 5, 6]).resurrected);
-        assert!(!judged(&ledger, &[1, 6]).resurrected, "of an earlier run");
+        assert!(checked(&ledger, &[4, 5, 6]).resurrected);
+        assert!(!checked(&ledger, &[1, 6]).resurrected, "of an earlier run");
     }
 
     #[test]
     fn a_value_shown_twice_is_duplicated() {
         let ledger = Ledger::new(4, 0);
-        assert!(judged(&ledger, &[6, 6]).duplicated);
-        assert!(!judged(&ledger, &[5, 6]).duplicated);
+        assert!(checked(&ledger, &[6, 6]).duplicated);
+        assert!(!checked(&ledger, &[5, 6]).duplicated);
     }
 }

@@ -419,9 +419,9 @@ async fn look<D: Driver>(
     loop {
         match shared.driver.read(&shared.names.key(record)).await {
             Ok(seen) => {
-                let mut verdict = shared.ledger.judge(record, &seen.values, 0);
+                let mut verdict = shared.ledger.check(record, &seen.values, 0);
                 verdict.stale = false;
-                shared.tally(|tally| tally.judged(verdict));
+                shared.tally(|tally| tally.checked(verdict));
                 return Ok((verdict.newest, seen.context));
             }
             Err(body) if looks == LOOKS => return Err(body),

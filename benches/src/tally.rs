@@ -73,7 +73,7 @@ impl Tally {
         *self.errors.entry(body.code.as_str()).or_default() += 1;
     }
 
-    pub(crate) fn judged(&mut self, verdict: Verdict) {
+    pub(crate) fn checked(&mut self, verdict: Verdict) {
         self.stale += u64::from(verdict.stale);
         self.duplicated += u64::from(verdict.duplicated);
         self.resurrected += u64::from(verdict.resurrected);
@@ -170,7 +170,7 @@ mod tests {
             let latency = Duration::from_millis(second);
             tally.done(Kind::Get, latency, latency / 2);
             tally.done(Kind::Change, latency * 2, latency);
-            tally.judged(Verdict {
+            tally.checked(Verdict {
                 stale: true,
                 ..Verdict::default()
             });

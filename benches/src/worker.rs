@@ -140,10 +140,10 @@ impl<D: Driver> Worker<D> {
         match shared.driver.read(&shared.names.key(record)).await {
             Ok(seen) => {
                 let ended = Instant::now();
-                let verdict = shared.ledger.judge(record, &seen.values, known);
+                let verdict = shared.ledger.check(record, &seen.values, known);
                 shared.tally(|tally| {
                     tally.done(Kind::Get, ended - due, ended - started);
-                    tally.judged(verdict);
+                    tally.checked(verdict);
                 });
                 Some((verdict.newest, seen.context))
             }

@@ -53,7 +53,7 @@ const SEED_HEAD_START: Duration = Duration::from_millis(200);
 /// Timeout of a request for the ring.
 const RING_LIMIT: Duration = Duration::from_secs(2);
 /// Interval of the maintenance of connections.
-const CARE_PERIOD: Duration = Duration::from_millis(50);
+const MAINTENANCE_PERIOD: Duration = Duration::from_millis(50);
 /// Operation ids made from one read of the system's randomness.
 const OP_IDS: usize = 64;
 
@@ -119,8 +119,8 @@ impl Pool {
             Ok(result) => result?,
             Err(_) => return Err(pool.unreachable()),
         }
-        let care = look_after(Arc::downgrade(&pool), pool.stop.clone());
-        pool.tracker.spawn(care);
+        let upkeep = look_after(Arc::downgrade(&pool), pool.stop.clone());
+        pool.tracker.spawn(upkeep);
         Ok(pool)
     }
 
@@ -416,7 +416,7 @@ async fn refresh(pool: Arc<Pool>, lane: Arc<Lane>) {
 
 /// Maintains the connections until the client is dropped.
 async fn look_after(pool: Weak<Pool>, stop: CancellationToken) {
-    let mut ticks = interval(CARE_PERIOD);
+    let mut ticks = interval(MAINTENANCE_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         // Biased: stop at once if the client is closed.
@@ -427,13 +427,13 @@ async fn look_after(pool: Weak<Pool>, stop: CancellationToken) {
                 let Some(pool) = pool.upgrade() else {
                     return;
                 };
-                care(&pool, now);
+                upkeep(&pool, now);
             }
         }
     }
 }
 
-fn care(pool: &Arc<Pool>, now: Instant) {
+fn upkeep(pool: &Arc<Pool>, now: Instant) {
     for link in pool.links() {
         if let Some(lane) = link.lane() {
             lane.watch(now);

@@ -9,14 +9,14 @@
 
 #[path = "cli/backup.rs"]
 mod backup;
-#[path = "cli/care.rs"]
-mod care;
 #[path = "cli/dev.rs"]
 mod dev;
 #[path = "cli/hardship.rs"]
 mod hardship;
 #[path = "cli/joining.rs"]
 mod joining;
+#[path = "cli/maintenance.rs"]
+mod maintenance;
 #[path = "cli/manual.rs"]
 mod manual;
 #[path = "cli/process.rs"]

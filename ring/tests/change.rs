@@ -145,7 +145,7 @@ fn a_change_goes_through_its_steps_and_chains_their_hashes() {
 }
 
 #[test]
-fn buckets_go_along_with_every_later_decree() {
+fn buckets_go_along_with_every_later_configuration() {
     let stable = found(4, 64);
     let defined = stable.defining(b"buckets".to_vec(), "bucket b: create".to_owned());
     assert_eq!(
@@ -173,7 +173,7 @@ fn buckets_go_along_with_every_later_decree() {
 }
 
 #[test]
-fn decrees_of_before_they_named_buckets_are_read() {
+fn configurations_of_before_they_named_buckets_are_read() {
     let stable = found(3, 8);
     let mut bytes = stable.to_bytes();
     bytes[4] = 1;
@@ -273,7 +273,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_decrees_never_panic(at in 0_usize..2000, flip in 1_u8..=255, cut in 0_usize..2000) {
+    fn damaged_configurations_never_panic(at in 0_usize..2000, flip in 1_u8..=255, cut in 0_usize..2000) {
         let stable = found(3, 8);
         let next = stable.ring.successor((0..4).map(member).collect()).unwrap();
         let mut bytes = stable.moving(next, Vec::new(), "x".to_owned(), uuid).to_bytes();

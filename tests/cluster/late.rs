@@ -36,7 +36,7 @@ async fn what_was_deleted_stays_deleted_when_a_node_wakes_up_that_was_to_write_i
             .status();
         assert!(create.expect("it runs").success());
     }
-    let mut judged = 0;
+    let mut checked = 0;
     for stopped in 1..=5 {
         let gateway = dev.pinned(stopped % 5 + 1).await;
         dev.node("pause", stopped);
@@ -57,10 +57,10 @@ async fn what_was_deleted_stays_deleted_when_a_node_wakes_up_that_was_to_write_i
                 }
             }
         }
-        judged += deleted.len();
+        checked += deleted.len();
     }
     assert!(
-        0 < judged,
+        0 < checked,
         "no write was acknowledged beside a node that stood still"
     );
 }

@@ -82,7 +82,7 @@ fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards()
         let joined = |side: std::thread::ScopedJoinHandle<'_, usize>| side.join().expect("written");
         (joined(near), joined(far))
     });
-    eprintln!("stood in for: {near} writes on the near side, {far} on the far side");
+    eprintln!("with fallbacks: {near} writes on the near side, {far} on the far side");
     assert!(0 < near && 0 < far, "a side had all replicas of every key");
     // Neither side has seen writes of the other.
     lan.wait_until_up(1, &NEAR);

@@ -57,7 +57,7 @@ fn fallback_mints_after_handoff() {
     assert_eq!(answer.ops(), [first]);
     assert!(0 < hints_of_all(&story));
     start(&mut story, &[a, b]);
-    assert_eq!(hints_of_all(&story), 0, "all of it is handed over");
+    assert_eq!(hints_of_all(&story), 0, "all of it is delivered");
     kill(&mut story, &[a, b]);
     let (second, answer) = story.put(f, KEY, None);
     assert_eq!(
@@ -150,7 +150,7 @@ fn a_hint_stays_until_its_owner_has_it_on_disk() {
 
 /// Row 17: a node that kept hints and restarts delivers them, although no client sends a request.
 #[test]
-fn hints_are_handed_over_after_a_restart_without_traffic() {
+fn hints_are_delivered_after_a_restart_without_traffic() {
     let mut story = Story::with(sloppy(117));
     let [a, b, c] = owners(&story);
     let keepers = others(&story);
@@ -219,7 +219,7 @@ fn a_holder_that_stood_still_deletes_nothing_new() {
 /// hint is delivered. The other owners do not know the write, so only the hint can repair it. A
 /// node that asks the others about a damaged record asks for hints as well.
 #[test]
-fn a_damaged_copy_is_healed_by_what_is_kept_for_the_other_owners() {
+fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
     // The damage of this seed lets the disk list the key. Otherwise only a reader would notice it.
     let mut options = sloppy(255);
     options.limits.recent_bytes_max = 0; // Read from the disk each time.
@@ -230,7 +230,7 @@ fn a_damaged_copy_is_healed_by_what_is_kept_for_the_other_owners() {
     story.world.isolate(c);
     story.wait(10_000);
     let (op, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.ops(), [op], "two stand in");
+    assert_eq!(answer.ops(), [op], "two fallbacks");
     story.world.network.mend();
     for owner in [b, c] {
         for other in &others {
@@ -240,7 +240,7 @@ fn a_damaged_copy_is_healed_by_what_is_kept_for_the_other_owners() {
     }
     assert!(story.world.damage(a, KEY), "the record was there");
     story.wait(10_000);
-    let record = story.world.record(a, KEY).expect("it was mended");
+    let record = story.world.record(a, KEY).expect("it was repaired");
     assert!(!record.suspect && record.container.siblings().len() == 1);
     assert_eq!(story.get(b, KEY, 3).ops(), [op]);
     story.world.network.mend();

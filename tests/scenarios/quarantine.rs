@@ -3,7 +3,7 @@
 use quorate_sim::story::Story;
 use quorate_store::memory::Image;
 
-use super::reaping::{held, story};
+use super::gc::{held, story};
 
 const KEY: u32 = 0;
 
@@ -14,7 +14,7 @@ fn quarantine(story: &Story, node: usize) -> u64 {
 
 /// Puts a value, copies the directory of the owner at `place`, and deletes the value until its
 /// tombstone is collected.
-fn copy_then_reap(story: &mut Story, place: usize) -> Image {
+fn copy_then_gc(story: &mut Story, place: usize) -> Image {
     let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
     story.put(a, KEY, None);
     story.wait(5_000);
@@ -29,10 +29,10 @@ fn copy_then_reap(story: &mut Story, place: usize) -> Image {
 
 /// Rows 34, 48: a directory from before the garbage collection is restored.
 #[test]
-fn a_restored_directory_with_reaped_keys_brings_nothing_back() {
+fn a_restored_directory_with_collected_keys_brings_nothing_back() {
     let mut story = story(480);
     let a = story.owner(KEY, 0);
-    let backup = copy_then_reap(&mut story, 0);
+    let backup = copy_then_gc(&mut story, 0);
     assert!(story.world.is_recognised(a, &backup));
     story.world.replace_directory(a, None, backup);
     story.world.start(a);
@@ -49,11 +49,11 @@ fn a_restored_directory_with_reaped_keys_brings_nothing_back() {
 
 /// The same, but the node is asked at once, before it learns that its directory is old.
 #[test]
-fn a_restored_directory_shows_nothing_of_what_was_reaped() {
+fn a_restored_directory_shows_nothing_of_what_was_collected() {
     for pause in [0, 1, 3, 10, 30, 100, 300] {
         let mut story = story(481);
         let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
-        let backup = copy_then_reap(&mut story, 0);
+        let backup = copy_then_gc(&mut story, 0);
         story.world.replace_directory(a, None, backup);
         story.world.start(a);
         story.wait(pause);
@@ -67,10 +67,10 @@ fn a_restored_directory_shows_nothing_of_what_was_reaped() {
 
 /// Row 7: a copy of another owner's directory from before the garbage collection.
 #[test]
-fn a_cloned_directory_with_reaped_keys_brings_nothing_back() {
+fn a_cloned_directory_with_collected_keys_brings_nothing_back() {
     let mut story = story(482);
     let b = story.owner(KEY, 1);
-    let copy = copy_then_reap(&mut story, 2);
+    let copy = copy_then_gc(&mut story, 2);
     story.world.replace_directory(b, None, copy);
     story.world.start(b);
     story.wait(20_000);
@@ -80,11 +80,11 @@ fn a_cloned_directory_with_reaped_keys_brings_nothing_back() {
 
 /// A node that dies during the quarantine continues where it stopped.
 #[test]
-fn a_crash_while_a_directory_is_set_aside_brings_nothing_back() {
+fn a_crash_while_a_directory_is_quarantined_brings_nothing_back() {
     for pause in [1, 2, 5, 10, 20, 50, 100, 200, 500] {
         let mut story = story(483);
         let a = story.owner(KEY, 0);
-        let backup = copy_then_reap(&mut story, 0);
+        let backup = copy_then_gc(&mut story, 0);
         story.world.replace_directory(a, None, backup);
         story.world.start(a);
         story.wait(pause);
@@ -106,7 +106,7 @@ fn no_acknowledgement_counts_on_a_directory_that_is_refused_later() {
         story.owner(KEY, 1),
         story.owner(KEY, 2),
     );
-    let backup = copy_then_reap(&mut story, 0);
+    let backup = copy_then_gc(&mut story, 0);
     story.world.replace_directory(a, None, backup);
     story.world.start(a);
     let (op, _) = story.put(b, KEY, None);

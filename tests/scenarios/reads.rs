@@ -48,7 +48,9 @@ fn a_large_value_is_sent_once_or_not_at_all() {
         for r in [1, 2, 3] {
             let before = bytes_of_a_read(u32::MAX, at_owner, r);
             let after = bytes_of_a_read(4_096, at_owner, r);
-            println!("64 KiB read at {where_it_is}, r={r}: {before} bytes whole, {after} brief");
+            println!(
+                "64 KiB read at {where_it_is}, r={r}: {before} bytes in full, {after} with digests"
+            );
             let copies = u64::from(!at_owner);
             assert!(after < copies * 66_000 + 1_000, "{after}");
         }

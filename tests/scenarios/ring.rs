@@ -81,7 +81,7 @@ fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody()
     story.end();
 }
 
-/// Row 38: the change waits for a leaving member that dies before it has handed over its records.
+/// Row 38: the change waits for a leaving member that dies before it has delivered its records.
 /// It ends when the member returns, or is aborted through any other node.
 #[test]
 fn a_leaver_that_dies_on_the_way_is_waited_for_or_stays_a_member() {

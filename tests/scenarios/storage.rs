@@ -170,7 +170,7 @@ fn mid_log_damage_is_not_end_of_log() {
 /// Row 26: the answers of other replicas repair a damaged record, unless it was written and damaged
 /// again after they were asked.
 #[test]
-fn what_was_said_before_a_second_damage_heals_nothing() {
+fn what_was_said_before_a_second_damage_recovers_nothing() {
     let mut options = Options::calm(26);
     options.limits.recent_bytes_max = 0; // Read from the disk each time.
     let mut story = Story::with(options);
@@ -208,7 +208,7 @@ fn what_was_said_before_a_second_damage_heals_nothing() {
 /// Row 29: a replica's disk returns to an older state in a part of the token space, and its Merkle
 /// trees do not. The audit of the trees finds that, and a comparison repairs it, without any read.
 #[test]
-fn an_old_partition_copied_back_is_noticed_and_mended() {
+fn an_old_partition_copied_back_is_noticed_and_repaired() {
     let mut options = Options::calm(329);
     options.trees.interval = Duration::from_secs(1);
     options.trees.audit_pause = Duration::from_secs(1);
@@ -238,7 +238,7 @@ fn an_old_partition_copied_back_is_noticed_and_mended() {
 /// Row 25: two of three copies are damaged before the first is found. The third is the only one
 /// left. When each replica has heard all others, both count again.
 #[test]
-fn two_damaged_copies_are_healed_from_the_third() {
+fn two_damaged_copies_are_recovered_from_the_third() {
     for seed in 0..4 {
         let mut story = Story::begin(260 + seed);
         let [a, b, c] = [0, 1, 2].map(|place| story.owner(KEY, place));
@@ -278,7 +278,7 @@ fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
     // acknowledged, are gone.
     for node in [a, b, c] {
         let record = story.world.record(node, KEY).expect("the second put");
-        assert!(!record.suspect, "n{} speaks for the key again", node + 1);
+        assert!(!record.suspect, "n{} counts for the key again", node + 1);
     }
 }
 

@@ -4,7 +4,7 @@
 //! When a ring begins to change, an owner with a slow disk learns of it late, accepts writes under
 //! the old ring, and loses power. Or a member that is about to leave keeps hints, because it alone
 //! cannot reach their owner. When a ring has changed, a member that left is cut off before it has
-//! handed over its records. The choices come from a separate random stream, and only some runs have
+//! delivered its records. The choices come from a separate random stream, and only some runs have
 //! these faults.
 
 use std::sync::Arc;

@@ -103,7 +103,7 @@ impl World {
         self.send_request(attempt);
     }
 
-    pub(crate) fn judge_definition(&mut self, mark: u32, response: &Response) -> Ruling {
+    pub(crate) fn check_definition(&mut self, mark: u32, response: &Response) -> Ruling {
         let history = &mut self.bucket_changes.history;
         if let Response::Error(error) = response {
             return history.not_made(mark, error.code, self.now);

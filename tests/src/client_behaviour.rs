@@ -2,7 +2,7 @@
 //! requests.
 //!
 //! Both come from a separate random stream, so that older seeds keep their meaning. A cancelled
-//! request is answered and judged like any other: what the node says about it must be true.
+//! request is answered and checked like any other: what the node says about it must be true.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,7 @@ impl World {
     }
 
     /// Checks that an answer covers the contexts that the reader sent.
-    pub(crate) fn judge_cover(&self, attempt: &Attempt, reply: &GetReply) -> Ruling {
+    pub(crate) fn check_cover(&self, attempt: &Attempt, reply: &GetReply) -> Ruling {
         let (Request::Get(get), Call::Read(read)) = (&attempt.request, &attempt.call) else {
             return Ok(());
         };

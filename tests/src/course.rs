@@ -3,7 +3,7 @@
 //! In the first phase, clients work and the nemesis strikes. Then all faults end, all nodes start,
 //! and clients finish. All replicas of every key must become equal within a bounded time, although
 //! nobody reads them. Then every key is read from all its replicas, the Merkle trees must agree,
-//! and the last oracles judge the final state.
+//! and the last oracles check the final state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +46,7 @@ pub struct Report {
     /// Faults by class.
     pub faults: BTreeMap<&'static str, u64>,
     /// Seconds until all replicas agreed.
-    pub healing_rounds: u64,
+    pub recovery_rounds: u64,
     /// The promise that was broken, if one was.
     pub broken: Option<Broken>,
 }
@@ -95,7 +95,7 @@ impl World {
     /// If a promise turns out to be broken.
     pub fn heal(&mut self) -> Result<u64, Broken> {
         self.mend();
-        let limit = self.now + convergence::HEALING_MAX;
+        let limit = self.now + convergence::RECOVERY_MAX;
         while self.broken.is_none() && !self.is_at_rest() {
             self.let_back();
             if limit < self.now {
@@ -128,7 +128,7 @@ impl World {
         // A damaged record may appear in no listing. Only a read of its key finds it.
         self.read_everything();
         self.read_strong()?;
-        self.strong.judge()?;
+        self.strong.check()?;
         self.agree()?;
         // Repairs that nobody answers are forgotten after ten seconds.
         self.run_until(self.now + 12 * SECOND);
@@ -145,7 +145,7 @@ impl World {
 
     /// Waits until all Merkle trees agree, then compares each with its store.
     fn agree(&mut self) -> Ruling {
-        let limit = self.now + convergence::HEALING_MAX;
+        let limit = self.now + convergence::RECOVERY_MAX;
         while let Some(detail) = merkle::disagreement(&self.processes) {
             if limit < self.now {
                 return merkle::differ(&detail, self.now);
@@ -248,7 +248,7 @@ impl World {
                 && machine.is_some_and(|node| {
                     node.view().is_settled()
                         && node.view().config().epoch == newest
-                        && node.view().speaks_for_itself()
+                        && node.view().is_authoritative()
                 })
         };
         self.workload.waiting() == 0 && self.processes.iter().all(settled)
@@ -371,7 +371,7 @@ impl World {
         idle(&self.processes[busy[0]], self.now)
     }
 
-    /// Runs the oracles that judge the final state.
+    /// Runs the oracles that check the final state.
     fn last_words(&mut self) -> Ruling {
         self.come_to_rest()?;
         for (key, owners) in (0_u32..).zip(&self.layout.owners) {
@@ -382,7 +382,7 @@ impl World {
             }
         }
         self.compare_buckets()?;
-        self.judge_the_dead()?;
+        self.check_the_dead()?;
         let mut live: BTreeMap<u32, Vec<OpIndex>> = BTreeMap::new();
         let mut dropped = Vec::new();
         for (key, owners) in (0_u32..).zip(&self.layout.owners) {
@@ -416,7 +416,7 @@ impl World {
         idempotence::at_the_end(&mut self.history, &live, self.now)
     }
 
-    fn report(&self, healing_rounds: u64) -> Report {
+    fn report(&self, recovery_rounds: u64) -> Report {
         let mut faults = self.nemesis.counts.clone();
         let net = &self.network.counts;
         for (name, count) in [
@@ -435,14 +435,17 @@ impl World {
             ("answers_owed", self.reach.owed),
             ("strong_answers", self.strong.answered),
             ("answered_whole", self.answers.whole),
-            ("answered_brief", self.answers.digest),
+            ("answered_with_digest", self.answers.digest),
             (
                 "slow_commits",
                 self.processes.iter().map(|p| p.disk.slow_commits()).sum(),
             ),
             ("ring_changes", self.rings.changes()),
-            ("reaped", self.reaped.get(&true).copied().unwrap_or(0)),
-            ("compacted", self.reaped.get(&false).copied().unwrap_or(0)),
+            ("collected", self.collected.get(&true).copied().unwrap_or(0)),
+            (
+                "compacted",
+                self.collected.get(&false).copied().unwrap_or(0),
+            ),
         ] {
             faults.insert(name, count);
         }
@@ -459,7 +462,7 @@ impl World {
             acknowledged: self.workload.counts.acknowledged,
             retries: self.workload.counts.retries,
             faults,
-            healing_rounds,
+            recovery_rounds,
             broken: self.broken.clone(),
         }
     }

@@ -417,7 +417,7 @@ impl World {
         // Only the first node knows the pending members; the others learn of them by gossip.
         let known = if node == 0 { &self.known[..] } else { &[] };
         self.processes[node].start(self.now, &self.ring, &self.options, known);
-        self.judge_stored_tree(node);
+        self.check_stored_tree(node);
         self.begin_life(node);
         self.note_reach();
         self.drain(node);
@@ -435,7 +435,7 @@ impl World {
         let lost = self.processes[node].crash();
         self.fronts.forget(node);
         self.note_reach();
-        self.judge_hints(node);
+        self.check_hints(node);
         for waiting in lost {
             // The connection breaks, and the client notices soon.
             let serial = waiting.attempt.serial;

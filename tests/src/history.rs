@@ -1,5 +1,5 @@
 //! The history of a run: what clients asked for, and what they may conclude from the answers. Every
-//! oracle judges by it.
+//! oracle checks by it.
 //!
 //! Operations are numbered, and the number is part of the operation id, so each version can be
 //! traced to its operation. Each write remembers which writes its author had *seen* through its
@@ -205,7 +205,7 @@ impl History {
     /// another tombstone.
     ///
     /// No clock covers a collected tombstone any more, so it may return from a slow replica. It hides
-    /// nothing, and [`reap`](crate::oracle::reap) checks that no value returns with it.
+    /// nothing, and [`gc`](crate::oracle::gc) checks that no value returns with it.
     #[must_use]
     pub fn replaces(&self, seen: &Seen, other: OpIndex) -> bool {
         let op = self.op(other);

@@ -60,12 +60,12 @@ impl Counts {
     #[must_use]
     pub const fn named(&self) -> [(&'static str, u64); 6] {
         [
-            ("stood_in", self.asked),
+            ("fallbacks_asked", self.asked),
             ("hints_handed", self.handed),
             ("hints_lost", self.lost),
             ("hints_counted", self.counted),
-            ("stand_in_coordinated", self.coordinated),
-            ("stand_in_read", self.read),
+            ("fallback_coordinated", self.coordinated),
+            ("fallback_read", self.read),
         ]
     }
 }
@@ -84,7 +84,7 @@ impl World {
 
     /// Checks that a node asks no fallback to replace a replica that it knows to be overloaded. It
     /// may ask one if the replica does not answer when the write is sent again.
-    pub(crate) fn judge_asked(&mut self, node: usize, to: usize, message: &Message) {
+    pub(crate) fn check_asked(&mut self, node: usize, to: usize, message: &Message) {
         if let Message::Replicate { id, .. } = message {
             let copy = (node, *id, self.processes[to].id);
             if let Some(sent) = self.asked.overloaded.get_mut(&copy) {
@@ -112,7 +112,7 @@ impl World {
     }
 
     /// Checks the hints that a node has deleted.
-    pub(crate) fn judge_hints(&mut self, node: usize) {
+    pub(crate) fn check_hints(&mut self, node: usize) {
         for (stored, value) in self.processes[node].disk.take_hints_gone() {
             let Some((owner, token, bucket, name)) = parse_hint_key(&stored) else {
                 continue;

@@ -3,7 +3,7 @@
 //! It runs the product's own state machines, never a mock of them, in a discrete-event world. That
 //! world loses, delays, duplicates and reorders messages, kills nodes between any two inputs,
 //! discards writes that were not synced, and sets clocks wrong. Clients outside the cluster work
-//! throughout, and one oracle for each promise judges every answer. A run is a function of its
+//! throughout, and one oracle for each promise checks every answer. A run is a function of its
 //! seed: a failure prints one line, and that line repeats the run.
 
 #![allow(
@@ -14,7 +14,6 @@
 mod aimed;
 pub mod answers;
 mod bucket_changes;
-mod care;
 mod client_behaviour;
 pub mod clock;
 pub mod course;
@@ -27,6 +26,7 @@ pub mod kept;
 pub mod knobs;
 pub mod layout;
 mod listings;
+mod maintenance;
 pub mod message_oracle;
 pub mod nemesis;
 pub mod net;

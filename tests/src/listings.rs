@@ -44,8 +44,8 @@ impl World {
             .plan(self.now + 1 + rng.exponential(interval), Event::List);
     }
 
-    /// Judges each key that lies within a page and is not listed.
-    pub(crate) fn judge_page(&self, reads: &[Read], page: &KeysReply) -> Ruling {
+    /// Checks each key that lies within a page and is not listed.
+    pub(crate) fn check_page(&self, reads: &[Read], page: &KeysReply) -> Ruling {
         for read in reads {
             let name = &self.workload.keys()[place(read.key)];
             let token = Token::of(TOKEN_SEED, self.options.bucket(), name);

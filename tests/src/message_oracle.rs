@@ -166,18 +166,18 @@ impl World {
 
     /// A node has adopted a cluster configuration.
     pub(crate) fn adopted(&mut self, node: usize, config: &Arc<ClusterConfig>) {
-        self.judge_ring(config);
+        self.check_ring(config);
         self.break_off(node, config);
     }
 
-    /// A node sends a message: judge it, then put it on the network.
+    /// A node sends a message: check it, then put it on the network.
     pub(crate) fn say(&mut self, from: usize, machine: &Node, to: NodeId, message: Message) {
-        self.judge_said(from, machine, to, &message);
+        self.check_said(from, machine, to, &message);
         self.send(from, to, message);
     }
 
-    /// Judges a message that a node sends.
-    fn judge_said(&mut self, node: usize, machine: &Node, to: NodeId, what: &Message) {
+    /// Checks a message that a node sends.
+    fn check_said(&mut self, node: usize, machine: &Node, to: NodeId, what: &Message) {
         #[expect(
             clippy::wildcard_enum_match_arm,
             reason = "the rest is nothing that a node has to stand by"
@@ -199,7 +199,7 @@ impl World {
                         ..
                     },
                 ..
-            } => self.speaks(node, machine.view().config(), "agrees to reap"),
+            } => self.speaks(node, machine.view().config(), "agrees to collect"),
             Message::Ring {
                 message:
                     RingMessage::Voted {
@@ -316,8 +316,8 @@ impl World {
             Some(held) => clock.dominates(held.container.clock()),
             // The record may not be on disk yet, or it was garbage-collected.
             None => {
-                let reaped = self.reaped_clocks.get(&number);
-                reaped.is_none_or(|reaped| !reaped.dominates(clock))
+                let collected = self.collected_clocks.get(&number);
+                collected.is_none_or(|collected| !collected.dominates(clock))
             }
         };
         if is_current {
@@ -351,7 +351,7 @@ impl World {
     }
 
     /// Checks records that a node has deleted: the other owners must hold them.
-    pub(crate) fn judge_handed(&mut self, node: usize) {
+    pub(crate) fn check_delivered(&mut self, node: usize) {
         let gone = self.processes[node].disk.take_objects_gone();
         if gone.is_empty() || !self.processes[node].is_up() {
             return;
@@ -375,8 +375,8 @@ impl World {
             return Ok(());
         };
         let clock = gone.container.clock();
-        let reaped = self.reaped_clocks.get(&number);
-        if reaped.is_some_and(|reaped| reaped.dominates(clock)) {
+        let collected = self.collected_clocks.get(&number);
+        if collected.is_some_and(|collected| collected.dominates(clock)) {
             return Ok(());
         }
         let has = |other: usize| {
@@ -406,7 +406,7 @@ impl World {
 
     /// Checks the replicas that an acknowledgement counts. If the coordinator knows that a
     /// directory was lost, only what the new directory holds counts.
-    pub(crate) fn judge_counted(
+    pub(crate) fn check_counted(
         &mut self,
         node: usize,
         config: &ClusterConfig,
@@ -439,7 +439,7 @@ impl World {
                 continue;
             }
             let (key, w) = (self.history.op(index).key, self.history.op(index).w);
-            // A fallback may have delivered its hint, and a former owner may have handed over its
+            // A fallback may have delivered its hint, and a former owner may have delivered its
             // record. Then W nodes hold the write.
             if holder == node || !self.layout.owners[place(key)].contains(&holder) {
                 let all = 0..self.processes.len();
@@ -472,11 +472,11 @@ impl World {
             let clock = record.container.clock();
             op.dots.iter().any(|&dot| clock.covers(dot))
         });
-        covers || self.is_kept(node, index) || self.was_reaped(index)
+        covers || self.is_kept(node, index) || self.was_collected(index)
     }
 
     /// A configuration names new directories in place of lost ones. They must have been rebuilt.
-    pub(crate) fn judge_named(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
+    pub(crate) fn check_named(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
         for node in 0..self.processes.len() {
             let id = self.processes[node].id;
             if before.suspends(id) && !config.suspends(id) && config.directory(id).is_some() {

@@ -1,10 +1,10 @@
 //! Shows the oracles what nodes say and do.
 //!
-//! An answer is judged when the node gives it, even if it never reaches the client: a node must
+//! An answer is checked when the node gives it, even if it never reaches the client: a node must
 //! stand by every answer.
 
+mod gc;
 mod moved;
-mod reap;
 mod time;
 
 use std::{rc::Rc, sync::Arc};
@@ -47,8 +47,8 @@ impl World {
         }
     }
 
-    /// Judges an event. Returns true if the node says that it has to stop.
-    pub(crate) fn judge_event(&mut self, node: usize, event: &NodeEvent) -> bool {
+    /// Checks an event. Returns true if the node says that it has to stop.
+    pub(crate) fn check_event(&mut self, node: usize, event: &NodeEvent) -> bool {
         if self.trace.prints() {
             let name = &self.processes[node].name;
             self.trace.line(self.now, format_args!("{name}: {event:?}"));
@@ -63,9 +63,9 @@ impl World {
                 ..
             } => {
                 if let (Some(stamp), Some(index)) = (stamp, self.history.find_number(op.id)) {
-                    self.judge_stamp(node, index, *stamp);
+                    self.check_stamp(node, index, *stamp);
                 }
-                self.judge_minted(node, key, *dot, *op);
+                self.check_minted(node, key, *dot, *op);
                 false
             }
             NodeEvent::StoreFailed { .. } => true,
@@ -74,7 +74,7 @@ impl World {
                 self.reach.refuses(node, self.now);
                 false
             }
-            NodeEvent::TreeCorrected { leaves } => self.judge_corrected(node, *leaves),
+            NodeEvent::TreeCorrected { leaves } => self.check_corrected(node, *leaves),
             NodeEvent::CorruptRecord { key, .. } => {
                 self.reported.insert((node, key.clone()));
                 false
@@ -90,10 +90,10 @@ impl World {
                 false
             }
             NodeEvent::Collected { .. } => {
-                self.judge_reaped(node, event);
+                self.check_collected(node, event);
                 false
             }
-            NodeEvent::Fenced { .. } => self.judge_fenced(node),
+            NodeEvent::Fenced { .. } => self.check_fenced(node),
             // The operator gives no node up, so one that leaves the ring has to deliver all its records.
             // Only a restored directory can have some again.
             NodeEvent::Quarantined { records: 1.., why }
@@ -132,7 +132,7 @@ impl World {
     }
 
     /// A node has started. The tree that it loads must match its store.
-    pub(crate) fn judge_stored_tree(&mut self, node: usize) {
+    pub(crate) fn check_stored_tree(&mut self, node: usize) {
         if !self.has_harmed_records(node) {
             let ruling = merkle::stored_truth(&self.processes[node], self.now);
             self.rule(ruling);
@@ -140,7 +140,7 @@ impl World {
     }
 
     /// A node's Merkle tree differed from its store. Only damage to the disk excuses that.
-    fn judge_corrected(&mut self, node: usize, leaves: u64) -> bool {
+    fn check_corrected(&mut self, node: usize, leaves: u64) -> bool {
         if !self.has_harmed_records(node) {
             let ruling = merkle::astray(&self.processes[node].name, leaves, self.now);
             self.rule(ruling);
@@ -149,7 +149,7 @@ impl World {
     }
 
     /// A node was fenced because its directory looks old. That must be true.
-    fn judge_fenced(&mut self, node: usize) -> bool {
+    fn check_fenced(&mut self, node: usize) -> bool {
         if !self.touched.contains(&node) {
             let name = &self.processes[node].name;
             self.rule(Err(identity::refused(name, self.now)));
@@ -163,8 +163,8 @@ impl World {
         false
     }
 
-    /// Judges the dot that a node gave to an operation.
-    fn judge_minted(&mut self, node: usize, key: &Bytes, dot: Dot, op: OpId) {
+    /// Checks the dot that a node gave to an operation.
+    fn check_minted(&mut self, node: usize, key: &Bytes, dot: Dot, op: OpId) {
         let Some(index) = self.history.find_number(op.id) else {
             let detail = format!("a dot was minted for {op:?}, nobody's operation");
             self.rule(Err(Broken::new("no phantom (P8)", self.now, detail)));
@@ -196,13 +196,13 @@ impl World {
     }
 
     /// A node has adopted a cluster configuration.
-    pub(crate) fn judge_ring(&mut self, config: &Arc<ClusterConfig>) {
+    pub(crate) fn check_ring(&mut self, config: &Arc<ClusterConfig>) {
         let before = Arc::clone(self.rings.newest());
         match self.rings.adopted(config, self.now) {
             Ok(true) => {
                 self.reach.ring_changed(self.now);
-                self.judge_named(&before, config);
-                self.judge_moved(&before, config);
+                self.check_named(&before, config);
+                self.check_moved(&before, config);
                 self.message_oracle.decided(config.epoch.get());
                 self.layout.follow(&config.ring, self.options.replicas);
                 let ruling = self.bucket_changes.history.adopted(config, self.now);
@@ -215,7 +215,7 @@ impl World {
     }
 
     /// A node answers a request.
-    pub(crate) fn judge_reply(&mut self, node: usize, attempt: &Attempt, response: Response) {
+    pub(crate) fn check_reply(&mut self, node: usize, attempt: &Attempt, response: Response) {
         if self.trace.prints() {
             let (name, serial) = (&self.processes[node].name, attempt.serial);
             self.trace
@@ -233,15 +233,15 @@ impl World {
             let answer = Event::Answer(node, life, key, Box::new(response));
             return self.queue.plan(self.now + 1, answer);
         }
-        let judged = self.judge_response(node, attempt, &response);
-        let seen = judged.unwrap_or_else(|broken| {
+        let checked = self.check_response(node, attempt, &response);
+        let seen = checked.unwrap_or_else(|broken| {
             self.rule(Err(broken));
             None
         });
         self.send_answer(attempt.serial, response, seen);
     }
 
-    fn judge_response(
+    fn check_response(
         &mut self,
         node: usize,
         attempt: &Attempt,
@@ -259,15 +259,15 @@ impl World {
                 Ok(None)
             }
             (&Call::Strong(client, op), _) => {
-                self.judge_strong(attempt, (client, op), response)?;
+                self.check_strong(attempt, (client, op), response)?;
                 Ok(None)
             }
             (Call::Define(mark), _) => {
-                self.judge_definition(*mark, response)?;
+                self.check_definition(*mark, response)?;
                 Ok(None)
             }
             (Call::List(reads), Response::Keys(page)) => {
-                self.judge_page(reads, page).map(|()| None)
+                self.check_page(reads, page).map(|()| None)
             }
             (Call::Read(_) | Call::List(_) | Call::Reuse(_), Response::Error(_))
             | (Call::Operate | Call::Queue(..), _) => Ok(None),
@@ -279,18 +279,18 @@ impl World {
             }
             (Call::Write(index), Response::Written(reply)) => {
                 let listing = self.listing(self.history.op(*index).key, response)?;
-                self.judge_ack(node, *index, reply)?;
+                self.check_ack(node, *index, reply)?;
                 Ok(self.seen(&listing, Some(&reply.context)))
             }
             (Call::Read(read), Response::Got(reply)) => {
-                self.judge_cover(attempt, reply)?;
+                self.check_cover(attempt, reply)?;
                 let listing = self.listing(read.key, response)?;
                 let seen = self.seen(&listing, reply.context.as_ref());
                 let primaries = reply.answered - reply.fallbacks;
                 self.kept.read += u64::from(0 < reply.fallbacks);
                 let counted = (primaries, reply.fallbacks);
-                self.judge_expiry(node, read.started, &listing, seen.as_ref())?;
-                self.judge_read(node, read, counted, &listing, seen.as_ref())?;
+                self.check_expiry(node, read.started, &listing, seen.as_ref())?;
+                self.check_read(node, read, counted, &listing, seen.as_ref())?;
                 Ok(seen)
             }
             (Call::Read(_) | Call::List(_) | Call::Write(_) | Call::Reuse(_), _) => {
@@ -341,7 +341,7 @@ impl World {
             .collect()
     }
 
-    fn judge_read(
+    fn check_read(
         &mut self,
         node: usize,
         read: &Read,
@@ -407,7 +407,7 @@ impl World {
                 .any(|&node| damaged(node))
     }
 
-    fn judge_ack(&mut self, node: usize, index: OpIndex, reply: &WriteReply) -> Ruling {
+    fn check_ack(&mut self, node: usize, index: OpIndex, reply: &WriteReply) -> Ruling {
         self.kept.counted += u64::from(0 < reply.hinted);
         let op = &mut self.history.ops[index.at()];
         let (key, w) = (op.key, op.w);
@@ -434,7 +434,7 @@ impl World {
         let handed_on = |name: &String| !self.layout.owner_names[place(key)].contains(name);
         let handed_on = 0 < reply.hinted && missing.iter().all(handed_on);
         if (self.options.ring_interval.is_some() || handed_on) && !missing.is_empty() {
-            // A former owner or a fallback may have handed over its copy. Then enough other nodes
+            // A former owner or a fallback may have delivered its copy. Then enough other nodes
             // hold the write.
             let all = 0..self.processes.len();
             let (own, not): (Vec<usize>, Vec<usize>) =
@@ -484,7 +484,7 @@ impl World {
     ) -> bool {
         let key = self.history.op(index).key;
         let Some(bytes) = self.bytes(node, key) else {
-            return self.was_reaped(index);
+            return self.was_collected(index);
         };
         if last.as_ref().is_none_or(|(known, _)| *known != bytes) {
             *last = self.decode(key, &bytes).map(|record| (bytes, record));
@@ -494,7 +494,7 @@ impl World {
         };
         let clock = record.container.clock();
         let mut dots = self.history.op(index).dots.iter();
-        let covered = dots.any(|&dot| clock.covers(dot)) || self.was_reaped(index);
+        let covered = dots.any(|&dot| clock.covers(dot)) || self.was_collected(index);
         // A node that deleted a key and received it again may start with a smaller clock.
         for deleted in self.processes[node].disk.take_deleted() {
             let number = self
@@ -512,9 +512,9 @@ impl World {
     }
 
     /// Whether an operation was garbage-collected, itself or with what replaced it.
-    pub(crate) fn was_reaped(&self, index: OpIndex) -> bool {
+    pub(crate) fn was_collected(&self, index: OpIndex) -> bool {
         let op = self.history.op(index);
-        let seen = self.reaped_clocks.get(&op.key);
+        let seen = self.collected_clocks.get(&op.key);
         let covered = seen.is_some_and(|seen| op.dots.iter().any(|&dot| seen.covers(dot)));
         covered || self.history.collected_ops.contains(&index)
     }
@@ -580,7 +580,7 @@ impl World {
     }
 
     /// A request certainly did not reach a node.
-    pub(crate) fn judge_refusal(&mut self, attempt: &Attempt) {
+    pub(crate) fn check_refusal(&mut self, attempt: &Attempt) {
         if let Call::Write(index) = attempt.call {
             let code = ErrorCode::Unavailable;
             let ruling = outcome::refused(&mut self.history, index, code, self.now);
@@ -589,7 +589,7 @@ impl World {
     }
 
     /// A node answers a request that it has answered already.
-    pub(crate) fn judge_second_reply(&mut self, node: usize, request: u64) {
+    pub(crate) fn check_second_reply(&mut self, node: usize, request: u64) {
         let name = &self.processes[node].name;
         let broken = bounds::answered_twice(name, request, self.now);
         self.rule(Err(broken));

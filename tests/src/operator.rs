@@ -2,7 +2,7 @@
 //!
 //! The operator stages a change, asks for the plan, and commits it; sometimes aborts it. Each
 //! request goes to a random node, which may be down. The operator never declares a node dead: that
-//! may rightly lose data, so no oracle could judge it.
+//! may rightly lose data, so no oracle could check it.
 
 use std::collections::BTreeSet;
 

@@ -358,15 +358,15 @@ impl Options {
 
     fn fourth_generation(seed: u64) -> Self {
         Self::third_generation(seed)
-            .with_reaping()
-            .with_stand_ins()
-            .with_manners()
-            .with_brief_answers()
+            .with_gc()
+            .with_fallbacks()
+            .with_client_behaviour()
+            .with_digests()
             .with_lost_directories()
     }
 
     /// In many runs, replicas send digests in place of small values too.
-    fn with_brief_answers(mut self) -> Self {
+    fn with_digests(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0a5d);
         let usual = Limits::default().full_max;
         self.limits.full_max = *rng.pick(&[usual, usual, 0, 0, 16, 200]);
@@ -433,7 +433,7 @@ impl Options {
             }
             _ => self.classes.straggler = true,
         }
-        let mut options = self.reaping_at_once(&mut rng);
+        let mut options = self.gc_at_once(&mut rng);
         options.trees.audit_pause = Duration::from_millis(500);
         if !options.classes.late_word {
             options.workload.interval = 25 * MS;
@@ -467,7 +467,7 @@ impl Options {
 
     /// In most runs, tombstones are garbage-collected: in some as soon as no client can retry an
     /// operation, in others at once, and then clients never retry.
-    fn with_reaping(mut self) -> Self {
+    fn with_gc(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0909);
         let kind = rng.below(10);
         if kind < 3 {
@@ -480,11 +480,11 @@ impl Options {
             self.limits.tombstone_age = work.timeout * 6 + longest + Duration::from_secs(2);
             return self;
         }
-        self.reaping_at_once(&mut rng)
+        self.gc_at_once(&mut rng)
     }
 
     /// Tombstones are collected as soon as all owners agree, and clients never retry.
-    fn reaping_at_once(mut self, rng: &mut Rng) -> Self {
+    fn gc_at_once(mut self, rng: &mut Rng) -> Self {
         let work = &mut self.workload;
         self.limits.tombstone_age = Duration::from_millis(*rng.pick(&[0, 50, 300, 1_000]));
         self.limits.closed_epochs_min = *rng.pick(&[1, 1, 4, 16]);
@@ -499,7 +499,7 @@ impl Options {
 
     /// Clients send contexts with reads and cancel requests; operators drain nodes and change
     /// buckets.
-    fn with_manners(mut self) -> Self {
+    fn with_client_behaviour(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0916);
         self.workload.sessions = *rng.pick(&[0, 100_000, 900_000]);
         self.workload.fickle = *rng.pick(&[0, 0, 10_000, 200_000]);
@@ -513,7 +513,7 @@ impl Options {
     }
 
     /// In many runs, fallbacks keep hints for replicas that are down.
-    fn with_stand_ins(mut self) -> Self {
+    fn with_fallbacks(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0906);
         self.sloppy = rng.chance(600_000);
         self.workload.strict = *rng.pick(&[0, 0, 50_000, 300_000]);

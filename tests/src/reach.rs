@@ -148,7 +148,7 @@ impl World {
         well.is_some_and(|at| at <= since)
             && machine.is_none_or(|machine| {
                 // One that was away when the ring changed does not know who owns what.
-                machine.view().speaks_for_itself()
+                machine.view().is_authoritative()
                     && machine.view().config().epoch == self.rings.newest().epoch
             })
     }
@@ -176,11 +176,11 @@ impl World {
     }
 
     /// A node answers a request: may it refuse, if it does?
-    pub(crate) fn judge_refusal_of(&mut self, node: usize, waiting: &Waiting, response: &Response) {
+    pub(crate) fn check_refusal_of(&mut self, node: usize, waiting: &Waiting, response: &Response) {
         let is_read = matches!(waiting.attempt.call, Call::Read(_));
         let error = if let Response::Error(error) = response {
             if is_read && !self.faulty {
-                return self.judge_unread(node, waiting, error);
+                return self.check_unread(node, waiting, error);
             }
             if !is_refusal(error) {
                 return;
@@ -235,7 +235,7 @@ impl World {
 
     /// All faults are over, and a key was not read. One of which a copy was damaged or lost may need
     /// to be asked for before anybody notices.
-    fn judge_unread(&mut self, node: usize, waiting: &Waiting, error: &ErrorBody) {
+    fn check_unread(&mut self, node: usize, waiting: &Waiting, error: &ErrorBody) {
         let Call::Read(read) = &waiting.attempt.call else {
             return;
         };

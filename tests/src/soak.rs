@@ -44,7 +44,7 @@ pub struct Summary {
     /// Broken promises, each with the plan of its run.
     pub broken: Vec<(Plan, Broken)>,
     /// The longest time until all replicas agreed, in seconds.
-    pub healing_rounds_max: u64,
+    pub recovery_rounds_max: u64,
     encoded: Speed,
     plain: Speed,
 }
@@ -83,7 +83,7 @@ impl Summary {
         self.operations += report.operations;
         self.acknowledged += report.acknowledged;
         self.retries += report.retries;
-        self.healing_rounds_max = self.healing_rounds_max.max(report.healing_rounds);
+        self.recovery_rounds_max = self.recovery_rounds_max.max(report.recovery_rounds);
         for (name, count) in &report.faults {
             *self.faults.entry(name).or_default() += count;
         }
@@ -116,7 +116,7 @@ impl Summary {
         self.operations += other.operations;
         self.acknowledged += other.acknowledged;
         self.retries += other.retries;
-        self.healing_rounds_max = self.healing_rounds_max.max(other.healing_rounds_max);
+        self.recovery_rounds_max = self.recovery_rounds_max.max(other.recovery_rounds_max);
         for (name, count) in other.faults {
             *self.faults.entry(name).or_default() += count;
         }

@@ -140,7 +140,7 @@ impl Story {
                 })
     }
 
-    /// True if a node reports that the change has ended and all nodes have handed over their
+    /// True if a node reports that the change has ended and all nodes have delivered their
     /// records.
     pub fn is_told_done(&mut self, by: usize) -> bool {
         let told = self.ring(by, say("transfers"));

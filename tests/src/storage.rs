@@ -58,7 +58,7 @@ impl World {
         if let Some(at) = next {
             self.queue.plan(at, Event::Disk(node, life));
         }
-        self.judge_hints(node);
+        self.check_hints(node);
         if told <= self.now {
             self.tell(node, life, completions);
         } else {
@@ -74,6 +74,6 @@ impl World {
         for completion in completions {
             self.feed(node, Input::Completion(completion));
         }
-        self.judge_handed(node);
+        self.check_delivered(node);
     }
 }

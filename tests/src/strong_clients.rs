@@ -111,8 +111,8 @@ impl StrongClients {
     }
 
     /// Checks that the history of every key is linearizable.
-    pub(crate) fn judge(&self) -> Ruling {
-        self.registers.iter().try_for_each(Register::judge)
+    pub(crate) fn check(&self) -> Ruling {
+        self.registers.iter().try_for_each(Register::check)
     }
 
     /// Ends all misbehaviour of clients and votes.
@@ -378,7 +378,7 @@ impl World {
     }
 
     /// A node answers an operation on a strong key.
-    pub(crate) fn judge_strong(
+    pub(crate) fn check_strong(
         &mut self,
         attempt: &Attempt,
         (client, op): (usize, u32),

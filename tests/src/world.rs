@@ -1,7 +1,7 @@
 //! The world: all nodes, clients, links, disks and clocks of a run, driven by one queue of events.
 //!
 //! Each step takes the next event, advances the time, passes the event to its node or client, and
-//! carries out the outputs. `judge` decides which answers are right, the nemesis decides what goes
+//! carries out the outputs. `observe` decides which answers are right, the nemesis decides what goes
 //! wrong, and `course` describes a whole run.
 
 use std::{
@@ -26,13 +26,13 @@ use quorate_store::memory::Image;
 use crate::{
     answers::Answers,
     bucket_changes::BucketChanges,
-    care::Drains,
     clock::Clock,
     disk::Disk,
     event_queue::EventQueue,
     history::{History, Seen},
     kept::{Asked, Counts},
     layout::Layout,
+    maintenance::Drains,
     message_oracle::MessageOracle,
     nemesis::{Fault, Nemesis},
     net::Network,
@@ -168,7 +168,7 @@ pub struct World {
     /// Keys that were ever deleted.
     pub deleted: BTreeSet<u32>,
     /// Garbage-collected records (true) and compacted clocks (false).
-    pub reaped: BTreeMap<bool, u64>,
+    pub collected: BTreeMap<bool, u64>,
     /// Per key: covers every version that was live before the key was garbage-collected.
     pub dead_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
     /// Nodes whose directory was restored, copied or truncated, and is not quarantined yet.
@@ -177,11 +177,11 @@ pub struct World {
     /// than the other nodes remember.
     pub touched: BTreeSet<usize>,
     /// Per key: the clocks that were garbage-collected. All owners held these states.
-    pub reaped_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
+    pub collected_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
     /// The versions that each key had when its clock was last compacted. Their entries stayed.
     pub kept_dots: BTreeMap<u32, BTreeSet<quorate_core::versions::Dot>>,
     /// Garbage collections for which the messages in flight have been checked.
-    pub judged_reaps: BTreeSet<(u32, u64, bool)>,
+    pub checked_collections: BTreeSet<(u32, u64, bool)>,
     /// Whether faults are on.
     pub faulty: bool,
     /// Crashes so far.
@@ -273,13 +273,13 @@ impl World {
             broken: None,
             rotted: BTreeSet::new(),
             deleted: BTreeSet::new(),
-            reaped: BTreeMap::new(),
+            collected: BTreeMap::new(),
             dead_clocks: BTreeMap::new(),
             displaced: BTreeSet::new(),
             touched: BTreeSet::new(),
-            reaped_clocks: BTreeMap::new(),
+            collected_clocks: BTreeMap::new(),
             kept_dots: BTreeMap::new(),
-            judged_reaps: BTreeSet::new(),
+            checked_collections: BTreeSet::new(),
             faulty: true,
             deaths: 0,
             refusals: 0,
@@ -405,7 +405,7 @@ impl World {
         let process = &mut self.processes[target];
         if process.machine.is_none() {
             // The connection is refused, so the client knows that nothing has happened.
-            self.judge_refusal(&attempt);
+            self.check_refusal(&attempt);
             let heard = Heard::Refused;
             self.queue
                 .plan(self.now + REFUSAL, Event::Hear(attempt.serial, heard));
@@ -620,7 +620,7 @@ impl World {
                     if matches!(event, quorate_core::event::Event::RingChanged { .. }) {
                         self.adopted(node, machine.view().config());
                     }
-                    stops |= self.judge_event(node, &event);
+                    stops |= self.check_event(node, &event);
                 }
             }
         }
@@ -646,7 +646,7 @@ impl World {
         let Some(&to) = self.indexes.get(&to) else {
             return;
         };
-        self.judge_asked(from, to, &message);
+        self.check_asked(from, to, &message);
         self.answers.note(&message);
         let receiver = &self.processes[to];
         if self.processes[from].links.get(&receiver.id) != Some(&receiver.address) {
@@ -681,15 +681,15 @@ impl World {
         self.trace.mix(self.now, node as u64, request);
         match waiting {
             Some(waiting) => {
-                self.judge_counted(node, machine.view().config(), &waiting.attempt, &response);
+                self.check_counted(node, machine.view().config(), &waiting.attempt, &response);
                 // One that was away when the ring changed does not know who owns what.
                 let newest = self.rings.newest().epoch;
-                if machine.view().speaks_for_itself() && machine.view().config().epoch == newest {
-                    self.judge_refusal_of(node, &waiting, &response);
+                if machine.view().is_authoritative() && machine.view().config().epoch == newest {
+                    self.check_refusal_of(node, &waiting, &response);
                 }
-                self.judge_reply(node, &waiting.attempt, response);
+                self.check_reply(node, &waiting.attempt, response);
             }
-            None => self.judge_second_reply(node, request),
+            None => self.check_second_reply(node, request),
         }
     }
 }

@@ -303,18 +303,18 @@ mod tests {
                 ends = ms + 20;
             }
             let works = ms < ends;
-            let judged = 160_000 <= ms;
+            let checked = 160_000 <= ms;
             if ms % 4 == 0 {
                 let noise = 0.7 + 0.6 * rng.random::<f64>();
                 let harm = if works { 1.0 + harm } else { 1.0 };
                 let took = Duration::from_micros(base).mul_f64(noise * harm);
                 governor.observe(Asked::Get, took);
-                if judged {
+                if checked {
                     sum += took.as_secs_f64() * 1e6;
                     requests += 1.0;
                 }
             }
-            if works && judged {
+            if works && checked {
                 worked += 1.0;
             }
             if ms + 1 == ends {

@@ -31,7 +31,7 @@ use crate::{
     versions::EPOCH_LEASE,
 };
 
-pub use self::incarnations::{Incarnations, LIVES_MAX};
+pub use self::incarnations::{INCARNATIONS_MAX, Incarnations};
 
 /// Key of the identity in [`Table::Meta`].
 pub const META_IDENTITY_KEY: &[u8] = b"identity";
@@ -199,7 +199,7 @@ impl Identity {
 }
 
 fn encode(identity: &Identity) -> Bytes {
-    let mut out = BytesMut::with_capacity(FIRST_VERSION_BYTES + 17 + 8 * LIVES_MAX);
+    let mut out = BytesMut::with_capacity(FIRST_VERSION_BYTES + 17 + 8 * INCARNATIONS_MAX);
     out.put_slice(MAGIC);
     out.put_u16_le(VERSION);
     out.put_u128_le(identity.cluster);

@@ -18,12 +18,12 @@ mod collect;
 mod coordinate;
 mod damage;
 mod expiry;
-mod handover;
 mod held;
 mod hint_queries;
 mod hints;
 mod job;
 mod naming;
+mod ownership;
 mod recent;
 mod recoveries;
 mod strong;
@@ -358,9 +358,9 @@ impl Replica {
                 let id = self.damages.id(damage.address());
                 // A recovery that is already in the queue repairs this damage; do not start
                 // another.
-                let healing =
-                    |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.heals == id);
-                if !entry.queue.iter().any(healing) {
+                let recovery =
+                    |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.recovers == id);
+                if !entry.queue.iter().any(recovery) {
                     self.damaged.push_back(damage);
                 }
             }
@@ -512,7 +512,7 @@ impl Replica {
             if stored.record.suspect {
                 self.damages.written(&address);
             } else {
-                self.damages.healed(&address);
+                self.damages.recovered(&address);
             }
             let state = entry.latest.clone();
             // A lost vote could undo what others have agreed on.
@@ -598,7 +598,9 @@ impl Replica {
                     Waits::No
                 }
             },
-            Job::Heal(damage, round, state) => self.heal(entry, address, (damage, round, state)),
+            Job::Recover(damage, round, state) => {
+                self.recover(entry, address, (damage, round, state))
+            }
         }
     }
 
@@ -648,8 +650,8 @@ impl Replica {
         };
         // A merge over a damaged record stays suspect, unless it contains the state of all other
         // replicas.
-        let heals = merge.heals.is_some() && merge.heals == self.damages.id(address);
-        let suspect = entry.latest.is_suspect() && !heals;
+        let recovers = merge.recovers.is_some() && merge.recovers == self.damages.id(address);
+        let suspect = entry.latest.is_suspect() && !recovers;
         if !received.changed && suspect == entry.latest.is_suspect() {
             return Waits::ForWhatIsThere;
         }

@@ -87,7 +87,7 @@ impl<'a> View<'a> {
 
     /// True if this process may act for its node, and no other directory is named for the node.
     #[must_use]
-    pub fn speaks_for_itself(self) -> bool {
+    pub fn is_authoritative(self) -> bool {
         let named = self.shared.cluster.config.directory(self.shared.cluster.me);
         let uuid = self.shared.replica.identity().uuid;
         self.directory.is_accepted() && named.is_none_or(|named| named == uuid)

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn fallbacks_stand_in_unless_primaries_are_asked_for_or_sloppy_is_off() {
+    fn fallbacks_count_unless_primaries_are_asked_for_or_sloppy_is_off() {
         let ring = ring(6);
         let gone = ["n1", "n2"];
         let lost = |sloppy, pw| Left::of(bucket(sloppy, pw), &after(&ring, &gone, &[])).lost;

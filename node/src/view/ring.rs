@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_in_is_the_same_before_and_after_reads_switch() {
+    fn the_receivers_are_the_same_before_and_after_reads_switch() {
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::founding(ring(&["n1"], 64));
         assert!(moving(&stable, 1).is_empty());

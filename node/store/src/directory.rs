@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_set_aside_is_ever_overwritten() {
+    fn nothing_quarantined_is_ever_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         for expected in ["engine.refused-1", "engine.refused-2"] {

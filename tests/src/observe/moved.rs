@@ -14,7 +14,7 @@ use crate::{
 impl World {
     /// The first node has adopted a configuration. If reads switch to its ring, the new owners must
     /// hold everything.
-    pub(crate) fn judge_moved(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
+    pub(crate) fn check_moved(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
         // After the loss of a directory, the oracle cannot say which copies existed.
         let sound = self.message_oracle.lost_at.is_empty();
         if sound && before.phase == Phase::Moving && config.phase == Phase::Switched {

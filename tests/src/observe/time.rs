@@ -26,7 +26,7 @@ impl World {
     }
 
     /// A write has got a stamp.
-    pub(super) fn judge_stamp(&mut self, node: usize, index: OpIndex, stamp: Stamp) {
+    pub(super) fn check_stamp(&mut self, node: usize, index: OpIndex, stamp: Stamp) {
         let time_ms = unix_ms(self.now).saturating_add_signed(self.workload.time_offset_ms);
         let op = self.history.op(index);
         let is_strict = !(self.options.sloppy && op.sloppy) && self.options.replicas / 2 < op.w;
@@ -59,7 +59,7 @@ impl World {
     }
 
     /// Checks that an answer shows no value after its time, and hides none before.
-    pub(crate) fn judge_expiry(
+    pub(crate) fn check_expiry(
         &self,
         node: usize,
         started: u64,

@@ -157,7 +157,7 @@ impl Options {
     /// Keys are deleted and collected at once. An operation that is repeated later would be new, so
     /// clients give up after their first attempt.
     fn with_collected_keys(&mut self, rng: &mut Rng) {
-        *self = self.clone().reaping_at_once(rng);
+        *self = self.clone().gc_at_once(rng);
         self.limits.tombstone_age = Duration::from_millis(500);
         self.trees.audit_pause = Duration::from_millis(500);
         self.strong = StrongOptions {

@@ -12,7 +12,7 @@ const PROMISE: &str = "age (P4, W11)";
 /// A node acknowledges a write that is too old for its directory, which is being rebuilt.
 #[must_use]
 pub fn too_old(node: &str, least: u64, at: u64) -> Broken {
-    let detail = format!("{node} is being rebuilt and takes in what was read before {least:#x}");
+    let detail = format!("{node} is being rebuilt and merges what was read before {least:#x}");
     Broken::new(PROMISE, at, detail)
 }
 

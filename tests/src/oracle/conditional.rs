@@ -8,7 +8,7 @@
 //! A refusal is certain (the outcome oracle checks that) and needs a reason. `if-absent` is never
 //! refused for a key that nobody wrote, and `if-match` never if its author had seen every write.
 //!
-//! Only writes that were sent once are judged: a retry may meet the first attempt.
+//! Only writes that were sent once are checked: a retry may meet the first attempt.
 
 use quorate_client::wire::{Condition, ErrorCode};
 

@@ -8,7 +8,7 @@ use super::{Broken, Ruling};
 const PROMISE: &str = "convergence (P5, W10)";
 
 /// The longest time for recovery, in simulated nanoseconds.
-pub const HEALING_MAX: u64 = 60_000_000_000;
+pub const RECOVERY_MAX: u64 = 60_000_000_000;
 
 /// The replicas of a key still differ when the time is over.
 pub fn differs(key: u32, detail: &str, at: u64) -> Ruling {

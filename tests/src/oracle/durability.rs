@@ -60,7 +60,7 @@ pub fn acknowledged(history: &History, ack: &Ack<'_>) -> Ruling {
         .filter(|name| !ack.preference.contains(name));
     if usize::from(ack.hinted) < strangers.count() || (0 < ack.hinted && !op.sloppy) {
         let detail = format!(
-            "only {} may stand in, not all are in the preference list",
+            "only {} may be fallbacks, not all are in the preference list",
             ack.hinted
         );
         return broken(&detail);

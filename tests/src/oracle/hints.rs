@@ -43,7 +43,7 @@ pub fn gone(gone: &Gone<'_>) -> Ruling {
 /// A fallback was used for a replica that answers.
 #[must_use]
 pub fn for_overload(coordinator: &str, at: u64) -> Broken {
-    let detail = format!("{coordinator} had somebody stand in for a replica that is overloaded");
+    let detail = format!("{coordinator} used a fallback for a replica that is overloaded");
     Broken::new(PROMISE, at, detail)
 }
 

@@ -22,7 +22,7 @@ const PROMISE: &str = "last write wins (P1, P3)";
 pub struct Latest {
     fronts: Vec<Vec<(Stamp, Established)>>,
     /// The greatest stamp of a garbage-collected delete.
-    reaped: Vec<Option<Stamp>>,
+    collected: Vec<Option<Stamp>>,
 }
 
 impl Latest {
@@ -31,20 +31,20 @@ impl Latest {
     pub fn new(keys: usize) -> Self {
         Self {
             fronts: vec![Vec::new(); keys],
-            reaped: vec![None; keys],
+            collected: vec![None; keys],
         }
     }
 
     /// A delete was garbage-collected, and with it everything that it had replaced.
-    pub fn reaped(&mut self, key: u32, stamp: Stamp) {
-        let reaped = &mut self.reaped[place(key)];
-        *reaped = Some(stamp).max(*reaped);
+    pub fn collected(&mut self, key: u32, stamp: Stamp) {
+        let collected = &mut self.collected[place(key)];
+        *collected = Some(stamp).max(*collected);
     }
 
     /// The greatest stamp of a garbage-collected delete of a key.
     #[must_use]
     pub fn forgotten(&self, key: u32) -> Option<Stamp> {
-        self.reaped[place(key)]
+        self.collected[place(key)]
     }
 
     /// What a read that starts now has to reach.

@@ -267,7 +267,7 @@ impl Register {
     }
 
     /// Searches for an order of the operations that explains all answers.
-    pub fn judge(&self) -> Ruling {
+    pub fn check(&self) -> Ruling {
         // For each prefix without its unanswered operations: the sets of them that it was tried with.
         let mut seen: BTreeMap<Prefix, Vec<Vec<u32>>> = BTreeMap::new();
         let mut count = 0;
@@ -371,10 +371,10 @@ mod tests {
         register.begins(1, put(Wanted::Any));
         register.begins(2, Deed::Get);
         register.told(2, read("a", 1), 0);
-        register.judge().unwrap();
+        register.check().unwrap();
         register.begins(3, Deed::Get);
         register.told(3, Told::Value(None, Some(0)), 0);
-        register.judge().unwrap_err();
+        register.check().unwrap_err();
     }
 
     #[test]
@@ -382,15 +382,15 @@ mod tests {
         let mut register = Register::default();
         register.begins(1, Deed::Lend(Bytes::from_static(b"a")));
         register.told(1, Told::Done(Some(1), None), 0);
-        register.judge().unwrap();
+        register.check().unwrap();
         for (op, told) in [(2, read("a", 1)), (3, Told::Value(None, Some(2)))] {
             register.begins(op, Deed::Get);
             register.told(op, told, 0);
-            register.judge().unwrap();
+            register.check().unwrap();
         }
         register.begins(4, Deed::Get);
         register.told(4, read("a", 1), 0);
-        register.judge().unwrap_err();
+        register.check().unwrap_err();
     }
 
     #[test]
@@ -400,9 +400,9 @@ mod tests {
             register.begins(op, put(Wanted::Absent));
         }
         register.told(1, Told::Done(Some(1), None), 0);
-        register.judge().unwrap();
+        register.check().unwrap();
         register.told(2, Told::Done(Some(2), None), 0);
-        register.judge().unwrap_err();
+        register.check().unwrap_err();
     }
 
     #[test]
@@ -411,13 +411,13 @@ mod tests {
         register.begins(1, Deed::Increment(1));
         register.begins(2, Deed::Increment(1));
         register.told(2, Told::Done(Some(1), Some(1)), 0);
-        register.judge().unwrap();
+        register.check().unwrap();
         register.begins(3, Deed::Get);
         register.told(3, read("2", 2), 0);
-        register.judge().unwrap();
+        register.check().unwrap();
         register.begins(4, Deed::Get);
         register.told(4, read("3", 3), 0);
-        register.judge().unwrap_err();
+        register.check().unwrap_err();
     }
 
     #[test]
@@ -428,17 +428,17 @@ mod tests {
             register.begins(2, Deed::Get);
             register.told(2, read("a", 1), 0);
             register.failed(1, is_certain);
-            assert_eq!(register.judge().is_err(), is_certain);
+            assert_eq!(register.check().is_err(), is_certain);
         }
     }
 
     #[test]
-    fn the_version_of_a_write_is_judged_although_a_read_has_seen_it_first() {
+    fn the_version_of_a_write_is_checked_although_a_read_has_seen_it_first() {
         let mut register = Register::default();
         register.begins(1, put(Wanted::Any));
         register.begins(2, Deed::Get);
         register.told(2, read("a", 1), 0);
         register.told(1, Told::Done(Some(2), None), 0);
-        register.judge().unwrap_err();
+        register.check().unwrap_err();
     }
 }

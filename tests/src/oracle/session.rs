@@ -168,7 +168,7 @@ impl Session {
     }
 
     /// A delete was garbage-collected. What its author had seen is replaced for good.
-    pub fn reaped(&mut self, history: &mut History, index: OpIndex, stamp: Option<Stamp>) {
+    pub fn collected(&mut self, history: &mut History, index: OpIndex, stamp: Option<Stamp>) {
         let key = history.op(index).key;
         history.ops[index.at()].settled = true;
         let front = &mut self.fronts[place(key)];
@@ -180,7 +180,7 @@ impl Session {
             first
         });
         if let (Some(latest), Some(stamp)) = (&mut self.latest, stamp) {
-            latest.reaped(key, stamp);
+            latest.collected(key, stamp);
         }
     }
 

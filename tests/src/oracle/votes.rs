@@ -4,7 +4,7 @@
 //! reports what it accepted to every higher one. Otherwise two rings may be chosen for one epoch,
 //! and each accepts writes that the other does not know (P1).
 //!
-//! Only messages that leave a node are judged: a node may forget what it has not sent.
+//! Only messages that leave a node are checked: a node may forget what it has not sent.
 
 use std::collections::BTreeMap;
 

@@ -17,8 +17,8 @@
 //! for that.
 
 mod explore;
+pub mod gc;
 mod pool;
-pub mod reap;
 mod setting;
 pub mod transition;
 mod world;

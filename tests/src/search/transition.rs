@@ -51,7 +51,7 @@ pub enum Need {
     /// A former owner deletes its record only after the change has ended.
     DeleteLast,
     /// A former owner deletes its record only when every owner has its contents.
-    HandOverFirst,
+    DeliverFirst,
     /// A node remembers the ring that it has adopted when it restarts.
     DurableAdoption,
 }
@@ -65,7 +65,7 @@ impl Need {
         Self::TwoQuorums,
         Self::AwaitReaders,
         Self::DeleteLast,
-        Self::HandOverFirst,
+        Self::DeliverFirst,
         Self::DurableAdoption,
     ];
 }
@@ -98,7 +98,7 @@ pub enum Step {
     Replan { epoch: u8 },
     Write { node: u8 },
     Pull { by: u8, from: u8 },
-    HandOver { from: u8, to: u8 },
+    Deliver { from: u8, to: u8 },
     Delete { node: u8 },
 }
 
@@ -198,7 +198,7 @@ impl Change {
                 }
                 states.push(next);
                 origins.push((u32::try_from(at).expect("memory ends first"), step));
-                if let Some(what) = self.judge(&next) {
+                if let Some(what) = self.check(&next) {
                     broken = Some((what, way(&origins)));
                     break;
                 }
@@ -284,17 +284,17 @@ impl Change {
                 steps.extend(each(open).filter(ready).map(|from| Step::Pull { by, from }));
             }
         }
-        self.hand_overs(state, steps);
+        self.deliveries(state, steps);
     }
 
     /// A former owner sends its record to the owners that lack it.
-    fn hand_overs(&self, state: &State, steps: &mut Vec<Step>) {
+    fn deliveries(&self, state: &State, steps: &mut Vec<Step>) {
         let last = self.last(state);
         let over = if state.aborted { SWITCHED } else { SETTLED };
         for from in each(state.holders & !last) {
             if state.adopted[usize::from(from)] == over {
                 let lacking = each(last & !state.holders);
-                steps.extend(lacking.map(|to| Step::HandOver { from, to }));
+                steps.extend(lacking.map(|to| Step::Deliver { from, to }));
             }
         }
     }
@@ -335,7 +335,7 @@ impl Change {
             (_, false) => MOVING,
         };
         let all_have = last & !state.holders == 0;
-        over <= state.adopted[usize::from(node)] && (all_have || !self.needs(Need::HandOverFirst))
+        over <= state.adopted[usize::from(node)] && (all_have || !self.needs(Need::DeliverFirst))
     }
 
     fn is_fenced(&self, state: &State, node: u8, view: u8) -> bool {
@@ -373,7 +373,7 @@ impl Change {
                     state.holders |= 1 << by;
                 }
             }
-            Step::HandOver { to, .. } => state.holders |= 1 << to,
+            Step::Deliver { to, .. } => state.holders |= 1 << to,
             Step::Delete { node } => state.holders &= !(1 << node),
         }
     }
@@ -388,7 +388,7 @@ impl Change {
         };
     }
 
-    fn judge(&self, state: &State) -> Option<&'static str> {
+    fn check(&self, state: &State) -> Option<&'static str> {
         if !state.acked {
             return None;
         }

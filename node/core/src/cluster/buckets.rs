@@ -720,7 +720,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_buckets_as_may_be_fit_into_a_decree() {
+    fn as_many_buckets_as_may_be_fit_into_a_configuration() {
         let mut catalogue = Catalogue::founding(5);
         for at in 1..BUCKETS_MAX {
             let name = format!("{at:0>64}");

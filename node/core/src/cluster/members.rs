@@ -42,7 +42,7 @@ impl Cluster {
     /// Takes note of the members that the process knows besides those of the ring.
     pub(crate) fn recall(&mut self, out: &mut Outbox, known: &KnownMembers) {
         for member in &known.listed {
-            self.introduce(out, member.clone());
+            self.add_peer(out, member.clone());
         }
         if let Some(members) = &known.stored {
             self.remember(out, members);
@@ -50,7 +50,7 @@ impl Cluster {
     }
 
     /// Adds a pending member. Its messages are accepted, and it may get a place in the ring.
-    pub(crate) fn introduce(&mut self, out: &mut Outbox, member: Member) {
+    pub(crate) fn add_peer(&mut self, out: &mut Outbox, member: Member) {
         let heard = Heard::now(self.now.mono);
         let id = member.id;
         if self.config.member(id).is_some() {

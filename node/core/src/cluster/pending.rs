@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomers_survive_their_bytes_and_damage_is_nobody() {
+    fn pending_members_survive_their_bytes_and_damage_gives_none() {
         let records = [MemberRecord::from(&pending("h:1", 3).member)];
         let bytes = records_to_bytes(&records);
         assert_eq!(records_from_bytes(&bytes), records);

@@ -29,7 +29,7 @@ use crate::{
 const IDLE: Duration = Duration::from_secs(1);
 /// Pause after a round that was blocked.
 const BLOCKED: Duration = Duration::from_secs(5);
-const UNCLEAN: &str = "has left the ring, and not said that it has handed over everything";
+const UNCLEAN: &str = "has left the ring, and not said that it has delivered everything";
 /// How often a question is sent before the round is given up.
 const TRIES_MAX: u32 = 4;
 

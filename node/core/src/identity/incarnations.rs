@@ -8,21 +8,21 @@
 use bytes::{BufMut as _, BytesMut};
 
 /// How many incarnations a directory remembers.
-pub const LIVES_MAX: usize = 8;
+pub const INCARNATIONS_MAX: usize = 8;
 
 /// The last incarnations of a directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Incarnations {
     number: u64,
     /// Newest first. Only the first `number` marks are valid.
-    marks: [u64; LIVES_MAX],
+    marks: [u64; INCARNATIONS_MAX],
 }
 
 impl Incarnations {
     /// Restores the incarnations up to `number`. None if there are too many or too few marks.
     #[must_use]
     pub fn of(number: u64, newest_first: &[u64]) -> Option<Self> {
-        let mut marks = [0; LIVES_MAX];
+        let mut marks = [0; INCARNATIONS_MAX];
         marks
             .get_mut(..newest_first.len())?
             .copy_from_slice(newest_first);
@@ -33,8 +33,8 @@ impl Incarnations {
     /// Adds an incarnation with this mark.
     #[must_use]
     pub fn and(self, mark: u64) -> Self {
-        let mut marks = [mark; LIVES_MAX];
-        marks[1..].copy_from_slice(&self.marks[..LIVES_MAX - 1]);
+        let mut marks = [mark; INCARNATIONS_MAX];
+        marks[1..].copy_from_slice(&self.marks[..INCARNATIONS_MAX - 1]);
         Self {
             number: self.number + 1,
             marks,
@@ -50,8 +50,8 @@ impl Incarnations {
     /// Marks of the remembered incarnations, newest first.
     #[must_use]
     pub fn marks(&self) -> &[u64] {
-        let count = usize::try_from(self.number).unwrap_or(LIVES_MAX);
-        &self.marks[..count.min(LIVES_MAX)]
+        let count = usize::try_from(self.number).unwrap_or(INCARNATIONS_MAX);
+        &self.marks[..count.min(INCARNATIONS_MAX)]
     }
 
     /// Whether the directory has been through this incarnation; none if that is too long ago.
@@ -60,7 +60,7 @@ impl Incarnations {
         let Some(ago) = self.number.checked_sub(number) else {
             return Some(false);
         };
-        let ago = usize::try_from(ago).unwrap_or(LIVES_MAX);
+        let ago = usize::try_from(ago).unwrap_or(INCARNATIONS_MAX);
         self.marks().get(ago).map(|known| *known == mark)
     }
 
@@ -79,7 +79,9 @@ impl Incarnations {
             Some(u64::from_le_bytes(*head))
         };
         let number = word()?;
-        let count = usize::try_from(number).unwrap_or(LIVES_MAX).min(LIVES_MAX);
+        let count = usize::try_from(number)
+            .unwrap_or(INCARNATIONS_MAX)
+            .min(INCARNATIONS_MAX);
         let marks: Option<Vec<u64>> = (0..count).map(|_| word()).collect();
         Self::of(number, &marks?)
     }
@@ -102,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn lives_survive_their_bytes() {
+    fn incarnations_survive_their_bytes() {
         let mut incarnations = Incarnations::default();
         for mark in 0..20 {
             let mut out = BytesMut::new();

@@ -57,9 +57,9 @@ impl RingChange {
             }
             directory.rebuild = Rebuild::default();
         } else if named == NodeUuid::NONE {
-            self.take_in(cx, operations, directory, &config);
+            self.refill(cx, operations, directory, &config);
         } else if config.voters.len() == 1 {
-            self.speak_for_itself(cx, &config);
+            self.claim_directory(cx, &config);
         } else if cx.must_rebuild() {
             if self.proposing.is_none() {
                 let note = format!("{} is being rebuilt", cx.cluster.name(me));
@@ -71,7 +71,7 @@ impl RingChange {
     }
 
     /// Names the directory of the only voter. No other node has copies to rebuild from.
-    fn speak_for_itself(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
+    fn claim_directory(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
         let (node, uuid) = (cx.cluster.me, cx.replica.identity().uuid);
         if self.proposing.is_none() {
             let words = "the only member is named".to_owned();
@@ -120,7 +120,7 @@ impl RingChange {
     }
 
     /// Pulls the records of the other owners, then proposes to name this node's directory.
-    fn take_in(
+    fn refill(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,

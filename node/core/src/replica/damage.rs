@@ -82,7 +82,7 @@ impl Damages {
             Damage::Suspect(_) => (false, true),
         };
         if again {
-            self.healed(address);
+            self.recovered(address);
         }
         if self.known.contains_key(address) {
             return;
@@ -106,7 +106,7 @@ impl Damages {
     }
 
     /// Notes that a complete record is being written, which repairs the damage.
-    pub(super) fn healed(&mut self, address: &Address) {
+    pub(super) fn recovered(&mut self, address: &Address) {
         if let Some(known) = self.known.remove(address) {
             self.order.remove(&known.id);
         }
@@ -148,11 +148,11 @@ mod tests {
     }
 
     #[test]
-    fn damage_after_healing_is_another_one() {
+    fn damage_after_recovery_is_another_one() {
         let mut damages = Damages::new(8);
         damages.found(&unreadable(1));
         let first = damages.id(&address(1));
-        damages.healed(&address(1));
+        damages.recovered(&address(1));
         assert_eq!(damages.id(&address(1)), None);
         damages.found(&unreadable(1));
         assert!(first < damages.id(&address(1)));

@@ -212,7 +212,7 @@ impl HintIndex {
             | Job::Promise(_)
             | Job::Accept(..)
             | Job::Propose(_)
-            | Job::Heal(..)
+            | Job::Recover(..)
             | Job::Drop(_) => None,
         }
     }

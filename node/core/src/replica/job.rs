@@ -150,9 +150,9 @@ pub(crate) enum Job {
     Accept(Container, u64),
     /// Applies operations to a strong key.
     Propose(Box<Proposal>),
-    /// Heals the damaged record of a strong key. All other owners have promised the round, and this
+    /// Recovers the damaged record of a strong key. All other owners have promised the round, and this
     /// is their newest state.
-    Heal(DamageId, Round, Container),
+    Recover(DamageId, Round, Container),
 }
 
 /// A state to be merged into the local one.
@@ -163,7 +163,7 @@ pub(crate) struct Merge {
     pub(crate) bytes: Option<Bytes>,
     /// The damage that this merge repairs. Set if `incoming` contains the state of every other
     /// replica, read after the damage was found.
-    pub(crate) heals: Option<DamageId>,
+    pub(crate) recovers: Option<DamageId>,
     /// The write generation of the node that read or minted the state, at that time.
     pub(crate) generation: u64,
     /// For strong keys: true if this node may vote on the state.
@@ -177,7 +177,7 @@ impl Merge {
             incoming: record.container,
             // The bytes are stored as they are, and `suspect` is about the sender's copy.
             bytes: (!record.suspect).then_some(bytes),
-            heals: None,
+            recovers: None,
             generation,
             may_vote: false,
         }
@@ -320,7 +320,7 @@ impl Job {
             | Self::Quarantine(..)
             | Self::Remove
             | Self::Promise(_)
-            | Self::Heal(..)
+            | Self::Recover(..)
             | Self::Gc(_) => None,
         }
     }

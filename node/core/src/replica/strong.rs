@@ -4,7 +4,7 @@
 //! The rules are those of Paxos. A replica promises a round only if it has promised and holds
 //! nothing above it, and accepts only states of rounds that it could still promise. Both are on disk
 //! before it answers, whatever the node's durability. A damaged record has lost its promise as well,
-//! so it does neither until it is healed.
+//! so it does neither until it is recovered.
 //!
 //! A copy from repair or a transfer is always taken if its ballot is greater, so that replicas
 //! converge. It counts as accepted only if the replica could accept it now.
@@ -269,7 +269,7 @@ impl Replica {
     /// Replaces a damaged record with the newest state of the other owners. They have all promised
     /// this round, and so does this replica now: the damaged record may have held a promise that
     /// nobody else knows.
-    pub(super) fn heal(
+    pub(super) fn recover(
         &self,
         entry: &mut Entry,
         address: &Address,
@@ -295,7 +295,7 @@ fn ballot_of(entry: &Entry) -> Option<Ballot> {
     entry.latest.container().and_then(Container::ballot)
 }
 
-/// A copy is kept over a damaged record, but the replica does not vote before it is healed.
+/// A copy is kept over a damaged record, but the replica does not vote before it is recovered.
 fn copy_over_damage(entry: &mut Entry, address: &Address, incoming: Container) -> Waits {
     if matches!(entry.latest, Held::Present(_)) && incoming.ballot() <= ballot_of(entry) {
         return Waits::ForWhatIsThere;

@@ -12,7 +12,7 @@ mod answers;
 mod digest;
 mod hedge;
 mod known;
-mod mend;
+mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -410,7 +410,7 @@ impl ReadOp {
             return self.end(cx, Ok(&agreed.record.container));
         }
         match self.gather(cx) {
-            Ok(Some(merged)) => self.mend(cx, merged),
+            Ok(Some(merged)) => self.repair_stale(cx, merged),
             Ok(None) => self.wait(),
             Err(_) => {
                 cx.out.event(Event::EqualDotsDiffer {

@@ -10,7 +10,7 @@ use crate::{
     event::Event,
     operation::Operations,
     replica::Damage,
-    request::{read::ReadOp, strong::heal::HealOp},
+    request::{read::ReadOp, strong::recover::RecoveryOp},
 };
 
 /// How long all other replicas have to answer.
@@ -40,7 +40,7 @@ pub(crate) fn recover(cx: &mut Cx<'_>, operations: &mut Operations, damage: &Dam
     }
     let key = cx.out.op_key();
     if cx.cluster.catalogue.strong(address.bucket).is_some() {
-        if let Some(op) = HealOp::start(cx, key, address.clone()) {
+        if let Some(op) = RecoveryOp::start(cx, key, address.clone()) {
             cx.replica.recoveries.begin(address.clone(), key);
             operations.run(key, op);
         }

@@ -1,12 +1,12 @@
 //! Requests on strong keys.
 //!
 //! `begin` starts them, `propose` and `read` carry them out, `serve` answers other proposers, and
-//! `heal` repairs a damaged record.
+//! `recover` repairs a damaged record.
 
 pub(crate) mod begin;
-pub(crate) mod heal;
 pub(crate) mod propose;
 pub(crate) mod read;
+pub(crate) mod recover;
 pub(crate) mod serve;
 
 use bytes::Bytes;

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_aside_has_these_bytes() {
+    fn what_is_quarantined_has_these_bytes() {
         let key = quarantined().store_key();
         let golden = b"aside/\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03milk\
             \0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05";

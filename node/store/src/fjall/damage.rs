@@ -136,7 +136,7 @@ enum Damage {
     Garbage,
 }
 
-fn inflict(rng: &mut Pcg64Mcg, path: &Path, damage: Damage) -> String {
+fn inject(rng: &mut Pcg64Mcg, path: &Path, damage: Damage) -> String {
     let bytes = fs::read(path).unwrap();
     let used = used(&bytes).max(1);
     let at = below(rng, used);
@@ -172,7 +172,7 @@ struct Verdict {
 }
 
 /// Opens the damaged directory and reads everything back.
-fn judge(dir: &Path, acknowledged: &Acknowledged, what: &str) -> Verdict {
+fn check(dir: &Path, acknowledged: &Acknowledged, what: &str) -> Verdict {
     let (engine, opened) = FjallEngine::open(dir, options()).expect(what);
     let mut verdict = Verdict {
         amnesia: opened.amnesia.is_some(),
@@ -211,7 +211,7 @@ fn a_killed_engine_opens_with_everything() {
         let copy = kill(dir.path());
         drop(engine);
         assert_eq!(
-            judge(copy.path(), &acknowledged, "kill"),
+            check(copy.path(), &acknowledged, "kill"),
             Verdict::default()
         );
     }
@@ -243,8 +243,8 @@ fn no_damage_to_the_journal_loses_anything_silently() {
             Damage::Garbage,
         ][round % 4];
         let journals = files(copy.path(), &is_journal);
-        let what = inflict(&mut rng, journals.last().unwrap(), damage);
-        let verdict = judge(copy.path(), &acknowledged, &what);
+        let what = inject(&mut rng, journals.last().unwrap(), damage);
+        let verdict = check(copy.path(), &acknowledged, &what);
         let everything = acknowledged.len();
         assert!(
             !verdict.refused || verdict.lost == everything,
@@ -275,8 +275,8 @@ fn no_damage_to_tables_loses_anything_silently() {
             !is_journal(path) && !path.ends_with("lock")
         });
         let victim = &candidates[below(&mut rng, candidates.len())];
-        let what = inflict(&mut rng, victim, damage);
-        judge(copy.path(), &acknowledged, &what);
+        let what = inject(&mut rng, victim, damage);
+        check(copy.path(), &acknowledged, &what);
     }
     drop(engine);
 }
@@ -290,7 +290,7 @@ fn no_missing_file_loses_anything_silently() {
         let name = victim.strip_prefix(dir.path()).unwrap();
         let copy = kill(dir.path());
         fs::remove_file(copy.path().join(name)).unwrap();
-        judge(
+        check(
             copy.path(),
             &acknowledged,
             &format!("without {}", name.display()),
@@ -298,10 +298,10 @@ fn no_missing_file_loses_anything_silently() {
     }
     let copy = kill(dir.path());
     fs::remove_dir_all(copy.path().join("engine")).unwrap();
-    assert!(judge(copy.path(), &acknowledged, "without engine").amnesia);
+    assert!(check(copy.path(), &acknowledged, "without engine").amnesia);
     let copy = kill(dir.path());
     fs::remove_file(copy.path().join("mark")).unwrap();
-    assert!(judge(copy.path(), &acknowledged, "without mark").amnesia);
+    assert!(check(copy.path(), &acknowledged, "without mark").amnesia);
     drop(engine);
 }
 
@@ -326,7 +326,7 @@ fn a_torn_group_that_was_never_acknowledged_costs_nothing() {
         page[hole].fill(0);
         let file = OpenOptions::new().write(true).open(&torn).unwrap();
         file.write_all_at(&page, start as u64).unwrap();
-        let verdict = judge(copy.path(), &acknowledged, &format!("hole at {at}"));
+        let verdict = check(copy.path(), &acknowledged, &format!("hole at {at}"));
         assert_eq!(
             (verdict.amnesia, verdict.refused),
             (false, false),
@@ -338,7 +338,7 @@ fn a_torn_group_that_was_never_acknowledged_costs_nothing() {
         let torn = files(copy.path(), &is_journal).pop().unwrap();
         let file = OpenOptions::new().write(true).open(&torn).unwrap();
         file.write_all_at(&bytes[start..at], start as u64).unwrap();
-        let verdict = judge(copy.path(), &acknowledged, &format!("torn at {at}"));
+        let verdict = check(copy.path(), &acknowledged, &format!("torn at {at}"));
         assert_eq!(verdict, Verdict::default(), "torn at {at}");
     }
     assert_ne!(refused_by_the_engine, 0);
@@ -367,7 +367,7 @@ fn amnesia_ends_when_the_node_has_dealt_with_it() {
         .unwrap()
         .write_all(&bytes[..used(&bytes) / 2])
         .unwrap();
-    assert!(judge(dir.path(), &acknowledged, "half a journal").amnesia);
+    assert!(check(dir.path(), &acknowledged, "half a journal").amnesia);
     let (mut engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
     assert!(opened.amnesia.is_some());
     let key = Bytes::from_static(AMNESIA_KEY);

@@ -69,17 +69,17 @@ const GOLDEN: &[&str] = &[
 ];
 
 #[test]
-fn messages_about_reaping_have_these_bytes() {
+fn messages_about_gc_have_these_bytes() {
     golden::have_these_bytes(&samples(), GOLDEN);
 }
 
 #[test]
-fn a_cut_message_about_reaping_is_refused() {
+fn a_cut_message_about_gc_is_refused() {
     golden::are_refused_when_cut(&samples());
 }
 
 #[test]
-fn goals_and_standings_that_nobody_knows_are_refused() {
+fn unknown_goals_and_readiness_are_refused() {
     #[derive(Serialize)]
     struct Fenced {
         c: u64,

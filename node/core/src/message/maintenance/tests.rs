@@ -78,11 +78,11 @@ const GOLDEN: &[&str] = &[
 ];
 
 #[test]
-fn messages_about_care_have_these_bytes() {
+fn messages_about_maintenance_have_these_bytes() {
     golden::have_these_bytes(&samples(), GOLDEN);
 }
 
 #[test]
-fn a_cut_message_about_care_is_refused() {
+fn a_cut_message_about_maintenance_is_refused() {
     golden::are_refused_when_cut(&samples());
 }

@@ -5,7 +5,7 @@
 //! node stopped, so that all nodes have covered it, and the next page begins there. While clients
 //! write, replicas differ for moments. So each finding is checked three times, and reported only if
 //! it stays *exactly* the same. Nodes that are down or silent are named, and their records are not
-//! judged.
+//! checked.
 
 use std::collections::BTreeMap;
 
@@ -139,7 +139,7 @@ impl VerifyOp {
     }
 
     /// All nodes have answered, or are considered silent.
-    fn judge(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let ends = self.pages.values().map(|page| &page.next);
         if let Some(end) = ends.filter(|end| !end.is_empty()).min()
             && (self.end.is_empty() || *end < self.end)
@@ -213,9 +213,9 @@ impl VerifyOp {
             }
         }
         let find = |owner: &NodeId| held.iter().find(|(node, ..)| node == owner);
-        let judged = owners.iter().filter(|owner| !self.is_blind(**owner, place));
+        let checked = owners.iter().filter(|owner| !self.is_blind(**owner, place));
         // A record without versions and clock counts as absent.
-        let states = judged.map(|owner| match find(owner) {
+        let states = checked.map(|owner| match find(owner) {
             None => (*owner, Some(0)),
             Some((_, hash, _)) => (*owner, *hash),
         });
@@ -299,7 +299,7 @@ impl Operation for VerifyOp {
         if self.resting || self.pages.len() < self.asked.len() {
             return self.wait();
         }
-        self.judge(cx)
+        self.check(cx)
     }
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -319,7 +319,7 @@ impl Operation for VerifyOp {
         if over {
             self.look = LOOKS;
         }
-        self.judge(cx)
+        self.check(cx)
     }
 }
 

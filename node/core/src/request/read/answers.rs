@@ -63,7 +63,7 @@ impl ReadOp {
             // count. Replicas never send a digest of one.
             return self.failed(cx, from);
         }
-        let counts = !suspect || self.heals_by(cx, &state);
+        let counts = !suspect || self.recovers_by(cx, &state);
         match state {
             ReplicaState::Absent => self.took(cx, from, Known::Nothing, counts),
             ReplicaState::Present(bytes) => {
@@ -100,7 +100,7 @@ impl ReadOp {
     /// the suspect record has lost is on one of the other replicas, which are all asked, or
     /// nowhere. A ring change is the exception: the data may be on a future owner, which is not
     /// asked. An unreadable record never counts, since it may become readable later.
-    fn heals_by(&self, cx: &Cx<'_>, state: &ReplicaState) -> bool {
+    fn recovers_by(&self, cx: &Cx<'_>, state: &ReplicaState) -> bool {
         let n = u8::try_from(self.replicas.len()).unwrap_or(u8::MAX);
         self.is_recovery()
             && matches!(state, ReplicaState::Present(_))

@@ -2,7 +2,7 @@
 
 use super::{Broken, Ruling};
 
-const PROMISE: &str = "care (P8)";
+const PROMISE: &str = "maintenance (P8)";
 
 /// The longest time for a scrub of all nodes, and for `verify`, in simulated nanoseconds.
 pub const PASS_MAX: u64 = 60_000_000_000;
@@ -20,8 +20,8 @@ pub fn endless(node: &str, at: u64) -> Ruling {
 }
 
 /// The other replicas have not repaired a damaged record.
-pub fn unmended(key: u32, detail: &str, at: u64) -> Ruling {
-    let detail = format!("key {key} was not mended after a scrub: {detail}");
+pub fn unrepaired(key: u32, detail: &str, at: u64) -> Ruling {
+    let detail = format!("key {key} was not repaired after a scrub: {detail}");
     Err(Broken::new(PROMISE, at, detail))
 }
 

@@ -1,4 +1,4 @@
-//! Heals the damaged record of a strong key.
+//! Recovers the damaged record of a strong key.
 //!
 //! The record has lost its promise as well, and a proposer may still count it. So all other owners
 //! promise a new round first, which ends every other one. Then the newest state among them replaces
@@ -25,7 +25,7 @@ use crate::{
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(crate) struct HealOp {
+pub(crate) struct RecoveryOp {
     key: OpKey,
     address: Address,
     damage: DamageId,
@@ -40,7 +40,7 @@ pub(crate) struct HealOp {
     deadline: Instant,
 }
 
-impl HealOp {
+impl RecoveryOp {
     /// None if there is no other owner, or not all of them are up.
     pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, address: Address) -> Option<Self> {
         let mut others = cx.cluster.owners(&address);
@@ -103,7 +103,7 @@ impl HealOp {
     }
 }
 
-impl Operation for HealOp {
+impl Operation for RecoveryOp {
     fn wait(&self) -> Flow {
         Flow::Until(self.again.min(self.deadline))
     }
@@ -134,7 +134,7 @@ impl Operation for HealOp {
             return self.wait();
         }
         let state = std::mem::take(&mut self.newest);
-        let job = Job::Heal(self.damage, self.round, state);
+        let job = Job::Recover(self.damage, self.round, state);
         cx.submit_for(Caller::Nobody, &self.address, job);
         Flow::Over
     }
@@ -178,21 +178,24 @@ mod tests {
     };
 
     #[test]
-    fn a_record_is_healed_only_when_all_other_owners_have_promised() {
+    fn a_record_is_recovered_only_when_all_other_owners_have_promised() {
         let mut bench = Bench::new(3);
         bench.plant("lock", Bytes::from_static(b"rotten"));
         bench.get("lock", 1);
         let cx = &mut bench.node.shared.cx();
         let (key, address) = (cx.out.op_key(), address(cx.cluster, "lock"));
         let record = record(address.bucket, "lock", Container::new());
-        let mut heal = HealOp::start(cx, key, address).expect("the damage is known");
+        let mut recover = RecoveryOp::start(cx, key, address).expect("the damage is known");
         for (owner, is_over) in [(2, false), (2, false), (3, true)] {
             let body = StrongMessage::Promised {
                 record: record.clone(),
                 generation: 0,
             };
             let promise = Answer::Other(Box::new(Message::Strong { id: RpcId(0), body }));
-            assert_eq!(heal.answer(cx, node(owner), promise) == Flow::Over, is_over);
+            assert_eq!(
+                recover.answer(cx, node(owner), promise) == Flow::Over,
+                is_over
+            );
         }
     }
 }

@@ -54,7 +54,7 @@ fn a_deleted_key_is_forgotten_when_all_owners_agree() {
 }
 
 #[test]
-fn nothing_is_reaped_while_anybody_is_down_and_nothing_comes_back() {
+fn nothing_is_collected_while_anybody_is_down_and_nothing_comes_back() {
     let mut story = story(331);
     let c = story.owner(KEY, 2);
     let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
@@ -88,7 +88,7 @@ fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
 
 /// Row 6: the key is garbage-collected and created again. Then a message from before that arrives.
 #[test]
-fn reap_then_recreate_then_late_message() {
+fn gc_then_recreate_then_late_message() {
     let mut story = story(333);
     let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
     story.put(a, KEY, None);
@@ -136,7 +136,7 @@ fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
     let mut story = story(334);
     let (b, c) = (story.owner(KEY, 1), story.owner(KEY, 2));
     delete(&mut story);
-    while !story.world.reaped.contains_key(&true) {
+    while !story.world.collected.contains_key(&true) {
         story.world.step();
     }
     story.world.crash(b, None);
@@ -153,7 +153,7 @@ fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
 
 /// A write that arrives while the tombstone is being collected stays.
 #[test]
-fn a_write_that_meets_its_keys_reaping_stays() {
+fn a_write_that_meets_its_keys_gc_stays() {
     for (seed, place) in (340..360).zip([0, 1, 2].into_iter().cycle()) {
         let mut story = story(seed);
         let a = story.owner(KEY, place);
@@ -171,7 +171,7 @@ fn a_write_that_meets_its_keys_reaping_stays() {
             story.world.step();
         }
         let until = story.world.now + 1_000_000_000 + pause;
-        while story.world.now < until && !story.world.reaped.contains_key(&true) {
+        while story.world.now < until && !story.world.collected.contains_key(&true) {
             story.world.step();
         }
         let op = story.prepare(KEY, false, None, Condition::None);
@@ -206,7 +206,7 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
     let record = story.world.record(owners[0], KEY).unwrap();
     let entries = record.container.clock().len();
     assert!(entries * 26 < 2_048, "{entries} entries");
-    assert!(story.world.reaped.contains_key(&false));
+    assert!(story.world.collected.contains_key(&false));
     let answer = story.get(owners[1], KEY, 3);
     assert_eq!(answer.ops(), [last.unwrap()]);
     story.end();
@@ -215,7 +215,7 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
 /// Row 34: a node that has left the ring still keeps a hint, and cannot reach the owner. Meanwhile
 /// the value in that hint is deleted.
 #[test]
-fn nothing_is_reaped_while_one_who_left_keeps_a_hint() {
+fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
     let mut options = story(336).world.options;
     options.spare = 1;
     options.sloppy = true;
@@ -235,7 +235,7 @@ fn nothing_is_reaped_while_one_who_left_keeps_a_hint() {
     let (op, _) = story.put(a, KEY, None);
     story.wait(1_000);
     let keeps = |node: &usize| story.world.hints_of(*node, KEY).next().is_some();
-    let leaver = (0..6).find(keeps).expect("somebody stands in");
+    let leaver = (0..6).find(keeps).expect("there is a fallback");
     for other in (0..6).filter(|other| ![c, leaver].contains(other)) {
         cut(&mut story, other, false);
     }

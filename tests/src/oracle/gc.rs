@@ -11,7 +11,7 @@ use quorate_core::versions::{Clock, Container, Dot};
 
 use super::{Broken, Ruling};
 
-const PROMISE: &str = "reaping (P4, W11)";
+const PROMISE: &str = "tombstone GC (P4, W11)";
 
 /// One garbage collection.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl Collected<'_> {
         let live = self.state.siblings().find(|(_, s)| s.value.is_some());
         match live {
             Some((dot, _)) if self.gone => {
-                let detail = format!("{dot:?} of key {} is reaped with its value", self.key);
+                let detail = format!("{dot:?} of key {} is collected with its value", self.key);
                 Err(Broken::new(PROMISE, self.at, detail))
             }
             Some(_) | None => Ok(()),
@@ -51,7 +51,7 @@ impl Collected<'_> {
             return Ok(());
         };
         let what = if self.gone {
-            "reaped"
+            "collected"
         } else {
             "compacted in its clock"
         };
@@ -66,7 +66,7 @@ pub fn is_not_back(key: u32, dead: &Clock, held: &Container, place: &str, at: u6
     match live.find(|(dot, _)| dead.covers(*dot)) {
         None => Ok(()),
         Some((dot, _)) => {
-            let detail = format!("{dot:?} of key {key} was reaped, and {place} holds it live");
+            let detail = format!("{dot:?} of key {key} was collected, and {place} holds it live");
             Err(Broken::new(PROMISE, at, detail))
         }
     }

@@ -170,7 +170,7 @@ struct Search {
 ///
 /// If there are more than four thousand million states.
 #[must_use]
-pub fn reaping(writes: u8, without: Option<Need>) -> Outcome {
+pub fn gc(writes: u8, without: Option<Need>) -> Outcome {
     let begun = Instant::now();
     let mut search = Search {
         writes,
@@ -436,9 +436,9 @@ impl Search {
 
     /// Whether an owner has a live value that was garbage-collected.
     fn is_back(&self, state: &State) -> bool {
-        let reaped = self.pool.events(state.wanted);
+        let collected = self.pool.events(state.wanted);
         let owners = OWNERS.map(|node| self.live(state.nodes[usize::from(node)].store));
-        state.committed != 0 && owners.fold(0, |all, live| all | live) & reaped != 0
+        state.committed != 0 && owners.fold(0, |all, live| all | live) & collected != 0
     }
 }
 

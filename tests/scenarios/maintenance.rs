@@ -54,7 +54,7 @@ fn a_scrub_finds_damage_behind_what_is_remembered() {
     assert!(story.world.record(b, KEY).is_none(), "it is unreadable");
     assert_eq!(story.get(b, KEY, 1).ops(), [first], "as remembered");
     scrub(&mut story, b);
-    assert!(story.world.record(b, KEY).is_some(), "it was mended");
+    assert!(story.world.record(b, KEY).is_some(), "it was repaired");
     let mended = story.world.processes[b]
         .machine
         .as_ref()

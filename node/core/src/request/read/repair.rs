@@ -26,7 +26,7 @@ use crate::{
 impl ReadOp {
     /// Repairs the replicas that answered with less than `merged`. Waits for that if a later
     /// majority read might otherwise miss the result.
-    pub(super) fn mend(&mut self, cx: &mut Cx<'_>, merged: Container) -> Flow {
+    pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: Container) -> Flow {
         let behind = |known: &Known| match known.outline() {
             Some(outline) => !same(outline, &merged),
             None => !merged.clock().is_empty(),
@@ -44,9 +44,9 @@ impl ReadOp {
                 }
             }
         }
-        let healing =
+        let recovery =
             self.own_suspect && self.damage.is_some() && self.others_answered(cx.cluster.me);
-        if healing && !stale.contains(&cx.cluster.me) {
+        if recovery && !stale.contains(&cx.cluster.me) {
             holders.remove(&cx.cluster.me);
             stale.push(cx.cluster.me);
         }
@@ -64,7 +64,7 @@ impl ReadOp {
         let patience = stale.iter().map(|node| cx.patience(*node)).max();
         let patience = patience.unwrap_or(cx.limits.replica_limit_max);
         for node in stale {
-            self.repair(cx, node, &merged, &bytes, blocking, healing);
+            self.repair(cx, node, &merged, &bytes, blocking, recovery);
         }
         if blocking {
             self.phase = Phase::Repairing {
@@ -86,7 +86,7 @@ impl ReadOp {
         merged: &Container,
         bytes: &Bytes,
         blocking: bool,
-        healing: bool,
+        recovery: bool,
     ) {
         if node != cx.cluster.me {
             cx.repair(
@@ -100,7 +100,7 @@ impl ReadOp {
         let job = Job::Merge(Merge {
             incoming: merged.clone(),
             bytes: Some(bytes.clone()),
-            heals: self.damage.filter(|_| healing),
+            recovers: self.damage.filter(|_| recovery),
             generation: self.generation,
             may_vote: false,
         });

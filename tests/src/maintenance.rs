@@ -14,7 +14,7 @@ use quorate_core::{storage::format, trie::leaf_of};
 use crate::{
     history::place,
     options::{Extras, Options, STRONG_BUCKET},
-    oracle::{Ruling, care},
+    oracle::{Ruling, maintenance},
     rng::Rng,
     world::{Event, World},
 };
@@ -95,12 +95,12 @@ impl World {
         }
         let damaged = self.damage_some();
         self.reported.clear();
-        let limit = self.now + care::PASS_MAX;
+        let limit = self.now + maintenance::PASS_MAX;
         for node in 0..self.processes.len() {
             let wish = self.wish(node);
             while self.fulfilled(node) < wish {
                 if limit < self.now {
-                    return care::endless(&self.processes[node].name, self.now);
+                    return maintenance::endless(&self.processes[node].name, self.now);
                 }
                 self.run_until(self.now + SECOND / 20);
                 if self.broken.is_some() {
@@ -112,7 +112,7 @@ impl World {
                 let soon = self.now + 5 * SECOND;
                 while self.is_overlooked(node, key) {
                     if soon < self.now {
-                        return care::overlooked(&self.processes[node].name, key, self.now);
+                        return maintenance::overlooked(&self.processes[node].name, key, self.now);
                     }
                     self.run_until(self.now + SECOND / 20);
                     if self.broken.is_some() {
@@ -123,7 +123,7 @@ impl World {
         }
         while let Some((key, detail)) = self.first_difference() {
             if limit < self.now {
-                return care::unmended(key, &detail, self.now);
+                return maintenance::unrepaired(key, &detail, self.now);
             }
             self.run_until(self.now + SECOND / 4);
             if self.broken.is_some() {
@@ -153,7 +153,7 @@ impl World {
             let owners = self.layout.owners[key].clone();
             let mut nodes = vec![*rng.pick(&owners)];
             // In a ring of one, no other node has a copy.
-            let mendable = 1 < owners.len();
+            let repairable = 1 < owners.len();
             let key = u32::try_from(key).expect("a run has few keys");
             let twice = 2 < owners.len() && second.chance(500_000);
             if twice && owners.iter().all(|&owner| self.keeps_a_value(owner, key)) {
@@ -161,7 +161,7 @@ impl World {
             }
             // If a leaf cannot be listed, the scrub does not find further damage in it.
             let token = format::parse_object_key(&self.layout.store_keys[place(key)]);
-            if !mendable || !struck.insert(token.map(|(token, ..)| leaf_of(token))) {
+            if !repairable || !struck.insert(token.map(|(token, ..)| leaf_of(token))) {
                 continue;
             }
             for node in nodes {
@@ -200,12 +200,12 @@ impl World {
     ///
     /// If it finds something, or does not look at every record.
     pub(crate) fn verify_everything(&mut self) -> Ruling {
-        let limit = self.now + care::PASS_MAX;
+        let limit = self.now + maintenance::PASS_MAX;
         let before = self.records_stored();
         let (mut after, mut records) = (Bytes::new(), 0);
         while self.broken.is_none() {
             if limit < self.now {
-                return care::false_alarm("no answer to verify", self.now);
+                return maintenance::false_alarm("no answer to verify", self.now);
             }
             let Some(page) = self.verify_page(after.clone()) else {
                 continue;
@@ -224,7 +224,7 @@ impl World {
             }
             if let Some(difference) = page.differences.first() {
                 let detail = format!("verify finds {difference:?}, and all agree");
-                return care::false_alarm(&detail, self.now);
+                return maintenance::false_alarm(&detail, self.now);
             }
             if !page.silent.is_empty() {
                 continue;
@@ -238,7 +238,7 @@ impl World {
         let stored = now.min(before)..=now.max(before);
         if self.broken.is_none() && !stored.contains(&records) {
             let detail = format!("verify has looked at {records} records of {stored:?}");
-            return care::false_alarm(&detail, self.now);
+            return maintenance::false_alarm(&detail, self.now);
         }
         Ok(())
     }

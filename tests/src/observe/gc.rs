@@ -12,14 +12,14 @@ use crate::{
     history::{OpIndex, place},
     oracle::{
         Broken, Ruling,
-        reap::{self, Collected},
+        gc::{self, Collected},
     },
     world::{Event, Payload, World},
 };
 
 impl World {
     /// A node deletes a tombstone, or compacts a clock.
-    pub(crate) fn judge_reaped(&mut self, node: usize, event: &NodeEvent) {
+    pub(crate) fn check_collected(&mut self, node: usize, event: &NodeEvent) {
         let NodeEvent::Collected {
             bucket,
             key,
@@ -37,27 +37,27 @@ impl World {
         let (generation, gone) = (*generation, *gone);
         let number = self.workload.keys().iter().position(|known| known == key);
         let Some(number) = number.and_then(|number| u32::try_from(number).ok()) else {
-            let detail = format!("{key:?} was reaped, which nobody wrote");
+            let detail = format!("{key:?} was collected, which nobody wrote");
             return self.rule(Err(Broken::new("no phantom (P8)", self.now, detail)));
         };
         self.causality.may_shrink(node, number);
-        *self.reaped.entry(gone).or_default() += 1;
-        let reaped = Collected {
+        *self.collected.entry(gone).or_default() += 1;
+        let collected = Collected {
             key: number,
             state,
             gone,
             at: self.now,
         };
-        let first = self.judged_reaps.insert((number, generation, gone));
-        let ruling = reaped.is_dead().and_then(|()| {
-            self.judge_disks(&reaped)?;
+        let first = self.checked_collections.insert((number, generation, gone));
+        let ruling = collected.is_dead().and_then(|()| {
+            self.check_disks(&collected)?;
             if first {
-                self.judge_messages(&reaped, generation)?;
+                self.check_messages(&collected, generation)?;
             }
             Ok(())
         });
         self.rule(ruling);
-        let seen = self.reaped_clocks.entry(number).or_default();
+        let seen = self.collected_clocks.entry(number).or_default();
         seen.join(state.clock());
         if !gone {
             let kept = state.siblings().map(|(dot, _)| dot).collect();
@@ -72,13 +72,13 @@ impl World {
         let dead = self.dead_clocks.entry(number).or_default();
         dead.join(state.clock());
         for index in self.dropped(number, state.clock()) {
-            self.session.reaped(&mut self.history, index, None);
+            self.session.collected(&mut self.history, index, None);
             self.history.collected_ops.insert(index);
         }
         for (_, version) in state.siblings() {
             if let Some(index) = self.history.find_number(version.op.id) {
                 let history = &mut self.history;
-                self.session.reaped(history, index, version.stamp);
+                self.session.collected(history, index, version.stamp);
                 self.history.collected_ops.insert(index);
             }
         }
@@ -87,7 +87,7 @@ impl World {
     /// Deletes and expired values that a clock covers, even if it was compacted since. Coordinators
     /// drop them.
     pub(crate) fn dropped(&self, key: u32, clock: &Clock) -> Vec<OpIndex> {
-        let compacted = self.reaped_clocks.get(&key);
+        let compacted = self.collected_clocks.get(&key);
         let kept = self.kept_dots.get(&key);
         let covers = |dot| {
             let is_kept = kept.is_some_and(|kept| kept.contains(&dot));
@@ -99,7 +99,7 @@ impl World {
         dropped.map(|(_, index)| *index).collect()
     }
 
-    fn judge_disks(&self, reaped: &Collected<'_>) -> Ruling {
+    fn check_disks(&self, collected: &Collected<'_>) -> Ruling {
         let ring = &self.rings.newest().ring;
         for node in 0..self.processes.len() {
             // Records of a node outside the ring are too old to be merged. So are those of a
@@ -108,20 +108,20 @@ impl World {
             if outside || self.displaced.contains(&node) {
                 continue;
             }
-            if let Some(record) = self.record(node, reaped.key) {
-                reaped.is_nowhere(&record.container, &self.processes[node].name)?;
+            if let Some(record) = self.record(node, collected.key) {
+                collected.is_nowhere(&record.container, &self.processes[node].name)?;
             }
         }
         Ok(())
     }
 
     /// No garbage-collected version may be live on any disk; a dot is never used again.
-    pub(crate) fn judge_the_dead(&self) -> Ruling {
+    pub(crate) fn check_the_dead(&self) -> Ruling {
         for (key, dead) in &self.dead_clocks {
             for node in 0..self.processes.len() {
                 if let Some(record) = self.record(node, *key) {
                     let name = &self.processes[node].name;
-                    reap::is_not_back(*key, dead, &record.container, name, self.now)?;
+                    gc::is_not_back(*key, dead, &record.container, name, self.now)?;
                 }
             }
         }
@@ -129,7 +129,7 @@ impl World {
     }
 
     /// Checks the messages in flight. No node accepts those of an older generation any more.
-    fn judge_messages(&self, reaped: &Collected<'_>, generation: u64) -> Ruling {
+    fn check_messages(&self, collected: &Collected<'_>, generation: u64) -> Ruling {
         for event in self.queue.events() {
             let Event::Deliver { payload, .. } = event else {
                 continue;
@@ -141,11 +141,11 @@ impl World {
                     Err(_) => continue,
                 },
             };
-            let name = &self.workload.keys()[place(reaped.key)];
+            let name = &self.workload.keys()[place(collected.key)];
             for record in records(&message, name, generation) {
                 let record = format::decode(self.layout.bucket.0, name, &record);
                 if let Ok(record) = record {
-                    reaped.is_nowhere(&record.container, "a message on its way")?;
+                    collected.is_nowhere(&record.container, "a message on its way")?;
                 }
             }
         }
