@@ -57,15 +57,9 @@ const STRAIGHT: [&str; 8] = [
 
 /// The modules of the core, from the bottom to the top. Each imports only from lower layers.
 const LAYERS: &[&[&str]] = &[
-    &[
-        "agreement",
-        "generations",
-        "governor",
-        "limits",
-        "trie",
-        "versions",
-    ],
+    &["governor", "limits", "trie", "versions"],
     &["storage"],
+    &["agreement", "generations"],
     &["identity", "stored_ring"],
     &["message", "options"],
     &["event", "replica"],

@@ -230,12 +230,6 @@ impl Disk {
         page.ok().filter(|page| !page.more).map(|page| page.items)
     }
 
-    /// Whether a sync has failed, after which nothing may be acknowledged.
-    #[must_use]
-    pub fn is_poisoned(&self) -> bool {
-        self.worker.poisoned().is_some()
-    }
-
     /// Makes the disk slow, or ends that.
     pub fn set_slow(&mut self, slow: bool) {
         self.slow = slow;

@@ -265,8 +265,8 @@ impl World {
         }
     }
 
-    /// Who has been healthy for a request, and who has to be for an answer to be owed; none if
-    /// nothing is promised at all.
+    /// The nodes that were healthy during a request, and how many an answer needs. None if no answer
+    /// is promised.
     fn promised(&self, node: usize, waiting: &Waiting) -> Option<(u32, Count, Count)> {
         let attempt = &waiting.attempt;
         let began = waiting.deadline.saturating_sub(attempt.budget);

@@ -12,17 +12,19 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes};
 use quorate_ring::{BadRing, RingEpoch};
+
+use crate::storage::fact::{BadFact, Format};
 
 /// Key of the record in [`Table::Meta`](crate::storage::Table::Meta).
 pub(crate) const META_GENERATIONS_KEY: &[u8] = b"generations";
 
 const SLOTS: usize = 256;
-const MAGIC: &[u8; 4] = b"QGEN";
-const FORMAT: u16 = 1;
-const HEADER_BYTES: usize = 4 + 2 + 8;
-const BYTES: usize = HEADER_BYTES + 8 * SLOTS + 4;
+const FORMAT: Format = Format {
+    magic: *b"QGEN",
+    version: 1,
+};
 
 /// Set in a generation that was agreed on to collect tombstones.
 const COLLECTED: u64 = 1 << 31;
@@ -163,16 +165,12 @@ impl Generations {
     }
 
     pub(crate) fn to_bytes(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(BYTES);
-        out.put_slice(MAGIC);
-        out.put_u16_le(FORMAT);
-        out.put_u64_le(self.away);
-        for value in &self.planned {
-            out.put_u64_le(*value);
-        }
-        let crc = crc32c::crc32c(&out);
-        out.put_u32_le(crc);
-        out.freeze()
+        FORMAT.encode(|out| {
+            out.put_u64_le(self.away);
+            for value in &self.planned {
+                out.put_u64_le(*value);
+            }
+        })
     }
 
     /// # Errors
@@ -180,17 +178,14 @@ impl Generations {
     /// If the record is damaged or was written by a newer release. The node cannot start without
     /// it: it would not know which states it must refuse.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, BadRing> {
-        let rest = bytes.strip_prefix(MAGIC).ok_or(BadRing::Damaged)?;
-        let (format, _) = rest.split_first_chunk().ok_or(BadRing::Damaged)?;
-        let format = u16::from_le_bytes(*format);
-        if FORMAT < format {
-            return Err(BadRing::NewerFormat(format));
-        }
-        let (body, crc) = bytes.split_last_chunk().ok_or(BadRing::Damaged)?;
-        if bytes.len() != BYTES || crc32c::crc32c(body).to_le_bytes() != *crc {
+        let (_, body) = FORMAT.decode(bytes).map_err(|bad| match bad {
+            BadFact::Damaged => BadRing::Damaged,
+            BadFact::Newer(version) => BadRing::NewerFormat(version),
+        })?;
+        if body.len() != 8 * (1 + SLOTS) {
             return Err(BadRing::Damaged);
         }
-        let numbers = body[6..].as_chunks::<8>().0.iter();
+        let numbers = body.as_chunks::<8>().0.iter();
         let mut numbers = numbers.map(|bytes| u64::from_le_bytes(*bytes));
         let away = numbers.next().ok_or(BadRing::Damaged)?;
         let values: Vec<u64> = numbers.collect();

@@ -18,13 +18,13 @@ mod incarnations;
 pub(crate) mod state;
 pub mod table;
 
-use bytes::BufMut as _;
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes};
 use quorate_ring::{NodeId, NodeUuid};
 
 use crate::{
     storage::{
         AMNESIA_KEY, Table, Write,
+        fact::{BadFact, Format},
         quarantine::{self, Why},
         trees,
     },
@@ -38,11 +38,11 @@ pub const META_IDENTITY_KEY: &[u8] = b"identity";
 /// Key of the bucket catalogue in [`Table::Meta`].
 pub const META_CATALOGUE_KEY: &[u8] = b"catalogue";
 
-const MAGIC: &[u8; 4] = b"QIDN";
 const VERSION: u16 = 2;
-/// Length of the part that both format versions share.
-const COMMON_BYTES: usize = 4 + 2 + 16 + 16 + 8 + 8 + 1;
-const FIRST_VERSION_BYTES: usize = COMMON_BYTES + 4;
+const FORMAT: Format = Format {
+    magic: *b"QIDN",
+    version: VERSION,
+};
 
 /// The identity of a data directory, and the key epochs that its process may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -199,34 +199,22 @@ impl Identity {
 }
 
 fn encode(identity: &Identity) -> Bytes {
-    let mut out = BytesMut::with_capacity(FIRST_VERSION_BYTES + 17 + 8 * INCARNATIONS_MAX);
-    out.put_slice(MAGIC);
-    out.put_u16_le(VERSION);
-    out.put_u128_le(identity.cluster);
-    out.put_u128_le(identity.uuid.get());
-    out.put_u64_le(identity.boot);
-    out.put_u64_le(identity.lease_end);
-    out.put_u8(u8::from(identity.rebuilding));
-    out.put_u64_le(identity.node.get());
-    identity.incarnations.put(&mut out);
-    let crc = crc32c::crc32c(&out);
-    out.put_u32_le(crc);
-    out.freeze()
+    FORMAT.encode(|out| {
+        out.put_u128_le(identity.cluster);
+        out.put_u128_le(identity.uuid.get());
+        out.put_u64_le(identity.boot);
+        out.put_u64_le(identity.lease_end);
+        out.put_u8(u8::from(identity.rebuilding));
+        out.put_u64_le(identity.node.get());
+        identity.incarnations.put(out);
+    })
 }
 
 fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
-    let mut rest = bytes;
-    if &take::<4>(&mut rest)? != MAGIC {
-        return Err(IdentityError::Damaged);
-    }
-    let version = u16::from_le_bytes(take(&mut rest)?);
-    if VERSION < version {
-        return Err(IdentityError::NewerFormat(version));
-    }
-    let (body, crc) = bytes.split_at(bytes.len().saturating_sub(4));
-    if crc32c::crc32c(body).to_le_bytes() != crc {
-        return Err(IdentityError::Damaged);
-    }
+    let (version, mut rest) = FORMAT.decode(bytes).map_err(|bad| match bad {
+        BadFact::Damaged => IdentityError::Damaged,
+        BadFact::Newer(version) => IdentityError::NewerFormat(version),
+    })?;
     let cluster = u128::from_le_bytes(take(&mut rest)?);
     let uuid = NodeUuid::new(u128::from_le_bytes(take(&mut rest)?));
     let boot = u64::from_le_bytes(take(&mut rest)?);
@@ -246,7 +234,7 @@ fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
         identity.node = NodeId::new(u64::from_le_bytes(take(&mut rest)?));
         identity.incarnations = Incarnations::take(&mut rest).ok_or(IdentityError::Damaged)?;
     }
-    if rest.len() == 4 {
+    if rest.is_empty() {
         Ok(identity)
     } else {
         Err(IdentityError::Damaged)
@@ -305,7 +293,7 @@ mod tests {
 
     #[test]
     fn an_identity_of_the_first_format_is_still_read() {
-        let mut bytes = BytesMut::from(&b"QIDN\x01\0"[..]);
+        let mut bytes = bytes::BytesMut::from(&b"QIDN\x01\0"[..]);
         bytes.put_u128_le(1);
         bytes.put_u128_le(UUID.get());
         bytes.put_u64_le(4);

@@ -153,17 +153,6 @@ impl<'a> View<'a> {
         name.map_or_else(|| format!("{:016x}", bucket.0), ToOwned::to_owned)
     }
 
-    /// The id of a bucket, for tests that look into the store.
-    #[must_use]
-    pub fn bucket_id(self, name: &str) -> Option<BucketId> {
-        self.shared
-            .cluster
-            .catalogue
-            .find(name)
-            .ok()
-            .map(|bucket| bucket.id)
-    }
-
     /// The buckets that this node knows.
     #[must_use]
     pub fn buckets(self) -> Vec<BucketInfo> {

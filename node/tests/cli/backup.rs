@@ -11,7 +11,7 @@ use std::{
 
 use serde_json::json;
 
-use super::dev::Dev;
+use super::dev::{Dev, ended};
 
 /// The lines of an export, sorted.
 fn export(dev: &Dev, bucket: &str) -> Vec<String> {
@@ -21,6 +21,14 @@ fn export(dev: &Dev, bucket: &str) -> Vec<String> {
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     lines.sort_unstable();
     lines
+}
+
+fn wait_until(holds: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < Duration::from_mins(1));
+        sleep(Duration::from_millis(1));
+    }
 }
 
 /// Changes more bytes than a block has around its data.
@@ -121,6 +129,74 @@ fn a_backup_holds_everything_and_comes_back() {
         "restore", "monday", "--bucket", "default", "--as", "last", "--merge",
     ];
     dev.refused(2, "invalid_argument", &other);
+}
+
+#[test]
+fn a_restore_does_not_replace_what_is_written_while_it_runs() {
+    let dev = Dev::start();
+    let modes = ["lww", "siblings", "strong"];
+    // This bucket is restored first, and waits for the third node.
+    dev.ok(&["bucket", "create", "all", "--w", "3"]);
+    dev.ok(&["put", "all", "k", "v"]);
+    let put = |key: &str, value: &str| modes.map(|mode| dev.ok(&["put", mode, key, value]));
+    for mode in modes {
+        dev.ok(&["bucket", "create", mode, "--mode", mode]);
+    }
+    put("before", "old");
+    put("during", "old");
+    dev.ok(&["backup", "b"]);
+    put("before", "mistake");
+    dev.ok(&["bucket", "drop", "all", "--yes"]);
+    dev.node("stop", 3);
+    let mut restore = dev.command(&["restore", "b", "--replace"]);
+    let restore = restore.stdout(Stdio::piped()).spawn().unwrap();
+    wait_until(|| dev.run(&["bucket", "show", "all"]).exit == 0);
+    put("during", "new");
+    dev.node("start", 3);
+    let restored = ended(&restore.wait_with_output().unwrap()).json;
+    for (mode, at) in modes.into_iter().zip(2..) {
+        assert_eq!(restored["buckets"][at]["kept"], 1, "{restored}");
+        assert_eq!(dev.ok(&["get", mode, "before"]).values(), ["old"]);
+        assert!(dev.ok(&["get", mode, "during"]).values().contains(&"new"));
+    }
+}
+
+#[test]
+fn a_target_that_fails_leaves_no_backup_that_seems_complete() {
+    let dev = Dev::start();
+    dev.ok(&["bucket", "create", "all", "--r", "3"]);
+    dev.ok(&["put", "all", "k", "v", "--w", "3"]);
+    let path = |name: &str| dev.dir.path().join(name);
+    fs::write(path("file"), "").unwrap();
+    assert_ne!(dev.run(&["backup", "file/b"]).exit, 0);
+
+    // The backups wait for the third node, while their targets fail.
+    dev.node("stop", 3);
+    let running = ["gone", "blocked"].map(|name| {
+        let backup = dev
+            .command(&["backup", name])
+            .stdout(Stdio::piped())
+            .spawn();
+        wait_until(|| path(name).join("unfinished.json").exists());
+        (name, backup)
+    });
+    fs::remove_dir_all(path("gone")).unwrap();
+    fs::create_dir(path("blocked/all.1.jsonl.gz")).unwrap();
+    dev.node("start", 3);
+    for (name, backup) in running {
+        let failed = ended(&backup.unwrap().wait_with_output().unwrap());
+        assert_ne!(failed.exit, 0);
+        assert!(
+            failed.json["error"]["message"]
+                .as_str()
+                .unwrap()
+                .contains(name)
+        );
+        assert_ne!(dev.run(&["backup", "verify", name]).exit, 0);
+    }
+    fs::remove_dir(path("blocked/all.1.jsonl.gz")).unwrap();
+    assert_eq!(dev.ok(&["backup", "blocked"]).json["keys"], 1);
+    dev.ok(&["backup", "verify", "blocked"]);
 }
 
 #[test]
@@ -299,11 +375,7 @@ fn an_interrupted_backup_is_continued() {
     let mut first = dev.command(&["backup", "b"]);
     let mut first = first.stdout(Stdio::null()).spawn().unwrap();
     let written = dev.dir.path().join("b/default.1.keys.gz");
-    let began = Instant::now();
-    while !written.exists() {
-        assert!(began.elapsed() < Duration::from_mins(1));
-        sleep(Duration::from_millis(1));
-    }
+    wait_until(|| written.exists());
     dev.refused(2, "invalid_argument", &["backup", "b"]);
     first.kill().unwrap();
     first.wait().unwrap();
@@ -315,7 +387,7 @@ fn an_interrupted_backup_is_continued() {
     }
     assert_eq!(dev.ok(&["backup", "verify", "b"]).json["keys"], 40);
 
-    // A smaller cluster takes it as well.
+    // A smaller cluster with fewer partitions takes it as well.
     let small = Dev::idle();
     let [base, port, http, http_port] = small.ports();
     let args = [&base, &port, &http, &http_port].map(String::as_str);
@@ -325,12 +397,17 @@ fn an_interrupted_backup_is_continued() {
             .exit,
         0
     );
+    small.ok(&["ring", "stage", "resize", "128"]);
+    let plan = small.ok(&["ring", "plan"]).json;
+    small.ok(&["ring", "commit", plan["digest"].as_str().unwrap(), "--wait"]);
     let backup = dev.dir.path().join("b");
     assert_eq!(
         small.ok(&["restore", backup.to_str().unwrap()]).json["keys"],
         40
     );
     assert!(export(&small, "default") == export(&dev, "default"));
+    let since = ["backup", "next", "--since", backup.to_str().unwrap()];
+    small.refused(2, "invalid_argument", &since);
     let copy = ["restore", backup.to_str().unwrap(), "--as", "copy"];
     small.ok(&copy);
     assert_eq!(small.ok(&["bucket", "show", "copy"]).json["n"], 1);

@@ -1,13 +1,11 @@
 //! Availability: a read is answered whenever R healthy replicas of its key are reachable from the
 //! node that was asked, and a write whenever W nodes are (sloppy) or W replicas are (strict).
 //!
-//! *Healthy* is a process that runs and whose disk works and has room for what is asked of it;
-//! *reachable* is one to which messages go and from which they come. Who those are is found out in
-//! `reach`. A refusal that names a limit is overload, and no fault; want of space is no such limit,
-//! since others have some.
+//! A node is *healthy* if its process runs, and its disk works and has room. It is *reachable* if
+//! messages arrive in both directions. `reach` determines both. A refusal that names a limit counts
+//! as overload, not as a fault. A full disk is no such limit, because other nodes have room.
 //!
-//! Whatever is stored can be read: when all faults are over, each key is, however large or many its
-//! values.
+//! After all faults have ended, every key must be readable, however large its values are.
 
 use quorate_client::wire::{ErrorBody, ErrorCode};
 

@@ -1,8 +1,10 @@
-//! Stamps, where the last write wins (P1): a write that is carried out late does not come out above
-//! one that was first sent after it and is acknowledged, unless its author had seen a later one;
-//! and no stamp is ahead of the time, but on a key that bears one already.
+//! Checks the stamps of last-write-wins buckets (P1).
 //!
-//! Who is shown the mints knows the time; of nodes that cannot, nothing is asked.
+//! - A stamp is above those of the writes that its author had seen.
+//! - A stamp is not ahead of the time, unless its key already has such a stamp.
+//! - A delayed write does not overtake an acknowledged one that was first sent after it.
+//!
+//! The last two are checked only for nodes that know the right time.
 
 use quorate_core::versions::Stamp;
 
@@ -74,6 +76,16 @@ impl Stamps {
         let known = &mut self.keys[place(op.key)];
         let before = known.greatest;
         known.greatest = before.max(Some(stamp));
+        // A write may have several stamps; the author saw at least the lowest.
+        let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
+        let least = seen.filter_map(|&seen| history.op(seen).stamps.iter().min());
+        if let Some(least) = least.max()
+            && stamp <= *least
+            && op.reuse == Reuse::No
+        {
+            let detail = format!("{index:?} is stamped {stamp}, and its author had seen {least}");
+            return Err(Broken::new(PROMISE, at, detail));
+        }
         let Some(time_ms) = minted.time_ms else {
             return Ok(());
         };

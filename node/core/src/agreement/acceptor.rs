@@ -5,11 +5,14 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::Ballot;
+use crate::storage::fact::Format;
 
-const MAGIC: &[u8; 4] = b"QACC";
-const FORMAT: u16 = 1;
+const FORMAT: Format = Format {
+    magic: *b"QACC",
+    version: 1,
+};
 const BALLOT_BYTES: usize = 8 + 16 + 8;
-const FIXED_BYTES: usize = 4 + 2 + 8 + BALLOT_BYTES + BALLOT_BYTES + 1;
+const FIXED_BYTES: usize = 8 + BALLOT_BYTES + BALLOT_BYTES + 1;
 
 /// A voter's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,34 +85,25 @@ impl Acceptor {
 
     /// Encodes the state for the disk.
     pub(crate) fn to_bytes(&self) -> Bytes {
-        let length = self.accepted.as_ref().map_or(0, |(_, value)| value.len());
-        let mut out = BytesMut::with_capacity(FIXED_BYTES + length + 4);
-        out.put_slice(MAGIC);
-        out.put_u16_le(FORMAT);
-        out.put_u64_le(self.epoch);
-        put_ballot(&mut out, self.promised);
-        let ballot = self.accepted.as_ref().map(|(ballot, _)| *ballot);
-        put_ballot(&mut out, ballot.unwrap_or_default());
-        out.put_u8(u8::from(ballot.is_some()));
-        if let Some((_, value)) = &self.accepted {
-            out.put_slice(value);
-        }
-        let crc = crc32c::crc32c(&out);
-        out.put_u32_le(crc);
-        out.freeze()
+        FORMAT.encode(|out| {
+            out.put_u64_le(self.epoch);
+            put_ballot(out, self.promised);
+            let ballot = self.accepted.as_ref().map(|(ballot, _)| *ballot);
+            put_ballot(out, ballot.unwrap_or_default());
+            out.put_u8(u8::from(ballot.is_some()));
+            if let Some((_, value)) = &self.accepted {
+                out.put_slice(value);
+            }
+        })
     }
 
     /// The reverse of [`to_bytes`](Self::to_bytes).
     pub(crate) fn from_bytes(bytes: &Bytes) -> Result<Self, BadAcceptor> {
-        let length = bytes.len().checked_sub(4).ok_or(BadAcceptor)?;
-        let mut rest = bytes.slice(..length);
-        let crc = crc32c::crc32c(&rest);
-        if length < FIXED_BYTES || bytes[length..] != crc.to_le_bytes() {
+        let (_, body) = FORMAT.decode(bytes).map_err(|_| BadAcceptor)?;
+        if body.len() < FIXED_BYTES {
             return Err(BadAcceptor);
         }
-        if rest.split_to(4)[..] != MAGIC[..] || rest.get_u16_le() != FORMAT {
-            return Err(BadAcceptor);
-        }
+        let mut rest = bytes.slice_ref(body);
         let epoch = rest.get_u64_le();
         let promised = get_ballot(&mut rest);
         let ballot = get_ballot(&mut rest);

@@ -21,7 +21,7 @@ use quorate_ring::NodeId;
 
 use crate::{
     api::Moment,
-    storage::{Table, Ticket, Unreadable, Write},
+    storage::{Table, Ticket, Unreadable, Write, fact},
     versions::Stamp,
 };
 
@@ -308,15 +308,12 @@ impl HybridClock {
 fn encode(ms: u64) -> Bytes {
     let mut out = BytesMut::from(&b"QSB\x01"[..]);
     out.extend_from_slice(&ms.to_le_bytes());
-    let crc = crc32c::crc32c(&out);
-    out.extend_from_slice(&crc.to_le_bytes());
-    out.freeze()
+    fact::with_checksum(out)
 }
 
 fn decode(bytes: &[u8]) -> Option<u64> {
-    let (body, crc) = bytes.split_last_chunk()?;
-    let ms = body.strip_prefix(b"QSB\x01")?.try_into().ok()?;
-    (crc32c::crc32c(body).to_le_bytes() == *crc).then(|| u64::from_le_bytes(ms))
+    let ms = fact::checked(bytes)?.strip_prefix(b"QSB\x01")?;
+    ms.try_into().ok().map(u64::from_le_bytes)
 }
 
 #[cfg(test)]

@@ -13,19 +13,22 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes};
 use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid};
 use serde::{Deserialize, Serialize};
 
-use crate::identity::{Identity, Incarnations};
+use super::{Identity, Incarnations};
+use crate::storage::fact::Format;
 
 /// Key of the incarnation table in [`Table::Meta`](crate::storage::Table::Meta).
 pub const META_INCARNATIONS_KEY: &[u8] = b"register";
 /// How many directories are remembered for one member. Once there were more, a member that was down
 /// may refuse a new directory, because it could be an old one that was forgotten.
 pub const DIRECTORIES_MAX: usize = 16;
-const MAGIC: &[u8; 4] = b"QREG";
-const FORMAT: u16 = 1;
+const FORMAT: Format = Format {
+    magic: *b"QREG",
+    version: 1,
+};
 
 /// A process's announcement of its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -195,38 +198,23 @@ impl IncarnationTable {
 
     /// Encodes the table for the disk.
     pub(crate) fn to_bytes(&self) -> Bytes {
-        let mut out = BytesMut::from(&MAGIC[..]);
-        out.put_u16_le(FORMAT);
-        for known in self.known_incarnations() {
-            out.put_u64_le(known.node.get());
-            out.put_u128_le(known.uuid.get());
-            out.put_u64_le(known.number);
-            out.put_u64_le(known.mark);
-            out.put_u8(u8::from(known.cloned));
-        }
-        let crc = crc32c::crc32c(&out);
-        out.put_u32_le(crc);
-        out.freeze()
+        FORMAT.encode(|out| {
+            for known in self.known_incarnations() {
+                out.put_u64_le(known.node.get());
+                out.put_u128_le(known.uuid.get());
+                out.put_u64_le(known.number);
+                out.put_u64_le(known.mark);
+                out.put_u8(u8::from(known.cloned));
+            }
+        })
     }
 
     /// The reverse of [`to_bytes`](Self::to_bytes). Damaged bytes give an empty table, because the
     /// other members know the same.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         let mut incarnation_table = Self::default();
-        let Some((body, crc)) = bytes.split_last_chunk::<4>() else {
-            return incarnation_table;
-        };
-        let Some(known_incarnations) = body.strip_prefix(MAGIC) else {
-            return incarnation_table;
-        };
-        let Some(known_incarnations) = known_incarnations.strip_prefix(&FORMAT.to_le_bytes())
-        else {
-            return incarnation_table;
-        };
-        if crc32c::crc32c(body).to_le_bytes() != *crc {
-            return incarnation_table;
-        }
-        for incarnation in known_incarnations.as_chunks::<KNOWN_BYTES>().0 {
+        let (_, body) = FORMAT.decode(bytes).unwrap_or_default();
+        for incarnation in body.as_chunks::<KNOWN_BYTES>().0 {
             let word = |at: usize| {
                 let bytes: [u8; 8] = std::array::from_fn(|byte| incarnation[at + byte]);
                 u64::from_le_bytes(bytes)

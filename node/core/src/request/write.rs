@@ -276,8 +276,9 @@ impl WriteOp {
     /// The stamp of the new version. If a newer version has already replaced it, the stamp it had.
     fn stamp_of(&self, dot: Dot, container: &Container) -> Option<Stamp> {
         let own = container.siblings().find(|(held, _)| *held == dot);
+        let issued = container.stamp().map(|_| Stamp::at_ms(self.plan.issued_ms));
         own.map_or_else(
-            || container.stamp().map(|_| Stamp::at_ms(self.plan.issued_ms)),
+            || issued.max(self.plan.context.stamp.map(Stamp::next)),
             |(_, version)| version.stamp,
         )
     }

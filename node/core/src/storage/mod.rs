@@ -5,6 +5,7 @@
 use bytes::Bytes;
 
 mod command;
+pub(crate) mod fact;
 pub mod format;
 pub mod quarantine;
 pub(crate) mod trees;

@@ -53,7 +53,7 @@ pub(crate) struct Restore {
     /// Add the keys that are missing, and change no other.
     #[arg(long, conflicts_with = "replace")]
     merge: bool,
-    /// Give each key of the backup its old values again; other keys stay.
+    /// Give each key of the backup its old values again, unless a client writes it meanwhile; other keys stay.
     #[arg(long)]
     replace: bool,
     /// Change nothing, and tell what would be done.
@@ -91,6 +91,12 @@ impl Restore {
         let began = Instant::now();
         let chain = Chain::open(Folder::open(&self.target)?)?;
         let goals = self.goals(client, &chain).await?;
+        let policy = if self.replace {
+            let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+            Policy::ReplaceOlder(client.time_ms().saturating_sub(elapsed_ms))
+        } else {
+            Policy::Keep
+        };
         let tally = Arc::new(Tally::default());
         let keys: u64 = goals.iter().map(|goal| goal.part.keys).sum();
         let progress = Progress::start(tally.clone(), "keys", {
@@ -99,7 +105,7 @@ impl Restore {
         });
         let (mut sum, mut rows, mut ended) = (Sum::default(), Vec::new(), Ok(()));
         for goal in &goals {
-            let apply = self.apply(client, patience, goal).await;
+            let apply = self.apply(client, patience, policy, goal).await;
             let restored = match apply {
                 Ok(apply) => self.restore(&chain, goal, apply, &tally, &mut sum).await,
                 Err(failure) => Err(failure),
@@ -208,6 +214,7 @@ impl Restore {
         &self,
         client: &Client,
         patience: Option<Duration>,
+        policy: Policy,
         goal: &Goal<'_>,
     ) -> Result<Option<Arc<Apply>>, Failure> {
         let settings = &goal.part.settings;
@@ -229,11 +236,6 @@ impl Restore {
                 client.set_bucket(goal.name, changes).await?
             }
             Some(bucket) => bucket.clone(),
-        };
-        let policy = if self.replace {
-            Policy::Replace
-        } else {
-            Policy::Keep
         };
         Ok(Some(Arc::new(Apply {
             client: client.clone(),

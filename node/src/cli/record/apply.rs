@@ -16,6 +16,8 @@ use crate::{
 
 /// An operation id keeps 42 random bits beside its mark and its millisecond.
 const MARK_BYTES: usize = 4;
+/// How far the clock of another client may be ahead.
+const AHEAD_MAX_MS: u64 = 60_000;
 
 /// What happens to a key that has other values than its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +26,24 @@ pub(crate) enum Policy {
     Keep,
     /// They are replaced.
     Replace,
+    /// They are replaced, unless one was written since this time, in unix milliseconds.
+    ReplaceOlder(u64),
+}
+
+impl Policy {
+    fn keeps(self, got: &Got, now_ms: u64) -> bool {
+        match self {
+            Self::Keep => true,
+            Self::Replace => false,
+            Self::ReplaceOlder(since_ms) => {
+                // A later time is from a wrong clock, and would protect its value from every restore.
+                let meanwhile = since_ms..=now_ms + AHEAD_MAX_MS;
+                got.siblings
+                    .iter()
+                    .any(|live| meanwhile.contains(&live.written_at_ms))
+            }
+        }
+    }
 }
 
 /// What became of a record.
@@ -104,12 +124,11 @@ impl Apply {
         loop {
             let got = self.read(record, &mut tries).await?;
             let (missing, others) = compare(&got, &record.siblings);
+            let keeps = self.policy.keeps(&got, self.client.time_ms());
             let outcome = match (missing.len(), others) {
                 (0, 0) => return Ok(Outcome::Same),
-                (_, 0) if self.policy == Policy::Replace || is_unfinished(&got, record) => {
-                    Outcome::Added
-                }
-                _ if self.policy == Policy::Keep => return Ok(Outcome::Kept),
+                (_, 0) if !keeps || is_unfinished(&got, record) => Outcome::Added,
+                _ if keeps => return Ok(Outcome::Kept),
                 _ => Outcome::Replaced,
             };
             self.check_limits(record)?;

@@ -1,0 +1,76 @@
+//! The frame around the facts that a node stores about itself: magic, version, body, checksum.
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+
+/// A kind of fact.
+#[derive(Debug)]
+pub(crate) struct Format {
+    pub(crate) magic: [u8; 4],
+    /// The version that this release writes. Versions begin at 1.
+    pub(crate) version: u16,
+}
+
+/// Why a fact cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BadFact {
+    Damaged,
+    /// A later release wrote it, in this version.
+    Newer(u16),
+}
+
+impl Format {
+    /// Frames the body that `write` appends.
+    pub(crate) fn encode(&self, write: impl FnOnce(&mut BytesMut)) -> Bytes {
+        let mut out = BytesMut::from(&self.magic[..]);
+        out.put_u16_le(self.version);
+        write(&mut out);
+        with_checksum(out)
+    }
+
+    /// Returns the version and the body.
+    pub(crate) fn decode<'a>(&self, bytes: &'a [u8]) -> Result<(u16, &'a [u8]), BadFact> {
+        let split = |bytes: &'a [u8]| {
+            let (version, body) = bytes.strip_prefix(&self.magic)?.split_first_chunk()?;
+            Some((u16::from_le_bytes(*version), body))
+        };
+        // The version comes first: a later release may use another checksum.
+        match split(bytes) {
+            Some((version, _)) if self.version < version => Err(BadFact::Newer(version)),
+            _ => checked(bytes).and_then(split).ok_or(BadFact::Damaged),
+        }
+    }
+}
+
+/// Appends the CRC-32C of the bytes.
+pub(crate) fn with_checksum(mut out: BytesMut) -> Bytes {
+    out.put_u32_le(crc32c::crc32c(&out));
+    out.freeze()
+}
+
+/// The bytes before their checksum. None if it is wrong.
+pub(crate) fn checked(bytes: &[u8]) -> Option<&[u8]> {
+    let (body, crc) = bytes.split_last_chunk()?;
+    (crc32c::crc32c(body).to_le_bytes() == *crc).then_some(body)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_facts_are_read_and_newer_or_damaged_ones_are_not() {
+        let format = |version| Format {
+            magic: *b"TEST",
+            version,
+        };
+        let bytes = format(2).encode(|out| out.put_slice(b"body"));
+        assert_eq!(format(3).decode(&bytes), Ok((2, &b"body"[..])));
+        assert_eq!(format(1).decode(&bytes), Err(BadFact::Newer(2)));
+        for at in 0..bytes.len() {
+            let mut flipped = bytes.to_vec();
+            flipped[at] ^= 1;
+            assert!(format(3).decode(&flipped).is_err());
+            assert_eq!(format(3).decode(&bytes[..at]), Err(BadFact::Damaged));
+        }
+    }
+}
