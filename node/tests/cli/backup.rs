@@ -400,7 +400,13 @@ fn an_interrupted_backup_is_continued() {
     small.ok(&["ring", "stage", "resize", "128"]);
     let plan = small.ok(&["ring", "plan"]).json;
     small.ok(&["ring", "commit", plan["digest"].as_str().unwrap()]);
-    wait_until(|| small.ok(&["ring", "show"]).json["partitions"] == 128);
+    wait_until(|| {
+        small.ok(&["ring", "show"]).json["partitions"]
+            .as_array()
+            .unwrap()
+            .len()
+            == 128
+    });
     let backup = dev.dir.path().join("b");
     assert_eq!(
         small.ok(&["restore", backup.to_str().unwrap()]).json["keys"],
