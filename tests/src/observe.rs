@@ -28,7 +28,7 @@ use crate::{
     options::Extras,
     oracle::{
         Broken, Listing, Ruling, bounds, causality, conditional, contexts, durability, idempotence,
-        identity, merkle, outcome, phantom, session::Read,
+        identity, merkle, outcome, phantom, session::Read, sizes,
     },
     process::{CLUSTER, CONTEXT_SECRET},
     workload::{Attempt, Call, versions},
@@ -62,8 +62,11 @@ impl World {
                 stamp,
                 ..
             } => {
-                if let (Some(stamp), Some(index)) = (stamp, self.history.find_number(op.id)) {
-                    self.check_stamp(node, index, *stamp);
+                if let Some(index) = self.history.find_number(op.id) {
+                    self.history.ops[index.at()].coordinator = Some(node);
+                    if let Some(stamp) = stamp {
+                        self.check_stamp(node, index, *stamp);
+                    }
                 }
                 self.check_minted(node, key, *dot, *op);
                 false
@@ -280,6 +283,8 @@ impl World {
             (Call::Write(index), Response::Written(reply)) => {
                 let listing = self.listing(self.history.op(*index).key, response)?;
                 self.check_ack(node, *index, reply)?;
+                let bytes_max = self.options.limits.siblings_bytes_max;
+                sizes::acknowledged(&self.history, (node, *index), &listing, bytes_max)?;
                 Ok(self.seen(&listing, Some(&reply.context)))
             }
             (Call::Read(read), Response::Got(reply)) => {

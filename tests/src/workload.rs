@@ -676,6 +676,7 @@ impl Op {
             reuse: Reuse::No,
             dots: Vec::new(),
             expires: None,
+            coordinator: None,
             stamps: Vec::new(),
             settled: false,
             replaced: None,

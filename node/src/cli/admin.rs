@@ -356,7 +356,7 @@ fn remarks(node: &NodeStatus, most: bool) -> Vec<String> {
         let (count, mended) = (node.corrupt, node.mended);
         remarks.push(format!(
             "{name} has found {count} damaged records and repaired {mended}; its disk may be \
-             failing"
+             failing: quorate verify"
         ));
     }
     remarks

@@ -112,6 +112,7 @@ impl Sum {
         let mut lines = vec![format!(
             "{records} records read, {size}, in {took}: {}",
             match self.differences {
+                0 if !self.unlisted.is_empty() => "other records cannot be read".to_owned(),
                 0 => "no problems".to_owned(),
                 count => format!("{count} problems"),
             }
@@ -127,10 +128,13 @@ impl Sum {
         }
         for node in &self.unlisted {
             lines.push(format!(
-                "the store of {node} is so damaged that its keys cannot be listed: run quorate \
-                 repair; if that does not help, move the data directory of {node} aside and start it \
-                 again; data that only {node} holds (n = 1, or written with w = 1) does not come back"
+                "the store of {node} is so damaged that some keys cannot be listed"
             ));
+        }
+        if !self.unlisted.is_empty() {
+            lines.push("next   quorate repair; then stop the node, move its data directory aside, and start it. \
+                 Data that no other node holds (n = 1, or written with w = 1) does not come back. If \
+                 several nodes are named, read the known limits first (limits.md)".to_owned());
         }
         if 0 < self.differences {
             lines.push("next   quorate scrub --wait, then quorate repair --wait".to_owned());

@@ -105,6 +105,12 @@ impl Store {
                     bytes_max,
                 };
                 let page = self.reader.scan(table, &bounds);
+                if let Err(Unreadable { reason }) = &page {
+                    tracing::error!(
+                        reason,
+                        "a part of the store cannot be read, so ring changes may wait: run quorate verify"
+                    );
+                }
                 let more = page.as_ref().is_ok_and(|page| page.more);
                 Some(Completion::Scanned {
                     ticket,

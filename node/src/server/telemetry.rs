@@ -4,23 +4,26 @@
 //! `QUORATE_LOG_FORMAT` is `text` or `json`.
 //!
 //! Logging never fails and never blocks, because a separate thread writes the lines. A full disk, a
-//! closed terminal or a stopped reader costs log lines, and nothing else.
+//! closed terminal or a stopped reader costs log lines, and nothing else. Warnings and errors that
+//! repeat are limited, so that the log itself does not fill the disk.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
+    collections::HashMap,
     env,
     io::{self, IsTerminal as _},
     panic, process,
     sync::{
-        OnceLock,
+        Mutex, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
         mpsc::{Receiver, SyncSender, sync_channel},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use tracing_subscriber::{filter::Targets, fmt, prelude::*};
+use tracing::{Event, Level, Subscriber, callsite::Identifier};
+use tracing_subscriber::{Layer, filter::Targets, fmt, layer::Context, prelude::*};
 
 const FILTER: &str = "QUORATE_LOG";
 const FORMAT: &str = "QUORATE_LOG_FORMAT";
@@ -28,6 +31,9 @@ const FORMAT: &str = "QUORATE_LOG_FORMAT";
 const LINES_MAX: usize = 4_096;
 /// How long a flush waits for the last lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many warnings or errors one place in the code may write in a period.
+const REPEATS_MAX: u64 = 100;
+const REPEATS_PERIOD: Duration = Duration::from_mins(1);
 
 /// The number of lines dropped since the last one that was written.
 static LOST: AtomicU64 = AtomicU64::new(0);
@@ -56,6 +62,44 @@ impl io::Write for Lines {
     }
 }
 
+/// Limits warnings and errors. The engine, for example, logs every read of a damaged block.
+#[derive(Default)]
+struct Repeats(Mutex<HashMap<Identifier, Period>>);
+
+struct Period {
+    began: Instant,
+    lines: u64,
+}
+
+impl Period {
+    /// Counts a line. True if it may be written.
+    fn admits(&mut self, now: Instant) -> bool {
+        if self.began + REPEATS_PERIOD <= now {
+            LOST.fetch_add(self.lines.saturating_sub(REPEATS_MAX), Ordering::Relaxed);
+            (self.began, self.lines) = (now, 0);
+        }
+        self.lines += 1;
+        self.lines <= REPEATS_MAX
+    }
+}
+
+impl<S: Subscriber> Layer<S> for Repeats {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        if !matches!(*event.metadata().level(), Level::WARN | Level::ERROR) {
+            return true;
+        }
+        let now = Instant::now();
+        let mut periods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let period = periods.entry(event.metadata().callsite());
+        period
+            .or_insert(Period {
+                began: now,
+                lines: 0,
+            })
+            .admits(now)
+    }
+}
+
 /// Starts logging. Later calls in the same process change nothing. `usual` is the filter if the
 /// environment does not set one.
 pub(crate) fn init(usual: &str) {
@@ -70,7 +114,9 @@ pub(crate) fn init(usual: &str) {
         .ok()
         .and_then(|text| text.parse::<Targets>().ok());
     let filter = chosen.or_else(|| usual.parse().ok()).unwrap_or_default();
-    let registry = tracing_subscriber::registry().with(filter);
+    let registry = tracing_subscriber::registry()
+        .with(Repeats::default())
+        .with(filter);
     let lines = fmt::layer()
         // The subscriber would report errors with a macro that panics if standard error is closed.
         .log_internal_errors(false)
@@ -91,7 +137,10 @@ fn write(entries: &Receiver<Entry>, out: &mut impl io::Write) {
             Entry::Line(line) if out.write_all(&line).is_ok() => {
                 let lines = LOST.swap(0, Ordering::Relaxed);
                 if lines != 0 {
-                    tracing::warn!(lines, "log lines were lost: they could not be written");
+                    tracing::warn!(
+                        lines,
+                        "log lines were lost: they repeated, or could not be written"
+                    );
                 }
             }
             Entry::Line(_) => {
@@ -149,6 +198,30 @@ mod tests {
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn an_error_that_repeats_is_limited_and_hides_no_other() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let lines = fmt::layer().with_writer(log.reopen().unwrap());
+        let subscriber = tracing_subscriber::registry()
+            .with(Repeats::default())
+            .with(lines);
+        tracing::subscriber::with_default(subscriber, || {
+            (0..500).for_each(|_| tracing::error!("again"));
+            (0..500).for_each(|_| tracing::info!("usual"));
+            tracing::error!("another");
+        });
+        let text = std::fs::read_to_string(log.path()).unwrap();
+        let counts = ["again", "usual", "another"].map(|word| text.matches(word).count());
+        assert_eq!(counts, [100, 500, 1]);
+
+        let began = Instant::now();
+        let mut full = Period {
+            began,
+            lines: REPEATS_MAX,
+        };
+        assert!(!full.admits(began) && full.admits(began + REPEATS_PERIOD));
     }
 
     #[test]

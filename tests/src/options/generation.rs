@@ -26,12 +26,14 @@ pub enum Generation {
     Tenth,
     /// Competing proposers, and keys that share leaves.
     Eleventh,
+    /// Listings during faults.
+    Twelfth,
     /// All classes.
     Newest,
 }
 
 impl Generation {
-    const NAMED: [(&'static str, Self); 11] = [
+    const NAMED: [(&'static str, Self); 12] = [
         ("first", Self::First),
         ("second", Self::Second),
         ("third", Self::Third),
@@ -43,6 +45,7 @@ impl Generation {
         ("ninth", Self::Ninth),
         ("tenth", Self::Tenth),
         ("eleventh", Self::Eleventh),
+        ("twelfth", Self::Twelfth),
     ];
 
     /// The generation of that name; none if there is none. The newest one has no name yet.

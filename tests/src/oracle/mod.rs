@@ -34,6 +34,7 @@ pub mod rebuilt;
 pub mod receipts;
 pub mod ring;
 pub mod session;
+pub mod sizes;
 pub mod stamps;
 pub mod votes;
 

@@ -78,12 +78,12 @@ impl Stamps {
         known.greatest = before.max(Some(stamp));
         // A write may have several stamps; the author saw at least the lowest.
         let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
-        let least = seen.filter_map(|&seen| history.op(seen).stamps.iter().min());
-        if let Some(least) = least.max()
-            && stamp <= *least
+        let floor = seen.filter_map(|&seen| history.op(seen).stamps.iter().min());
+        if let Some(floor) = floor.max()
+            && stamp <= *floor
             && op.reuse == Reuse::No
         {
-            let detail = format!("{index:?} is stamped {stamp}, and its author had seen {least}");
+            let detail = format!("{index:?} is stamped {stamp}, and its author had seen {floor}");
             return Err(Broken::new(PROMISE, at, detail));
         }
         let Some(time_ms) = minted.time_ms else {

@@ -13,7 +13,7 @@ use crate::{
     event::Event,
     message::{
         Message, ReplicaState, RpcId,
-        sync::{Differing, Entry, Holds, Place, TreeMessage, TreeReadiness},
+        sync::{Differing, Entry, Holds, PARCEL_BYTES_MAX, Place, TreeMessage, TreeReadiness},
     },
     trie::{Prefix, leaf_of},
     versions::tests::sample::{minter, put},
@@ -106,6 +106,19 @@ fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
         }
     }
     panic!("the comparison does not fail");
+}
+
+#[test]
+fn a_record_that_is_larger_than_a_parcel_travels_alone() {
+    let mut bench = Bench::new(3);
+    let record = bench.record("cart", &"x".repeat(PARCEL_BYTES_MAX));
+    bench.plant("cart", record.clone());
+    let places = vec![bench.place("cart")];
+    let (id, body) = (RpcId(7), TreeMessage::Pull { places });
+    bench.hear(2, Message::Tree { id, body });
+    let records = vec![(bench.place("cart"), ReplicaState::Present(record), 0)];
+    let answer = (node(2), (id, TreeMessage::Pulled { records }));
+    assert!(questions(&mut bench).contains(&answer));
 }
 
 #[test]
