@@ -119,8 +119,6 @@ pub struct Op {
     pub reuse: Reuse,
     /// The dots minted for it.
     pub dots: Vec<Dot>,
-    /// The node that minted the last of them.
-    pub coordinator: Option<usize>,
     /// If its value expires: the earliest and the latest time at which it may.
     pub expires: Option<(u64, u64)>,
     /// In a last-write-wins bucket: the stamps of its versions.

@@ -62,11 +62,8 @@ impl World {
                 stamp,
                 ..
             } => {
-                if let Some(index) = self.history.find_number(op.id) {
-                    self.history.ops[index.at()].coordinator = Some(node);
-                    if let Some(stamp) = stamp {
-                        self.check_stamp(node, index, *stamp);
-                    }
+                if let (Some(stamp), Some(index)) = (stamp, self.history.find_number(op.id)) {
+                    self.check_stamp(node, index, *stamp);
                 }
                 self.check_minted(node, key, *dot, *op);
                 false
@@ -284,7 +281,7 @@ impl World {
                 let listing = self.listing(self.history.op(*index).key, response)?;
                 self.check_ack(node, *index, reply)?;
                 let bytes_max = self.options.limits.siblings_bytes_max;
-                sizes::acknowledged(&self.history, (node, *index), &listing, bytes_max)?;
+                sizes::acknowledged(self.history.op(*index), reply, bytes_max, self.now)?;
                 Ok(self.seen(&listing, Some(&reply.context)))
             }
             (Call::Read(read), Response::Got(reply)) => {

@@ -676,7 +676,6 @@ impl Op {
             reuse: Reuse::No,
             dots: Vec::new(),
             expires: None,
-            coordinator: None,
             stamps: Vec::new(),
             settled: false,
             replaced: None,

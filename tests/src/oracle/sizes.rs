@@ -3,35 +3,32 @@
 //! Merges may exceed the limit, because they must not lose a value. So this oracle needs answers that
 //! list the state in which the coordinator created the version.
 
-use super::{Broken, Listing, Ruling};
-use crate::history::{History, OpIndex};
+use bytes::Bytes;
+use quorate_client::wire::{Version, WriteReply};
 
-/// A node has acknowledged a write with these siblings.
-pub fn acknowledged(
-    history: &History,
-    (node, index): (usize, OpIndex),
-    listing: &Listing,
-    bytes_max: usize,
-) -> Ruling {
-    let op = history.op(index);
-    // A retry is answered with a later state, and a node that forwards may retry.
-    let is_first = op.attempts == 1 && op.coordinator == Some(node);
+use super::{Broken, Ruling};
+use crate::history::Op;
+
+/// A write was acknowledged.
+pub fn acknowledged(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> Ruling {
+    // Only the attempt that created the version lists it without its value.
+    let is_new = |version: &Version| version.value.is_none() && !version.tombstone;
     // A write with a context may replace as much as it adds.
-    if !is_first || op.seen.is_some() || op.delete {
+    if op.seen.is_some() || !reply.siblings.iter().any(is_new) {
         return Ok(());
     }
-    let values = listing
-        .ops
+    // The coordinator may have taken other values for expired.
+    let lasting = reply
+        .siblings
         .iter()
-        .map(|&other| history.op(other))
-        .filter(|other| !other.delete);
-    let bytes: usize = values.map(|other| other.value_bytes).sum();
-    if bytes <= bytes_max {
+        .filter(|other| other.expires_at_ms.is_none());
+    let others: usize = lasting.flat_map(|other| &other.value).map(Bytes::len).sum();
+    if others == 0 || others + op.value_bytes <= bytes_max {
         return Ok(());
     }
     let detail = format!(
-        "{index:?} brings the siblings of key {} to {bytes} bytes, above {bytes_max}",
-        op.key
+        "key {} has {others} bytes, and takes {} more; its limit is {bytes_max}",
+        op.key, op.value_bytes
     );
-    Err(Broken::new("sizes (P7)", listing.at, detail))
+    Err(Broken::new("sizes (P7)", at, detail))
 }
