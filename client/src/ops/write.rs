@@ -385,6 +385,14 @@ macro_rules! write_options {
                 self
             }
 
+            /// Dates the write back to this time, in unix milliseconds. Where the last write wins, it then
+            /// replaces what its context covers, and loses against every other write since that time.
+            /// Other buckets may refuse a write that is dated back.
+            pub const fn issued_at_ms(mut self, at_ms: u64) -> Self {
+                self.0.request.issued_ms = at_ms;
+                self
+            }
+
             /// The timeout.
             pub const fn timeout(mut self, timeout: Duration) -> Self {
                 self.0.timeout = Some(timeout);

@@ -19,10 +19,7 @@ pub use codec::{DecodeError, decode_body, decode_variant};
 pub use error::{ErrorBody, ErrorCode};
 pub use frame::{EncodeError, Frame, FrameError, FrameReader};
 pub use hello::{Hello, HelloError, HelloReply};
-pub use maintenance::{
-    Difference, HintStatus, MaintenanceReply, MaintenanceRequest, PairStatus, QuarantinePage,
-    QuarantineRow, ScrubStatus, Verified,
-};
+pub use maintenance::*;
 pub use request::{
     BucketOptions, BucketRequest, Condition, ExplainRequest, GetRequest, KeysRequest, Request,
     Update, WriteRequest,

@@ -303,7 +303,8 @@ fn stuck(nodes: &[NodeStatus]) -> Option<String> {
     (nodes.len() < 2 * rebuilding).then(|| {
         "most members have lost their data, so this does not end by itself: give them up (quorate \
          ring stage remove NODE --dead, then quorate ring commit --force), and let them join again \
-         with empty directories"
+         with empty directories. Keep the old ones: their quarantines may hold the only copies \
+         (quorate salvage NODE)"
             .to_owned()
     })
 }

@@ -49,6 +49,7 @@ enum ExportFormat {
 #[derive(Debug, Default)]
 struct Odd {
     siblings: u64,
+    expiring: u64,
     left_out: u64,
 }
 
@@ -97,6 +98,12 @@ impl Export {
     fn print(&self, record: &Record, out: &mut Out, odd: &mut Odd) -> Result<(), Failure> {
         let key = &record.key;
         odd.siblings += u64::from(1 < record.siblings.len());
+        odd.expiring += u64::from(
+            record
+                .siblings
+                .iter()
+                .any(|sibling| sibling.expires_at_ms.is_some()),
+        );
         for value in record.siblings.iter().map(|sibling| &sibling.value) {
             if key.contains(&b'\t') || key.contains(&b'\n') {
                 odd.leave_out(key, "a tab or newline in its key");
@@ -133,6 +140,12 @@ impl Odd {
             note(&format!(
                 "keys with siblings: {}, all printed; an import makes the last of them the value",
                 self.siblings
+            ));
+        }
+        if self.expiring != 0 {
+            note(&format!(
+                "keys that expire: {}; only jsonl holds their expiry",
+                self.expiring
             ));
         }
         if self.left_out != 0 {

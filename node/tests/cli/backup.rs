@@ -91,6 +91,8 @@ fn a_backup_holds_everything_and_comes_back() {
     dev.ok(&copy);
     let expected = export(&dev, "default");
     assert_eq!(expected.len(), 3_000);
+    let lossy = dev.output(&["export", "counters", "--format", "tsv"]);
+    assert!(String::from_utf8_lossy(&lossy.stderr).contains("keys that expire: 1"));
     assert!(export(&dev, "copy") == expected);
 
     // Nothing is changed in buckets with keys, unless somebody says how.
@@ -158,6 +160,30 @@ fn a_restore_does_not_replace_what_is_written_while_it_runs() {
         assert_eq!(restored["buckets"][at]["kept"], 1, "{restored}");
         assert_eq!(dev.ok(&["get", mode, "before"]).values(), ["old"]);
         assert!(dev.ok(&["get", mode, "during"]).values().contains(&"new"));
+    }
+}
+
+#[test]
+fn a_restored_value_loses_against_a_write_that_the_restore_could_not_see() {
+    let dev = Dev::start();
+    for bucket in ["old", "live"] {
+        dev.ok(&["bucket", "create", bucket, "--mode", "lww"]);
+        dev.ok(&["put", bucket, "deleted", "old"]);
+    }
+    dev.ok(&["put", "old", "k", "old"]);
+    dev.ok(&["backup", "b", "--bucket", "old"]);
+    dev.ok(&["delete", "live", "deleted", "--w", "3"]);
+    dev.node("kill", 2);
+    dev.node("kill", 3);
+    dev.ok(&["put", "live", "k", "new", "--w", "1"]);
+    dev.node("kill", 1);
+    dev.node("start", 2);
+    dev.node("start", 3);
+    let restored = dev.ok(&["restore", "b", "--as", "live", "--merge"]).json;
+    assert_eq!(restored["buckets"][0]["added"], 2);
+    dev.node("start", 1);
+    for (key, value) in [("k", "new"), ("deleted", "old")] {
+        assert_eq!(dev.ok(&["get", "live", key, "--r", "3"]).values(), [value]);
     }
 }
 

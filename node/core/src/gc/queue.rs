@@ -83,9 +83,14 @@ impl Queue {
         }
     }
 
+    /// The scan begins a pass over all records. The last one may have been abandoned.
+    pub(crate) const fn begin_pass(&mut self) {
+        self.met = 0;
+    }
+
     /// The scan has completed a pass over all records.
-    pub(crate) fn round(&mut self) {
-        self.tombstones = std::mem::take(&mut self.met);
+    pub(crate) const fn end_pass(&mut self) {
+        self.tombstones = self.met;
     }
 
     /// The candidates of the next round, from the first slot after `last` that has any, in a

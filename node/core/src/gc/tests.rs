@@ -311,3 +311,27 @@ fn a_write_that_is_too_old_for_a_replica_is_read_and_sent_again() {
     bench.durable(to, id);
     bench.written(put);
 }
+
+#[test]
+fn a_scrub_that_begins_again_counts_tombstones_anew() {
+    let mut bench = Bench::new(1);
+    bench.pass(2_000);
+    for key in 0..600 {
+        bench.delete(&key.to_string(), None);
+    }
+    let scrub =
+        |bench: &mut Bench, begin| bench.node.parts.sync.scrub(&bench.node.shared.cx(), begin);
+    // A pass begins by itself after a start.
+    bench.restart();
+    let is_under_way = (0..5_000).any(|_| {
+        bench.pass(1);
+        0 < scrub(&mut bench, false).reached_millionths
+    });
+    assert!(is_under_way);
+    let passes = scrub(&mut bench, true).passes;
+    while scrub(&mut bench, false).passes == passes {
+        bench.pass(1);
+    }
+    // The last leaf of each page is read twice.
+    assert!((600..605).contains(&bench.node.view().tombstones().0));
+}

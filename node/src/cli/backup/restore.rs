@@ -91,12 +91,9 @@ impl Restore {
         let began = Instant::now();
         let chain = Chain::open(Folder::open(&self.target)?)?;
         let goals = self.goals(client, &chain).await?;
-        let policy = if self.replace {
-            let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-            Policy::ReplaceOlder(client.time_ms().saturating_sub(elapsed_ms))
-        } else {
-            Policy::Keep
-        };
+        // The client knows the cluster's time only after its first answers.
+        let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let began_ms = client.time_ms().saturating_sub(elapsed_ms);
         let tally = Arc::new(Tally::default());
         let keys: u64 = goals.iter().map(|goal| goal.part.keys).sum();
         let progress = Progress::start(tally.clone(), "keys", {
@@ -105,7 +102,7 @@ impl Restore {
         });
         let (mut sum, mut rows, mut ended) = (Sum::default(), Vec::new(), Ok(()));
         for goal in &goals {
-            let apply = self.apply(client, patience, policy, goal).await;
+            let apply = self.apply(client, patience, began_ms, goal).await;
             let restored = match apply {
                 Ok(apply) => self.restore(&chain, goal, apply, &tally, &mut sum).await,
                 Err(failure) => Err(failure),
@@ -214,7 +211,7 @@ impl Restore {
         &self,
         client: &Client,
         patience: Option<Duration>,
-        policy: Policy,
+        began_ms: u64,
         goal: &Goal<'_>,
     ) -> Result<Option<Arc<Apply>>, Failure> {
         let settings = &goal.part.settings;
@@ -237,10 +234,16 @@ impl Restore {
             }
             Some(bucket) => bucket.clone(),
         };
+        let policy = if self.replace {
+            Policy::Replace
+        } else {
+            Policy::Keep
+        };
         Ok(Some(Arc::new(Apply {
             client: client.clone(),
             bucket,
             policy,
+            began_ms: Some(began_ms),
             dry_run: self.dry_run,
             patience,
         })))

@@ -16,8 +16,8 @@ use crate::{
 
 /// An operation id keeps 42 random bits beside its mark and its millisecond.
 const MARK_BYTES: usize = 4;
-/// How far the clock of another client may be ahead.
-const AHEAD_MAX_MS: u64 = 60_000;
+/// How far the clock of another client may be off.
+const SKEW_MAX_MS: u64 = 60_000;
 
 /// What happens to a key that has other values than its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,24 +26,6 @@ pub(crate) enum Policy {
     Keep,
     /// They are replaced.
     Replace,
-    /// They are replaced, unless one was written since this time, in unix milliseconds.
-    ReplaceOlder(u64),
-}
-
-impl Policy {
-    fn keeps(self, got: &Got, now_ms: u64) -> bool {
-        match self {
-            Self::Keep => true,
-            Self::Replace => false,
-            Self::ReplaceOlder(since_ms) => {
-                // A later time is from a wrong clock, and would protect its value from every restore.
-                let meanwhile = since_ms..=now_ms + AHEAD_MAX_MS;
-                got.siblings
-                    .iter()
-                    .any(|live| meanwhile.contains(&live.written_at_ms))
-            }
-        }
-    }
 }
 
 /// What became of a record.
@@ -67,6 +49,8 @@ pub(crate) struct Apply {
     pub(crate) client: Client,
     pub(crate) bucket: BucketInfo,
     pub(crate) policy: Policy,
+    /// Values that clients write from this time on, in unix milliseconds, stay under either policy.
+    pub(crate) began_ms: Option<u64>,
     /// Only reads, and tells what would be done.
     pub(crate) dry_run: bool,
     /// The maximum time for one key; without it there is no limit.
@@ -95,9 +79,8 @@ macro_rules! send {
 }
 
 impl Apply {
-    /// Writes a record. A value that somebody writes at the same time is never lost: in a bucket
-    /// with siblings it stays as one, in others the condition of the write fails, and the key is
-    /// looked at again.
+    /// Writes a record. A value that a client writes at the same time stays as a sibling. In a strong
+    /// bucket, the key is looked at again. Where the last write wins, the value wins if `began_ms` is set.
     pub(crate) async fn run(&self, record: &Record, tally: &Tally) -> Result<Outcome, Failure> {
         if 1 < record.siblings.len() && self.bucket.mode != "siblings" {
             return Err(Failure::usage(format!(
@@ -113,7 +96,9 @@ impl Apply {
         }
         let mut tries = Tries::new(tally, self.patience);
         // Most keys have no value yet, so a write with that condition saves a read.
+        // A write that is dated back needs the context of a tombstone to replace it.
         if !self.dry_run
+            && self.dated_ms().is_none()
             && self.check_limits(record).is_ok()
             && let [first, others @ ..] = &record.siblings[..]
             && self.begin(record, first, &mut tries).await?
@@ -124,7 +109,7 @@ impl Apply {
         loop {
             let got = self.read(record, &mut tries).await?;
             let (missing, others) = compare(&got, &record.siblings);
-            let keeps = self.policy.keeps(&got, self.client.time_ms());
+            let keeps = self.policy == Policy::Keep || self.was_written_meanwhile(&got);
             let outcome = match (missing.len(), others) {
                 (0, 0) => return Ok(Outcome::Same),
                 (_, 0) if !keeps || is_unfinished(&got, record) => Outcome::Added,
@@ -145,6 +130,22 @@ impl Apply {
                 return Ok(outcome);
             }
         }
+    }
+
+    fn was_written_meanwhile(&self, got: &Got) -> bool {
+        self.began_ms.is_some_and(|began_ms| {
+            // A later time is from a wrong clock, and would protect its value from every restore.
+            let meanwhile = began_ms..=self.client.time_ms() + SKEW_MAX_MS;
+            got.siblings
+                .iter()
+                .any(|live| meanwhile.contains(&live.written_at_ms))
+        })
+    }
+
+    /// The time to which writes are dated back where the last write wins. Conditions are not exact there.
+    fn dated_ms(&self) -> Option<u64> {
+        let began_ms = self.began_ms.filter(|_| self.bucket.mode == "lww")?;
+        Some(began_ms.saturating_sub(SKEW_MAX_MS))
     }
 
     /// Refuses a record beyond the bucket's limits. The nodes would refuse only a later sibling, after
@@ -186,6 +187,10 @@ impl Apply {
             put
         } else {
             put.sloppy(false)
+        };
+        let put = match self.dated_ms() {
+            Some(at) => put.issued_at_ms(at),
+            None => put,
         };
         match sibling.expires_at_ms {
             Some(at) => put.expires_at_ms(at),

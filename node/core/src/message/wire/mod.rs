@@ -79,7 +79,7 @@ pub fn decode_frame(frame: &Frame) -> Result<Message, BodyError> {
         201..=239 => body(frame),
         240..=249 => body(frame).map(|body| Message::Hint { id, body }),
         250..=259 => body(frame).map(|body| Message::Tree { id, body }),
-        260..=269 => body(frame).map(|body| Message::Maintenance { id, body }),
+        260..=269 | 310..=329 => body(frame).map(|body| Message::Maintenance { id, body }),
         270..=289 => body(frame).map(|message| Message::Ring { id, message }),
         290..=299 => body(frame).map(|body| Message::Gc { id, body }),
         300..=309 => body(frame).map(|body| Message::Strong { id, body }),

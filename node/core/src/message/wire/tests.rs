@@ -454,7 +454,7 @@ proptest! {
 
     #[test]
     fn random_bytes_never_panic(
-        kind in 195_u16..235,
+        kind in 195_u16..335,
         body in prop::collection::vec(any::<u8>(), 0..200),
     ) {
         let body = Bytes::from(body);

@@ -448,9 +448,12 @@ impl AntiEntropy {
             let records = std::mem::take(&mut self.removed);
             cx.out.event(Event::DroppedRemoved { records });
         }
+        if progress.is_first {
+            candidates.begin_pass();
+        }
         candidates.found(progress.gc_candidates, |key| gc::is_due(cx, key));
         if progress.round {
-            candidates.round();
+            candidates.end_pass();
         }
         if 0 < progress.corrected {
             let leaves = progress.corrected;

@@ -139,6 +139,8 @@ pub(crate) struct Progress {
     pub(crate) dropped: Vec<Address>,
     /// Records that are candidates for garbage collection.
     pub(crate) gc_candidates: Vec<GcCandidate>,
+    /// True if this is the first page of a pass over all records.
+    pub(crate) is_first: bool,
     /// True if the scan reached the end of the token space.
     pub(crate) round: bool,
 }
@@ -359,6 +361,8 @@ impl Forest {
         let Some(mut open) = self.scan.take_if(|scan| scan.ticket == ticket) else {
             return progress;
         };
+        progress.is_first =
+            matches!(open.reason, Reason::First | Reason::Audit) && open.start == edge(0);
         if let Ok(items) = items {
             for (store_key, value) in items {
                 self.take(
