@@ -8,7 +8,7 @@
 //! - `voting` gets a configuration chosen.
 //! - `configuration` stores and adopts it.
 //! - `progress` proposes the next step.
-//! - `moving` transfers records to their new owners, and `cleanup` removes the old copies.
+//! - `pulling` transfers records to their new owners, and `cleanup` removes the old copies.
 //! - `rebuilding` refills a node that has lost its directory.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

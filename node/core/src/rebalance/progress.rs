@@ -3,7 +3,7 @@
 //! All members report their progress to each other. A member that sees the condition of the next
 //! step fulfilled proposes it; the first voter that is up goes first.
 //!
-//! Not decided here: how a step is agreed on (`voting`), and how data moves (`moving`, `cleanup`).
+//! Not decided here: how a step is agreed on (`voting`), and how data moves (`pulling`, `cleanup`).
 
 use std::{collections::BTreeMap, time::Duration};
 
