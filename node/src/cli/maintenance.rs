@@ -132,7 +132,8 @@ impl Sum {
             ));
         }
         if !self.unlisted.is_empty() {
-            lines.push("next   quorate repair; then stop the node, move its data directory aside, and start it. \
+            lines.push("next   quorate repair; then stop the node, move its data directory aside, \
+                 and start it. \
                  Data that no other node holds (n = 1, or written with w = 1) does not come back. If \
                  several nodes are named, read the known limits first (limits.md)".to_owned());
         }

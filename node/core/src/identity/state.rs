@@ -9,7 +9,7 @@
 /// | `Isolated` | yes | yes | in its own reads with R = 1 | no |
 /// | `Rebuilding` | yes | once its old directory is suspended | no | no |
 /// | `Serving` | yes | yes | yes | on strong keys and tombstone GC |
-/// | decided in | `Cx::submit_for` | `Cx::may_acknowledge` | `Replica::counts` | `Cx::may_vote`, `gc::voter` |
+/// | see | `Cx::submit_for` | `Cx::may_acknowledge` | `Replica::counts` | `Cx::may_vote`, `gc::voter` |
 ///
 /// Draining and a failed store are no states, because they can come on top of each of these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

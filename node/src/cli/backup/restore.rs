@@ -53,7 +53,7 @@ pub(crate) struct Restore {
     /// Add the keys that are missing, and change no other.
     #[arg(long, conflicts_with = "replace")]
     merge: bool,
-    /// Give each key of the backup its old values again, unless a client writes it meanwhile; other keys stay.
+    /// Give each key of the backup its old values again, unless it is written meanwhile; other keys stay.
     #[arg(long)]
     replace: bool,
     /// Change nothing, and tell what would be done.
