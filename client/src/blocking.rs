@@ -16,10 +16,13 @@
 //! # }
 //! ```
 
-use std::{future::Future, sync::Arc};
+use std::{future::Future, sync::Arc, thread};
 
 use bytes::Bytes;
-use tokio::runtime::{Builder, Runtime};
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::oneshot,
+};
 
 use crate::{
     ConnectError, Context, Got, Options, Profile, PutItem, PutOutcome, ReadError, UpdateError,
@@ -40,33 +43,29 @@ pub struct Client {
 
 /// The thread that runs the connections.
 #[derive(Debug)]
-struct Thread(Option<Runtime>);
+struct Thread {
+    runtime: Handle,
+    /// Dropping this ends the thread.
+    _alive: oneshot::Sender<()>,
+}
 
 impl Thread {
     fn start() -> Result<Self, ConnectError> {
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("quorate-client")
-            .enable_all()
-            .build()?;
-        Ok(Self(Some(runtime)))
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let (alive, dropped) = oneshot::channel();
+        thread::Builder::new()
+            .name("quorate-client".to_owned())
+            .spawn(move || runtime.block_on(dropped))?;
+        Ok(Self {
+            runtime: handle,
+            _alive: alive,
+        })
     }
 
+    /// Polls the future on the caller's thread, while this one drives its sockets and timers.
     fn block_on<F: Future>(&self, future: F) -> F::Output {
-        let runtime = self
-            .0
-            .as_ref()
-            .expect("it is taken only when it is dropped");
-        runtime.block_on(future)
-    }
-}
-
-impl Drop for Thread {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            // Unlike a plain drop, this is allowed in async code too.
-            runtime.shutdown_background();
-        }
+        self.runtime.block_on(future)
     }
 }
 

@@ -9,19 +9,20 @@ use bytes::BytesMut;
 use serde::{
     Deserialize, Deserializer, Serialize,
     de::{
-        DeserializeSeed, EnumAccess, IgnoredAny, IntoDeserializer, VariantAccess, Visitor,
-        value::EnumAccessDeserializer,
+        DeserializeSeed, EnumAccess, Error as _, IgnoredAny, IntoDeserializer, VariantAccess,
+        Visitor,
+        value::{self, EnumAccessDeserializer},
     },
 };
 
 use super::{
     frame::{self, EncodeError, kind},
+    reader::Reader,
     request::Request,
     response::{BucketInfo, Response},
 };
 
-/// Deepest nesting of a body; the protocol's own messages need five levels.
-pub const DEPTH_MAX: usize = 32;
+pub use super::reader::DEPTH_MAX;
 
 /// Why a body cannot be decoded. The stream it came from can still be used.
 #[derive(Debug, thiserror::Error)]
@@ -56,22 +57,17 @@ pub fn decode_variant<'a, T: Deserialize<'a>>(kind: u16, body: &'a [u8]) -> Resu
     })
 }
 
-type Body<'a> = rmp_serde::Deserializer<rmp_serde::decode::ReadRefReader<'a, [u8]>>;
-
 fn decode_all<'a, T>(
     body: &'a [u8],
-    decode: impl FnOnce(&mut Body<'a>) -> Result<T, rmp_serde::decode::Error>,
+    decode: impl FnOnce(&mut Reader<'a>) -> Result<T, value::Error>,
 ) -> Result<T, DecodeError> {
-    let mut deserializer = Body::from_read_ref(body);
-    deserializer.set_max_depth(DEPTH_MAX);
-    let value = decode(&mut deserializer);
-    // The deserialiser does not say how many bytes it has read. Reading one more value, which
-    // cannot nest, fails with this error only if no bytes are left.
-    let rest = bool::deserialize(&mut deserializer);
-    if value.is_ok() && !matches!(rest, Err(rmp_serde::decode::Error::InvalidMarkerRead(_))) {
-        return Err(DecodeError::TrailingBytes);
+    let mut reader = Reader::new(body);
+    let value = decode(&mut reader).map_err(rmp_serde::decode::Error::custom)?;
+    if reader.is_at_end() {
+        Ok(value)
+    } else {
+        Err(DecodeError::TrailingBytes)
     }
-    value.map_err(DecodeError::Body)
 }
 
 /// The variant of an enum: its name is the kind, its fields are the body.

@@ -9,6 +9,7 @@ pub mod error;
 pub mod frame;
 pub mod hello;
 pub mod maintenance;
+mod reader;
 pub mod request;
 pub mod response;
 pub mod ring;

@@ -17,9 +17,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_client::wire::{BucketInfo, BucketOptions, ErrorBody, ErrorCode};
+use quorate_client::wire::{BucketInfo, BucketOptions, ErrorBody, ErrorCode, decode_body};
 use quorate_ring::NodeId;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 
 use crate::message::BucketId;
 
@@ -466,8 +466,9 @@ impl Catalogue {
     ///
     /// If the bytes are damaged, have too many entries, or a newer format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadCatalogue> {
-        let encoded =
-            decode::<Encoded>(bytes).or_else(|_| decode::<EncodedV1>(bytes).map(Encoded::from))?;
+        let encoded = decode_body::<Encoded>(bytes)
+            .or_else(|_| decode_body::<EncodedV1>(bytes).map(Encoded::from))
+            .map_err(|_| BadCatalogue)?;
         let many = BUCKETS_MAX < encoded.entries.len() || MAKERS < encoded.made.len() as u64;
         if FORMAT < encoded.format || many {
             return Err(BadCatalogue);
@@ -478,12 +479,6 @@ impl Catalogue {
         }
         Ok(Self::of(encoded.entries, encoded.made))
     }
-}
-
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BadCatalogue> {
-    let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
-    decoder.set_max_depth(8);
-    T::deserialize(&mut decoder).map_err(|_| BadCatalogue)
 }
 
 fn shorten(name: &str) -> String {

@@ -8,6 +8,7 @@
 //! Not decided here: who may join (the certificate decides), and how messages are sent.
 
 use bytes::Bytes;
+use quorate_client::wire::decode_body;
 use quorate_ring::{Member, MemberError};
 use serde::{Deserialize, Serialize};
 
@@ -130,7 +131,7 @@ pub fn records_to_bytes(records: &[MemberRecord]) -> Bytes {
 /// will send them again.
 #[must_use]
 pub fn records_from_bytes(bytes: &[u8]) -> Vec<MemberRecord> {
-    rmp_serde::from_slice(bytes).unwrap_or_default()
+    decode_body(bytes).unwrap_or_default()
 }
 
 /// Key of the pending members in [`Table::Meta`](crate::storage::Table::Meta).
