@@ -214,17 +214,17 @@ impl World {
     fn harm(&mut self, harm: Harm) {
         match harm {
             Harm::BitRot(key) => {
-                if let Some((node, key)) = self.atlas(key) {
+                if let Some((node, key)) = self.damageable(key) {
                     self.damage(node, key);
                 }
             }
             Harm::SilentLoss(key) => {
-                if let Some((node, key)) = self.atlas(key) {
+                if let Some((node, key)) = self.damageable(key) {
                     self.lose(node, key);
                 }
             }
             Harm::Misdirected(key) => {
-                if let Some((node, key)) = self.atlas(key) {
+                if let Some((node, key)) = self.damageable(key) {
                     self.misdirect(node, key);
                 }
             }
@@ -346,8 +346,8 @@ impl World {
         }
     }
 
-    /// The one replica of a key that the fault atlas allows to damage; none if it is the only one.
-    fn atlas(&self, key: usize) -> Option<(usize, u32)> {
+    /// The one replica of a key that may be damaged; none if it is the only one.
+    fn damageable(&self, key: usize) -> Option<(usize, u32)> {
         let owners = &self.layout.owners[key];
         let number = u32::try_from(key).expect("a run has few keys");
         let spread = self.copies_are_spread();

@@ -1,7 +1,7 @@
 //! The nemesis decides, from the seed, which fault strikes and when.
 //!
-//! The *fault atlas* keeps one sound copy of everything acknowledged, so that every loss is a
-//! defect. Damage to single records (bit rot, silent loss, misdirected writes) always strikes the
+//! Faults always leave one good copy of each acknowledged write, so that every loss is a
+//! bug. Damage to single records (bit rot, silent loss, misdirected writes) always strikes the
 //! same replica of a key, and only in runs whose writes ask for at least two. Damage to whole
 //! directories strikes only one node of a run, and never together with the former. A disk that
 //! failed a sync keeps what it synced before.

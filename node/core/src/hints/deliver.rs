@@ -81,7 +81,7 @@ impl DeliverOp {
 
     fn end_unless_deleting(&mut self, cx: &mut Cx<'_>, outcome: Outcome) -> Flow {
         if matches!(self.step, Step::Deleting(_)) {
-            // The replica already has the job, and all previous owners have the hint.
+            // The local delete is already submitted, and the previous targets have the record.
             return self.wait();
         }
         self.end(cx, outcome)

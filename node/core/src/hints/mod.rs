@@ -359,7 +359,7 @@ impl Lane {
 }
 
 /// The nodes that must have a hint on disk before it may be deleted. This is the intended replica
-/// if it owns the key, also after a ring change in progress. Otherwise it is every current and
+/// if it owns the key now and after the current ring change. Otherwise it is every current and
 /// future owner that was not declared dead. The list is empty if the bucket was dropped; None if
 /// the bucket is unknown.
 pub(crate) fn targets(cx: &Cx<'_>, owner: NodeId, address: &Address) -> Option<Vec<NodeId>> {

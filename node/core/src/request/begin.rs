@@ -306,7 +306,7 @@ pub(crate) fn begin_forwarded(
     }
 }
 
-/// True if a node that could coordinate instead is up. Without space here, it may have some.
+/// True if another possible coordinator is up. If this disk is nearly full, that node may have room.
 fn is_another_up(cx: &Cx<'_>, plan: &Plan) -> bool {
     let me = cx.cluster.me;
     let is_up = |node: &NodeId| *node != me && cx.cluster.is_up(*node);
@@ -414,7 +414,8 @@ fn plan(
     };
     let ttl_ms = write.ttl_ms.unwrap_or(info.ttl_ms);
     let time_ms = cx.time_ms();
-    // The id of a write that is repeated by hand tells when it was new. A hash may look like a time.
+    // The id of a manual retry contains the time of the first attempt. Trust only a recent time,
+    // because the id may be a hash.
     let in_id = Some(strong::begin::time_in_id(u128::from_be_bytes(id)))
         .filter(|in_id| (time_ms.saturating_sub(RECENT_WINDOW_MS)..=time_ms).contains(in_id));
     // Ignore a time that no clock can have shown.

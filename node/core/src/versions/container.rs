@@ -31,7 +31,7 @@ use super::{
     strong::Strong,
 };
 
-/// A key keeps at least this many ids of superseded operations, whatever their age, within
+/// A key keeps this many of the newest ids of superseded operations until they are older than
 /// [`RECENT_WINDOW_MS`].
 pub const RECENT_MIN: usize = 64;
 

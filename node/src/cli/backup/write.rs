@@ -79,7 +79,7 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
             bytes: 0,
             began: Instant::now(),
         };
-        // What was written before an interruption has been compared.
+        // After an interruption, skip the keys of the earlier backup that were already compared.
         if let Some(next) = writer.part().next.clone()
             && !next.key().is_empty()
         {

@@ -41,7 +41,7 @@ pub(crate) struct Pages<'a> {
     earlier: Box<Earlier<'a>>,
 }
 
-/// Tells what an earlier reading has found of a key. Keys are asked for in order.
+/// Looks up a key's outline in an earlier backup. Keys are looked up in order.
 type Earlier<'a> = dyn FnMut(&Bytes) -> Option<Outline> + Send + 'a;
 
 /// A key's state without its values.
@@ -133,7 +133,7 @@ impl<'a> Pages<'a> {
             (self.earlier)(key).filter(|outline| Some(outline.digest) == *digest)
         });
         let mut unchanged: Vec<_> = unchanged.collect();
-        // Only the answer to a read says how much time the nodes can spare.
+        // Always read the first key of a page: only answers to reads say how busy the nodes are.
         if let Some(first) = unchanged.first_mut() {
             *first = None;
         }
