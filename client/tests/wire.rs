@@ -161,6 +161,7 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
                 prefix: bytes("p"),
                 cursor: bytes("c"),
                 limit: 10,
+                r: None,
                 timeout_ms: 500,
             }),
             "33000000040000010100000000000000\

@@ -327,6 +327,8 @@ fn with_two_of_three_nodes_down_nothing_is_pretended() {
         "1",
     ];
     assert!(dev.ok(&one).values().contains(&"v"));
+    let saved = dev.output(&["export", "default", "--r", "1"]);
+    assert!(saved.status.success() && saved.stdout.starts_with(br#"{"key":"k","#));
     dev.node("start", 2);
     dev.node("start", 3);
     assert!(dev.ok(&["get", "default", "k"]).values().contains(&"v"));

@@ -1,9 +1,8 @@
 //! Everything that can differ between two runs, all drawn from the seed.
 //!
 //! This is swarm testing: a seed decides how often faults strike, and also which classes of fault
-//! exist. So common faults do not hide rare combinations. Faults that damage disks obey the fault
-//! atlas (see `nemesis`): no seed damages all copies of a key, so every failure of an oracle is a
-//! defect.
+//! exist. So common faults do not hide rare combinations. No seed damages all copies of a key (see
+//! `nemesis`), so every failure of an oracle is a bug.
 
 mod extras;
 mod generation;

@@ -94,6 +94,13 @@ impl<'a> Keys<'a> {
         self
     }
 
+    /// How many replicas of each key must answer: 1 to n, instead of the bucket's r. With fewer, the
+    /// listing may miss acknowledged keys. Nodes before release 0.1.2 ignore this.
+    pub const fn r(mut self, r: u8) -> Self {
+        self.request.r = Some(r);
+        self
+    }
+
     /// The timeout of each page.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);

@@ -172,6 +172,9 @@ pub struct KeysRequest {
     pub cursor: Bytes,
     /// Most keys in the page, 1 to 1,000.
     pub limit: u32,
+    /// Replicas of each key that must answer, 1 to n; the bucket's r if absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub r: Option<u8>,
     /// The remaining time in milliseconds.
     pub timeout_ms: u32,
 }

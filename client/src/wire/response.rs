@@ -299,6 +299,15 @@ pub struct NodeStatus {
     pub certificate_expires: u64,
 }
 
+impl NodeStatus {
+    /// True if the node itself has answered. Otherwise only what others know of it is set, even if
+    /// they still take it for up.
+    #[must_use]
+    pub const fn has_answered(&self) -> bool {
+        !self.version.is_empty()
+    }
+}
+
 /// The state of the cluster, as one node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusReply {

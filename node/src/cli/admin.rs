@@ -225,7 +225,7 @@ impl Status {
     }
 }
 
-/// Whether the node itself has answered.
+/// Whether gossip takes the node for up.
 fn is_up(node: &NodeStatus) -> bool {
     matches!(node.state.as_str(), "up" | "joining" | "leaving")
 }
@@ -259,7 +259,13 @@ fn status_lines(status: &StatusReply) -> Vec<String> {
     for node in nodes {
         // The values of a node that does not answer are unknown, except for what others report of
         // it.
-        let own = |text: String| if is_up(node) { text } else { "-".to_owned() };
+        let own = |text: String| {
+            if node.has_answered() {
+                text
+            } else {
+                "-".to_owned()
+            }
+        };
         lines.push(format!(
             "{:<9} {:<21} {:<6} {:<8} {:>5.1}% {:>10} {:>6} {:>6} {:>8} {:>7} {:>7}",
             node.name,
@@ -319,6 +325,11 @@ fn remarks(node: &NodeStatus, most: bool) -> Vec<String> {
         "down" => remarks.push(format!(
             "{name} is down. If it will not come back: quorate ring stage remove {name} --dead"
         )),
+        _ if !node.has_answered() => {
+            remarks.push(format!(
+                "{name} has not answered; it may be starting or stopping"
+            ));
+        }
         _ => {}
     }
     if let Some(free) = node.disk_low {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use quorate_client::{
     Client,
-    wire::{BucketInfo, ErrorCode, StatusReply},
+    wire::{BucketInfo, ErrorCode, NodeStatus, StatusReply},
 };
 use quorate_ring::{NodeId, Partition, Ring};
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ pub(crate) struct Check {
 /// The cluster after the nodes have stopped.
 struct After<'a> {
     ring: &'a Ring,
-    /// The nodes that are to stop, and those that are already down.
+    /// The nodes that are to stop, and those that are down or do not answer.
     gone: BTreeSet<String>,
     /// The nodes that are being rebuilt. They count for writes, but not for reads.
     rebuilding: BTreeSet<String>,
@@ -191,6 +191,11 @@ fn remarks(status: &StatusReply, after: &After<'_>, down: &[String]) -> Vec<Stri
                 "{name} is being rebuilt and does not count for reads"
             ));
         }
+        if node.disk_low.is_some() {
+            remarks.push(format!(
+                "{name} has little disk space, and may refuse writes"
+            ));
+        }
         if 0 < node.behind_keys {
             let keys = node.behind_keys;
             remarks.push(format!("{name} is behind in {keys} keys"));
@@ -218,8 +223,11 @@ impl Check {
             }
             gone.insert(name.clone());
         }
-        let away = |state: &str| matches!(state, "down" | "suspect");
-        let absent = status.nodes.iter().filter(|node| away(&node.state));
+        // Gossip needs seconds to notice a death, and a silent node may be back without its data.
+        let is_absent = |node: &&NodeStatus| {
+            !node.has_answered() || matches!(node.state.as_str(), "down" | "suspect")
+        };
+        let absent = status.nodes.iter().filter(is_absent);
         gone.extend(absent.map(|node| node.name.clone()));
         let rebuilding = status.nodes.iter().filter(|node| node.rebuilding);
         let rebuilding = rebuilding.map(|node| node.name.clone()).collect();
@@ -249,6 +257,9 @@ impl Check {
                 lines
             });
         }
+        let absent = after.gone.iter().filter(|name| !self.down.contains(name));
+        let absent = absent.map(|name| format!("{name} is down or does not answer"));
+        let reasons: Vec<String> = absent.chain(reasons).collect();
         let message = format!("{names} should not stop now: {}", reasons.join("; "));
         let mut failure = Failure::new(ErrorCode::Conflict, message);
         failure.details = json;
@@ -258,7 +269,6 @@ impl Check {
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::wire::NodeStatus;
     use quorate_ring::{Member, Partitions};
 
     use super::*;

@@ -22,7 +22,10 @@ use std::{
 };
 
 use flate2::bufread::MultiGzDecoder;
-use quorate_client::{Client, wire::ErrorCode};
+use quorate_client::{
+    Client,
+    wire::{ErrorCode, frame::ANSWER_BYTES_MAX},
+};
 use serde_json::{Value, json};
 use tokio::{
     sync::{Semaphore, mpsc},
@@ -46,8 +49,12 @@ const QUEUE: usize = 4;
 const LINES_KIB: usize = 64 << 10;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
+/// The same for a line of an export. It has all siblings, and JSON needs up to six bytes for one.
+const RECORD_LINE_BYTES_MAX: usize = 6 * ANSWER_BYTES_MAX;
 
 /// Write every line of a file. A line replaces what its key has, and earlier lines with that key.
+///
+/// While replicas are down or full, a line is repeated without end. --timeout limits that.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Import {
     /// The bucket, which must exist.
@@ -68,11 +75,11 @@ pub(crate) struct Import {
 
 /// Whether the first line has the fields of an export.
 fn looks_like_export(begin: &[u8]) -> bool {
-    let key = begin.windows(6).position(|part| part == br#""key":"#);
-    let base64 = begin
-        .windows(13)
-        .position(|part| part == br#""key_base64":"#);
-    begin.is_empty() || key.or(base64).is_some_and(|at| at < 8)
+    // A byte order mark, a brace and spaces may come before the first field.
+    let mut fields = (0..8).filter_map(|at| begin.get(at..));
+    begin.is_empty()
+        || fields
+            .any(|field| field.starts_with(br#""key":"#) || field.starts_with(br#""key_base64":"#))
 }
 
 impl Import {
@@ -117,12 +124,15 @@ impl Import {
             _ => {}
         }
         let read = Arc::new(AtomicU64::new(0));
-        let lines = Lines {
+        let mut lines = Lines {
             format,
             field: self.key.clone(),
             bytes_max: LINE_BYTES_MAX,
         };
         let has_records = lines.has_records();
+        if has_records {
+            lines.bytes_max = RECORD_LINE_BYTES_MAX;
+        }
         let lines = lines.read(input, read.clone());
         let tally = Arc::new(Tally::default());
         let progress = Progress::start(tally.clone(), "lines", move || {
@@ -192,9 +202,9 @@ impl Import {
                     continue;
                 }
             };
-            let kib = 1 + (line.key.len() + line.value.len()) / 1024;
+            let kib = LINES_KIB.min(1 + (line.key.len() + line.value.len()) / 1024);
             let kib = u32::try_from(kib).unwrap_or(u32::MAX);
-            // This cannot fail: the semaphore is never closed, and no line needs all of it.
+            // This cannot fail: the semaphore is never closed, and no line asks for more than it has.
             let Ok(room) = room.clone().acquire_many_owned(kib).await else {
                 break;
             };

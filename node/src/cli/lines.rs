@@ -16,6 +16,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -25,6 +26,10 @@ use tokio::sync::mpsc;
 use super::record::Record;
 use crate::view::failure::Failure;
 
+/// The number of lines that are read ahead.
+const QUEUE: usize = 64;
+/// Longer lines are not read ahead.
+const LONG_BYTES: usize = 8 << 20;
 /// The bytes with which some editors begin UTF-8 files.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Empty lines that are appended to a table. The parser skips them unless a quote is still open, which it
@@ -111,7 +116,7 @@ impl Lines {
         input: Box<dyn BufRead + Send>,
         read: Arc<AtomicU64>,
     ) -> mpsc::Receiver<Read> {
-        let (told, lines) = mpsc::channel(64);
+        let (told, lines) = mpsc::channel(QUEUE);
         std::thread::spawn(move || {
             let ended = match self.format {
                 LineFormat::Csv => self.each_row(input, &read, &told),
@@ -145,6 +150,10 @@ impl Lines {
                 if line.starts_with(BYTE_ORDER_MARK) {
                     line.drain(..BYTE_ORDER_MARK.len());
                 }
+            }
+            // Queue a long line only behind an empty queue, so that few of them are in memory.
+            while LONG_BYTES < line.len() && told.capacity() < QUEUE && !told.is_closed() {
+                std::thread::sleep(Duration::from_millis(1));
             }
             let most = self.bytes_max;
             let parsed = if most < line.len() {

@@ -506,3 +506,18 @@ fn an_import_fails_at_an_open_quote_and_if_its_bucket_is_dropped() {
     dev.ok(&["bucket", "create", "day"]);
     assert!(!import.wait().unwrap().success());
 }
+
+#[test]
+fn an_import_reads_an_export_with_a_binary_key_first_or_a_very_long_line() {
+    let dev = Dev::start();
+    // JSON writes each of these zeros as six bytes.
+    let zeros = json!({ "value": "\0".repeat(768 << 10) });
+    let lines = [
+        r#"{"key_base64":"/w==","siblings":[{"value":"v"}]}"#.to_owned(),
+        format!(r#"{{"key":"a","siblings":[{zeros},{zeros}]}}"#),
+    ];
+    assert!(8 << 20 < lines[1].len());
+    fs::write(dev.path("lines"), lines.join("\n")).unwrap();
+    dev.ok(&["import", "default", dev.path("lines").to_str().unwrap()]);
+    assert!(export(&dev, "default").iter().rev().eq(&lines));
+}

@@ -296,13 +296,14 @@ fn whether_nodes_may_stop_is_asked_before_they_are() {
     let two = dev.refused(6, "conflict", &["cluster", "check", "--down", "n2,n3"]);
     assert_eq!(two.json["error"]["buckets"][0]["writes"], false);
     dev.refused(2, "invalid_argument", &["cluster", "check", "--down", "n9"]);
-    // A node that is down already counts too.
+    // A dead node counts at once, before gossip has noticed it.
     dev.node("kill", 1);
-    let limit = Instant::now() + Duration::from_secs(20);
-    while dev.run(&["cluster", "check", "--down", "n2"]).exit != 6 {
-        assert!(Instant::now() < limit, "n1 was never missed");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let late = dev.refused(6, "conflict", &["cluster", "check", "--down", "n2"]);
+    let message = late.json["error"]["message"].as_str().unwrap();
+    assert!(
+        message.contains("n1 is down or does not answer"),
+        "{message}"
+    );
     assert_eq!(
         dev.ok(&["cluster", "check", "--down", "n1"]).json["ok"],
         true

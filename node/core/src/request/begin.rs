@@ -497,6 +497,8 @@ fn begin_keys(
     keys: KeysRequest,
 ) -> Result<(), ErrorBody> {
     let bucket = cx.cluster.catalogue.find(&keys.bucket)?;
+    let r = keys.r.unwrap_or(bucket.info.r);
+    check_quorum("r", r, 1, bucket.info.n)?;
     if keys.limit == 0 || KEYS_PAGE_MAX < keys.limit {
         return Err(invalid(format!(
             "limit is 1 to {KEYS_PAGE_MAX}, not {}",
@@ -512,6 +514,7 @@ fn begin_keys(
     let deadline = cx.cluster.deadline(keys.timeout_ms);
     let range = scan::Wanted {
         bucket,
+        r,
         prefix: keys.prefix,
         limit: keys.limit as usize,
         after,

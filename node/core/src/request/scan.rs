@@ -49,6 +49,7 @@ pub(crate) struct ScanOp {
     key: OpKey,
     origin: Origin,
     bucket: Bucket,
+    r: u8,
     prefix: Bytes,
     limit: usize,
     after: Option<Place>,
@@ -69,6 +70,8 @@ pub(crate) struct ScanOp {
 #[derive(Debug)]
 pub(crate) struct Wanted {
     pub(crate) bucket: Bucket,
+    /// The read quorum.
+    pub(crate) r: u8,
     pub(crate) prefix: Bytes,
     pub(crate) limit: usize,
     pub(crate) after: Option<Place>,
@@ -97,6 +100,7 @@ impl ScanOp {
     ) -> Self {
         let Wanted {
             bucket,
+            r,
             prefix,
             limit,
             after,
@@ -106,6 +110,7 @@ impl ScanOp {
             key,
             origin,
             bucket,
+            r,
             prefix,
             limit,
             after,
@@ -265,7 +270,7 @@ impl ScanOp {
 
     /// The read quorum of a partition with these replicas.
     fn needed(&self, replicas: &[NodeId]) -> usize {
-        usize::from(self.bucket.info.r).min(replicas.len())
+        usize::from(self.r).min(replicas.len())
     }
 
     fn end(&mut self, cx: &mut Cx<'_>, place: Option<Place>) -> Flow {
@@ -317,7 +322,7 @@ impl Operation for ScanOp {
             let message = format!(
                 "too few replicas of bucket {:?} answered in time, r={} needed \
                  (no usable answer from {silent})",
-                self.bucket.info.name, self.bucket.info.r,
+                self.bucket.info.name, self.r,
             );
             let error = ErrorBody::new(ErrorCode::Unavailable, message);
             cx.reply(self.origin, Response::Error(error));

@@ -80,8 +80,8 @@ pub(crate) struct Read {
 }
 
 impl<'a> Pages<'a> {
-    /// Reads each key from `r` replicas, or as many as the bucket says. The cursor is that of an
-    /// earlier page, or empty. While too few replicas answer, a read is repeated for `patience`.
+    /// Lists and reads each key from `r` replicas, or as many as the bucket says. The cursor is that
+    /// of an earlier page, or empty. While too few replicas answer, a read is repeated for `patience`.
     pub(crate) fn new(
         client: &'a Client,
         bucket: &'a str,
@@ -98,9 +98,13 @@ impl<'a> Pages<'a> {
             patience: patience.unwrap_or(PATIENCE),
             tally,
         };
+        let keys = client.keys(bucket).after(cursor);
         Self {
             reader,
-            keys: client.keys(bucket).after(cursor),
+            keys: match r {
+                Some(r) => keys.r(r),
+                None => keys,
+            },
             next: None,
             most: 16,
             earlier: Box::new(|_| None),

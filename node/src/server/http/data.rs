@@ -208,6 +208,7 @@ pub(super) async fn keys(
             .map_err(|_| Refusal::bad("that is not a cursor"))?
             .into(),
         limit: query.limit.unwrap_or(KEYS_LIMIT),
+        r: None,
         timeout_ms: timeout_ms(query.timeout.as_deref())?,
     });
     let wire::Response::Keys(reply) = web.ask(request, principal).await? else {

@@ -172,6 +172,28 @@ fn a_listing_does_not_wait_for_replicas_that_are_down() {
 }
 
 #[test]
+fn a_listing_waits_for_as_many_replicas_as_the_client_asks_for() {
+    let mut bench = Bench::new(3);
+    let mut list = |r| {
+        bench.ask(Request::Keys(KeysRequest {
+            bucket: "default".to_owned(),
+            limit: 2,
+            r: Some(r),
+            timeout_ms: 5_000,
+            ..KeysRequest::default()
+        }))
+    };
+    let [none, one, all] = [0, 1, 3].map(&mut list);
+    assert_eq!(bench.code(none), "invalid_argument");
+    assert_eq!(page(&bench, one).cursor, None, "this node is enough");
+    for asked in questions(&mut bench) {
+        assert!(bench.reply(all).is_none());
+        answer(&mut bench, asked, Vec::new());
+    }
+    assert_eq!(page(&bench, all).cursor, None);
+}
+
+#[test]
 fn a_replica_that_may_lack_records_does_not_count() {
     let mut bench = Bench::new(3);
     bench.name_directories();
