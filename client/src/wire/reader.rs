@@ -344,7 +344,9 @@ mod tests {
     fn samples() -> impl Strategy<Value = Sample> {
         let row = prop::collection::btree_map(any::<u64>(), any::<Option<u16>>(), 0..20);
         let rows = prop::collection::vec(row, 0..3);
-        (any::<(_, _, _, Vec<u8>)>(), rows).prop_map(|((numbers, flag, text, bytes), rows)| {
+        let numbers = any::<(u8, u32, u64, i64, u128)>();
+        let rest = any::<(Option<bool>, String, Vec<u8>)>();
+        (numbers, rest, rows).prop_map(|(numbers, (flag, text, bytes), rows)| {
             let bytes = bytes.into();
             Sample {
                 numbers,
