@@ -5,7 +5,7 @@ mod line;
 mod pages;
 
 pub(crate) use self::{
-    apply::{Apply, Outcome, Policy},
+    apply::{Apply, Outcome, Policy, best_time_ms},
     line::{Record, bytes},
     pages::{Outline, Pages, Read, still_exists},
 };

@@ -26,7 +26,7 @@ use crate::{
     cli::{
         output::{Out, note},
         progress::Progress,
-        record::{Apply, Outcome, Policy, Record, still_exists},
+        record::{Apply, Outcome, Policy, Record, best_time_ms, still_exists},
         tally::Tally,
         words::show_key,
     },
@@ -93,7 +93,7 @@ impl Restore {
         let goals = self.goals(client, &chain).await?;
         // The client knows the cluster's time only after its first answers.
         let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let began_ms = client.time_ms().saturating_sub(elapsed_ms);
+        let began_ms = best_time_ms(client).saturating_sub(elapsed_ms);
         let tally = Arc::new(Tally::default());
         let keys: u64 = goals.iter().map(|goal| goal.part.keys).sum();
         let progress = Progress::start(tally.clone(), "keys", {

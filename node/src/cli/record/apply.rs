@@ -1,6 +1,6 @@
 //! Writes records into a bucket, so that each key has exactly the values of its record.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_client::{
     Client, Got, OpId, Put,
@@ -135,7 +135,7 @@ impl Apply {
     fn was_written_meanwhile(&self, got: &Got) -> bool {
         self.began_ms.is_some_and(|began_ms| {
             // A later time is from a wrong clock, and would protect its value from every restore.
-            let meanwhile = began_ms..=self.client.time_ms() + SKEW_MAX_MS;
+            let meanwhile = began_ms..=best_time_ms(&self.client) + SKEW_MAX_MS;
             got.siblings
                 .iter()
                 .any(|live| meanwhile.contains(&live.written_at_ms))
@@ -276,6 +276,15 @@ impl Apply {
             send!(self.op_id(record), tries, self.put(record, sibling))?;
         }
         Ok(())
+    }
+}
+
+/// The cluster's time in unix milliseconds, or this machine's if the client does not know it: its
+/// node may have just started, or the last write was minutes ago.
+pub(crate) fn best_time_ms(client: &Client) -> u64 {
+    match client.time_ms() {
+        0 => u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(0),
+        known => known,
     }
 }
 
