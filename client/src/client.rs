@@ -7,6 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use quorate_ring::Ring;
+use tokio::time::Instant;
 use tracing::{Instrument as _, field};
 
 use crate::{
@@ -229,6 +230,7 @@ impl Client {
         let ring = Ring::from_bytes(&reply.ring)
             .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?;
         self.pool.install(ring.clone());
+        self.pool.clock.heard(reply.time_ms, Instant::now());
         let state = reply.state;
         Ok(RingInfo { ring, state })
     }
@@ -358,7 +360,7 @@ impl Client {
     }
 
     /// The cluster's time in Unix milliseconds, by which values expire. Zero if no node has told it
-    /// within the last minutes.
+    /// within the last minutes. Answers to writes and to [`ring`](Self::ring) tell it.
     ///
     /// ```no_run
     /// # use quorate_client::*;
@@ -368,7 +370,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn time_ms(&self) -> u64 {
-        self.pool.clock.time_ms(tokio::time::Instant::now())
+        self.pool.clock.time_ms(Instant::now())
     }
 
     async fn bucket_call(

@@ -58,6 +58,18 @@ async fn what_is_put_is_got() {
 }
 
 #[tokio::test]
+async fn the_ring_tells_the_time_once_the_node_knows_it() {
+    let cluster = Cluster::start(1, storing());
+    let client = cluster.client(LONG).await;
+    client.ring().await.unwrap();
+    assert_eq!(client.time_ms(), 0);
+    // A time in 1970 cannot come from the clock of this machine.
+    cluster.nodes[0].time_ms.store(1_000, Ordering::SeqCst);
+    client.ring().await.unwrap();
+    assert!((1_000..1_000_000).contains(&client.time_ms()));
+}
+
+#[tokio::test]
 async fn hundreds_of_callers_share_one_connection_to_each_node() {
     let store = Store::default();
     let count = AtomicUsize::new(0);

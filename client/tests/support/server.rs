@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -53,6 +53,8 @@ pub struct Node {
     pub ended: Arc<AtomicUsize>,
     /// Requests that were cancelled.
     pub cancelled: Arc<AtomicUsize>,
+    /// The cluster's time in its answers with the ring; zero if it does not know the time.
+    pub time_ms: Arc<AtomicU64>,
     lanes: Lanes,
 }
 
@@ -82,6 +84,7 @@ impl Cluster {
                     connections: Arc::default(),
                     ended: Arc::default(),
                     cancelled: Arc::default(),
+                    time_ms: Arc::default(),
                     lanes: Arc::default(),
                 };
                 node.run(number, &authority, handler.clone(), ring.clone());
@@ -211,6 +214,7 @@ impl Node {
         self.address = endpoint.local_addr().unwrap();
         let (connections, ended) = (self.connections.clone(), self.ended.clone());
         let (cancelled, lanes) = (self.cancelled.clone(), self.lanes.clone());
+        let time_ms = self.time_ms.clone();
         runtime.spawn(async move {
             while let Some(incoming) = endpoint.accept().await {
                 let Ok(connection) = incoming.await else {
@@ -222,6 +226,7 @@ impl Node {
                     handler: handler.clone(),
                     ring: ring.clone(),
                     cancelled: cancelled.clone(),
+                    time_ms: time_ms.clone(),
                     lanes: lanes.clone(),
                 };
                 tokio::spawn(watch(connection.clone(), ended.clone()));
@@ -247,6 +252,7 @@ struct Served {
     handler: Handler,
     ring: Arc<OnceLock<Ring>>,
     cancelled: Arc<AtomicUsize>,
+    time_ms: Arc<AtomicU64>,
     lanes: Lanes,
 }
 
@@ -309,7 +315,7 @@ fn react(frame: &Frame, served: &Served) -> Reaction {
         Request::Ring => Reaction::Answer(Response::Ring(RingReply {
             ring: served.ring.get().unwrap().to_bytes().into(),
             state: "stable".to_owned(),
-            time_ms: 0,
+            time_ms: served.time_ms.load(Ordering::SeqCst),
         })),
         request => (served.handler)(served.number, &request),
     }

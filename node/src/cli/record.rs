@@ -5,7 +5,7 @@ mod line;
 mod pages;
 
 pub(crate) use self::{
-    apply::{Apply, Outcome, Policy, best_time_ms},
+    apply::{Apply, Began, Outcome, Policy},
     line::{Record, bytes},
     pages::{Outline, Pages, Read, still_exists},
 };

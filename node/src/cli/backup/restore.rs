@@ -26,7 +26,7 @@ use crate::{
     cli::{
         output::{Out, note},
         progress::Progress,
-        record::{Apply, Outcome, Policy, Record, best_time_ms, still_exists},
+        record::{Apply, Began, Outcome, Policy, Record, still_exists},
         tally::Tally,
         words::show_key,
     },
@@ -91,9 +91,13 @@ impl Restore {
         let began = Instant::now();
         let chain = Chain::open(Folder::open(&self.target)?)?;
         let goals = self.goals(client, &chain).await?;
-        // The client knows the cluster's time only after its first answers.
-        let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let began_ms = best_time_ms(client).saturating_sub(elapsed_ms);
+        // The start decides what `--replace` spares, and dates the values where the last write wins.
+        let is_lww = goals.iter().any(|goal| goal.part.settings.mode == "lww");
+        let start = if self.replace || (is_lww && !self.dry_run) {
+            Some(Began::ask(client, began, patience).await?)
+        } else {
+            None
+        };
         let tally = Arc::new(Tally::default());
         let keys: u64 = goals.iter().map(|goal| goal.part.keys).sum();
         let progress = Progress::start(tally.clone(), "keys", {
@@ -102,7 +106,7 @@ impl Restore {
         });
         let (mut sum, mut rows, mut ended) = (Sum::default(), Vec::new(), Ok(()));
         for goal in &goals {
-            let apply = self.apply(client, patience, began_ms, goal).await;
+            let apply = self.apply(client, patience, start, goal).await;
             let restored = match apply {
                 Ok(apply) => self.restore(&chain, goal, apply, &tally, &mut sum).await,
                 Err(failure) => Err(failure),
@@ -211,7 +215,7 @@ impl Restore {
         &self,
         client: &Client,
         patience: Option<Duration>,
-        began_ms: u64,
+        began: Option<Began>,
         goal: &Goal<'_>,
     ) -> Result<Option<Arc<Apply>>, Failure> {
         let settings = &goal.part.settings;
@@ -243,7 +247,7 @@ impl Restore {
             client: client.clone(),
             bucket,
             policy,
-            began_ms: Some(began_ms),
+            began,
             dry_run: self.dry_run,
             patience,
         })))

@@ -73,7 +73,7 @@ impl Worker {
             client: client.clone(),
             bucket: bucket.clone(),
             policy: Policy::Replace,
-            began_ms: None,
+            began: None,
             dry_run: false,
             patience,
         });

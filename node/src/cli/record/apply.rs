@@ -1,6 +1,6 @@
 //! Writes records into a bucket, so that each key has exactly the values of its record.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use quorate_client::{
     Client, Got, OpId, Put,
@@ -18,6 +18,8 @@ use crate::{
 const MARK_BYTES: usize = 4;
 /// How far the clock of another client may be off.
 const SKEW_MAX_MS: u64 = 60_000;
+/// How long a restore waits for the cluster's time, unless `--timeout` is given.
+const WAIT_FOR_TIME: Duration = Duration::from_secs(30);
 
 /// What happens to a key that has other values than its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,14 +45,54 @@ pub(crate) enum Outcome {
     Expired,
 }
 
+/// The start of a restore, in the cluster's time. The clock of this machine may be wrong.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Began {
+    /// Unix milliseconds.
+    ms: u64,
+    at: Instant,
+}
+
+impl Began {
+    /// Finds the cluster's time at the moment `at`. Nodes that have just started do not know the
+    /// time, so this waits for them, at most for `patience`.
+    pub(crate) async fn ask(
+        client: &Client,
+        at: Instant,
+        patience: Option<Duration>,
+    ) -> Result<Self, Failure> {
+        let tally = Tally::default();
+        let mut tries = Tries::new(&tally, patience.or(Some(WAIT_FOR_TIME)));
+        loop {
+            if let Err(error) = client.ring().await {
+                tries.again(error.into()).await?;
+            } else if let now_ms @ 1.. = client.time_ms() {
+                let ms = now_ms.saturating_sub(elapsed_ms(at));
+                return Ok(Self { ms, at });
+            } else {
+                let message = "the cluster does not know its time yet; nothing was restored. A \
+                    majority of the nodes must be up: see quorate cluster status, then try again";
+                let failure = Failure::new(ErrorCode::Unavailable, message);
+                tries.pause(failure).await?;
+                // A node that is asked for the status reads the clocks of all members.
+                let _ = client.status().await;
+            }
+        }
+    }
+}
+
+fn elapsed_ms(since: Instant) -> u64 {
+    u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
 /// Writes records into a bucket.
 #[derive(Clone, Debug)]
 pub(crate) struct Apply {
     pub(crate) client: Client,
     pub(crate) bucket: BucketInfo,
     pub(crate) policy: Policy,
-    /// Values that clients write from this time on, in unix milliseconds, stay under either policy.
-    pub(crate) began_ms: Option<u64>,
+    /// Values that clients write from this time on stay under either policy.
+    pub(crate) began: Option<Began>,
     /// Only reads, and tells what would be done.
     pub(crate) dry_run: bool,
     /// The maximum time for one key; without it there is no limit.
@@ -80,7 +122,7 @@ macro_rules! send {
 
 impl Apply {
     /// Writes a record. A value that a client writes at the same time stays as a sibling. In a strong
-    /// bucket, the key is looked at again. Where the last write wins, the value wins if `began_ms` is set.
+    /// bucket, the key is looked at again. Where the last write wins, the value wins if `began` is set.
     pub(crate) async fn run(&self, record: &Record, tally: &Tally) -> Result<Outcome, Failure> {
         if 1 < record.siblings.len() && self.bucket.mode != "siblings" {
             return Err(Failure::usage(format!(
@@ -133,9 +175,11 @@ impl Apply {
     }
 
     fn was_written_meanwhile(&self, got: &Got) -> bool {
-        self.began_ms.is_some_and(|began_ms| {
+        self.began.is_some_and(|began| {
+            // The client forgets the time after some minutes without a write.
+            let now_ms = self.client.time_ms().max(began.ms + elapsed_ms(began.at));
             // A later time is from a wrong clock, and would protect its value from every restore.
-            let meanwhile = began_ms..=best_time_ms(&self.client) + SKEW_MAX_MS;
+            let meanwhile = began.ms..=now_ms + SKEW_MAX_MS;
             got.siblings
                 .iter()
                 .any(|live| meanwhile.contains(&live.written_at_ms))
@@ -144,8 +188,8 @@ impl Apply {
 
     /// The time to which writes are dated back where the last write wins. Conditions are not exact there.
     fn dated_ms(&self) -> Option<u64> {
-        let began_ms = self.began_ms.filter(|_| self.bucket.mode == "lww")?;
-        Some(began_ms.saturating_sub(SKEW_MAX_MS))
+        let began = self.began.filter(|_| self.bucket.mode == "lww")?;
+        Some(began.ms.saturating_sub(SKEW_MAX_MS))
     }
 
     /// Refuses a record beyond the bucket's limits. The nodes would refuse only a later sibling, after
@@ -276,15 +320,6 @@ impl Apply {
             send!(self.op_id(record), tries, self.put(record, sibling))?;
         }
         Ok(())
-    }
-}
-
-/// The cluster's time in unix milliseconds, or this machine's if the client does not know it: its
-/// node may have just started, or the last write was minutes ago.
-pub(crate) fn best_time_ms(client: &Client) -> u64 {
-    match client.time_ms() {
-        0 => u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(0),
-        known => known,
     }
 }
 
