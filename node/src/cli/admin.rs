@@ -15,6 +15,7 @@ use quorate_ring::{Partition, Token};
 use serde_json::json;
 
 use super::{
+    examples::examples,
     output::Out,
     watch::{self, Look},
 };
@@ -35,6 +36,11 @@ const EXPIRES_SOON: Duration = Duration::from_hours(24 * 30);
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Bucket {
     /// Create a bucket; its n and mode cannot be changed later.
+    #[command(after_help = examples(&[
+        "bucket create carts",
+        "bucket create carts --n 5 --r 3 --w 3",
+        "bucket create counters --mode strong",
+    ]))]
     Create {
         /// Its name: 1 to 64 letters, digits, '.', '_' or '-'.
         name: String,
@@ -42,6 +48,7 @@ pub(crate) enum Bucket {
         settings: Settings,
     },
     /// Change settings.
+    #[command(after_help = examples(&["bucket set carts --r 1 --w 3"]))]
     Set {
         /// Its name.
         name: String,
@@ -49,13 +56,16 @@ pub(crate) enum Bucket {
         settings: Settings,
     },
     /// Show one bucket.
+    #[command(after_help = examples(&["bucket show carts"]))]
     Show {
         /// Its name.
         name: String,
     },
     /// Show all buckets.
+    #[command(after_help = examples(&["bucket list", "bucket list --output json"]))]
     List,
     /// Drop a bucket with everything in it.
+    #[command(after_help = examples(&["bucket drop carts --yes"]))]
     Drop {
         /// Its name.
         name: String,

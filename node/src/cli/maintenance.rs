@@ -16,6 +16,7 @@ use quorate_client::{
 use serde_json::{Value, json};
 
 use super::{
+    examples::examples,
     hints,
     output::{Format, Out, note},
     repair, salvage,
@@ -36,16 +37,27 @@ const LISTED_MAX: usize = 10_000;
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
     /// Compare all replicas now, and repair the differences.
+    #[command(after_help = examples(&["repair --wait", "repair carts --wait"]))]
     Repair(repair::Repair),
     /// Show the hints that nodes keep for each other.
+    #[command(after_help = examples(&["hints", "hints --watch"]))]
     Hints(hints::Hints),
     /// Read every record of every node, and report what is wrong.
+    #[command(after_help = examples(&["verify", "verify --output json"]))]
     Verify(Verify),
     /// Let every node check all its stored records, and repair damaged ones.
+    #[command(after_help = examples(&["scrub --wait"]))]
     Scrub(Scrub),
     /// Stop a node from serving clients, before a restart.
+    #[command(after_help = examples(&["drain n2", "drain n2 --undo"]))]
     Drain(Drain),
     /// Show, restore or discard the records that a node has quarantined.
+    #[command(after_help = examples(&[
+        "salvage n2",
+        "salvage n2 default cart --restore",
+        "salvage n2 --restore --all",
+        "salvage n2 --discard --all",
+    ]))]
     Salvage(salvage::Salvage),
 }
 

@@ -15,6 +15,7 @@ mod check;
 mod complete;
 mod data;
 mod dev;
+mod examples;
 mod export;
 mod grammar;
 mod hints;

@@ -16,6 +16,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
+    examples::examples,
     output::{Format, Out, note},
     watch::Screen,
 };
@@ -36,6 +37,7 @@ const WAIT: Duration = Duration::from_mins(10);
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Stage {
     /// Give a node that has joined the cluster its share of the data.
+    #[command(after_help = examples(&["ring stage join n4 --zone b --weight 2"]))]
     Join {
         /// Its name, as in cluster status.
         node: String,
@@ -47,11 +49,13 @@ pub(crate) enum Stage {
         weight: Option<u32>,
     },
     /// Move a node's data to the other nodes, and remove it from the ring.
+    #[command(after_help = examples(&["ring stage leave n3"]))]
     Leave {
         /// Its name.
         node: String,
     },
     /// Remove a dead node that will not come back.
+    #[command(after_help = examples(&["ring stage remove n3 --dead"]))]
     Remove {
         /// Its name.
         node: String,
@@ -60,6 +64,7 @@ pub(crate) enum Stage {
         dead: bool,
     },
     /// Replace a member by a node that has joined.
+    #[command(after_help = examples(&["ring stage replace n3 n4"]))]
     Replace {
         /// The name of the member to replace.
         old: String,
@@ -67,6 +72,7 @@ pub(crate) enum Stage {
         new: String,
     },
     /// Change a node's share of the data.
+    #[command(after_help = examples(&["ring stage weight n1 2"]))]
     Weight {
         /// Its name.
         node: String,
@@ -74,6 +80,7 @@ pub(crate) enum Stage {
         weight: u32,
     },
     /// Change the zone of a node.
+    #[command(after_help = examples(&["ring stage zone n2 b"]))]
     Zone {
         /// Its name.
         node: String,
@@ -81,6 +88,7 @@ pub(crate) enum Stage {
         zone: String,
     },
     /// Double or halve the number of partitions.
+    #[command(after_help = examples(&["ring stage resize 128"]))]
     Resize {
         /// The new number of partitions: a power of two, 8 to 65,536.
         partitions: u32,

@@ -26,7 +26,10 @@ use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde_json::json;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
-use super::output::{Format, line, note};
+use super::{
+    examples::examples,
+    output::{Format, line, note},
+};
 use crate::{
     server::token::{TokenKey, token_id},
     text::{hex, parse_duration, rfc3339},
@@ -40,6 +43,7 @@ const EXPIRES: Duration = Duration::from_hours(24 * 365 * 5);
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Tls {
     /// Create a new cluster: its id, its secret and its certificate authority.
+    #[command(after_help = examples(&["tls ca --out pki"]))]
     Ca {
         /// Directory to write to.
         #[arg(long)]
@@ -53,6 +57,7 @@ pub(crate) enum Tls {
         expires: Option<Duration>,
     },
     /// Make a node's certificate.
+    #[command(after_help = examples(&["tls node --ca pki --host 10.0.0.1 --out n1"]))]
     Node {
         /// Directory of the certificate authority.
         #[arg(long)]
@@ -72,6 +77,7 @@ pub(crate) enum Tls {
         expires: Option<Duration>,
     },
     /// Make a client's certificate.
+    #[command(after_help = examples(&["tls client --ca pki --role write --out app"]))]
     Client {
         /// Directory of the certificate authority.
         #[arg(long)]
@@ -93,6 +99,7 @@ pub(crate) enum Tls {
     /// Renew certificates: same name, same key, later expiry.
     ///
     /// Afterwards send SIGHUP to the node, so that it reads its certificate again.
+    #[command(after_help = examples(&["tls renew --ca pki n1", "tls renew --ca pki"]))]
     Renew {
         /// Directory of the certificate authority.
         #[arg(long)]
@@ -105,6 +112,7 @@ pub(crate) enum Tls {
         expires: Option<Duration>,
     },
     /// Make a bearer token for HTTP. Every node of the cluster accepts it.
+    #[command(after_help = examples(&["tls token --ca pki --role read --expires 30d"]))]
     Token {
         /// Directory of the certificate authority.
         #[arg(long)]

@@ -36,6 +36,7 @@ use self::{
     write::Writer,
 };
 use super::{
+    examples::examples,
     output::{Out, note},
     progress::Progress,
     record::{Pages, Read, still_exists},
@@ -72,11 +73,13 @@ pub(crate) struct Backup {
 #[derive(Debug, clap::Subcommand)]
 enum Look {
     /// Read a whole backup, and report what is damaged.
+    #[command(after_help = examples(&["backup verify monday"]))]
     Verify {
         /// The directory.
         target: PathBuf,
     },
     /// Show what a backup contains.
+    #[command(after_help = examples(&["backup show monday"]))]
     Show {
         /// The directory.
         target: PathBuf,

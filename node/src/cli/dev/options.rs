@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::seat;
+use crate::cli::examples::examples;
 
 /// Run a cluster on this machine.
 #[derive(Debug, clap::Args)]
@@ -25,10 +26,13 @@ pub(crate) struct Dev {
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Verb {
     /// Stop all nodes.
+    #[command(after_help = examples(&["dev stop"]))]
     Stop,
     /// Start one more node, which joins the cluster and waits for a place in its ring.
+    #[command(after_help = examples(&["dev add"]))]
     Add,
     /// Start, stop, kill, pause or resume one node.
+    #[command(after_help = examples(&["dev node kill n2", "dev node start n2"]))]
     Node {
         /// What to do.
         #[arg(value_parser = ["start", "stop", "kill", "pause", "resume"])]
