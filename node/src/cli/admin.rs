@@ -446,3 +446,27 @@ fn partition_lines(partition: &PartitionView) -> Vec<String> {
         format!("fallbacks  {fallbacks}"),
     ]
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_node_is_named_although_gossip_takes_it_for_up() {
+        // Only a node that has answered has a version.
+        let row = |name: &str, version: &str| NodeStatus {
+            name: name.to_owned(),
+            state: "up".to_owned(),
+            version: version.to_owned(),
+            ..NodeStatus::default()
+        };
+        let status = StatusReply {
+            nodes: vec![row("n1", "0.1.2"), row("n2", ""), row("n3", "0.1.2")],
+            ..StatusReply::default()
+        };
+        let mut lines = status_lines(&status);
+        lines.retain(|line| line.starts_with('!'));
+        let remark = "! n2 has not answered; it may be starting or stopping";
+        assert_eq!(lines, [remark]);
+    }
+}

@@ -327,6 +327,25 @@ mod tests {
     }
 
     #[test]
+    fn a_nearly_full_disk_is_remarked_on_if_its_node_stays() {
+        let ring = ring(3);
+        let row = |name: &str, disk_low| NodeStatus {
+            name: name.to_owned(),
+            disk_low,
+            ..NodeStatus::default()
+        };
+        let status = StatusReply {
+            ring_state: "stable".to_owned(),
+            nodes: vec![row("n1", Some(9)), row("n2", Some(0)), row("n3", None)],
+            ..StatusReply::default()
+        };
+        let (after, down) = (after(&ring, &["n1"], &[]), ["n1".to_owned()]);
+        let remark = "n2 has little disk space, and may refuse writes";
+        assert_eq!(remarks(&status, &after, &down), [remark]);
+        assert!(reasons(&status, &[], &after, &down).is_empty());
+    }
+
+    #[test]
     fn hints_on_either_side_speak_against_it() {
         let ring = ring(3);
         let row = |name: &str, hints_held, hints_owed| NodeStatus {
