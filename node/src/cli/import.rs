@@ -37,7 +37,7 @@ use self::worker::{Job, Worker};
 use super::{
     lines::{LineFormat, Lines, Read},
     output::Out,
-    progress::Progress,
+    progress::{Progress, stuck_on_full_disks},
     record::still_exists,
     tally::Tally,
 };
@@ -54,7 +54,8 @@ const RECORD_LINE_BYTES_MAX: usize = 6 * ANSWER_BYTES_MAX;
 
 /// Write every line of a file. A line replaces what its key has, and earlier lines with that key.
 ///
-/// While replicas are down or full, a line is repeated without end. --timeout limits that.
+/// While replicas are down, a line is repeated without end. Full disks end the import after a minute
+/// without progress. --timeout sets a limit for each line instead.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Import {
     /// The bucket, which must exist.
@@ -147,7 +148,12 @@ impl Import {
                 tally.clone(),
             )
         });
-        let worked = self.work(workers, lines, &tally).await;
+        let stuck = stuck_on_full_disks(client, &tally, "import the same lines again");
+        let worked = tokio::select! {
+            biased;
+            worked = self.work(workers, lines, &tally) => worked,
+            failure = stuck, if patience.is_none() => Err(failure),
+        };
         progress.end().await;
         worked.map_err(|mut failure| {
             if let done @ 1.. = tally.done_count() {

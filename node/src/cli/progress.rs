@@ -1,4 +1,5 @@
 //! Shows the progress of a long command: a bar on a terminal, elsewhere a note if it stalls.
+//! Also ends a command that waits for full disks.
 
 use std::{
     io::{IsTerminal as _, Write as _},
@@ -6,13 +7,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{task::JoinHandle, time::interval};
+use quorate_client::{
+    Client,
+    wire::{ErrorCode, StatusReply},
+};
+use tokio::{
+    task::JoinHandle,
+    time::{interval, sleep},
+};
 
 use super::{output::note, tally::Tally};
+use crate::view::failure::Failure;
 
 const REDRAW: Duration = Duration::from_millis(200);
 /// After this time without progress, the reason is reported, repeatedly.
 const STALLED: Duration = Duration::from_secs(5);
+/// After this time without progress, a full disk ends the command.
+const STUCK: Duration = Duration::from_mins(1);
 const BAR: usize = 30;
 
 /// The task that shows the progress.
@@ -65,6 +76,42 @@ async fn tell(tally: Arc<Tally>, unit: &str, part: impl Fn() -> Option<(u64, u64
     }
 }
 
+/// Returns once attempts have failed for a minute without progress, and a node reports a full disk.
+/// Waiting does not help then. `resume` says how to finish the command later.
+pub(crate) async fn stuck_on_full_disks(client: &Client, tally: &Tally, resume: &str) -> Failure {
+    let (mut done, mut moved) = (0, Instant::now());
+    loop {
+        sleep(Duration::from_secs(1)).await;
+        // Without trouble, the command only waits for its input.
+        let Some(trouble) = tally.trouble().filter(|_| tally.done_count() == done) else {
+            (done, moved) = (tally.done_count(), Instant::now());
+            continue;
+        };
+        if STUCK <= moved.elapsed()
+            && let Ok(status) = client.status().await
+            && tally.done_count() == done
+            && let Some(failure) = full_disks(&status, &trouble, resume)
+        {
+            return failure;
+        }
+    }
+}
+
+/// The failure that names the nodes with full disks, if there are any.
+fn full_disks(status: &StatusReply, trouble: &str, resume: &str) -> Option<Failure> {
+    let full = status.nodes.iter().filter(|node| node.disk_low.is_some());
+    let full: Vec<&str> = full.map(|node| node.name.as_str()).collect();
+    let message = format!(
+        "no progress for a minute: the disk is full on {} (last error: {trouble})",
+        full.join(", ")
+    );
+    // The writes in progress may have been applied.
+    (!full.is_empty()).then(|| Failure {
+        advice: Some(format!("free space, or add nodes; then {resume}")),
+        ..Failure::new(ErrorCode::UnknownOutcome, message)
+    })
+}
+
 #[expect(clippy::cast_precision_loss, reason = "it is drawn with two digits")]
 fn share((done, all): (u64, u64)) -> f64 {
     (done as f64 / all.max(1) as f64).min(1.0)
@@ -102,7 +149,26 @@ fn draw(text: &str) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_client::wire::NodeStatus;
+
     use super::*;
+
+    #[test]
+    fn only_a_full_disk_ends_the_wait_and_its_node_is_named() {
+        let row = |name: &str| NodeStatus {
+            name: name.to_owned(),
+            ..NodeStatus::default()
+        };
+        let mut status = StatusReply {
+            nodes: vec![row("n1"), row("n2")],
+            ..StatusReply::default()
+        };
+        assert!(full_disks(&status, "refused", "repeat it").is_none());
+        status.nodes[1].disk_low = Some(0);
+        let failure = full_disks(&status, "refused", "repeat it").unwrap();
+        assert!(failure.message.contains("full on n2 ("), "{failure}");
+        assert!(failure.advice.unwrap().ends_with("then repeat it"));
+    }
 
     #[test]
     fn a_bar_shows_share_count_and_trouble() {

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     cli::{
         output::{Out, note},
-        progress::Progress,
+        progress::{Progress, stuck_on_full_disks},
         record::{Apply, Began, Outcome, Policy, Record, still_exists},
         tally::Tally,
         words::show_key,
@@ -108,7 +108,11 @@ impl Restore {
         for goal in &goals {
             let apply = self.apply(client, patience, start, goal).await;
             let restored = match apply {
-                Ok(apply) => self.restore(&chain, goal, apply, &tally, &mut sum).await,
+                Ok(apply) => tokio::select! {
+                    biased;
+                    counts = self.restore(&chain, goal, apply, &tally, &mut sum) => counts,
+                    failure = self.stuck(client, &tally, keys), if patience.is_none() => Err(failure),
+                },
                 Err(failure) => Err(failure),
             };
             match restored {
@@ -122,6 +126,16 @@ impl Restore {
         progress.end().await;
         ended?;
         self.report(&sum, &rows, began, out)
+    }
+
+    /// Returns if full disks have stopped the restore of all `keys`.
+    async fn stuck(&self, client: &Client, tally: &Tally, keys: u64) -> Failure {
+        let option = if self.replace { "--replace" } else { "--merge" };
+        let resume = format!("repeat the restore with {option}");
+        let mut failure = stuck_on_full_disks(client, tally, &resume).await;
+        let done = tally.done_count();
+        failure.message = format!("{failure}; {done} of {keys} keys were done before");
+        failure
     }
 
     /// Checks everything that could be refused, before anything is written.
