@@ -7,7 +7,7 @@
 use rmp::{Marker, decode};
 use serde::de::{
     DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Unexpected, Visitor,
-    value::{BorrowedStrDeserializer, Error},
+    value::{BorrowedStrDeserializer, Error, UnitDeserializer},
 };
 
 /// Deepest nesting of a body; the protocol's own messages need five levels.
@@ -31,6 +31,8 @@ enum Item<'a> {
     /// Not yet checked for UTF-8.
     Str(&'a [u8]),
     Bin(&'a [u8]),
+    /// No field has an extension type, but an unknown field with one must be skipped.
+    Extension,
     Array(u32),
     Map(u32),
 }
@@ -47,6 +49,7 @@ impl Item<'_> {
             Self::Float(value) => Unexpected::Float(value),
             Self::Str(_) => Unexpected::Other("a string"),
             Self::Bin(_) => Unexpected::Other("bytes"),
+            Self::Extension => Unexpected::Other("an extension"),
             Self::Array(_) => Unexpected::Other("an array"),
             Self::Map(_) => Unexpected::Other("a map"),
         };
@@ -101,7 +104,6 @@ impl<'a> Reader<'a> {
             Marker::FixMap(_) | Marker::Map16 | Marker::Map32 => {
                 Item::Map(decode::read_map_len(rest).ok()?)
             }
-            // No field has an extension type, but an unknown field with one must be skipped.
             Marker::FixExt1
             | Marker::FixExt2
             | Marker::FixExt4
@@ -111,7 +113,7 @@ impl<'a> Reader<'a> {
             | Marker::Ext16
             | Marker::Ext32 => {
                 let length = decode::read_ext_meta(rest).ok()?.size;
-                Item::Bin(take(rest, length)?)
+                take(rest, length).map(|_| Item::Extension)?
             }
             Marker::Reserved => return None,
         })
@@ -192,6 +194,8 @@ impl<'a> Deserializer<'a> for &mut Reader<'a> {
                 Err(_) => visitor.visit_borrowed_bytes(bytes),
             },
             Item::Bin(bytes) => visitor.visit_borrowed_bytes(bytes),
+            // A value that can be skipped, and that no field accepts.
+            Item::Extension => visitor.visit_newtype_struct(UnitDeserializer::new()),
             Item::Array(length) => self.open(length)?.read(|items| visitor.visit_seq(items)),
             Item::Map(length) => self.open(length)?.read(|items| visitor.visit_map(items)),
         }
@@ -203,7 +207,11 @@ impl<'a> Deserializer<'a> for &mut Reader<'a> {
 
     /// `MessagePack` has no such integer; `rmp-serde` writes its 16 bytes, the highest first.
     fn deserialize_u128<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Error> {
-        let bytes = self.bytes()?.try_into().map_err(Error::custom)?;
+        let item = self.item()?;
+        let Item::Bin(bytes) = item else {
+            return Err(item.instead_of("16 bytes"));
+        };
+        let bytes = bytes.try_into().map_err(Error::custom)?;
         visitor.visit_u128(u128::from_be_bytes(bytes))
     }
 
@@ -359,6 +367,12 @@ mod tests {
         })
     }
 
+    /// This reader may refuse more than `rmp-serde`, but must not accept more.
+    fn is_refused_or_read_alike(body: &[u8]) -> bool {
+        let ours = decode_body::<Sample>(body).ok();
+        ours.is_none() || ours == rmp_serde::from_slice(body).ok()
+    }
+
     proptest! {
         #[test]
         fn reads_what_rmp_serde_writes(sample in samples()) {
@@ -373,10 +387,33 @@ mod tests {
         ) {
             let mut body = rmp_serde::to_vec_named(&sample).unwrap();
             *at.get_mut(&mut body) = byte;
-            if let (Ok(ours), Ok(model)) = (decode_body::<Sample>(&body), rmp_serde::from_slice(&body)) {
-                prop_assert_eq!(ours, model);
+            prop_assert!(is_refused_or_read_alike(&body), "{body:02x?}");
+        }
+    }
+
+    /// Random damage rarely leaves a valid body, so this test tries every byte in every place.
+    #[test]
+    fn no_changed_byte_makes_a_body_that_only_this_reader_accepts() {
+        let sample = Sample {
+            numbers: (1, 300, 70_000, -200, 5),
+            flag: Some(true),
+            text: "abc".to_owned(),
+            rows: vec![BTreeMap::from([(1, None), (200, Some(300))])],
+            condition: Condition::IfAbsent,
+            inner: Inner { bytes: "a".into() },
+        };
+        let intact = rmp_serde::to_vec_named(&sample).unwrap();
+        let mut wrong = Vec::new();
+        for at in 0..intact.len() {
+            for byte in 0..=u8::MAX {
+                let mut body = intact.clone();
+                body[at] = byte;
+                if !is_refused_or_read_alike(&body) {
+                    wrong.push((at, byte));
+                }
             }
         }
+        assert!(wrong.is_empty(), "{wrong:02x?} in {intact:02x?}");
     }
 
     #[test]
@@ -402,6 +439,18 @@ mod tests {
             let body = [b"\x82\xa1x", value, b"\xa1k\x07"].concat();
             assert_eq!(decode_body::<Known>(&body).unwrap().k, 7);
         }
+    }
+
+    #[test]
+    fn a_flattened_struct_skips_an_extension_but_does_not_take_it_for_bytes() {
+        #[derive(Deserialize)]
+        struct Outer {
+            #[serde(flatten)]
+            inner: Inner,
+        }
+        let outer = decode_body::<Outer>(b"\x82\xa1x\xd4\x01a\xa5bytes\xa1b").unwrap();
+        assert_eq!(outer.inner.bytes, "b");
+        assert!(decode_body::<Outer>(b"\x81\xa5bytes\xd4\x01a").is_err());
     }
 
     #[test]
