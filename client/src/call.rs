@@ -11,6 +11,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use smallvec::SmallVec;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Span;
 
@@ -90,7 +91,7 @@ struct Call<'a> {
     effect: Effect,
     deadline: Instant,
     /// Nodes asked since the last pause.
-    tried: Vec<Arc<Link>>,
+    tried: SmallVec<[Arc<Link>; 2]>,
     /// A slow read that is still open while another node is asked.
     slow: Option<Flight>,
     backoff: Option<Backoff>,
@@ -118,7 +119,7 @@ pub(crate) async fn run(pool: &Arc<Pool>, operation: Operation) -> Result<Respon
         request: operation.request,
         effect: operation.effect,
         deadline,
-        tried: Vec::new(),
+        tried: SmallVec::new(),
         slow: None,
         backoff: None,
         ambiguous: false,
@@ -401,7 +402,8 @@ impl Call<'_> {
     /// Decodes an answer, and records its latency.
     fn received(&self, frame: Frame, flight: &Flight) -> Try {
         if flight.counted.is_some() {
-            let (now, took) = (Instant::now(), flight.started.elapsed());
+            let now = Instant::now();
+            let took = now - flight.started;
             flight.link.answered(took, now);
             if self.effect == Effect::Read {
                 self.pool.hedging(|hedging| hedging.record(took));

@@ -13,6 +13,8 @@
 
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 /// The state of the connection to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Health {
@@ -109,7 +111,7 @@ pub(crate) fn pick(candidates: &[Candidate], preference: Preference, word: u64) 
         Preference::First | Preference::Soonest => one.class(fastest),
     };
     let best = candidates.iter().map(class).min()?;
-    let equals: Vec<usize> = (0..candidates.len())
+    let equals: SmallVec<[usize; 4]> = (0..candidates.len())
         .filter(|at| class(&candidates[*at]) == best)
         .collect();
     let cost = |at: &usize| candidates[*at].cost();

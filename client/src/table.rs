@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_ring::{Member, NodeId, Ring, Token};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::{
@@ -135,8 +136,8 @@ pub(crate) struct Dice {
 /// The candidates so far.
 #[derive(Default)]
 struct Known<'a> {
-    links: Vec<&'a Arc<Link>>,
-    candidates: Vec<Candidate>,
+    links: SmallVec<[&'a Arc<Link>; REPLICAS]>,
+    candidates: SmallVec<[Candidate; REPLICAS]>,
 }
 
 impl<'a> Known<'a> {

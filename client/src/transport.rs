@@ -8,7 +8,7 @@ pub(crate) use self::endpoint::fill_random;
 pub use self::{
     connect::{ConnectFailure, connect, connect_any, dialler},
     endpoint::{EndpointKeys, bind},
-    settings::{client, peer, server},
+    settings::{PACKET_BYTES_MAX, client, peer, server},
 };
 
 /// Codes that tell the peer why a connection was closed.

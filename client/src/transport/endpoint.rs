@@ -51,11 +51,15 @@ impl EndpointKeys {
 
     /// The settings of an endpoint with these keys.
     #[must_use]
+    #[expect(clippy::missing_panics_doc, reason = "the size is a valid constant")]
     pub fn endpoint_config(&self) -> EndpointConfig {
         let [reset @ .., c0, c1, c2, c3, c4, c5, c6, c7] = self.0;
         let ids = u64::from_le_bytes([c0, c1, c2, c3, c4, c5, c6, c7]);
         let mut config = EndpointConfig::new(Arc::new(ResetKey(reset)));
         config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(ids)));
+        config
+            .max_udp_payload_size(super::settings::PACKET_BYTES_MAX)
+            .expect("QUIC allows packets of this size");
         config
     }
 }

@@ -3,9 +3,12 @@
 //! The library's defaults do not fit. One connection could pin unlimited memory, and after a node
 //! was killed and restarted, its peers would send to the old connection for half a minute.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use quinn::{IdleTimeout, TransportConfig, VarInt};
+use quinn::{
+    AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt,
+    congestion::CubicConfig,
+};
 
 /// Most bytes that a peer may have in flight on one connection.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
@@ -23,15 +26,32 @@ const PEER_IDLE: Duration = Duration::from_secs(5);
 const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// Buffer for datagrams that have not been read; the oldest are dropped first.
 const DATAGRAM_BUFFER_BYTES: usize = 256 << 10;
+/// The largest UDP payload. Connections begin with 1,200 bytes, and probe for what their path carries.
+/// Jumbo frames have more room, but quinn sends ten packets with one call, which Linux limits to 64 KiB.
+pub const PACKET_BYTES_MAX: u16 = 6_400;
+/// The first congestion window: ten of the largest packets.
+const INITIAL_WINDOW_BYTES: u64 = 10 * PACKET_BYTES_MAX as u64;
 /// Packets that a peer may leave unacknowledged: fewer than the first congestion window holds.
-const PEER_UNACKNOWLEDGED_MAX: u32 = 7;
+const UNACKNOWLEDGED_MAX: u32 = 7;
 /// How long it may do so. This bounds the stall when losses have shrunk the window below that.
-const PEER_ACK_DELAY: Duration = Duration::from_millis(5);
+const ACK_DELAY: Duration = Duration::from_millis(5);
 
 fn common(idle: Duration) -> TransportConfig {
     let mut config = TransportConfig::default();
     let idle = IdleTimeout::try_from(idle).expect("a few seconds are a valid timeout");
+    let mut discovery = MtuDiscoveryConfig::default();
+    discovery.upper_bound(PACKET_BYTES_MAX);
+    let mut congestion = CubicConfig::default();
+    congestion.initial_window(INITIAL_WINDOW_BYTES);
+    // An acknowledgement that cannot wait for data is a packet of its own, and wakes a thread. So
+    // ask for fewer than one for every second packet.
+    let mut acks = AckFrequencyConfig::default();
+    acks.ack_eliciting_threshold(VarInt::from_u32(UNACKNOWLEDGED_MAX))
+        .max_ack_delay(Some(ACK_DELAY));
     config
+        .ack_frequency_config(Some(acks))
+        .mtu_discovery_config(Some(discovery))
+        .congestion_controller_factory(Arc::new(congestion))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
         .send_window(SEND_WINDOW_BYTES)
@@ -60,12 +80,6 @@ pub fn client() -> TransportConfig {
 pub fn peer() -> TransportConfig {
     let mut config = common(PEER_IDLE);
     config.keep_alive_interval(Some(PEER_KEEP_ALIVE));
-    // Data flows one way on such a connection, so each acknowledgement is a packet of its own, and
-    // wakes a thread. Ask for fewer than one for every second packet.
-    let mut acks = quinn::AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(VarInt::from_u32(PEER_UNACKNOWLEDGED_MAX))
-        .max_ack_delay(Some(PEER_ACK_DELAY));
-    config.ack_frequency_config(Some(acks));
     config
 }
 

@@ -15,7 +15,7 @@ use rand_pcg::Pcg64Mcg;
 
 use crate::{
     api::{Moment, Output, RequestId},
-    cluster::{Cluster, buckets::BadCatalogue, hybrid_clock::HybridClock, peers::Peers},
+    cluster::{Cluster, Nodes, buckets::BadCatalogue, hybrid_clock::HybridClock, peers::Peers},
     event::Event,
     generations::slot_of,
     governor::{Asked, Governor},
@@ -304,8 +304,8 @@ impl Cx<'_> {
     }
 
     /// The replicas that are up, in the order to ask them: this node first, slow nodes last.
-    pub(crate) fn by_speed(&self, replicas: &[NodeId]) -> Vec<NodeId> {
-        let mut order: Vec<_> = replicas
+    pub(crate) fn by_speed(&self, replicas: &[NodeId]) -> Nodes {
+        let mut order: Nodes = replicas
             .iter()
             .copied()
             .filter(|node| self.cluster.is_up(*node))
@@ -324,7 +324,7 @@ impl Cx<'_> {
     pub(crate) fn try_others(&mut self, address: &Address, replicas: &[NodeId]) {
         let now = self.now.mono;
         let up = |node: &NodeId| *node != self.cluster.me && self.cluster.is_up(*node);
-        let up: Vec<NodeId> = replicas.iter().copied().filter(up).collect();
+        let up: Nodes = replicas.iter().copied().filter(up).collect();
         let Some(node) = self.peers.due(&up, now) else {
             return;
         };

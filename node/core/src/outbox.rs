@@ -244,7 +244,12 @@ impl Outbox {
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front()
+        let output = self.outputs.pop_front();
+        if output.is_none() {
+            // Begin at the start of the ring buffer again, which is in the processor's cache.
+            self.outputs.clear();
+        }
+        output
     }
 
     pub(crate) fn poll_notice(&mut self) -> Option<(OpKey, Notice)> {

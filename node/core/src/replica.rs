@@ -37,6 +37,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use rustc_hash::FxBuildHasher;
 
 use self::{
     answer::refusal,
@@ -90,7 +91,9 @@ pub(crate) struct Replica {
     entries: BTreeMap<Address, Box<Entry>>,
     recent: Recent,
     hints: HintIndex,
-    tickets: BTreeMap<Ticket, (Pending, Address, usize)>,
+    /// The commands that are with the store, each with its bytes.
+    #[expect(clippy::disallowed_types, reason = "it is never iterated")]
+    tickets: std::collections::HashMap<Ticket, (Pending, Address, usize), FxBuildHasher>,
     store_bytes: usize,
     commands: VecDeque<Command>,
     done: VecDeque<(Caller, Address, Done)>,
@@ -120,7 +123,7 @@ impl Replica {
             entries: BTreeMap::new(),
             recent: Recent::new(limits.recent_bytes_max),
             hints: HintIndex::new(limits.hint_bytes_max),
-            tickets: BTreeMap::new(),
+            tickets: <_>::default(),
             store_bytes: 0,
             commands: VecDeque::new(),
             done: VecDeque::new(),
@@ -272,9 +275,8 @@ impl Replica {
                     return self.refuse(caller, address, "key_queue");
                 }
                 entry.queue.push_back((caller, job));
-            } else {
-                entry.queue.push_back((caller, job));
-                self.work(tickets, address);
+            } else if let Some(entry) = self.entries.remove(&address) {
+                self.work(tickets, address, entry, Some((caller, job)));
             }
             return;
         }
@@ -282,27 +284,23 @@ impl Replica {
             return self.refuse(caller, address, "replica_keys");
         }
         let remembered = self.recent.find(&address).map(Held::Present);
-        if let (Job::Read, Some(held)) = (&job, &remembered) {
+        match remembered {
             // Most reads end here. They wait for nothing, so they need no entry.
-            self.extend_lease(tickets);
-            return self
-                .done
-                .push_back((caller, address, Done::Read(held.clone())));
-        }
-        let held = remembered.clone().unwrap_or(Held::Absent);
-        let entry = Entry {
-            loading: remembered.is_none(),
-            remembered: remembered.is_some(),
-            queue: VecDeque::from([(caller, job)]),
-            latest: held.clone(),
-            durable: held,
-            writes: VecDeque::new(),
-        };
-        self.entries.insert(address.clone(), Box::new(entry));
-        if remembered.is_some() {
-            self.work(tickets, address);
-        } else {
-            self.load_key(tickets, address);
+            Some(held) if matches!(job, Job::Read) => {
+                self.extend_lease(tickets);
+                self.done.push_back((caller, address, Done::Read(held)));
+            }
+            Some(held) => self.work(
+                tickets,
+                address,
+                Box::new(Entry::cached(held)),
+                Some((caller, job)),
+            ),
+            None => {
+                self.entries
+                    .insert(address.clone(), Box::new(Entry::loading(caller, job)));
+                self.load_key(tickets, address);
+            }
         }
     }
 
@@ -347,7 +345,7 @@ impl Replica {
             self.damaged.push_back(Damage::Unreadable(address.clone()));
             held = Held::Absent;
         }
-        if let Some(entry) = self.entries.get_mut(&address) {
+        if let Some(mut entry) = self.entries.remove(&address) {
             if held.is_suspect() && !address.is_hint() {
                 let address = address.clone();
                 let damage = match held {
@@ -368,8 +366,8 @@ impl Replica {
             entry.remembered = false;
             entry.latest = held.clone();
             entry.durable = held;
+            self.work(tickets, address, entry, None);
         }
-        self.work(tickets, address);
         true
     }
 
@@ -383,7 +381,7 @@ impl Replica {
         match pending {
             Pending::Lease { uuid, end } => self.lease_stored(uuid, end),
             Pending::Key => {
-                let Some(entry) = self.entries.get_mut(&address) else {
+                let Some(mut entry) = self.entries.remove(&address) else {
                     return true;
                 };
                 // Each write stores the whole record, so this one also completes all earlier ones.
@@ -406,7 +404,7 @@ impl Replica {
                         break;
                     }
                 }
-                self.retire(&address);
+                self.put_back(address, entry);
             }
         }
         true
@@ -427,8 +425,10 @@ impl Replica {
         if matches!(pending, Pending::Lease { .. }) {
             self.extending = false;
         }
-        if let Some(entry) = self.entries.get_mut(&address)
-            && let Some(at) = entry.writes.iter().position(|w| w.ticket == ticket)
+        let Some(mut entry) = self.entries.remove(&address) else {
+            return true;
+        };
+        if let Some(at) = entry.writes.iter().position(|w| w.ticket == ticket)
             && let Some(refused) = entry.writes.remove(at)
         {
             if entry.writes.is_empty() {
@@ -438,37 +438,37 @@ impl Replica {
                 let done = Done::Refused(Refusal::Limit("disk_full"));
                 self.done.push_back((caller, address.clone(), done));
             }
-            self.retire(&address);
         }
+        self.put_back(address, entry);
         true
     }
 
-    fn retire(&mut self, address: &Address) {
-        if let Some(entry) = self.entries.get(address)
-            && !entry.loading
-            && entry.queue.is_empty()
-            && entry.writes.is_empty()
+    /// Keeps the entry of a key while it has work in progress. Otherwise only the cache keeps its
+    /// record.
+    fn put_back(&mut self, address: Address, entry: Box<Entry>) {
+        if entry.loading || !entry.queue.is_empty() || !entry.writes.is_empty() {
+            self.entries.insert(address, entry);
+        } else if let Held::Present(stored) = &entry.durable
+            && !stored.record.suspect
         {
-            if let Held::Present(stored) = &entry.durable
-                && !stored.record.suspect
-            {
-                self.recent.keep(address, stored);
-            } else {
-                self.recent.forget(address);
-            }
-            self.entries.remove(address);
+            self.recent.keep(&address, stored);
+        } else {
+            self.recent.forget(&address);
         }
     }
 
-    /// Performs all queued jobs of a loaded key, then writes once if anything changed.
-    fn work(&mut self, tickets: &mut u64, address: Address) {
-        let Some(mut entry) = self.entries.remove(&address) else {
-            return;
-        };
+    /// Performs the queued jobs of a loaded key and a new one, then writes once if anything changed.
+    fn work(
+        &mut self,
+        tickets: &mut u64,
+        address: Address,
+        mut entry: Box<Entry>,
+        mut new: Option<(Caller, Job)>,
+    ) {
         let mut callers = Vec::new();
         let mut changed = false;
         let mut sync = false;
-        while let Some((caller, job)) = entry.queue.pop_front() {
+        while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
             if address.is_hint()
                 && let Some(limit) = self.hints.refuses(&job)
             {
@@ -478,6 +478,7 @@ impl Replica {
             // A cached state does not prove that the record is still on disk. Read it again first.
             if !changed && entry.has_to_look(&job) {
                 entry.queue.push_front((caller, job));
+                entry.queue.extend(new);
                 entry.loading = true;
                 self.load_key(tickets, address.clone());
                 break;
@@ -525,8 +526,7 @@ impl Replica {
             });
         }
         self.extend_lease(tickets);
-        self.entries.insert(address.clone(), entry);
-        self.retire(&address);
+        self.put_back(address, entry);
     }
 
     /// Performs one job on a loaded key. `changed` is true if the state in memory is newer than the
@@ -610,7 +610,9 @@ impl Replica {
             key: address.store_key(),
             value: bytes.clone(),
         };
-        let mut writes = vec![write];
+        // The sum of the record's leaf will follow.
+        let mut writes = Vec::with_capacity(2);
+        writes.push(write);
         if sync {
             writes.push(hints::receipt());
         }

@@ -24,7 +24,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, code},
-    host::{Host, decode},
+    host::Host,
     join,
     lane::Lane,
 };
@@ -212,10 +212,8 @@ impl Acceptor {
     fn datagram(&self, from: NodeId, datagram: Bytes) {
         let mut reader = FrameReader::new();
         reader.feed(datagram);
-        if let Ok(Some(frame)) = reader.next_frame()
-            && let Some(message) = decode(&frame, &self.host.metrics)
-        {
-            self.host.messages(&mut vec![message], from);
+        if let Ok(Some(frame)) = reader.next_frame() {
+            self.host.messages([frame], from);
         }
     }
 
@@ -225,16 +223,13 @@ impl Acceptor {
         lane.allow_messages();
         self.tasks.spawn(async move {
             let mut frames = Vec::new();
-            let mut messages = Vec::new();
             let ended = loop {
                 match lane.receive(&mut frames).await {
                     Ok(true) => {}
                     Ok(false) => break None,
                     Err(error) => break Some(error),
                 }
-                let decoded = frames.drain(..);
-                messages.extend(decoded.filter_map(|frame| decode(&frame, &host.metrics)));
-                host.messages(&mut messages, from);
+                host.messages(frames.drain(..), from);
             };
             close_if_garbage(&connection, ended);
         });

@@ -6,7 +6,8 @@
 //! buffer as a whole. The lock is hardly ever contended, and never held across an `await`.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
     path::PathBuf,
     pin::Pin,
     sync::{
@@ -16,8 +17,10 @@ use std::{
     task::{Context, Poll},
 };
 
+use bytes::Bytes;
 use quorate_client::{
     tls::{Alpn, Credentials, Expiry, TlsError},
+    transport::PACKET_BYTES_MAX,
     wire::{ErrorBody, ErrorCode, Frame, Hello, Request, Response, frame::kind},
 };
 use quorate_core::{
@@ -30,6 +33,7 @@ use quorate_core::{
 };
 use quorate_gossip::{Instant, State};
 use quorate_ring::{ClusterConfig, Member, NodeId};
+use rustc_hash::FxHashMap;
 use tokio::{
     sync::{Notify, mpsc, oneshot},
     time::sleep_until,
@@ -50,6 +54,9 @@ use super::{
 
 /// The maximum number of groups of completions processed at once.
 const GROUPS_MAX: usize = 16;
+/// Messages of these sizes get memory of their own. Smaller ones contain no record, and larger ones
+/// have it already, because they were put together from several packets.
+const COPIED_BYTES: Range<usize> = 80..PACKET_BYTES_MAX as usize;
 
 /// The node, and everything that its outputs need.
 pub(super) struct Host {
@@ -81,7 +88,7 @@ struct Inner {
     links: BTreeMap<NodeId, Arc<Link>>,
     /// Pages of the store that the node wants to read.
     scans: VecDeque<Command>,
-    waiting: HashMap<u64, Waiting>,
+    waiting: FxHashMap<u64, Waiting>,
     next_request: u64,
     /// The instant for which the timer task is set.
     armed: Option<Instant>,
@@ -200,7 +207,7 @@ impl Host {
                 store: parts.store,
                 links: BTreeMap::new(),
                 scans: VecDeque::new(),
-                waiting: HashMap::new(),
+                waiting: FxHashMap::default(),
                 next_request: 0,
                 armed: None,
                 failure: None,
@@ -260,6 +267,7 @@ impl Host {
             };
             inner.waiting.insert(id, waiting);
             inner.node.handle_request(now, RequestId(id), from, request);
+            self.carry_out(&mut inner);
         }
         if !cancelled.is_empty() {
             let mut ids = BTreeSet::new();
@@ -311,14 +319,18 @@ impl Host {
     }
 
     /// Passes on the messages of one peer.
-    pub(super) fn messages(&self, messages: &mut Vec<Message>, from: NodeId) {
+    pub(super) fn messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
         let mut inner = self.inner();
         let now = self.clock.now();
-        for message in messages.drain(..) {
+        for frame in frames {
+            let Some(message) = decode(frame, &self.metrics) else {
+                continue;
+            };
             if let Message::Gossip(gossip) = &message {
                 self.metrics.gossip.received(&gossip.kind);
             }
             inner.node.handle_message(now, from, message);
+            self.carry_out(&mut inner);
         }
         self.drain(&mut inner);
     }
@@ -328,6 +340,7 @@ impl Host {
         let now = self.clock.now();
         for completion in groups.drain(..).flatten() {
             inner.node.handle_completion(now, completion);
+            self.carry_out(&mut inner);
         }
         self.drain(&mut inner);
     }
@@ -338,8 +351,23 @@ impl Host {
         self.drain(&mut inner);
     }
 
-    /// Carries out all outputs of the node.
+    /// Carries out all outputs of the node, and wakes the tasks for its writes and its next timeout.
     fn drain(&self, inner: &mut Inner) {
+        self.carry_out(inner);
+        if inner.store.has_waiting() {
+            self.writes.notify_one();
+        }
+        if let Some(next) = inner.node.poll_timeout()
+            && inner.armed.is_none_or(|armed| next < armed)
+        {
+            inner.armed = Some(next);
+            self.sooner.notify_one();
+        }
+    }
+
+    /// Carries out all outputs of the node. Between the inputs of a batch, their data is still in the
+    /// processor's cache.
+    fn carry_out(&self, inner: &mut Inner) {
         let mut ring_changed = false;
         while let Some(output) = inner.node.poll_output() {
             match output {
@@ -399,19 +427,9 @@ impl Host {
                 }
             }
         }
-        if inner.store.has_waiting() {
-            self.writes.notify_one();
-        }
         if ring_changed {
             self.clients
                 .tell(&Response::Ring(inner.node.view().ring_reply()));
-        }
-        let next = inner.node.poll_timeout();
-        if let Some(next) = next
-            && inner.armed.is_none_or(|armed| next < armed)
-        {
-            inner.armed = Some(next);
-            self.sooner.notify_one();
         }
     }
 
@@ -739,8 +757,13 @@ fn answer(lane: &Lane, frame: u64, response: &Response) {
 }
 
 /// Decodes a message. An invalid one is counted and skipped.
-pub(super) fn decode(frame: &Frame, metrics: &Metrics) -> Option<Message> {
-    match wire::decode_frame(frame) {
+fn decode(mut frame: Frame, metrics: &Metrics) -> Option<Message> {
+    // The record in a message may stay in the cache. As a slice it would keep all packets in memory
+    // that arrived with it.
+    if COPIED_BYTES.contains(&frame.body.len()) {
+        frame.body = Bytes::copy_from_slice(&frame.body);
+    }
+    match wire::decode_frame(&frame) {
         Ok(message) => Some(message),
         Err(error) => {
             metrics.undecodable.inc();

@@ -14,12 +14,15 @@
 //! Not decided here: when a change is proposed (`rebalance::buckets`), and which nodes must have it
 //! before it is confirmed (`rebalance::define`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use quorate_client::wire::{BucketInfo, BucketOptions, ErrorBody, ErrorCode, decode_body};
 use quorate_ring::NodeId;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::message::BucketId;
 
@@ -52,7 +55,7 @@ pub struct Bucket {
     /// Identifies the bucket in the addresses of its keys.
     pub id: BucketId,
     /// Its name and settings.
-    pub info: BucketInfo,
+    pub info: Arc<BucketInfo>,
 }
 
 impl Bucket {
@@ -78,8 +81,17 @@ struct Entry {
     stamp: u64,
     #[serde(rename = "a")]
     author: u64,
-    #[serde(rename = "i")]
-    info: BucketInfo,
+    /// Shared with the requests in progress.
+    #[serde(
+        rename = "i",
+        serialize_with = "BucketInfo::serialize",
+        deserialize_with = "shared"
+    )]
+    info: Arc<BucketInfo>,
+}
+
+fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<BucketInfo>, D::Error> {
+    BucketInfo::deserialize(deserializer).map(Arc::new)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -116,7 +128,7 @@ impl From<EncodedV1> for Encoded {
             id: hashed_id(&entry.info.name, entry.generation),
             stamp: entry.stamp,
             author: entry.author,
-            info: entry.info,
+            info: Arc::new(entry.info),
         });
         Self {
             format: 1,
@@ -132,8 +144,8 @@ pub struct Catalogue {
     entries: BTreeMap<String, Entry>,
     /// The last counter used by each creator.
     made: BTreeMap<u64, u64>,
-    /// Bucket names by id. Derived from `entries`.
-    names: BTreeMap<BucketId, String>,
+    /// The buckets by id. Derived from `entries`.
+    by_id: BTreeMap<BucketId, Arc<BucketInfo>>,
 }
 
 /// The bytes are damaged, or of a format that this release does not know.
@@ -189,7 +201,7 @@ impl Catalogue {
             id: hashed_id(DEFAULT_BUCKET, 0),
             stamp: 0,
             author: 0,
-            info,
+            info: Arc::new(info),
         };
         Self::of(vec![entry], BTreeMap::new())
     }
@@ -200,17 +212,17 @@ impl Catalogue {
         let mut catalogue = Self {
             entries: entries.collect(),
             made,
-            names: BTreeMap::new(),
+            by_id: BTreeMap::new(),
         };
         catalogue.index();
         catalogue
     }
 
     fn index(&mut self) {
-        let entries = self.entries.iter();
-        self.names = entries
-            .map(|(name, entry)| (BucketId(entry.id), name.clone()))
-            .collect();
+        self.by_id.clear();
+        for entry in self.entries.values() {
+            self.by_id.insert(BucketId(entry.id), entry.info.clone());
+        }
     }
 
     /// Returns the bucket of that name.
@@ -238,7 +250,7 @@ impl Catalogue {
     /// are. Its id is never used again.
     #[must_use]
     pub fn is_dropped(&self, id: BucketId) -> bool {
-        self.has_known(id.0) && !self.names.contains_key(&id)
+        self.has_known(id.0) && !self.by_id.contains_key(&id)
     }
 
     /// True if this catalogue includes the creation of the bucket with this id, even if it was
@@ -253,26 +265,22 @@ impl Catalogue {
         id & ((1 << COUNT_BITS) - 1) <= last
     }
 
-    fn entry(&self, id: BucketId) -> Option<&Entry> {
-        self.entries.get(self.names.get(&id)?)
-    }
-
     /// The number of replicas of a bucket. None if it is unknown or was dropped.
     #[must_use]
     pub fn replicas(&self, id: BucketId) -> Option<u8> {
-        self.entry(id).map(|entry| entry.info.n)
+        self.by_id.get(&id).map(|info| info.n)
     }
 
     /// The name of a bucket. None if it is unknown or was dropped.
     #[must_use]
     pub fn name(&self, id: BucketId) -> Option<&str> {
-        self.names.get(&id).map(String::as_str)
+        self.by_id.get(&id).map(|info| info.name.as_str())
     }
 
     /// The bucket with this id, if it is strong.
     #[must_use]
     pub fn strong(&self, id: BucketId) -> Option<Bucket> {
-        let info = self.entry(id)?.info.clone();
+        let info = self.by_id.get(&id)?.clone();
         let bucket = Bucket { id, info };
         bucket.is_strong().then_some(bucket)
     }
@@ -294,7 +302,7 @@ impl Catalogue {
     #[must_use]
     pub fn list(&self) -> Vec<BucketInfo> {
         let entries = self.entries.values();
-        entries.map(|entry| entry.info.clone()).collect()
+        entries.map(|entry| (*entry.info).clone()).collect()
     }
 
     /// Creates a bucket. Its keys have at most `replicas_limit` replicas, however many nodes join.
@@ -338,7 +346,7 @@ impl Catalogue {
             id: maker << COUNT_BITS | *made,
             stamp: 0,
             author: author.get(),
-            info: info.clone(),
+            info: Arc::new(info.clone()),
         };
         self.entries.insert(name.to_owned(), entry);
         self.index();
@@ -357,7 +365,7 @@ impl Catalogue {
         options: &BucketOptions,
         replicas_limit: u8,
     ) -> Result<BucketInfo, ErrorBody> {
-        let mut info = self.find(name)?.info;
+        let mut info = Arc::unwrap_or_clone(self.find(name)?.info);
         if options.n.is_some_and(|n| n != info.n) {
             return Err(invalid(format!(
                 "n of a bucket is fixed at creation; {name:?} has n={}",
@@ -374,10 +382,11 @@ impl Catalogue {
         apply(&mut info, options);
         check(&info, replicas_limit)?;
         if let Some(entry) = self.entries.get_mut(name) {
-            entry.info = info.clone();
+            entry.info = Arc::new(info.clone());
             entry.stamp += 1;
             entry.author = author.get();
         }
+        self.index();
         Ok(info)
     }
 
@@ -387,7 +396,7 @@ impl Catalogue {
     ///
     /// If the bucket does not exist, or is the default bucket.
     pub fn drop_bucket(&mut self, name: &str) -> Result<BucketInfo, ErrorBody> {
-        let info = self.find(name)?.info;
+        let info = Arc::unwrap_or_clone(self.find(name)?.info);
         if name == DEFAULT_BUCKET {
             return Err(invalid("the bucket \"default\" always exists"));
         }

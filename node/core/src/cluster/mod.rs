@@ -40,6 +40,9 @@ pub(crate) mod members;
 pub(crate) mod peers;
 pub mod pending;
 
+/// A few nodes, such as the replicas of a key.
+pub(crate) type Nodes = smallvec::SmallVec<[NodeId; 4]>;
+
 /// How many nodes along a ring are considered as fallbacks.
 const FALLBACKS_MAX: usize = 16;
 
@@ -317,7 +320,8 @@ impl Cluster {
 
     pub(crate) fn belongs_to(&self, node: NodeId, address: &Address) -> bool {
         let n = self.catalogue.replicas(address.bucket).unwrap_or(0);
-        self.owners(address).contains(&node) || self.others(address, n).contains(&node)
+        let preference = self.ring.preference(Token::new(address.token));
+        preference.owners(usize::from(n)).contains(&node) || self.others(address, n).contains(&node)
     }
 
     pub(crate) fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {

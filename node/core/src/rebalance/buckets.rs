@@ -121,7 +121,7 @@ impl RingChange {
             "list" => cx.reply(origin, Response::Buckets(catalogue.list())),
             "show" => {
                 let bucket = catalogue.find(&request.name)?;
-                let mut info = bucket.info;
+                let mut info = (*bucket.info).clone();
                 info.id = Some(bucket.id.0);
                 cx.reply(origin, Response::Buckets(vec![info]));
             }

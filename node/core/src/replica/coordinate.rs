@@ -1,6 +1,6 @@
 //! Coordinates a write on this replica: merge the state of other replicas, check, mint.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use super::{
     Replica,
@@ -47,20 +47,22 @@ impl Replica {
                     .map_err(|error| refusal(&error))?;
                 // Merging an empty base into an absent key leaves it absent.
                 let nothing = received.container.clock().is_empty();
-                (!nothing).then_some((received.container, received.changed))
+                (!nothing).then_some((Cow::Owned(received.container), received.changed))
             }
-            (latest, None) => latest.container().map(|local| (local.clone(), false)),
+            (latest, None) => latest
+                .container()
+                .map(|local| (Cow::Borrowed(local), false)),
         };
         let (local, mut changed) = match merged {
             Some((container, changed)) => (Some(container), changed),
             None => (None, false),
         };
-        admission::check(local.as_ref(), &intent)?;
+        admission::check(local.as_deref(), &intent)?;
         let kept = Kept {
             count: intent.siblings_max,
             bytes: intent.siblings_bytes_max,
         };
-        let seen = local.as_ref();
+        let seen = local.as_deref();
         let rest = seen.and_then(|local| local.without_spent(intent.write.now_ms, kept));
         let is_known = seen.is_some_and(|local| local.knows(intent.write.op).is_some());
         let retry = is_known.then(|| intent.write.clone());
@@ -82,7 +84,8 @@ impl Replica {
                 Ok((done, Waits::ForNextWrite))
             }
             Coordinated::AlreadyApplied => {
-                let (mut known, retry) = local.zip(retry).expect("the key knows the operation");
+                let (known, retry) = local.zip(retry).expect("the key knows the operation");
+                let mut known = known.into_owned();
                 changed |= known.learn_replaced(
                     retry.op,
                     &retry.context,

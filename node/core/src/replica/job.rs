@@ -257,6 +257,30 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
+    /// The entry of a key whose record is in the cache.
+    pub(crate) fn cached(held: Held) -> Self {
+        Self {
+            loading: false,
+            remembered: true,
+            queue: VecDeque::new(),
+            latest: held.clone(),
+            durable: held,
+            writes: VecDeque::new(),
+        }
+    }
+
+    /// The entry of a key that has to be read before its first job.
+    pub(crate) fn loading(caller: Caller, job: Job) -> Self {
+        Self {
+            loading: true,
+            remembered: false,
+            queue: VecDeque::from([(caller, job)]),
+            latest: Held::Absent,
+            durable: Held::Absent,
+            writes: VecDeque::new(),
+        }
+    }
+
     /// True if the record must be read from disk before this job. A peer may send a state that the
     /// cache already contains because this node's disk has lost it. So the merge counts as stored
     /// only if the record is still on disk.

@@ -8,16 +8,15 @@
 //! The cache is limited by size. It evicts records with the CLOCK algorithm (Corbató, 1968), which
 //! is cheaper than strict LRU.
 
-use std::{
-    collections::VecDeque,
-    hash::{BuildHasherDefault, DefaultHasher},
-    sync::Arc,
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
+use rustc_hash::FxBuildHasher;
+use smallvec::SmallVec;
 
 use super::{address::Address, held::Stored};
+use crate::message::BucketId;
 
 /// Approximate memory of a cached record, in addition to its encoded bytes.
 const RECORD_BYTES: usize = 1_200;
@@ -34,15 +33,33 @@ fn short(address: &Address) -> Short {
 
 #[derive(Debug)]
 struct Kept {
-    address: Address,
+    bucket: BucketId,
+    /// A copy: the key of an address may be a slice of a large buffer.
+    key: SmallVec<[u8; 24]>,
     /// None if the record was forgotten. Its entry stays until the clock hand reaches it.
     stored: Option<Arc<Stored>>,
     used: bool,
 }
 
+impl Kept {
+    fn new(address: &Address, stored: Option<Arc<Stored>>) -> Self {
+        Self {
+            bucket: address.bucket,
+            key: SmallVec::from_slice(&address.key),
+            stored,
+            used: false,
+        }
+    }
+
+    /// True if this is the record of an address that has the same [`Short`].
+    fn is_at(&self, address: &Address) -> bool {
+        self.bucket == address.bucket && self.key[..] == address.key[..]
+    }
+}
+
 /// In a tree, every level of a lookup would miss the processor's cache.
 #[expect(clippy::disallowed_types, reason = "it is never iterated")]
-type Records = std::collections::HashMap<Short, Kept, BuildHasherDefault<DefaultHasher>>;
+type Records = std::collections::HashMap<Short, Kept, FxBuildHasher>;
 
 /// The cache.
 #[derive(Debug)]
@@ -59,7 +76,7 @@ impl Recent {
         Self {
             bytes_max,
             bytes: 0,
-            records: Records::with_hasher(BuildHasherDefault::new()),
+            records: Records::with_hasher(FxBuildHasher),
             hand: VecDeque::new(),
         }
     }
@@ -74,7 +91,7 @@ impl Recent {
     /// Returns the cached record. Does not mark it as used.
     pub(super) fn peek(&self, address: &Address) -> Option<&Arc<Stored>> {
         let kept = self.records.get(&short(address))?;
-        kept.stored.as_ref().filter(|_| kept.address == *address)
+        kept.stored.as_ref().filter(|_| kept.is_at(address))
     }
 
     /// Returns the cached record if it was decoded from exactly these bytes. Does not mark it as
@@ -85,7 +102,7 @@ impl Recent {
 
     fn kept(&mut self, address: &Address) -> Option<&mut Kept> {
         let kept = self.records.get_mut(&short(address))?;
-        (kept.address == *address).then_some(kept)
+        kept.is_at(address).then_some(kept)
     }
 
     /// Caches a record, and replaces the previous one at that address.
@@ -98,18 +115,13 @@ impl Recent {
         let short = short(address);
         if let Some(kept) = self.records.get_mut(&short) {
             self.bytes -= self::size(kept.stored.as_ref());
-            kept.stored = stored;
-            if kept.address != *address {
-                kept.address = address.clone();
-                kept.used = false;
+            if kept.is_at(address) {
+                kept.stored = stored;
+            } else {
+                *kept = Kept::new(address, stored);
             }
         } else {
-            let kept = Kept {
-                address: address.clone(),
-                stored,
-                used: false,
-            };
-            self.records.insert(short, kept);
+            self.records.insert(short, Kept::new(address, stored));
             self.hand.push_back(short);
         }
         self.bytes += size;
@@ -148,7 +160,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::{message::BucketId, storage::format::Record};
+    use crate::storage::format::Record;
 
     fn address(key: u8) -> Address {
         Address {

@@ -123,7 +123,7 @@ impl ForwardOp {
         if self.route.is_strong {
             order.sort_by_key(|node| self.rank(cx, *node));
         }
-        order.retain(may);
+        order.retain(|node| may(node));
         // A replica that answers needs no fallback.
         let is_away = |node: &NodeId| !self.refused.contains(node);
         if self.route.sloppy
@@ -131,7 +131,7 @@ impl ForwardOp {
             && replicas.iter().any(is_away)
         {
             order.extend(cx.cluster.fallbacks_up(&self.route.address, self.route.n));
-            order.retain(may);
+            order.retain(|node| may(node));
         }
         order.into_iter().min_by_key(|node| self.times(*node))
     }

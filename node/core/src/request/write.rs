@@ -33,7 +33,7 @@ use super::{
     version::version,
 };
 use crate::{
-    cluster::{buckets::Bucket, hybrid_clock, show_key},
+    cluster::{Nodes, buckets::Bucket, hybrid_clock, show_key},
     context::{Cx, Origin},
     event::Event,
     generations::slot_of,
@@ -365,9 +365,9 @@ impl WriteOp {
     }
 
     /// Every node that has to store the write, without duplicates.
-    fn holders(&self) -> Vec<NodeId> {
-        let mut holders = self.plan.replicas.clone();
-        let others = self.plan.others.iter();
+    fn holders(&self) -> Nodes {
+        let mut holders = Nodes::from_slice(&self.plan.replicas);
+        let others = self.plan.others.iter().copied();
         holders.extend(others.filter(|node| !self.plan.replicas.contains(node)));
         holders
     }

@@ -130,7 +130,7 @@ impl StrongReadOp {
         if self.others.is_empty() {
             first.truncate(majority);
         } else {
-            first = self.all();
+            first = self.all().into();
         }
         let usual = first.iter().map(|node| cx.peers.usual(*node, cx.limits));
         self.wait = usual.max().unwrap_or(cx.limits.hedge_min);
