@@ -1,7 +1,10 @@
 //! What every part of a node is handed: the facts, the local copies, and the outbox.
 //!
-//! [`Shared`] owns them. [`Cx`] lends them to one part for the duration of one call.
+//! [`Shared`] holds them, and only `node.rs` and `parts.rs` may change it at will. [`Cx`] lends them
+//! to one part for the duration of one call. The part reads them, and asks for named effects. `lent`
+//! says how an owner changes its state.
 
+mod lent;
 mod stamps;
 
 use std::time::Duration;
@@ -25,9 +28,11 @@ use crate::{
     options::Options,
     outbox::Outbox,
     read_repair::Repairs,
-    replica::{Address, Caller, Held, Job, OpKey, Refusal, Replica},
-    versions::{Container, Stamp, strong::Round},
+    replica::{Address, Caller, Held, Job, OpKey, Refusal, Replica, naming::DirectoryState},
+    versions::{Stamp, strong::Round},
 };
+
+pub(crate) use self::lent::{Lent, Owned};
 
 /// The limit that refuses all work on records during a quarantine.
 pub(crate) const QUARANTINING: &str = "setting_aside";
@@ -53,23 +58,23 @@ pub(crate) const UNHEARD: &str = "unheard";
 /// The reason in a refusal of a record that was read under an outdated write generation.
 pub(crate) const OLD_GENERATION: &str = "write_generation";
 
-/// Everything that a part of the node may use besides its own state. The cluster's facts are
-/// read-only.
+/// Everything that a part of the node may use besides its own state. Only the outbox and the random
+/// numbers are open to all.
 #[derive(Debug)]
 pub(crate) struct Cx<'a> {
     pub(crate) now: Moment,
     pub(crate) limits: &'a Limits,
     pub(crate) cluster: &'a Cluster,
-    /// This node's copies.
-    pub(crate) replica: &'a mut Replica,
-    /// Repairs of other replicas in progress.
-    pub(crate) repairs: &'a mut Repairs,
-    /// How long peers take to answer.
-    pub(crate) peers: &'a mut Peers,
+    /// This node's copies. Jobs change the records, and `lifecycle` the [`DirectoryState`].
+    pub(crate) replica: Lent<'a, Replica>,
+    /// Repairs of other replicas in progress. Owned by `request`.
+    pub(crate) repairs: Lent<'a, Repairs>,
+    /// How long peers take to answer. Owned by `request`.
+    pub(crate) peers: Lent<'a, Peers>,
     /// Decides what has expired, and creates the stamps of last-write-wins buckets.
     clock: &'a mut HybridClock,
     /// Paces background work.
-    pub(crate) governor: &'a mut Governor,
+    pub(crate) governor: Lent<'a, Governor>,
     /// The client requests in progress.
     load: &'a mut Load,
     pub(crate) rng: &'a mut Pcg64Mcg,
@@ -100,7 +105,7 @@ impl Shared {
         let generations = options.stored_ring.generations();
         let (identity, durable) = (options.identity, options.durable_writes);
         let mut replica = Replica::new(identity, durable, &options.limits, generations);
-        replica.mint_apart(NodeUuid::new(rng.random()));
+        DirectoryState::from(&mut replica).mint_apart(NodeUuid::new(rng.random()));
         Ok(Self {
             cluster,
             replica,
@@ -119,11 +124,11 @@ impl Shared {
             now: self.cluster.now,
             limits: &self.cluster.limits,
             cluster: &self.cluster,
-            replica: &mut self.replica,
-            repairs: &mut self.repairs,
-            peers: &mut self.peers,
+            replica: Lent(&mut self.replica),
+            repairs: Lent(&mut self.repairs),
+            peers: Lent(&mut self.peers),
             clock: &mut self.clock,
-            governor: &mut self.governor,
+            governor: Lent(&mut self.governor),
             load: &mut self.load,
             rng: &mut self.rng,
             out: &mut self.out,
@@ -165,7 +170,7 @@ impl Cx<'_> {
                 // Other requests wait for many nodes, so their latency does not show this node's
                 // load.
                 if let (Some(since), Some(asked)) = (since, Asked::of(&response)) {
-                    self.governor.observe(asked, self.now.mono.since(since));
+                    self.governor.0.observe(asked, self.now.mono.since(since));
                 } else if let Response::Got(got) = &mut response {
                     got.share = Some(self.governor.lend());
                 }
@@ -186,7 +191,7 @@ impl Cx<'_> {
 
     pub(crate) fn submit_for(&mut self, caller: Caller, address: &Address, mut job: Job) {
         if self.replica.is_quarantining() {
-            return self.replica.refuse(caller, address.clone(), QUARANTINING);
+            return self.replica.0.refuse(caller, address.clone(), QUARANTINING);
         }
         // Bucket ids are never reused. A late write must not bring a dropped bucket back.
         let brings = matches!(
@@ -200,12 +205,13 @@ impl Cx<'_> {
         if brings && self.cluster.catalogue.is_dropped(address.bucket) {
             return self
                 .replica
+                .0
                 .refuse(caller, address.clone(), "bucket_dropped");
         }
         let current = self.replica.generation(address.token);
         if job.generation().is_some_and(|read| read < current) {
             let why = Refusal::OldGeneration;
-            return self.replica.refuse_for(caller, address.clone(), why);
+            return self.replica.0.refuse_for(caller, address.clone(), why);
         }
         if let Job::Merge(merge) | Job::MergeSynced(merge) = &mut job
             && let Some(ballot) = merge.incoming.ballot()
@@ -225,6 +231,7 @@ impl Cx<'_> {
         }
         let tickets = self.out.tickets();
         self.replica
+            .0
             .submit(self.limits, tickets, address.clone(), caller, job);
     }
 
@@ -274,24 +281,6 @@ impl Cx<'_> {
         Job::Quarantine(record, self.now.wall_ms)
     }
 
-    /// Brings one replica up to date. The waiter is notified of the outcome.
-    pub(crate) fn repair(
-        &mut self,
-        address: &Address,
-        replica: NodeId,
-        what: (&Container, &Bytes, u64),
-        waiter: Option<OpKey>,
-    ) {
-        let patience = self.patience(replica);
-        self.repairs.start(
-            self.cluster,
-            self.out,
-            (address, replica),
-            what,
-            (waiter, patience),
-        );
-    }
-
     /// Tells a node that its record was read under an old write generation.
     pub(crate) fn tell_behind(&mut self, to: NodeId, token: u64) {
         let slot = slot_of(token);
@@ -317,28 +306,6 @@ impl Cx<'_> {
             (own, suspect, draining, self.peers.expected(*node))
         });
         order
-    }
-
-    /// Reads from a replica that gets no other reads, to measure its latency again. Skips nodes
-    /// that are down.
-    pub(crate) fn try_others(&mut self, address: &Address, replicas: &[NodeId]) {
-        let now = self.now.mono;
-        let up = |node: &NodeId| *node != self.cluster.me && self.cluster.is_up(*node);
-        let up: Nodes = replicas.iter().copied().filter(up).collect();
-        let Some(node) = self.peers.due(&up, now) else {
-            return;
-        };
-        let rpc = RpcId(self.out.op_key().0);
-        self.peers.tries(node, rpc, now);
-        let message = Message::Fetch {
-            id: rpc,
-            epoch: self.cluster.ring.epoch(),
-            bucket: address.bucket,
-            token: address.token,
-            key: address.key.clone(),
-            full_max: Some(0),
-        };
-        self.out.send(node, Class::Data, message);
     }
 
     pub(crate) fn patience(&self, node: NodeId) -> Duration {

@@ -16,7 +16,7 @@ use crate::{
     event::Event,
     gc::TombstoneGc,
     hints::Hints,
-    lifecycle::directory::Directory,
+    lifecycle::{directory::Directory, generations::not_come_back},
     message::{Message, Principal, maintenance::ScrubProgress},
     operation::Operations,
     outbox::Then,
@@ -26,7 +26,7 @@ use crate::{
         begin::{admit, refusal},
         forward_dedup::ForwardDedup,
         local_scan::LocalScans,
-        recover::recover,
+        recover::{DamageTotals, recover},
         status::compare_catalogues,
     },
     storage::{Command, Completion},
@@ -69,6 +69,7 @@ impl Node {
             gc: TombstoneGc::new(now.mono),
             directory: Directory::new(identity, now.mono),
             rebalance: RingChange::new(stored, config, &identity, options.me, now.mono),
+            damage_totals: DamageTotals::default(),
             next_compare: now.mono + Duration::from_millis(1),
             failed: false,
         };
@@ -170,7 +171,7 @@ impl Node {
                         self.parts.directory.identity_not_stored(cx, identity);
                     }
                     Some(Then::Quarantine) => self.parts.directory.quarantine_not_written(cx),
-                    Some(Then::CameBack(left)) => RingChange::not_come_back(cx, left),
+                    Some(Then::CameBack(left)) => not_come_back(cx, left),
                     Some(Then::Stamps) => {
                         self.shared.clock.written(ticket, false);
                     }
@@ -204,7 +205,14 @@ impl Node {
         }
         if !self.shared.replica.is_quarantining() {
             if self.parts.sync.poll_timeout() <= now {
-                self.parts.sync.timeout(&mut self.shared.cx());
+                if self.parts.sync.ticks_at() <= now {
+                    let max = self.shared.cluster.limits.requests_max;
+                    self.shared
+                        .governor
+                        .tick(now, self.shared.load.requests, max);
+                }
+                let recovering = self.parts.operations.recoveries().len();
+                self.parts.sync.timeout(&mut self.shared.cx(), recovering);
             }
             if self.parts.hints.poll_timeout() <= now {
                 self.parts
@@ -283,7 +291,7 @@ impl Node {
                     self.parts.hints.changed(self.shared.cluster.now.mono);
                 } else {
                     if change.mends() {
-                        self.shared.replica.recoveries.mended();
+                        self.parts.damage_totals.mended += 1;
                     }
                     self.parts.sync.changed(&self.shared.cx(), change);
                 }
@@ -311,7 +319,9 @@ impl Node {
                 if !damage.address().is_hint() {
                     self.parts.sync.doubted(damage.address().token);
                 }
-                recover(&mut self.shared.cx(), &mut self.parts.operations, &damage);
+                let (operations, totals) =
+                    (&mut self.parts.operations, &mut self.parts.damage_totals);
+                recover(&mut self.shared.cx(), operations, totals, &damage);
             } else if let Some(output) = self.shared.cluster.gossip.poll_output() {
                 self.parts.gossiped(&mut self.shared, output);
             } else {

@@ -145,11 +145,23 @@ pub(crate) struct Operations {
     running: BTreeMap<OpKey, Running>,
     timers: BTreeSet<(Instant, OpKey)>,
     proposers: BTreeMap<Address, OpKey>,
+    recoveries: BTreeMap<Address, OpKey>,
 }
 
 impl Operations {
     pub(crate) fn run(&mut self, key: OpKey, operation: impl Operation) {
         self.begin(key, Box::new(operation));
+    }
+
+    /// Runs an operation that recovers a damaged record from the other replicas.
+    pub(crate) fn run_recovery(&mut self, address: Address, key: OpKey, operation: impl Operation) {
+        self.recoveries.insert(address, key);
+        self.run(key, operation);
+    }
+
+    /// The damaged records that are being recovered, each with its operation.
+    pub(crate) const fn recoveries(&self) -> &BTreeMap<Address, OpKey> {
+        &self.recoveries
     }
 
     /// Runs operations that another one needs.
@@ -183,7 +195,7 @@ impl Operations {
             if let Some(running) = self.running.get_mut(&key) {
                 let flow = running.operation.timeout(cx);
                 // An operation that asks to be woken in the past would spin.
-                self.settle_at(cx, key, flow, Some(cx.now.mono + Duration::from_millis(1)));
+                self.settle_at(key, flow, Some(cx.now.mono + Duration::from_millis(1)));
             }
         }
     }
@@ -193,7 +205,7 @@ impl Operations {
         let (key, round) = OpKey::of(id);
         if let Some(running) = self.running.get_mut(&key) {
             let flow = running.operation.answer_in(cx, round, from, answer);
-            self.settle(cx, key, flow);
+            self.settle(key, flow);
         }
     }
 
@@ -201,18 +213,18 @@ impl Operations {
         if let Some(running) = self.running.get_mut(&key) {
             let mut spawned = Vec::new();
             let flow = running.operation.notice(cx, notice, &mut spawned);
-            self.settle(cx, key, flow);
+            self.settle(key, flow);
             self.spawn(spawned);
         }
     }
 
     /// Ends an operation, or sets when it is woken.
-    pub(crate) fn settle(&mut self, cx: &mut Cx<'_>, key: OpKey, flow: Flow) {
-        self.settle_at(cx, key, flow, None);
+    pub(crate) fn settle(&mut self, key: OpKey, flow: Flow) {
+        self.settle_at(key, flow, None);
     }
 
     /// As [`settle`](Self::settle). After a timeout, the operation is not woken before `earliest`.
-    fn settle_at(&mut self, cx: &mut Cx<'_>, key: OpKey, flow: Flow, earliest: Option<Instant>) {
+    fn settle_at(&mut self, key: OpKey, flow: Flow, earliest: Option<Instant>) {
         let Some(running) = self.running.get_mut(&key) else {
             return;
         };
@@ -223,7 +235,7 @@ impl Operations {
                 }
                 self.timers.remove(&(running.wake, key));
                 self.running.remove(&key);
-                cx.replica.recoveries.ended(key);
+                self.recoveries.retain(|_, running| *running != key);
             }
             Flow::Until(wake) => {
                 let wake = earliest.map_or(wake, |earliest| wake.max(earliest));
@@ -264,9 +276,8 @@ impl Operations {
         self.each(cx, |operation, cx| Some(operation.replan(cx)));
     }
 
-    /// Makes every operation read the states of a slot again, and drops the repairs with older ones.
+    /// Makes every operation read the states of a slot again.
     pub(crate) fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) {
-        cx.repairs.forget(slot);
         self.each(cx, |operation, cx| Some(operation.refresh(cx, slot)));
     }
 
@@ -280,7 +291,7 @@ impl Operations {
             if let Some(running) = self.running.get_mut(&key)
                 && let Some(flow) = act(&mut *running.operation, cx)
             {
-                self.settle(cx, key, flow);
+                self.settle(key, flow);
             }
         }
     }

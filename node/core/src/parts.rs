@@ -14,22 +14,28 @@ use crate::{
     cluster::buckets::Catalogue,
     context::{Origin, QUARANTINING, Shared},
     event::Event,
-    gc::{Facts, TombstoneGc, queue::Queue},
+    gc::{TombstoneGc, queue::Queue},
     hints::{Hints, receive::answer_holder},
-    lifecycle::{directory::Directory, quarantine::reads_the_store},
+    lifecycle::{
+        directory::Directory,
+        generations::{generation_stored, store_generation},
+        quarantine::reads_the_store,
+    },
     message::{
-        Class, Message, Principal, RpcId, maintenance::MaintenanceMessage, ring::RingMessage,
-        sync::TreeMessage,
+        Class, Message, Principal, RpcId, gc::GcMessage, maintenance::MaintenanceMessage,
+        ring::RingMessage, sync::TreeMessage,
     },
     notice::{News, Notice},
     operation::{Answer, Flow, Operations},
     outbox::{CatalogueWaiter, Purpose, Then},
-    rebalance::{change::RingChange, configuration::ask_again},
+    rebalance::change::RingChange,
     replica::{Address, Caller, Done},
     request::{
         begin::{begin, begin_forwarded, check_role},
         forward_dedup::ForwardDedup,
         local_scan::LocalScans,
+        recover::DamageTotals,
+        replicas::ask_again,
         serve,
         status::{catalogue_stored, reported},
         strong,
@@ -51,6 +57,7 @@ pub(crate) struct Parts {
     pub(crate) gc: TombstoneGc,
     pub(crate) directory: Directory,
     pub(crate) rebalance: RingChange,
+    pub(crate) damage_totals: DamageTotals,
     /// When the catalogue of buckets is next compared with a peer's.
     pub(crate) next_compare: Instant,
     /// True once the store has failed.
@@ -131,8 +138,8 @@ impl Parts {
             }
             Message::Replicate { .. } => serve::store(cx, from, message),
             Message::Replicated { id, verdict } => {
-                if !cx.repairs.answered(cx.out, from, id, &verdict) {
-                    operations.answer(cx, from, id, Answer::Replicated(verdict));
+                if !shared.repairs.answered(&mut shared.out, from, id, &verdict) {
+                    operations.answer(&mut shared.cx(), from, id, Answer::Replicated(verdict));
                 }
             }
             Message::Fetch { .. } => serve::fetch(cx, from, message),
@@ -163,9 +170,15 @@ impl Parts {
             Message::Tree { id, body } => self.sync.message(cx, from, id, body),
             Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.maintain(shared, from, id, body),
+            Message::Gc {
+                body: GcMessage::Behind { slot, generation },
+                ..
+            } => self.directory.catch_up(cx, slot, generation),
             Message::Gc { id, body } => {
-                let facts = self.gc_facts();
-                self.gc.message(&mut shared.cx(), facts, from, id, body);
+                let clean = self.rebalance.is_clean();
+                if let Some(raise) = self.gc.message(cx, clean, from, id, body) {
+                    store_generation(cx, raise);
+                }
             }
             Message::Strong { id, body } => strong::serve::message(cx, operations, from, id, body),
             Message::Members { members, .. } => {
@@ -240,9 +253,11 @@ impl Parts {
                 self.directory.incarnations_stored(cx, version, to, *answer);
             }
             Then::Raised(raise) => {
-                let facts = self.gc_facts();
-                self.gc
-                    .raised(&mut shared.cx(), &mut self.operations, facts, raise);
+                let first = generation_stored(cx, raise);
+                self.gc.raised(cx, self.rebalance.is_clean(), raise, first);
+                if first {
+                    self.refresh(shared, [raise.slot]);
+                }
             }
             Then::CameBack(_) => self.rebalance.report_soon(cx.now.mono),
             Then::Quarantine => self.directory.quarantine_written(cx),
@@ -270,10 +285,14 @@ impl Parts {
         let purpose = shared.out.was_read(ticket);
         let cx = &mut shared.cx();
         match purpose {
-            Some(Purpose::Hints) => self.hints.scanned(cx, &page, more),
+            Some(Purpose::Hints) => {
+                shared.replica.index_hints(&page, more);
+                self.hints.scanned(&mut shared.cx(), &page, more);
+            }
             Some(Purpose::Trees) => {
+                let recovering = self.operations.recoveries().len();
                 self.sync
-                    .scanned(cx, &mut self.gc.candidates, ticket, &page, more);
+                    .scanned(cx, &mut self.gc.candidates, recovering, ticket, &page, more);
             }
             Some(Purpose::Inspection) => self.inspections.scanned(cx, ticket, &page, more),
             Some(Purpose::Listing) => self.listings.scanned(cx, ticket, page, more),
@@ -300,9 +319,9 @@ impl Parts {
             shared.cluster.catalogue.merge(&agreed);
             shared.cx().lease_stamps();
         }
+        let raised = self.directory.gave_up(&mut shared.cx(), &before, config);
+        self.refresh(shared, raised);
         let (operations, directory) = (&mut self.operations, &mut self.directory);
-        self.rebalance
-            .gave_up(&mut shared.cx(), operations, directory, &before, config);
         directory.rebuild_anew(&mut shared.cx(), &before);
         if shared.cx().must_rebuild() {
             // Its directory may lack pulled records, and hold records of other owners.
@@ -323,6 +342,15 @@ impl Parts {
         let (operations, directory) = (&mut self.operations, &mut self.directory);
         self.rebalance
             .carry_on(&mut shared.cx(), operations, directory);
+    }
+
+    /// The states that were read in these slots are outdated: drops their repairs, and makes the
+    /// operations read them again.
+    fn refresh(&mut self, shared: &mut Shared, slots: impl IntoIterator<Item = u8>) {
+        for slot in slots {
+            shared.repairs.forget(slot);
+            self.operations.refresh(&mut shared.cx(), slot);
+        }
     }
 
     /// Handles what one part of the node has to tell the others.
@@ -346,18 +374,16 @@ impl Parts {
                 shared.out.refuse_unacknowledged(QUARANTINING);
                 operations.forget_copies(shared.cluster.me);
                 for pull in operations.of_kind::<PullOp>() {
-                    operations.settle(&mut shared.cx(), pull, Flow::Over);
+                    operations.settle(pull, Flow::Over);
                 }
             }
             News::QuarantineEnded => {
                 self.sync = AntiEntropy::new(&shared.cluster);
                 self.gc.candidates = Queue::default();
                 self.hints.forget_all(now);
-                for slot in 0..=u8::MAX {
-                    operations.refresh(&mut shared.cx(), slot);
-                }
-                directory.update_lifecycle(&mut shared.cx());
-                directory.register_soon(&shared.cx());
+                self.refresh(shared, 0..=u8::MAX);
+                self.directory.update_lifecycle(&mut shared.cx());
+                self.directory.register_soon(&shared.cx());
                 self.rebalance.report_soon(now);
             }
         }
@@ -423,13 +449,6 @@ impl Parts {
         }
     }
 
-    const fn gc_facts(&self) -> Facts {
-        Facts {
-            accepted: self.directory.is_accepted(),
-            clean: self.rebalance.is_clean(),
-        }
-    }
-
     /// Begins or ends draining, and tells the members. True if this changed anything.
     pub(crate) fn set_drained(&mut self, shared: &mut Shared, on: bool) -> bool {
         let changed = shared.cluster.set_drained(on);
@@ -450,6 +469,7 @@ impl Parts {
             gc: &self.gc,
             directory: &self.directory,
             rebalance: &self.rebalance,
+            damage_totals: self.damage_totals,
             failed: self.failed,
         }
     }

@@ -22,10 +22,9 @@ mod held;
 mod hint_queries;
 mod hints;
 mod job;
-mod naming;
+pub(crate) mod naming;
 mod ownership;
 mod recent;
-mod recoveries;
 mod strong;
 mod vote;
 mod withdraw;
@@ -47,7 +46,6 @@ use self::{
     hints::HintIndex,
     job::{Entry, InFlight, Pending, Waits, next_ticket},
     recent::Recent,
-    recoveries::Recoveries,
 };
 use crate::{
     generations::{Generations, slot_of},
@@ -76,8 +74,6 @@ pub(crate) struct Replica {
     minter: Minter,
     /// The oldest write generation of a record that may be merged here.
     pub(crate) generations: Generations,
-    /// Damaged records that are being recovered from other replicas.
-    pub(crate) recoveries: Recoveries,
     lifecycle: Lifecycle,
     /// How many records were moved into the quarantine since the start.
     quarantined: u64,
@@ -113,7 +109,6 @@ impl Replica {
             minter: Minter::new(identity.uuid, identity.lease_start, identity.lease_end),
             identity,
             generations,
-            recoveries: Recoveries::default(),
             lifecycle: Lifecycle::Unregistered,
             quarantined: 0,
             counts: false,
@@ -144,10 +139,6 @@ impl Replica {
 
     pub(crate) const fn lifecycle(&self) -> Lifecycle {
         self.lifecycle
-    }
-
-    pub(crate) const fn set_lifecycle(&mut self, lifecycle: Lifecycle) {
-        self.lifecycle = lifecycle;
     }
 
     /// True during a quarantine: no record is read or merged.

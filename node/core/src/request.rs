@@ -8,6 +8,7 @@ pub(crate) mod local_scan;
 pub(crate) mod maintenance;
 pub(crate) mod read;
 pub(crate) mod recover;
+pub(crate) mod replicas;
 pub(crate) mod scan;
 pub(crate) mod serve;
 pub(crate) mod status;

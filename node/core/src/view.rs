@@ -27,7 +27,7 @@ use crate::{
     operation::Operations,
     rebalance::change::RingChange,
     replica::Address,
-    request::{local_scan::LocalScans, status},
+    request::{local_scan::LocalScans, recover::DamageTotals, status},
     sync::{
         anti_entropy::AntiEntropy,
         inspect::{INSPECTIONS_MAX, Inspections},
@@ -46,6 +46,7 @@ pub struct View<'a> {
     pub(crate) gc: &'a TombstoneGc,
     pub(crate) directory: &'a Directory,
     pub(crate) rebalance: &'a RingChange,
+    pub(crate) damage_totals: DamageTotals,
     pub(crate) failed: bool,
 }
 
@@ -168,7 +169,7 @@ impl<'a> View<'a> {
     /// Damaged records that were written anew since the start.
     #[must_use]
     pub fn mended(self) -> u64 {
-        self.shared.replica.recoveries.totals().1
+        self.damage_totals.mended
     }
 
     /// The state of replication between this node and each of its peers.
@@ -359,7 +360,7 @@ impl<'a> View<'a> {
             ("hint_inquiries", inquiries.0, inquiries.1),
             (
                 "recoveries",
-                self.shared.replica.recoveries.len(),
+                self.operations.recoveries().len(),
                 self.shared.cluster.limits.recoveries_max,
             ),
             (
@@ -379,7 +380,7 @@ impl<'a> View<'a> {
     /// This node's own status.
     #[must_use]
     pub fn status(self) -> NodeStatus {
-        let (corrupt, mended) = self.shared.replica.recoveries.totals();
+        let (corrupt, mended) = (self.damage_totals.found, self.damage_totals.mended);
         let (behind_keys, oldest) = self.sync.behind();
         NodeStatus {
             name: self.shared.cluster.name(self.shared.cluster.me),

@@ -1,7 +1,7 @@
 //! The facts that a node knows of its cluster: time, ring, buckets, members, and where they are.
 //!
 //! All parts of a node read the facts, and only `node.rs` changes them. Beside them are the
-//! estimates that every part may update: the clocks and latencies of peers.
+//! estimates of the clocks and latencies of peers, which `context` and `request` update.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

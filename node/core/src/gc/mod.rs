@@ -96,7 +96,6 @@ mod rules;
 mod voter;
 
 pub(crate) use self::{
-    fence::Facts,
     queue::{GcCandidate, WAITING_MAX},
     round::TombstoneGc,
     rules::is_due,

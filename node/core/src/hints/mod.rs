@@ -29,11 +29,11 @@ use crate::{
     cluster::Cluster,
     context::Cx,
     event::Event,
-    message::{BucketId, hint::HintTotals},
+    message::hint::HintTotals,
     notice::Outcome,
     outbox::Purpose,
     replica::{Address, OpKey, Replica, Sum},
-    storage::{Command, Found, Table, format},
+    storage::{Command, Found, Table},
 };
 
 /// Maximum and minimum number of hints in one batch.
@@ -259,27 +259,13 @@ impl Hints {
         cx.out.scan(Purpose::Hints, command);
     }
 
-    /// A page of hints has been read.
+    /// A page of hints has been read, and the replica has indexed it.
     pub(crate) fn scanned(&mut self, cx: &mut Cx<'_>, items: Found<'_>, more: bool) {
         self.is_scanning = false;
         let Ok(items) = items else {
             // The store may be able to read the page later: the next tick tries again.
             return;
         };
-        for (store_key, record) in items {
-            let Some((owner, token, bucket, key)) = format::parse_hint_key(store_key) else {
-                continue;
-            };
-            let address = Address {
-                token,
-                bucket: BucketId(bucket),
-                key: store_key.slice_ref(key),
-                hint_for: Some(NodeId::new(owner)),
-            };
-            let decoded = format::decode(bucket, key, record).ok();
-            let index = cx.replica.hints_mut();
-            index.found(&address, record.len(), decoded.as_ref());
-        }
         match items.last() {
             Some((last, _)) if more => {
                 let mut next = last.to_vec();
@@ -287,10 +273,7 @@ impl Hints {
                 self.next = next.into();
                 self.look_through(cx);
             }
-            Some(_) | None => {
-                cx.replica.hints_mut().completed();
-                self.next_tick = cx.now.mono;
-            }
+            Some(_) | None => self.next_tick = cx.now.mono,
         }
     }
 

@@ -1,8 +1,8 @@
 //! The state of this node's data directory: its registration with the members, the quarantine of
 //! its records, and its rebuild.
 //!
-//! The files beside this one act on it: `registration`, `readiness`, `quarantine` and `salvage`.
-//! The rebuild needs decisions of the members, so `rebalance::rebuilding` carries it out.
+//! The files beside this one act on it: `registration`, `readiness`, `generations`, `quarantine` and
+//! `salvage`. The rebuild needs decisions of the members, so `rebalance::rebuilding` carries it out.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -11,15 +11,26 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, NodeUuid, RingEpoch};
 
 use crate::{
+    context::Owned,
     identity::{Identity, table::IncarnationTable},
     lifecycle::rebuild::Rebuild,
     message::RpcId,
-    replica::Replica,
+    replica::{Replica, naming::DirectoryState},
     storage::{
         Table, Ticket, Write, format,
         quarantine::{self, Quarantined, Why},
     },
 };
+
+/// Proves that a change comes from `lifecycle`.
+pub(crate) struct Owner(());
+
+pub(super) const OWNER: Owner = Owner(());
+
+impl Owned for Replica {
+    type Owner = Owner;
+    type Edit<'a> = DirectoryState<'a>;
+}
 
 /// Whether this node's data directory may be used, and its way back if it may not.
 #[derive(Debug)]
@@ -27,6 +38,8 @@ pub(crate) struct Directory {
     pub(super) registration: Registration,
     pub(super) quarantine: Quarantine,
     pub(super) salvage: Salvage,
+    /// All write generations rise with the configuration of this epoch, which is being stored.
+    pub(super) raising: Option<RingEpoch>,
     pub(crate) rebuild: Rebuild,
 }
 
@@ -36,6 +49,7 @@ impl Directory {
             registration: Registration::new(identity, IncarnationTable::default(), now),
             quarantine: Quarantine::new(now),
             salvage: Salvage::new(),
+            raising: None,
             rebuild: Rebuild::default(),
         }
     }

@@ -1,7 +1,8 @@
 //! Whether this process may act for its node: the registration of its `identity` with the members,
-//! and what happens to the records of an outdated directory.
+//! its write generations, and what happens to the records of an outdated directory.
 
 pub(crate) mod directory;
+pub(crate) mod generations;
 pub(crate) mod quarantine;
 pub(crate) mod readiness;
 pub(crate) mod rebuild;

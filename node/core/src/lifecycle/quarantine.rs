@@ -25,7 +25,7 @@ use crate::{
     generations::META_GENERATIONS_KEY,
     identity::state::Lifecycle,
     lifecycle::{
-        directory::{Directory, NEVER, Step},
+        directory::{Directory, NEVER, OWNER, Step},
         rebuild::Rebuild,
     },
     message::{
@@ -53,7 +53,7 @@ impl Directory {
     /// Starts a quarantine: from now on, no record is read. Returns the write that must be durable
     /// before any record is moved. None if this node is the only voter: then its records are all
     /// there are.
-    pub(crate) fn begin_quarantine(&mut self, cx: &mut Cx<'_>, why: Why) -> Option<Write> {
+    pub(super) fn begin_quarantine(&mut self, cx: &mut Cx<'_>, why: Why) -> Option<Write> {
         let voters = &cx.cluster.config.voters;
         if voters.len() == 1 && voters[0].node == cx.cluster.me {
             return None;
@@ -62,7 +62,9 @@ impl Directory {
             self.quarantine.run = Some((why, Step::Beginning));
             self.quarantine.records = 0;
         }
-        cx.replica.set_lifecycle(Lifecycle::Quarantining);
+        cx.replica
+            .edit(OWNER)
+            .set_lifecycle(Lifecycle::Quarantining);
         self.rebuild = Rebuild::default();
         cx.out.tell_first(News::QuarantineBegan);
         self.quarantine.beginning()
@@ -76,11 +78,6 @@ impl Directory {
         } else {
             cx.out.persist(vec![quarantine::end()], Then::Nothing);
         }
-    }
-
-    /// The start of the quarantine is on disk: records may be moved once earlier work has ended.
-    pub(crate) fn begin_to_move(&mut self) {
-        self.quarantine.is_written();
     }
 
     /// A node that rejoins the ring quarantines the records it kept from its previous membership.
@@ -177,9 +174,9 @@ impl Directory {
         self.quarantine.records += writes.len() as u64 / 2;
         if then.is_none() {
             // No record of an earlier membership is left.
-            cx.replica.generations.come_back();
-            let generations = cx.replica.generations.to_bytes();
-            writes.push(Write::meta(META_GENERATIONS_KEY, generations));
+            let generations = cx.replica.edit(OWNER).generations();
+            generations.come_back();
+            writes.push(Write::meta(META_GENERATIONS_KEY, generations.to_bytes()));
             writes.push(quarantine::end());
             writes.push(trees::unseal());
         }
@@ -238,8 +235,10 @@ impl Directory {
         });
         // Some writes were still on their way to the disk when the quarantine began.
         cx.out.refuse_unacknowledged(QUARANTINING);
-        cx.replica.set_lifecycle(Lifecycle::Unregistered);
-        cx.replica.forget_all(cx.limits);
+        cx.replica
+            .edit(OWNER)
+            .set_lifecycle(Lifecycle::Unregistered);
+        cx.replica.edit(OWNER).forget_all(cx.limits);
         self.salvage.count_again();
         cx.out.tell_first(News::QuarantineEnded);
     }

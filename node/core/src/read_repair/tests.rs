@@ -33,7 +33,12 @@ fn repair(shared: &mut Shared, container: &Container, waiter: u64) -> Address {
     let bytes = format::encode(address.bucket.0, &address.key, &record);
     let what = (container, &bytes, 0);
     let waiter = Some(OpKey(waiter));
-    shared.cx().repair(&address, node(2), what, waiter);
+    let patience = shared.cx().patience(node(2));
+    let (cluster, out) = (&shared.cluster, &mut shared.out);
+    let to = (&address, node(2));
+    shared
+        .repairs
+        .start(cluster, out, to, what, (waiter, patience));
     address
 }
 
@@ -156,10 +161,12 @@ fn a_node_that_has_lost_the_key_is_not_sent_its_record_again() {
     shared.cluster.adopt(&Arc::new(without));
     pass(&mut shared, 1);
     let patience = shared.cx().patience(node(2));
-    let cx = shared.cx();
-    let known = cx
-        .repairs
-        .resend(cx.cluster, cx.out, (node(2), sent[0].0), patience);
+    let known = shared.repairs.resend(
+        &shared.cluster,
+        &mut shared.out,
+        (node(2), sent[0].0),
+        patience,
+    );
     assert!(known);
     assert_eq!(
         repairs(&mut shared),

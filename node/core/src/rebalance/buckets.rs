@@ -46,7 +46,7 @@ impl RingChange {
                 }
                 Err(error) => {
                     let flow = op.refuse(cx, error);
-                    operations.settle(cx, key, flow);
+                    operations.settle(key, flow);
                 }
             }
         }
@@ -101,7 +101,7 @@ impl RingChange {
             {
                 // A configuration is adopted once it is on disk, and its buckets with it.
                 let flow = op.stored_here(cx);
-                operations.settle(cx, key, flow);
+                operations.settle(key, flow);
             }
         }
         self.define_buckets(cx, operations, directory);

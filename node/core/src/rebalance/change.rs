@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, RingEpoch, Staged};
+use quorate_ring::{ClusterConfig, NodeId, Staged};
 
 use crate::{
     agreement::{Acceptor, Proposer},
@@ -42,8 +42,6 @@ pub(crate) struct RingChange {
     pub(super) reports: BTreeMap<NodeId, Progress>,
     /// Nodes outside the ring that have reported that they are empty.
     pub(super) empty_outside: BTreeSet<NodeId>,
-    /// All write generations rise with the configuration of this epoch, which is being stored.
-    pub(super) raising: Option<RingEpoch>,
     pub(super) stash: VecDeque<(NodeId, Message)>,
     /// Writes of peers that were in progress when a configuration was adopted: they may not be
     /// acknowledged. The number counts copies of the message, because each copy is answered.
@@ -86,7 +84,6 @@ impl RingChange {
             staged,
             reports: BTreeMap::new(),
             empty_outside: BTreeSet::new(),
-            raising: None,
             stash: VecDeque::new(),
             fenced: BTreeMap::new(),
             refused: Vec::new(),

@@ -19,8 +19,7 @@ use crate::{
     cluster::takes_part,
     context::Cx,
     event::Event,
-    generations::META_GENERATIONS_KEY,
-    lifecycle::directory::Directory,
+    lifecycle::{directory::Directory, generations::leaving},
     message::{Message, RpcId, hint::HintMessage, ring::RingMessage, strong::StrongMessage},
     operation::{Answer, Operations},
     outbox::Then,
@@ -29,7 +28,8 @@ use crate::{
         transfers::Rebalance,
     },
     replica::Address,
-    storage::{Write, quarantine::Why},
+    request::replicas::ask_again,
+    storage::Write,
     stored_ring::META_CONFIG_KEY,
 };
 
@@ -57,7 +57,7 @@ impl RingChange {
                 ballot,
                 vote,
             } => self.voted(cx, directory, from, epoch, ballot, vote),
-            RingMessage::ClusterConfig(bytes) => self.learn_bytes(cx, directory, &bytes),
+            RingMessage::ClusterConfig(bytes) => Self::learn_bytes(cx, directory, &bytes),
             RingMessage::Stale(bytes) => self.stale(cx, operations, directory, from, id, &bytes),
             RingMessage::Want => cx.send_config(from),
             RingMessage::Beat(progress) => self.beaten(cx, operations, directory, from, progress),
@@ -180,7 +180,7 @@ impl RingChange {
             if self.refused.len() < STASH_MAX {
                 self.refused.push((from, id));
             }
-            self.learn(cx, directory, Arc::new(config));
+            Self::learn(cx, directory, Arc::new(config));
             return;
         }
         if theirs < ours {
@@ -189,19 +189,14 @@ impl RingChange {
         ask_again(cx, operations, from, id);
     }
 
-    fn learn_bytes(&mut self, cx: &mut Cx<'_>, directory: &mut Directory, bytes: &Bytes) {
+    fn learn_bytes(cx: &mut Cx<'_>, directory: &mut Directory, bytes: &Bytes) {
         if let Ok(config) = ClusterConfig::from_bytes(bytes) {
-            self.learn(cx, directory, Arc::new(config));
+            Self::learn(cx, directory, Arc::new(config));
         }
     }
 
     /// Learns a configuration that was chosen, and adopts it once it is on disk.
-    pub(crate) fn learn(
-        &mut self,
-        cx: &mut Cx<'_>,
-        directory: &mut Directory,
-        config: Arc<ClusterConfig>,
-    ) {
+    pub(crate) fn learn(cx: &mut Cx<'_>, directory: &mut Directory, config: Arc<ClusterConfig>) {
         let ours = &cx.cluster.config;
         let known = cx.out.adopting().unwrap_or(ours);
         if config.ring.seed() != ours.ring.seed() {
@@ -228,34 +223,8 @@ impl RingChange {
             Write::meta(META_CONFIG_KEY, config.to_bytes().into()),
         ];
         writes.extend(leaving(cx, &config));
-        writes.extend(self.given_up(cx, directory, &config));
+        writes.extend(directory.given_up(cx, &config));
         cx.out.persist(writes, Then::Adopt(config));
-    }
-
-    /// The writes that go with a configuration that suspends a member; empty for any other.
-    ///
-    /// The suspended member no longer knows which write generations it has agreed to. So every
-    /// member raises all its generations to the first one of this epoch, and refuses records that
-    /// were read under earlier configurations. A member whose own records may be outdated does not
-    /// raise them. The suspended member quarantines what it has merged since.
-    pub(crate) fn given_up(
-        &mut self,
-        cx: &mut Cx<'_>,
-        directory: &mut Directory,
-        after: &ClusterConfig,
-    ) -> Vec<Write> {
-        let mut writes = Vec::new();
-        let own = gives_up(&cx.cluster.config, after, Some(cx.cluster.me));
-        let sure = directory.is_accepted() && !cx.replica.generations.is_away();
-        if own || (sure && gives_up(&cx.cluster.config, after, None)) {
-            let record = cx.replica.generations.plan_all(after.epoch);
-            writes.push(Write::meta(META_GENERATIONS_KEY, record));
-            self.raising = Some(after.epoch);
-        }
-        if own {
-            writes.extend(directory.begin_quarantine(cx, Why::Early));
-        }
-        writes
     }
 
     /// Handles a configuration that is in force from now on.
@@ -298,28 +267,6 @@ impl RingChange {
         self.next_beat = cx.now.mono;
     }
 
-    /// The writes from [`given_up`](Self::given_up) are on disk: raises the write generations, and
-    /// lets the suspended member move its records into quarantine.
-    pub(crate) fn gave_up(
-        &mut self,
-        cx: &mut Cx<'_>,
-        operations: &mut Operations,
-        directory: &mut Directory,
-        before: &ClusterConfig,
-        after: &ClusterConfig,
-    ) {
-        if gives_up(before, after, None)
-            && let Some(epoch) = self.raising.take()
-        {
-            for slot in cx.replica.generations.raise_all(epoch) {
-                operations.refresh(cx, slot);
-            }
-        }
-        if gives_up(before, after, Some(cx.cluster.me)) {
-            directory.begin_to_move();
-        }
-    }
-
     /// The messages of this node that were refused until this configuration was known here.
     pub(crate) fn take_refused(&mut self) -> Vec<(NodeId, RpcId)> {
         std::mem::take(&mut self.refused)
@@ -343,44 +290,4 @@ impl RingChange {
             && self.was_waiting(node, id)
             && cx.cluster.config.fences(Token::new(address.token))
     }
-}
-
-/// The write that goes with a configuration if this node leaves the ring with it. From then on,
-/// the node has no part in what the members agree on.
-pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
-    let me = cx.cluster.me;
-    let before = &cx.cluster.config;
-    // This node has missed configurations, and may have been out of the ring in the first of
-    // them.
-    let missed = after.phase == Phase::Moving
-        && before.epoch.get() + 1 < after.epoch.get()
-        && after
-            .old
-            .as_ref()
-            .is_some_and(|old| old.member(me).is_none());
-    let leaves = takes_part(before, me) && (missed || !takes_part(after, me));
-    let since = RingEpoch::new(before.epoch.get() + 1);
-    leaves.then(|| {
-        cx.replica.generations.leave(since);
-        Write::meta(META_GENERATIONS_KEY, cx.replica.generations.to_bytes())
-    })
-}
-
-pub(crate) fn ask_again(cx: &mut Cx<'_>, operations: &mut Operations, from: NodeId, id: RpcId) {
-    let patience = cx.patience(from);
-    let resent = cx.repairs.resend(cx.cluster, cx.out, (from, id), patience);
-    if !resent {
-        operations.answer(cx, from, id, Answer::Stale);
-    }
-}
-
-/// True if a configuration suspends `node`, or any member if `node` is none. The member may have been
-/// suspended before, and rebuilt in a configuration that this node has missed.
-fn gives_up(before: &ClusterConfig, after: &ClusterConfig, node: Option<NodeId>) -> bool {
-    let has_missed_some = before.epoch < after.base;
-    let mut voters = after.voters.iter().map(|voter| voter.node);
-    voters.any(|voter| {
-        let meant = node.is_none_or(|node| node == voter);
-        meant && after.suspends(voter) && (has_missed_some || !before.suspends(voter))
-    })
 }

@@ -8,14 +8,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
+use quorate_ring::{ClusterConfig, NodeId, Phase};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     cluster::{Cluster, takes_part},
     context::Cx,
-    generations::META_GENERATIONS_KEY,
-    lifecycle::directory::Directory,
+    lifecycle::{directory::Directory, generations},
     message::{
         RpcId,
         ring::{Progress, RingMessage},
@@ -24,7 +23,6 @@ use crate::{
     outbox::{Outbox, Then},
     rebalance::change::RingChange,
     replica::Replica,
-    storage::Write,
 };
 
 /// How often members report their progress to each other during a change.
@@ -106,12 +104,15 @@ impl RingChange {
     /// The progress of each member, this node included, as far as reported in this epoch.
     pub(crate) fn progresses(&self, cx: &Cx<'_>) -> BTreeMap<NodeId, Progress> {
         let mut all = self.reports.clone();
-        all.insert(cx.cluster.me, self.progress(cx.cluster, cx.replica, cx.out));
+        all.insert(
+            cx.cluster.me,
+            self.progress(cx.cluster, &cx.replica, cx.out),
+        );
         all
     }
 
     fn beat(&mut self, cx: &mut Cx<'_>) {
-        let progress = self.progress(cx.cluster, cx.replica, cx.out);
+        let progress = self.progress(cx.cluster, &cx.replica, cx.out);
         let news = self.rebalance.is_news(progress.clean, cx.now.mono);
         let busy = cx.cluster.config.phase != Phase::Stable || news;
         self.next_beat = cx.now.mono + if busy { BEAT } else { REST };
@@ -137,13 +138,13 @@ impl RingChange {
 
     /// Reports this node's progress to a peer that may not know it.
     pub(crate) fn tell(&mut self, cx: &mut Cx<'_>, node: NodeId) {
-        let progress = self.progress(cx.cluster, cx.replica, cx.out);
+        let progress = self.progress(cx.cluster, &cx.replica, cx.out);
         cx.send_ring(node, RpcId(0), RingMessage::Beat(progress));
     }
 
     /// Reports this node's progress to all others at once.
     pub(crate) fn tell_all(&mut self, cx: &mut Cx<'_>) {
-        let progress = self.progress(cx.cluster, cx.replica, cx.out);
+        let progress = self.progress(cx.cluster, &cx.replica, cx.out);
         let mut peers = cx.cluster.config.concerned();
         peers.extend(cx.cluster.pending_members.keys().copied());
         peers.retain(|node| *node != cx.cluster.me);
@@ -226,19 +227,7 @@ impl RingChange {
         let outside = !takes_part(&cx.cluster.config, cx.cluster.me);
         let holds = !self.rebalance.is_clean() || keeps_hints_outside(cx);
         if outside && cx.replica.generations.is_away() && !holds {
-            let left = cx.replica.generations.left_at();
-            cx.replica.generations.come_back();
-            let write = Write::meta(META_GENERATIONS_KEY, cx.replica.generations.to_bytes());
-            cx.out.persist(vec![write], Then::CameBack(left));
-        }
-    }
-
-    /// The disk was too full to store that this node is empty. The next report tries again: a node
-    /// that rejoins the ring with the old state on disk would quarantine its new records after a
-    /// restart.
-    pub(crate) fn not_come_back(cx: &mut Cx<'_>, left: RingEpoch) {
-        if !takes_part(&cx.cluster.config, cx.cluster.me) {
-            cx.replica.generations.leave(left);
+            generations::come_back(cx);
         }
     }
 

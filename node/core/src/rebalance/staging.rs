@@ -153,7 +153,7 @@ impl RingChange {
             StagedWaiter::Op(key) => {
                 if let Some(op) = operations.get::<StageOp>(key) {
                     let flow = op.stored_here(cx);
-                    operations.settle(cx, key, flow);
+                    operations.settle(key, flow);
                 }
             }
         }
@@ -272,7 +272,7 @@ impl RingChange {
             note: config.note.clone(),
         });
         self.forced_by = Some(origin);
-        self.learn(cx, directory, Arc::new(config));
+        Self::learn(cx, directory, Arc::new(config));
         Ok(())
     }
 

@@ -177,7 +177,7 @@ impl RingChange {
             Turn::Chosen(value) => {
                 if let Ok(config) = ClusterConfig::from_bytes(&value) {
                     spread(cx, &config);
-                    self.learn(cx, directory, Arc::new(config));
+                    Self::learn(cx, directory, Arc::new(config));
                 }
             }
         }

@@ -1,8 +1,9 @@
-//! Answers which hints this node holds or is about to write.
+//! Fills the index of hints, and answers which hints this node holds or is about to write.
 
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use quorate_ring::NodeId;
 
 use super::{
     Replica,
@@ -10,15 +11,37 @@ use super::{
     hints::{HintIndex, Owed},
     job::Waits,
 };
-use crate::message::BucketId;
+use crate::{
+    message::BucketId,
+    storage::{Found, format},
+};
 
 impl Replica {
     pub(crate) const fn hints(&self) -> &HintIndex {
         &self.hints
     }
 
-    pub(crate) const fn hints_mut(&mut self) -> &mut HintIndex {
-        &mut self.hints
+    /// Adds a page of stored hints to the index. The last page completes the index.
+    pub(crate) fn index_hints(&mut self, items: Found<'_>, more: bool) {
+        let Ok(items) = items else {
+            return;
+        };
+        for (store_key, record) in items {
+            let Some((owner, token, bucket, key)) = format::parse_hint_key(store_key) else {
+                continue;
+            };
+            let address = Address {
+                token,
+                bucket: BucketId(bucket),
+                key: store_key.slice_ref(key),
+                hint_for: Some(NodeId::new(owner)),
+            };
+            let decoded = format::decode(bucket, key, record).ok();
+            self.hints.found(&address, record.len(), decoded.as_ref());
+        }
+        if !more || items.is_empty() {
+            self.hints.completed();
+        }
     }
 
     /// True if this node holds or is about to write a hint whose token lies in the range. Also true

@@ -86,7 +86,7 @@ impl HintIndex {
     }
 
     /// Marks the index as complete: every stored hint was passed to [`found`](Self::found).
-    pub(crate) const fn completed(&mut self) {
+    pub(super) const fn completed(&mut self) {
         self.complete = true;
     }
 
@@ -135,7 +135,7 @@ impl HintIndex {
     }
 
     /// Adds a hint that a scan of the store found.
-    pub(crate) fn found(&mut self, address: &Address, bytes: usize, record: Option<&Record>) {
+    pub(super) fn found(&mut self, address: &Address, bytes: usize, record: Option<&Record>) {
         let owner = address.hint_for.unwrap_or(NodeId::new(0));
         let known = self.owners.get(&owner);
         if !known.is_some_and(|owed| owed.keys.contains_key(&address.object())) {

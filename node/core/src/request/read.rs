@@ -21,7 +21,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use self::known::Known;
-use super::version::version;
+use super::{replicas::OWNER, version::version};
 use crate::{
     cluster::{buckets::Bucket, show_key},
     context::{Cx, Origin},
@@ -249,7 +249,7 @@ impl ReadOp {
         };
         op.damage = cx.replica.damage(&op.address);
         op.own_suspect = op.is_recovery();
-        cx.peers.hedging.read();
+        cx.peers.edit(OWNER).hedging.read();
         if op.ask_first(cx) {
             cx.try_others(&op.address, &op.replicas);
             Ok(op)
@@ -341,7 +341,7 @@ impl ReadOp {
             cx.submit(self.key, &self.address, Job::Read);
             return;
         }
-        cx.peers.asks(node, sent);
+        cx.peers.edit(OWNER).asks(node, sent);
         let message = Message::Fetch {
             id: RpcId(self.key.0),
             epoch: cx.cluster.ring.epoch(),
@@ -484,7 +484,7 @@ impl ReadOp {
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.generation = cx.replica.generation(self.address.token);
         // A repair with the previous result does not make its replica a holder of the next one.
-        cx.repairs.stop_waiting(self.key);
+        cx.repairs.edit(OWNER).stop_waiting(self.key);
         self.outdated_repairs = self.own_repairs;
         self.asked.clear();
         self.phase = Phase::Gathering;

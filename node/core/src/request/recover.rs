@@ -16,16 +16,29 @@ use crate::{
 /// How long all other replicas have to answer.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+/// Counts damaged records since the start.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DamageTotals {
+    pub(crate) found: u64,
+    /// Unreadable records that were written anew.
+    pub(crate) mended: u64,
+}
+
 /// Handles a record that was found damaged: reads it from all other replicas, unless that is in
 /// progress. A damaged hint is lost; its owner gets the data from the other replicas.
-pub(crate) fn recover(cx: &mut Cx<'_>, operations: &mut Operations, damage: &Damage) {
+pub(crate) fn recover(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    totals: &mut DamageTotals,
+    damage: &Damage,
+) {
     let address = damage.address();
     let is_hint = address.is_hint();
-    if !is_hint && cx.replica.recoveries.contains(address) {
+    if !is_hint && operations.recoveries().contains_key(address) {
         return;
     }
     if is_hint || matches!(damage, Damage::Unreadable(_)) {
-        cx.replica.recoveries.found();
+        totals.found += 1;
         cx.out.event(Event::CorruptRecord {
             bucket: address.bucket,
             key: address.key.clone(),
@@ -34,23 +47,21 @@ pub(crate) fn recover(cx: &mut Cx<'_>, operations: &mut Operations, damage: &Dam
     // Beyond the maximum, the next access to the key tries again.
     if is_hint
         || cx.cluster.catalogue.replicas(address.bucket).is_none()
-        || cx.limits.recoveries_max <= cx.replica.recoveries.len()
+        || cx.limits.recoveries_max <= operations.recoveries().len()
     {
         return;
     }
     let key = cx.out.op_key();
     if cx.cluster.catalogue.strong(address.bucket).is_some() {
         if let Some(op) = RecoveryOp::start(cx, key, address.clone()) {
-            cx.replica.recoveries.begin(address.clone(), key);
-            operations.run(key, op);
+            operations.run_recovery(address.clone(), key, op);
         }
         return;
     }
     let deadline = cx.now.mono + PATIENCE;
     let place = (address.clone(), cx.cluster.owners(address));
     if let Some(op) = ReadOp::recovery(cx, key, place, deadline) {
-        cx.replica.recoveries.begin(address.clone(), key);
-        operations.run(key, op);
+        operations.run_recovery(address.clone(), key, op);
     }
 }
 

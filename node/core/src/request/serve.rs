@@ -9,6 +9,7 @@ use crate::{
     message::{BucketId, Class, Message, RpcId, Verdict},
     operation::{Answer, Operations},
     replica::{Address, Caller, Done, Job, Merge, Refusal, fetched},
+    request::replicas::OWNER,
     storage::format,
 };
 
@@ -139,7 +140,7 @@ pub(crate) fn answered(
         accepted,
     } = message
     {
-        cx.peers.tried(from, id, cx.now.mono);
+        cx.peers.edit(OWNER).tried(from, id, cx.now.mono);
         let answer = Answer::Fetched {
             state,
             suspect,

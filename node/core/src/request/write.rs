@@ -30,6 +30,7 @@ use quorate_ring::NodeId;
 use super::{
     forward::{ForwardOp, Route},
     read::{Fallbacks, Quorum, ReadOp},
+    replicas::OWNER,
     version::version,
 };
 use crate::{
@@ -670,7 +671,9 @@ impl Operation for WriteOp {
         match verdict {
             Verdict::Durable | Verdict::Stored => {
                 if let Some(copy) = self.waiting.remove(&from) {
-                    cx.peers.answered(from, cx.now.mono.since(copy.sent));
+                    cx.peers
+                        .edit(OWNER)
+                        .answered(from, cx.now.mono.since(copy.sent));
                     self.count(from, verdict == Verdict::Durable);
                 }
             }
@@ -713,7 +716,7 @@ impl Operation for WriteOp {
             let patience = cx.patience(node);
             if let Some(copy) = self.waiting.get_mut(&node) {
                 if copy.refusals == 0 {
-                    cx.peers.silent(node, now.since(copy.sent));
+                    cx.peers.edit(OWNER).silent(node, now.since(copy.sent));
                 } else if self.plan.sloppy {
                     // It has refused the copy before. If it is silent now, it may be down.
                     copy.given_up = Some(now + patience);

@@ -148,14 +148,14 @@ impl Scrub {
         self.close(cx);
     }
 
-    /// Reads a few damaged records again, if it is time.
-    pub(crate) fn step(&mut self, cx: &mut Cx<'_>) {
+    /// Reads a few damaged records again, if it is time. `recovering` records are being recovered.
+    pub(crate) fn step(&mut self, cx: &mut Cx<'_>, recovering: usize) {
         if self.due.is_empty() || cx.now.mono < self.rests {
             return;
         }
         self.rests = cx.now.mono + LOOK_AGAIN;
         while self.looking < LOOKS_MAX
-            && cx.replica.recoveries.len() + self.looking < cx.limits.recoveries_max
+            && recovering + self.looking < cx.limits.recoveries_max
             && let Some(address) = self.due.pop_front()
         {
             self.looking += 1;

@@ -16,6 +16,7 @@ use super::{Asked, Fallbacks, Phase, ReadOp};
 use crate::{
     context::Cx,
     operation::{Flow, Operation as _},
+    request::replicas::OWNER,
 };
 
 impl ReadOp {
@@ -69,10 +70,10 @@ impl ReadOp {
         }
         for node in slow {
             if node != cx.cluster.me {
-                cx.peers.took_long(node, cx.limits);
+                cx.peers.edit(OWNER).took_long(node, cx.limits);
             }
             if let Some(another) = self.next(cx)
-                && cx.peers.hedging.may()
+                && cx.peers.edit(OWNER).hedging.may()
             {
                 self.ask(cx, another, !self.has_full());
             }
@@ -83,7 +84,7 @@ impl ReadOp {
         let now = cx.now.mono;
         for (node, asked) in &self.asked {
             if let Asked::Waiting { sent, .. } = asked {
-                cx.peers.silent(*node, now.since(*sent));
+                cx.peers.edit(OWNER).silent(*node, now.since(*sent));
             }
         }
         if !self.ask_another(cx) {
@@ -153,9 +154,9 @@ impl ReadOp {
     pub(super) fn answered(&self, cx: &mut Cx<'_>, node: NodeId) {
         if let Some(Asked::Waiting { sent, hedge, .. }) = self.asked.get(&node) {
             let elapsed = cx.now.mono.since(*sent);
-            cx.peers.answered(node, elapsed);
+            cx.peers.edit(OWNER).answered(node, elapsed);
             if hedge.is_some() {
-                cx.peers.was_quick(node, elapsed, cx.limits);
+                cx.peers.edit(OWNER).was_quick(node, elapsed, cx.limits);
             }
         }
     }

@@ -117,7 +117,7 @@ pub(crate) fn begin_write(
     {
         op.join(ask);
         let flow = crate::operation::Operation::wait(op);
-        operations.settle(cx, key, flow);
+        operations.settle(key, flow);
         return Ok(());
     }
     let key = cx.out.op_key();

@@ -26,7 +26,10 @@ use crate::{
     notice::Notice,
     operation::{Answer, Flow, Operation, Spawned},
     replica::{Address, Done, Held, Job, OpKey, Stored},
-    request::forward::{ForwardOp, Route},
+    request::{
+        forward::{ForwardOp, Route},
+        replicas::OWNER,
+    },
     storage::format,
     versions::{Container, strong::Ballot},
 };
@@ -152,7 +155,7 @@ impl StrongReadOp {
         if node == cx.cluster.me {
             return cx.submit(self.key, &self.address, Job::Read);
         }
-        cx.peers.asks(node, cx.now.mono);
+        cx.peers.edit(OWNER).asks(node, cx.now.mono);
         let Address {
             token, bucket, key, ..
         } = self.address.clone();
@@ -367,7 +370,7 @@ impl Operation for StrongReadOp {
             Answer::Other(message) => return self.repaired(cx, from, &message),
             Answer::Replicated(_) | Answer::Forwarded(_) => return self.wait(),
         };
-        cx.peers.answered(from, self.wait);
+        cx.peers.edit(OWNER).answered(from, self.wait);
         match state {
             ReplicaState::Absent => self.took(cx, from, nothing(accepted)),
             ReplicaState::Present(bytes) => {

@@ -152,11 +152,14 @@ impl AntiEntropy {
             .retain(|_, session| !layout.domain((session.peer, session.n)).is_empty());
     }
 
+    /// When the next tick is due.
+    pub(crate) const fn ticks_at(&self) -> Instant {
+        self.next_tick
+    }
+
     fn tick(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         self.next_tick = now + TICK;
-        cx.governor
-            .tick(now, cx.load().requests, cx.limits.requests_max);
         self.refresh(cx);
         self.forest.learn(&cx.cluster.catalogue);
         self.save(cx);
@@ -199,7 +202,7 @@ impl AntiEntropy {
         if now < self.next_save {
             return;
         }
-        let writes = self.forest.save(cx.replica).unwrap_or_default();
+        let writes = self.forest.save(&cx.replica).unwrap_or_default();
         if writes.len() < BATCH_LEAVES {
             self.next_save = now + SAVE_PAUSE;
         }
@@ -424,6 +427,7 @@ impl AntiEntropy {
         &mut self,
         cx: &mut Cx<'_>,
         candidates: &mut Queue,
+        recovering: usize,
         ticket: Ticket,
         items: Found<'_>,
         more: bool,
@@ -437,7 +441,7 @@ impl AntiEntropy {
         let bytes = sizes.sum();
         let records = items.as_ref().map_or(0, Vec::len);
         self.scrub.page(records, bytes, progress.damaged);
-        self.scrub.step(cx);
+        self.scrub.step(cx, recovering);
         self.expiry.found(cx, progress.mortal);
         self.removed += progress.dropped.len() as u64;
         for address in progress.dropped {
@@ -484,7 +488,7 @@ impl AntiEntropy {
     /// A write is about to go to the store. The sum of its leaf is stored in the same batch.
     pub(crate) fn writing(&mut self, cx: &Cx<'_>, ticket: Ticket, writes: &mut Vec<Write>) {
         let catalogue = &cx.cluster.catalogue;
-        self.forest.writing(ticket, writes, cx.replica, catalogue);
+        self.forest.writing(ticket, writes, &cx.replica, catalogue);
     }
 
     /// A batch of the stored trees is on disk, or was refused.
@@ -559,6 +563,7 @@ impl AntiEntropy {
         &mut self,
         cx: &mut Cx<'_>,
         candidates: &mut Queue,
+        recovering: usize,
         ticket: Ticket,
         items: Found<'_>,
         more: bool,
@@ -571,7 +576,7 @@ impl AntiEntropy {
             return;
         }
         if self.forest.is_waiting_for(ticket) {
-            return self.scanned_own(cx, candidates, ticket, items, more);
+            return self.scanned_own(cx, candidates, recovering, ticket, items, more);
         }
         let mut trees = Trees {
             forest: &mut self.forest,
@@ -612,14 +617,14 @@ impl AntiEntropy {
         }
     }
 
-    /// Time has passed; early calls change nothing.
-    pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>) {
+    /// Time has passed; early calls change nothing. `recovering` damaged records are being recovered.
+    pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>, recovering: usize) {
         let now = cx.now.mono;
         if self.next_tick <= now {
             self.tick(cx);
         }
         self.expiry.step(cx);
-        self.scrub.step(cx);
+        self.scrub.step(cx, recovering);
         self.scan(cx);
         let due = |session: &&Session| session.wake().is_some_and(|wake| wake <= now);
         let due: Vec<u64> = self

@@ -1,0 +1,83 @@
+//! Owns what all requests share about other replicas: their latencies, the budget for hedges, and
+//! the repairs in progress.
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+
+use crate::{
+    cluster::Nodes,
+    cluster::peers::Peers,
+    context::{Cx, Owned},
+    message::{Class, Message, RpcId},
+    operation::{Answer, Operations},
+    read_repair::Repairs,
+    replica::{Address, OpKey},
+    versions::Container,
+};
+
+/// Proves that a change comes from `request`.
+pub(crate) struct Owner(());
+
+pub(super) const OWNER: Owner = Owner(());
+
+impl Owned for Peers {
+    type Owner = Owner;
+    type Edit<'a> = &'a mut Self;
+}
+
+impl Owned for Repairs {
+    type Owner = Owner;
+    type Edit<'a> = &'a mut Self;
+}
+
+impl Cx<'_> {
+    /// Brings one replica up to date. The waiter is notified of the outcome.
+    pub(super) fn repair(
+        &mut self,
+        address: &Address,
+        replica: NodeId,
+        what: (&Container, &Bytes, u64),
+        waiter: Option<OpKey>,
+    ) {
+        let patience = self.patience(replica);
+        self.repairs.edit(OWNER).start(
+            self.cluster,
+            self.out,
+            (address, replica),
+            what,
+            (waiter, patience),
+        );
+    }
+
+    /// Reads from a replica that gets no other reads, to measure its latency again. Skips nodes
+    /// that are down.
+    pub(super) fn try_others(&mut self, address: &Address, replicas: &[NodeId]) {
+        let now = self.now.mono;
+        let up = |node: &NodeId| *node != self.cluster.me && self.cluster.is_up(*node);
+        let up: Nodes = replicas.iter().copied().filter(up).collect();
+        let Some(node) = self.peers.due(&up, now) else {
+            return;
+        };
+        let rpc = RpcId(self.out.op_key().0);
+        self.peers.edit(OWNER).tries(node, rpc, now);
+        let message = Message::Fetch {
+            id: rpc,
+            epoch: self.cluster.ring.epoch(),
+            bucket: address.bucket,
+            token: address.token,
+            key: address.key.clone(),
+            full_max: Some(0),
+        };
+        self.out.send(node, Class::Data, message);
+    }
+}
+
+/// Repeats a repair or a question that a peer has refused under another ring.
+pub(crate) fn ask_again(cx: &mut Cx<'_>, operations: &mut Operations, from: NodeId, id: RpcId) {
+    let patience = cx.patience(from);
+    let repairs = cx.repairs.edit(OWNER);
+    let resent = repairs.resend(cx.cluster, cx.out, (from, id), patience);
+    if !resent {
+        operations.answer(cx, from, id, Answer::Stale);
+    }
+}
