@@ -123,6 +123,30 @@ async fn of_several_addresses_the_one_that_answers_is_used() {
 }
 
 #[tokio::test]
+async fn packets_grow_to_what_the_path_carries() {
+    let authority = Authority::new();
+    let (server, address) = server(&authority.credentials(CLUSTER, Role::Node, "n1"));
+    let client = authority.credentials(CLUSTER, Role::Read, "me");
+    let config = client.client_config(Alpn::Client, None).unwrap();
+    let endpoint = transport::dialler().unwrap();
+    let dial = transport::connect_any(&endpoint, &config, [address]);
+    let accept = async { server.accept().await.unwrap().await.unwrap() };
+    let (dialled, accepted) = tokio::join!(dial, accept);
+    let both = [dialled.unwrap().unwrap(), accepted];
+    let is_large = |connection: &quinn::Connection| {
+        transport::PACKET_BYTES_MAX - 100 < connection.stats().path.current_mtu
+    };
+    // The limit only ends a test that hangs.
+    for _ in 0..6_000 {
+        if both.iter().all(is_large) {
+            return;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    panic!("{:?}", both.map(|connection| connection.stats().path));
+}
+
+#[tokio::test]
 async fn a_certificate_of_another_authority_is_refused_by_both_sides() {
     let (ours, theirs) = (Authority::new(), Authority::new());
     let node = ours.credentials(CLUSTER, Role::Node, "n1");
