@@ -26,6 +26,18 @@ fn rounds() -> u64 {
     given.map_or(1, |given| given.parse().expect("a number of rounds"))
 }
 
+/// A cluster with few partitions. Transfers yield to the load, so with 256 each test takes minutes.
+fn cluster() -> Cluster {
+    let cluster = Cluster::of(NODES);
+    for partitions in [128, 64, 32] {
+        cluster.ok(&format!("ring stage resize {partitions}"));
+        let plan = cluster.ok("ring plan");
+        cluster.ok(&format!("ring commit {}", plan["digest"].as_str().unwrap()));
+        cluster.ok("ring wait --timeout 4m");
+    }
+    cluster
+}
+
 /// Two different nodes.
 fn pair(rng: &mut Pcg64Mcg) -> [usize; 2] {
     let first = rng.random_range(0..NODES);
@@ -106,7 +118,7 @@ fn converged(cluster: &Cluster) {
 #[test]
 fn members_that_join_and_leave_under_load_fail_no_request_and_lose_nothing() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let cluster = Cluster::of(NODES);
+    let cluster = cluster();
     let runs = under_load(&cluster, || {
         for round in 0..rounds() {
             let pair = pair(&mut Pcg64Mcg::seed_from_u64(round));
@@ -131,7 +143,7 @@ fn members_that_join_and_leave_under_load_fail_no_request_and_lose_nothing() {
 #[test]
 fn members_that_are_killed_while_they_join_and_leave_lose_nothing() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let cluster = Cluster::of(NODES);
+    let cluster = cluster();
     let runs = under_load(&cluster, || {
         for round in 0..rounds() {
             let mut rng = Pcg64Mcg::seed_from_u64(1_000 + round);
