@@ -92,6 +92,15 @@ impl FromStr for Sizes {
     }
 }
 
+impl std::fmt::Display for Sizes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match *self {
+            Self { min, max } if min == max => write!(f, "{min}"),
+            Self { min, max } => write!(f, "{min}..{max}"),
+        }
+    }
+}
+
 /// One run.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Run {

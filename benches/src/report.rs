@@ -282,7 +282,7 @@ impl Report {
                 run.workload.name(),
                 run.clients,
                 run.records,
-                run.value_bytes.min,
+                run.value_bytes,
                 run.dist(),
                 self.seconds
             ),

@@ -51,6 +51,8 @@ const LINES_KIB: usize = 64 << 10;
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// The same for a line of an export. It has all siblings, and JSON needs up to six bytes for one.
 const RECORD_LINE_BYTES_MAX: usize = 6 * ANSWER_BYTES_MAX;
+/// How to finish an import that has stopped.
+const RESUME: &str = "import the same lines again. Until then, some keys may lack siblings";
 
 /// Write every line of a file. A line replaces what its key has, and earlier lines with that key.
 ///
@@ -148,7 +150,7 @@ impl Import {
                 tally.clone(),
             )
         });
-        let stuck = stuck_on_full_disks(client, &tally, "import the same lines again");
+        let stuck = stuck_on_full_disks(client, &tally, RESUME);
         let worked = tokio::select! {
             biased;
             worked = self.work(workers, lines, &tally) => worked,

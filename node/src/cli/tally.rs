@@ -133,9 +133,37 @@ impl<'a> Tries<'a> {
         if self.patience.is_some_and(|patience| patience < spent) {
             return Err(failure);
         }
-        self.tally.set_trouble(Some(failure.message));
+        self.tally
+            .set_trouble(Some(without_advice(&failure.message).to_owned()));
         sleep(self.pause).await;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
         Ok(())
+    }
+}
+
+/// An error without the advice for single requests: a long command repeats them by itself, and has
+/// no options for their quorums or ids.
+fn without_advice(message: &str) -> &str {
+    match message.rsplit_once(". ") {
+        Some((cause, last)) if last.contains("with --") || last.starts_with("Retry") => cause,
+        Some(_) | None => message,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cause_of_an_error_stays_and_advice_that_cannot_be_followed_goes() {
+        for advice in [
+            "Start them, or ask for fewer with --r",
+            "Retry with the same operation id",
+        ] {
+            let message = format!("n2 is down. {advice}");
+            assert_eq!(without_advice(&message), "n2 is down");
+        }
+        let message = "key \"a. b\" is damaged";
+        assert_eq!(without_advice(message), message);
     }
 }

@@ -128,11 +128,15 @@ impl Restore {
         self.report(&sum, &rows, began, out)
     }
 
+    /// How to finish a restore that has left keys out.
+    fn resume(&self) -> String {
+        let option = if self.replace { "--replace" } else { "--merge" };
+        format!("repeat the restore with {option}. Until then, some keys may lack siblings")
+    }
+
     /// Returns if full disks have stopped the restore of all `keys`.
     async fn stuck(&self, client: &Client, tally: &Tally, keys: u64) -> Failure {
-        let option = if self.replace { "--replace" } else { "--merge" };
-        let resume = format!("repeat the restore with {option}");
-        let mut failure = stuck_on_full_disks(client, tally, &resume).await;
+        let mut failure = stuck_on_full_disks(client, tally, &self.resume()).await;
         let done = tally.done_count();
         failure.message = format!("{failure}; {done} of {keys} keys were done before");
         failure
@@ -351,6 +355,9 @@ impl Restore {
                     let more = counts.failed.len() - FAILURES_TOLD;
                     lines.push(format!("not restored: {more} more keys of {name}"));
                 }
+            }
+            if failed != 0 && !self.dry_run {
+                lines.push(format!("Remove the cause; then {}", self.resume()));
             }
             lines.extend(sum.lines());
             let kept: u64 = rows.iter().map(|(_, counts)| counts.kept).sum();
