@@ -129,7 +129,7 @@ async fn packets_grow_to_what_the_path_carries() {
     let client = authority.credentials(CLUSTER, Role::Read, "me");
     let config = client.client_config(Alpn::Client, None).unwrap();
     let endpoint = transport::dialler().unwrap();
-    let dial = transport::connect_any(&endpoint, &config, [address]);
+    let dial = transport::connect_any(&endpoint, &config, std::iter::once(address));
     let accept = async { server.accept().await.unwrap().await.unwrap() };
     let (dialled, accepted) = tokio::join!(dial, accept);
     let both = [dialled.unwrap().unwrap(), accepted];
