@@ -109,8 +109,12 @@ struct Call<'a> {
 pub(crate) async fn run(pool: &Arc<Pool>, operation: Operation) -> Result<Response, ErrorBody> {
     let deadline = Instant::now() + operation.timeout;
     let cost = cost_kib(bytes_of(&operation.request));
+    let room = match pool.operations.try_acquire_many(cost) {
+        Ok(room) => Ok(Ok(room)),
+        Err(_) => Box::pin(timeout_at(deadline, pool.operations.acquire_many(cost))).await,
+    };
     // The semaphore is never closed, and its total covers the cost of any operation.
-    let Ok(Ok(_room)) = timeout_at(deadline, pool.operations.acquire_many(cost)).await else {
+    let Ok(Ok(_room)) = room else {
         let message = "this client has too many unfinished operations";
         return Err(ErrorBody::overloaded("client_operations", message));
     };
@@ -196,6 +200,7 @@ impl Call<'_> {
     fn next_link(&self) -> Option<Arc<Link>> {
         let preference = match (self.pool.routing, self.effect) {
             (Routing::Random, _) => Preference::Any,
+            (Routing::Replica, Effect::Read) if is_quick(&self.request) => Preference::Batched,
             (Routing::Replica, Effect::Read) => Preference::Soonest,
             (Routing::Replica, Effect::Idempotent | Effect::Once) => Preference::First,
         };
@@ -275,7 +280,8 @@ impl Call<'_> {
     async fn attempt(&mut self, link: &Arc<Link>) -> Try {
         let lane = match link.lane() {
             Some(lane) => lane,
-            None => match self.dial(link).await {
+            // Boxed: the state of a handshake would make the future of every operation large.
+            None => match Box::pin(self.dial(link)).await {
                 Ok(lane) => lane,
                 Err(ended) => return ended,
             },

@@ -19,12 +19,14 @@ use bytes::{Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::{
     sync::{Notify, oneshot},
+    task::yield_now,
     time::Instant,
 };
 use tokio_util::task::TaskTracker;
 
 use crate::{
     pending::Pending,
+    routing::BATCH_MAX,
     transport::close,
     wire::{
         EncodeError, Frame, FrameReader, Request,
@@ -40,6 +42,9 @@ const REQUESTS_MAX: usize = 16_384;
 
 /// Chunks read from the stream at once.
 const READ_CHUNKS: usize = 32;
+/// Most groups in which the answers of one read are handed out. In a busy program, each group waits
+/// for other tasks.
+const GROUPS_MAX: usize = 4;
 /// If answers are due, and the node is silent for this time, it is sent a small request.
 const QUIET: Duration = Duration::from_millis(200);
 /// The node counts as dead after this silence. Even a busy node's transport acknowledges the
@@ -60,6 +65,8 @@ pub(crate) enum SendError {
 #[derive(Debug)]
 struct Shared {
     out: BytesMut,
+    /// The number of requests in `out`.
+    unsent: usize,
     pending: Pending<oneshot::Sender<Frame>>,
     closed: bool,
     heard: Heard,
@@ -99,6 +106,7 @@ impl Lane {
             node,
             shared: Mutex::new(Shared {
                 out: BytesMut::new(),
+                unsent: 0,
                 pending: Pending::new(),
                 closed: false,
                 heard: Heard {
@@ -123,6 +131,12 @@ impl Lane {
         self.lock().closed
     }
 
+    /// The number of requests that the next write will send. `None` if the lane is closed.
+    pub(crate) fn unsent(&self) -> Option<usize> {
+        let shared = self.lock();
+        (!shared.closed).then_some(shared.unsent)
+    }
+
     /// Queues a request, which is then sent unless the connection is lost.
     pub(crate) fn send(self: &Arc<Self>, request: &Request) -> Result<Waiting, SendError> {
         let (sender, receiver) = oneshot::channel();
@@ -143,6 +157,7 @@ impl Lane {
                 shared.pending.take(id);
                 return Err(SendError::Encode(error));
             }
+            shared.unsent += 1;
             (id, first)
         };
         if first {
@@ -231,6 +246,7 @@ impl Lane {
                 if shared.closed {
                     return;
                 }
+                shared.unsent = 0;
                 shared.out.split().freeze()
             };
             if let Err(error) = send.write_chunk(out).await {
@@ -261,7 +277,7 @@ impl Lane {
                     }
                 }
             }
-            self.hand_out(&mut frames, &told_ring);
+            hand_out(self.takers(&mut frames, &told_ring)).await;
             match receive.read_chunks(&mut chunks).await {
                 Ok(Some(count)) => {
                     let full = chunks.iter_mut().take(count);
@@ -277,26 +293,37 @@ impl Lane {
         self.close(code);
     }
 
-    fn hand_out(&self, frames: &mut Vec<Frame>, told_ring: impl Fn(&str, &[u8])) {
-        if frames.is_empty() {
-            return;
-        }
+    /// Finds the caller that waits for each answer.
+    fn takers(&self, frames: &mut Vec<Frame>, told_ring: impl Fn(&str, &[u8])) -> Vec<Answer> {
         // Frames with id zero answer no request: the node sends them unasked.
         let told = frames.extract_if(.., |frame| frame.id == 0);
         for frame in told.filter(|frame| frame.kind == kind::RING_IS) {
             told_ring(&self.node, &frame.body);
         }
-        let takers: Vec<_> = {
-            let mut shared = self.lock();
-            frames
-                .drain(..)
-                .filter_map(|frame| Some((shared.pending.take(frame.id)?, frame)))
-                .collect()
-        };
-        for (taker, frame) in takers {
-            // The caller may just have given up, so the answer may be lost.
-            drop(taker.send(frame));
+        let mut shared = self.lock();
+        frames
+            .drain(..)
+            .filter_map(|frame| Some((shared.pending.take(frame.id)?, frame)))
+            .collect()
+    }
+}
+
+/// An answer, and the caller that waits for it.
+type Answer = (oneshot::Sender<Frame>, Frame);
+
+/// Wakes the callers. After each group of gets, their next requests may leave: the nodes then work
+/// while this client handles the other answers. Writes gain nothing, since they wait for disks.
+async fn hand_out(answers: Vec<Answer>) {
+    let group = BATCH_MAX.max(answers.len().div_ceil(GROUPS_MAX));
+    let mut gets = 0;
+    for (taker, frame) in answers {
+        if gets == group {
+            yield_now().await;
+            gets = 0;
         }
+        gets += usize::from(frame.kind == kind::GOT);
+        // The caller may just have given up, so the answer may be lost.
+        drop(taker.send(frame));
     }
 }
 
@@ -323,5 +350,48 @@ impl Drop for Waiting {
         if !self.answered {
             self.lane.cancel(self.id);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        pin::pin,
+        task::{Context, Waker},
+    };
+
+    use super::*;
+
+    /// How many of these answers are handed out together, between the turns of other tasks.
+    fn groups(kind: u16, count: usize) -> Vec<usize> {
+        let frame = Frame {
+            kind,
+            flags: 0,
+            id: 1,
+            body: Bytes::new(),
+        };
+        let (takers, mut callers): (Vec<_>, Vec<_>) =
+            (0..count).map(|_| oneshot::channel()).unzip();
+        let answers = takers.into_iter().map(|taker| (taker, frame.clone()));
+        let mut handing = pin!(hand_out(answers.collect()));
+        let mut groups = Vec::new();
+        loop {
+            let state = handing
+                .as_mut()
+                .poll(&mut Context::from_waker(Waker::noop()));
+            let answered = callers.extract_if(.., |caller| caller.try_recv().is_ok());
+            groups.push(answered.count());
+            if state.is_ready() {
+                return groups;
+            }
+        }
+    }
+
+    #[test]
+    fn answers_to_gets_are_handed_out_in_a_few_groups() {
+        assert_eq!(groups(kind::GOT, BATCH_MAX), [BATCH_MAX]);
+        assert_eq!(groups(kind::GOT, BATCH_MAX + 1), [BATCH_MAX, 1]);
+        assert_eq!(groups(kind::GOT, 1_000), [250; GROUPS_MAX]);
+        assert_eq!(groups(kind::WRITTEN, 1_000), [1_000]);
     }
 }

@@ -45,7 +45,7 @@ impl Latency {
         let Some(at) = self.at else {
             return Duration::ZERO;
         };
-        let halves = now.duration_since(at).as_millis() / HALF_LIFE.as_millis();
+        let halves = now.duration_since(at).as_secs() / HALF_LIFE.as_secs();
         let halves = u32::try_from(halves).unwrap_or(u32::MAX);
         Duration::from_micros(self.mean_us.checked_shr(halves).unwrap_or(0))
     }

@@ -44,6 +44,8 @@ struct Record {
     in_flight: usize,
     /// The time of the last answer, or of the first request after all others had been answered.
     heard: Option<Instant>,
+    /// Until this time the node is avoided, because it is draining.
+    drains: Option<Instant>,
 }
 
 impl Record {
@@ -66,8 +68,6 @@ pub(crate) struct Link {
     tries: Mutex<Tries>,
     wanted: AtomicBool,
     record: Mutex<Record>,
-    /// Until this time the node is avoided, because it is draining.
-    drains: Mutex<Option<Instant>>,
 }
 
 impl Link {
@@ -83,7 +83,6 @@ impl Link {
             }),
             wanted: AtomicBool::new(false),
             record: Mutex::default(),
-            drains: Mutex::new(None),
         }
     }
 
@@ -128,29 +127,27 @@ impl Link {
 
     /// The state of the node for routing. Also requests a connection if there is none.
     pub(crate) fn candidate(&self, replica: bool, now: Instant) -> Candidate {
-        let health = self.health();
+        let unsent = self.lane.load().as_ref().and_then(|lane| lane.unsent());
         let record = self.record();
+        let health = if record.drains.is_some_and(|until| now < until) {
+            Health::Down
+        } else if unsent.is_some() {
+            Health::Up
+        } else {
+            self.want_connection()
+        };
         Candidate {
             health,
             replica,
             in_flight: record.in_flight,
+            unsent: unsent.unwrap_or(0),
             latency: record.latency.expected(now),
             silent: record.is_silent(now),
         }
     }
 
-    fn health(&self) -> Health {
-        if self.is_draining() {
-            return Health::Down;
-        }
-        if self
-            .lane
-            .load()
-            .as_ref()
-            .is_some_and(|lane| !lane.is_closed())
-        {
-            return Health::Up;
-        }
+    /// Requests a connection, and returns the health of a node without one.
+    fn want_connection(&self) -> Health {
         self.wanted.store(true, Ordering::Relaxed);
         // A lost connection means that the node is down, until a new attempt succeeds.
         if self.lane.load().is_some() || self.tries().failed.is_some() {
@@ -162,12 +159,7 @@ impl Link {
 
     /// Notes that the node is draining.
     pub(crate) fn sent_away(&self, now: Instant) {
-        *self.drains.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + SENT_AWAY);
-    }
-
-    fn is_draining(&self) -> bool {
-        let drains = self.drains.lock().unwrap_or_else(PoisonError::into_inner);
-        drains.is_some_and(|until| Instant::now() < until)
+        self.record().drains = Some(now + SENT_AWAY);
     }
 
     /// Whether the maintenance task should connect to the node.

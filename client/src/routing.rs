@@ -8,6 +8,9 @@
 //! expected delay, from the latency and the number of unanswered requests. With this power of two
 //! choices, clients do not all overload the fastest node.
 //!
+//! A packet costs a node more than the get in it. So a get joins the requests that are about to
+//! leave for one of its replicas, up to a limit. Nothing ever waits for a batch to fill.
+//!
 //! A write goes to the first candidate, so that one node coordinates all writes of a key, unless
 //! the second one would be much faster.
 
@@ -34,6 +37,8 @@ pub(crate) struct Candidate {
     pub(crate) replica: bool,
     /// This client's requests that it has not answered.
     pub(crate) in_flight: usize,
+    /// How many of them are about to be sent together.
+    pub(crate) unsent: usize,
     /// Its expected latency; zero if unknown.
     pub(crate) latency: Duration,
     /// It has unanswered requests, and has been silent for longer than usual.
@@ -47,6 +52,8 @@ pub(crate) enum Preference {
     First,
     /// The candidate with the lower expected delay, of two random ones.
     Soonest,
+    /// A candidate whose batch has room, if it is not slow. Otherwise as `Soonest`.
+    Batched,
     /// A random node, replica or not, as a client without the ring would choose.
     Any,
 }
@@ -58,6 +65,10 @@ const GRAY_MIN: Duration = Duration::from_millis(10);
 /// The first replica coordinates a write unless the second would be faster by more than this
 /// factor.
 const MUCH_FASTER: u64 = 3;
+/// Gets join a batch until it has this many requests. Larger ones would leave the other nodes idle.
+pub(crate) const BATCH_MAX: usize = 24;
+/// They do not join the batch of a node that is slower than the fastest one by this factor.
+const BATCH_FACTOR: u32 = 2;
 
 impl Candidate {
     /// The expected microseconds until one more request is answered.
@@ -71,6 +82,10 @@ impl Candidate {
     fn is_gray(&self, fastest: Duration) -> bool {
         let slow = (fastest * GRAY_FACTOR).max(fastest + GRAY_MIN);
         self.silent || slow < self.latency
+    }
+
+    fn has_room_in_batch(&self, fastest: Duration) -> bool {
+        (1..BATCH_MAX).contains(&self.unsent) && self.latency <= fastest * BATCH_FACTOR
     }
 
     /// The class of a candidate; the lowest is the best.
@@ -108,7 +123,7 @@ pub(crate) fn pick(candidates: &[Candidate], preference: Preference, word: u64) 
     let fastest = fastest(candidates);
     let class = |one: &Candidate| match preference {
         Preference::Any => u8::from(one.health == Health::Down),
-        Preference::First | Preference::Soonest => one.class(fastest),
+        Preference::First | Preference::Soonest | Preference::Batched => one.class(fastest),
     };
     let best = candidates.iter().map(class).min()?;
     let equals: SmallVec<[usize; 4]> = (0..candidates.len())
@@ -121,7 +136,13 @@ pub(crate) fn pick(candidates: &[Candidate], preference: Preference, word: u64) 
             _ => equals.first().copied(),
         },
         Preference::Any => Some(equals[draw(word, equals.len())]),
-        Preference::Soonest => {
+        Preference::Soonest | Preference::Batched => {
+            let has_room = |at: &usize| candidates[*at].has_room_in_batch(fastest);
+            if preference == Preference::Batched
+                && let Some(open) = equals.iter().copied().find(has_room)
+            {
+                return Some(open);
+            }
             let one = draw(word, equals.len());
             if equals.len() == 1 {
                 return Some(equals[one]);
@@ -162,6 +183,7 @@ mod tests {
             health: Health::Up,
             replica: true,
             in_flight: 0,
+            unsent: 0,
             latency: MS,
             silent: false,
         }
@@ -221,8 +243,29 @@ mod tests {
 
     #[test]
     fn reads_among_equals_are_spread_evenly() {
-        let counts = picks(&[replica(); 3], Preference::Soonest);
-        assert!(counts.iter().all(|count| (900..1100).contains(count)));
+        for preference in [Preference::Soonest, Preference::Batched] {
+            let counts = picks(&[replica(); 3], preference);
+            assert!(counts.iter().all(|count| (900..1100).contains(count)));
+        }
+    }
+
+    #[test]
+    fn a_get_joins_a_batch_unless_that_is_full_or_its_node_is_slow() {
+        let batch = |unsent| Candidate {
+            in_flight: unsent,
+            unsent,
+            ..replica()
+        };
+        let joins = |one| picks(&[replica(), one], Preference::Batched) == [0, 3000];
+        assert!(joins(batch(1)) && joins(batch(BATCH_MAX - 1)));
+        assert!(!joins(batch(BATCH_MAX)));
+        let mut far = batch(1);
+        far.latency = 3 * MS;
+        let mut silent = batch(1);
+        silent.silent = true;
+        let mut no_replica = batch(1);
+        no_replica.replica = false;
+        assert!(!joins(far) && !joins(silent) && !joins(no_replica));
     }
 
     #[test]
@@ -249,7 +292,7 @@ mod tests {
             silent: true,
             ..replica()
         };
-        for preference in [Preference::First, Preference::Soonest] {
+        for preference in [Preference::First, Preference::Soonest, Preference::Batched] {
             for gray in [slow, silent] {
                 assert_eq!(picks(&[gray, replica()], preference), [0, 3000]);
                 assert_eq!(picks(&[gray, other()], preference), [0, 3000]);

@@ -129,6 +129,13 @@ impl<'a> Reader<'a> {
 
     /// The bytes of a `bin` or a `str`. Libraries of some languages do not tell them apart.
     fn bytes(&mut self) -> Result<&'a [u8], Error> {
+        // Half of all items are names of fields: short strings, whose marker contains their length.
+        if let [marker @ 0xa0..=0xbf, rest @ ..] = self.rest
+            && let Some((name, rest)) = rest.split_at_checked(usize::from(marker & 0x1f))
+        {
+            self.rest = rest;
+            return Ok(name);
+        }
         let item = self.item()?;
         let (Item::Bin(bytes) | Item::Str(bytes)) = item else {
             return Err(item.instead_of("a string or bytes"));

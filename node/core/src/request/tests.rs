@@ -84,6 +84,21 @@ fn a_copy_that_was_refused_does_not_count() {
 }
 
 #[test]
+fn a_write_without_a_quorum_says_why_each_replica_is_missing() {
+    let mut bench = Bench::new(3);
+    let put = bench.put(&bench.key(true), |write| write.timeout_ms = 1_000);
+    let (from, id) = bench.copies()[0];
+    let verdict = Verdict::Overloaded("disk_full".to_owned());
+    bench.answer(from, Message::Replicated { id, verdict });
+    bench.pass(1_500);
+    let Some(Response::Error(error)) = bench.reply(put) else {
+        panic!("one copy is too few");
+    };
+    let says = |why| error.message.matches(why).count() == 1;
+    assert!(says(": disk_full") && says(": silent"), "{}", error.message);
+}
+
+#[test]
 fn a_fallback_keeps_a_hint_for_a_silent_replica() {
     let mut bench = Bench::new(5);
     let key = bench.key(true);

@@ -14,6 +14,7 @@
 //! If the coordinator's own record is damaged, and no quorum can replace it, another replica
 //! coordinates the write.
 
+mod errors;
 mod fallback;
 
 use std::{
@@ -34,7 +35,7 @@ use super::{
     version::version,
 };
 use crate::{
-    cluster::{Nodes, buckets::Bucket, hybrid_clock, show_key},
+    cluster::{Nodes, buckets::Bucket},
     context::{Cx, Origin},
     event::Event,
     generations::slot_of,
@@ -129,6 +130,8 @@ struct Copy {
     given_up: Option<Instant>,
     /// How often this node has refused the copy for now.
     refusals: u32,
+    /// The limit that it named last.
+    limit: Option<String>,
 }
 
 #[derive(Debug)]
@@ -360,6 +363,7 @@ impl WriteOp {
             wait: wait * 2,
             given_up: self.plan.sloppy.then_some(sent + wait.min(share)),
             refusals: 0,
+            limit: None,
         };
         self.waiting.insert(node, copy);
         self.send(cx, node);
@@ -456,98 +460,6 @@ impl WriteOp {
             Phase::Minting => cx.replica.withdraw(&self.minted_at(), self.key),
             Phase::Replicating { .. } => false,
         }
-    }
-
-    fn late(&self, cx: &Cx<'_>) -> ErrorBody {
-        let key = show_key(&self.plan.address.key);
-        let silent = cx.cluster.names(self.waiting.keys().copied());
-        let (count, w) = (
-            self.stored.len() + self.hinted.len(),
-            self.plan.w.max(self.plan.pw),
-        );
-        let lack = if count < usize::from(w) {
-            let all = self.plan.replicas.len();
-            format!("{count} of {all} replicas of key {key} confirmed in time, w={w} needed")
-        } else {
-            // Fallbacks do not count for pw, and a ring change needs a quorum in both rings.
-            format!("{count} nodes confirmed key {key} in time, but too few of its own replicas")
-        };
-        let message = format!(
-            "{lack} (silent: {}). The write may appear later",
-            silent.join(", ")
-        );
-        let mut error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
-        error.stored_on = cx.cluster.names(self.everywhere());
-        error
-    }
-
-    /// The deadline passed before a version was created.
-    fn not_begun(&self) -> ErrorBody {
-        let key = show_key(&self.plan.address.key);
-        let message = match self.phase {
-            Phase::Asking(_) => format!("too few replicas of key {key} answered in time"),
-            Phase::Minting | Phase::Replicating { .. } => {
-                format!("the time was up before this node came to key {key}")
-            }
-        };
-        let message = format!("{message}; nothing was applied");
-        ErrorBody::new(ErrorCode::Unavailable, message)
-    }
-
-    fn refused(&self, refusal: &Refusal) -> ErrorBody {
-        let key = show_key(&self.plan.address.key);
-        let (code, message) = match refusal {
-            Refusal::Limit(limit) => {
-                let message = hybrid_clock::explain(limit).map_or_else(
-                    || format!("limit {limit} is reached; nothing was applied, try later"),
-                    |why| format!("{why}; nothing was applied, try later"),
-                );
-                return ErrorBody::overloaded(limit, message);
-            }
-            Refusal::OpIdReused => (
-                ErrorCode::OpIdReused,
-                format!("this operation id wrote something else to key {key}; use a new one"),
-            ),
-            Refusal::TooOld => (
-                ErrorCode::UnknownOutcome,
-                format!(
-                    "key {key} was written so often since this write was first sent that it is \
-                     not known any more whether it was applied; read the key"
-                ),
-            ),
-            Refusal::TooManySiblings(count) => (
-                ErrorCode::TooManySiblings,
-                format!(
-                    "key {key} has {count} siblings; read it and write with the context you get, \
-                     which merges them"
-                ),
-            ),
-            Refusal::SiblingsTooLarge {
-                held,
-                bytes,
-                bytes_max,
-            } => (
-                ErrorCode::TooManySiblings,
-                format!(
-                    "key {key} has siblings of {held} bytes together, and {bytes} more would be over \
-                     the limit of {bytes_max}; read it and write with the context you get, which \
-                     merges them"
-                ),
-            ),
-            Refusal::PreconditionFailed => (
-                ErrorCode::Conflict,
-                format!("the precondition does not hold for key {key}; nothing was applied"),
-            ),
-            Refusal::Unreadable | Refusal::OldGeneration => (
-                ErrorCode::Unavailable,
-                format!("the coordinator's copy of key {key} is damaged and not repaired yet"),
-            ),
-            Refusal::EqualDotsDiffer => (
-                ErrorCode::Internal,
-                format!("replicas of key {key} hold different values under one dot"),
-            ),
-        };
-        ErrorBody::new(code, message)
     }
 
     /// Forwards the client's write to another replica. This node has not applied it.
@@ -680,10 +592,11 @@ impl Operation for WriteOp {
             Verdict::Overloaded(_) | Verdict::Failed(_) if self.fallbacks.contains_key(&from) => {
                 self.fallback_refused(cx, from);
             }
-            Verdict::Overloaded(_) => {
+            Verdict::Overloaded(limit) => {
                 if let Some(copy) = self.waiting.get_mut(&from) {
                     // The replica is up, so it needs no fallback. It may have started just now.
                     copy.given_up = None;
+                    copy.limit = Some(limit);
                     copy.refusals = (copy.refusals + 1).min(REFUSALS_MAX);
                     copy.again = cx.now.mono + AFTER_REFUSAL * (1 << copy.refusals);
                 }
