@@ -242,6 +242,8 @@ async fn measure<D: Driver>(
     report: &mut Report,
 ) -> Result<(), ErrorBody> {
     let run = &shared.run;
+    // This blocks all clients while a node is silent. So it comes first, and is not repeated then.
+    let mut traffic = processes.traffic();
     let pace = Arc::new(Pace::new(run.rate));
     let driver = thread::spawn({
         let pace = pace.clone();
@@ -254,7 +256,6 @@ async fn measure<D: Driver>(
         working.spawn(worker.work(pace.clone()));
     }
     let mut own_cpu = machine::own_cpu();
-    let mut traffic = processes.traffic();
     let events = Events::default();
     let faults = spawn_faults(run, dir, begin, &events);
     let mut watch = Watch {
@@ -270,7 +271,7 @@ async fn measure<D: Driver>(
         if second.at <= 0.0 {
             // Exclude the warm-up.
             own_cpu = machine::own_cpu();
-            traffic = processes.traffic();
+            traffic = traffic.and_then(|_| processes.traffic());
         }
         report.push(second);
     }

@@ -346,7 +346,9 @@ impl Call<'_> {
 
     /// Waits for an attempt until another node should be asked too.
     async fn wait(&mut self, flight: Flight) -> Try {
-        let alone = self.effect != Effect::Read || self.pool.is_pinned() || self.slow.is_some();
+        // A listing is slow by nature, and a second one would read the same disks.
+        let may_repeat = self.effect == Effect::Read && !matches!(self.request, Request::Keys(_));
+        let alone = !may_repeat || self.pool.is_pinned() || self.slow.is_some();
         if alone {
             return self.wait_until(flight, self.deadline).await;
         }

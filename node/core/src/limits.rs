@@ -41,6 +41,8 @@ pub struct Limits {
     /// Records that a replica reads for one answer to a listing. More would take longer than others
     /// wait for the answer.
     pub listing_records_max: usize,
+    /// The same in bytes, because a few large values take as long as many small ones.
+    pub listing_bytes_max: usize,
     /// Bytes of values above which a replica may answer a digest read without them. A read of
     /// several replicas sends one full read, and digest reads to the others.
     pub full_max: u32,
@@ -96,6 +98,7 @@ impl Default for Limits {
             damages_max: 4_096,
             scans_max: 64,
             listing_records_max: 50_000,
+            listing_bytes_max: 32 << 20,
             full_max: 4 << 10,
             siblings_bytes_max: 2 * VALUE_BYTES_MAX,
             timeout_max: Duration::from_mins(10),

@@ -269,9 +269,16 @@ impl Operation for ForwardOp {
             let tried: BTreeSet<NodeId> = self.tried.iter().map(|(_, node)| *node).collect();
             let names = cx.cluster.names(tried).join(", ");
             let key = show_key(&self.write.key);
+            // The coordinator has the same deadline, so its own error would come too late.
+            let full = if cx.cluster.surroundings.disk_low {
+                format!(" ({}: disk_full)", cx.cluster.name(cx.cluster.me))
+            } else {
+                String::new()
+            };
             let message = format!(
-                "no answer in time from {names}, asked to coordinate the write of key {key}. It \
-                 may have been applied. Retry with the same operation id"
+                "no answer in time from {names}, asked to coordinate the write of key {key}; \
+                 the cause may be other replicas{full}. The write may have been applied. Retry \
+                 with the same operation id"
             );
             let error = self.unknown(message);
             cx.reply(self.origin, Response::Error(error));

@@ -7,6 +7,7 @@ use quorate_ring::NodeId;
 
 use crate::{
     context::Cx,
+    limits::Limits,
     message::{BucketId, Class, Message, RpcId, ScannedKey},
     outbox::Purpose,
     storage::{
@@ -40,6 +41,11 @@ impl LocalScans {
         let Message::Scan { id, .. } = message else {
             return;
         };
+        let is_same = |scan: &LocalScan| (scan.caller, scan.rpc) == (from, id);
+        if self.running.values().any(is_same) {
+            // The question is repeated because the scan is slow. A second one would slow it further.
+            return;
+        }
         let refusal = if !cx.replica.counts() {
             // A key that is missing here would look as if it had never been written.
             Some("this replica may lack records")
@@ -58,8 +64,7 @@ impl LocalScans {
             return cx.out.send(from, Class::Data, answer);
         }
         let ticket = cx.out.ticket();
-        let records_max = cx.limits.listing_records_max;
-        if let Some((scan, command)) = LocalScan::start(from, ticket, message, records_max) {
+        if let Some((scan, command)) = LocalScan::start(from, ticket, message, cx.limits) {
             self.running.insert(ticket, scan);
             cx.out.scan(Purpose::Listing, command);
         }
@@ -95,6 +100,8 @@ struct LocalScan {
     bytes: usize,
     /// The number of records that this answer may still read.
     records: usize,
+    /// The bytes of records that it may still read. The last page may exceed them.
+    record_bytes: usize,
     /// The key in the store of the last record that was read.
     reached: Bytes,
 }
@@ -105,7 +112,7 @@ impl LocalScan {
         caller: NodeId,
         ticket: Ticket,
         message: Message,
-        records: usize,
+        limits: &Limits,
     ) -> Option<(Self, Command)> {
         let Message::Scan {
             id,
@@ -136,7 +143,8 @@ impl LocalScan {
             end,
             items: Vec::new(),
             bytes: 0,
-            records,
+            records: limits.listing_records_max,
+            record_bytes: limits.listing_bytes_max,
             reached: Bytes::new(),
         };
         let command = scan.step(ticket, start);
@@ -164,10 +172,11 @@ impl LocalScan {
                 self.finish(cx, self.place(), None);
                 return None;
             }
+            self.record_bytes = self.record_bytes.saturating_sub(value.len());
             self.take(&store_key, &value);
             self.reached = store_key;
         }
-        if more && 0 < self.records {
+        if more && 0 < self.records && 0 < self.record_bytes {
             return Some(self.step(ticket, successor(&self.reached)));
         }
         let end = self.place().filter(|_| more);

@@ -2,8 +2,8 @@
 //!
 //! Neighbouring partitions are scanned together, as long as they have few replicas in all. The records
 //! of each key are merged as in a read, so a key is listed if a read with that quorum would find it.
-//! Each replica reads a limited number of records for one answer. So of several answers, only what
-//! lies before the first end counts.
+//! Each replica reads a limited number of records and bytes for one answer. So of several answers,
+//! only what lies before the first end counts.
 //!
 //! A damaged copy does not count towards the quorum. A key with too few sound copies is listed without
 //! a digest: only a read can tell whether it exists, and a backup must not miss it.

@@ -73,6 +73,62 @@ fn an_answer_may_end_at_any_record() {
     pages_have_every_live_key(bench);
 }
 
+/// Another node asks for all keys of the default bucket after this place.
+fn question(bench: &Bench, id: u64, after: Option<Place>) -> Message {
+    Message::Scan {
+        id: RpcId(id),
+        epoch: bench.config().epoch,
+        bucket: bench.place("any").bucket,
+        first: 0,
+        last: u64::MAX,
+        after,
+        prefix: Bytes::new(),
+        limit: 1_000,
+    }
+}
+
+/// Takes the answers that the node has sent: the number of keys in each, and its end.
+fn answers(bench: &mut Bench) -> Vec<(usize, Option<Place>)> {
+    let answers = bench.take(|message| match message {
+        Message::Scanned { items, end, .. } => Some((items.len(), end.clone())),
+        _ => None,
+    });
+    answers.into_iter().map(|(_, answer)| answer).collect()
+}
+
+#[test]
+fn a_replica_answers_before_it_has_read_all_large_values() {
+    let mut bench = Bench::new(3);
+    bench.node.shared.cluster.limits.listing_bytes_max = 1 << 20;
+    let value = "x".repeat(1 << 20);
+    for key in ["a", "b", "c", "d", "e", "f"] {
+        bench.plant(key, bench.record(key, &value));
+    }
+    bench.hear(2, question(&bench, 1, None));
+    let (first, end) = answers(&mut bench).remove(0);
+    assert!(first < 6 && end.is_some());
+    bench.hear(2, question(&bench, 2, end));
+    assert_eq!(answers(&mut bench), [(6 - first, None)]);
+}
+
+#[test]
+fn a_repeated_question_starts_no_second_scan() {
+    let mut bench = Bench::new(3);
+    bench.hold_disk();
+    for (from, id) in [(2, 1), (2, 1), (3, 1)] {
+        bench.hear(from, question(&bench, id, None));
+    }
+    assert_eq!(bench.node.parts.listings.len(), 2);
+    bench.release_disk();
+    assert_eq!(answers(&mut bench).len(), 2);
+    bench.hear(2, question(&bench, 1, None));
+    assert_eq!(
+        answers(&mut bench).len(),
+        1,
+        "the answer may have been lost"
+    );
+}
+
 fn pages_have_every_live_key(mut bench: Bench) {
     for key in ["a", "b", "c", "d", "e"] {
         bench.put(key, |write| write.w = Some(1));

@@ -402,12 +402,12 @@ impl ProposeOp {
         if sent {
             let message = format!(
                 "a majority of the replicas of key {key} has not confirmed the write in time \
-                 (silent: {silent}). It may have been applied. Retry with the same operation id"
+                 (no vote from {silent}). It may have been applied. Retry with the same operation id"
             );
             return ErrorBody::new(ErrorCode::UnknownOutcome, message);
         }
         let message = format!(
-            "a majority of the replicas of key {key} has not answered in time (silent: {silent}); \
+            "a majority of the replicas of key {key} has not answered in time (no vote from {silent}); \
              nothing was applied"
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
