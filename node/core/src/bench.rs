@@ -469,7 +469,7 @@ impl Bench {
                 start,
                 end,
                 items_max,
-                ..
+                bytes_max,
             } => {
                 let from = self.disk.range((table, start)..);
                 let within = from
@@ -478,8 +478,15 @@ impl Bench {
                     .take(items_max + 1)
                     .map(|((_, key), value)| (key.clone(), value.clone()))
                     .collect();
-                let more = items_max < items.len();
-                items.truncate(items_max);
+                let mut bytes = 0;
+                let fit = items.iter().take(items_max).take_while(|(key, value)| {
+                    let has_room = bytes < bytes_max;
+                    bytes += key.len() + value.len();
+                    has_room
+                });
+                let count = fit.count();
+                let more = count < items.len();
+                items.truncate(count);
                 let done = Completion::Scanned {
                     ticket,
                     items: Ok(items),
