@@ -26,7 +26,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     pending::Pending,
-    routing::BATCH_MAX,
     transport::close,
     wire::{
         EncodeError, Frame, FrameReader, Request,
@@ -42,6 +41,9 @@ const REQUESTS_MAX: usize = 16_384;
 
 /// Chunks read from the stream at once.
 const READ_CHUNKS: usize = 32;
+/// Answers to gets are handed out in groups of this size. A full batch is larger, and so is split:
+/// if all requests stayed together, the client and the nodes would never work at the same time.
+const GROUP_GETS: usize = 32;
 /// Most groups in which the answers of one read are handed out. In a busy program, each group waits
 /// for other tasks.
 const GROUPS_MAX: usize = 4;
@@ -314,7 +316,7 @@ type Answer = (oneshot::Sender<Frame>, Frame);
 /// Wakes the callers. After each group of gets, their next requests may leave: the nodes then work
 /// while this client handles the other answers. Writes gain nothing, since they wait for disks.
 async fn hand_out(answers: Vec<Answer>) {
-    let group = BATCH_MAX.max(answers.len().div_ceil(GROUPS_MAX));
+    let group = GROUP_GETS.max(answers.len().div_ceil(GROUPS_MAX));
     let mut gets = 0;
     for (taker, frame) in answers {
         if gets == group {
@@ -389,8 +391,8 @@ mod tests {
 
     #[test]
     fn answers_to_gets_are_handed_out_in_a_few_groups() {
-        assert_eq!(groups(kind::GOT, BATCH_MAX), [BATCH_MAX]);
-        assert_eq!(groups(kind::GOT, BATCH_MAX + 1), [BATCH_MAX, 1]);
+        assert_eq!(groups(kind::GOT, GROUP_GETS), [GROUP_GETS]);
+        assert_eq!(groups(kind::GOT, GROUP_GETS + 1), [GROUP_GETS, 1]);
         assert_eq!(groups(kind::GOT, 1_000), [250; GROUPS_MAX]);
         assert_eq!(groups(kind::WRITTEN, 1_000), [1_000]);
     }

@@ -63,7 +63,7 @@ and `error.retry()` says whether another attempt makes sense.
 
 The client knows the ring, and the nodes tell it when the ring changes. It sends a request to a
 replica of the key: of two random ones, the one that it expects to answer sooner. Gets that begin
-together go to the same replica where they can, up to 24 in one batch; no get waits for others. If a
+together go to the same replica where they can, up to 48 in one batch; no get waits for others. If a
 read takes longer than 98 % of reads do, the client asks a second replica, for at most 5 % of all
 requests.
 

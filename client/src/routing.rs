@@ -66,7 +66,7 @@ const GRAY_MIN: Duration = Duration::from_millis(10);
 /// factor.
 const MUCH_FASTER: u64 = 3;
 /// Gets join a batch until it has this many requests. Larger ones would leave the other nodes idle.
-pub(crate) const BATCH_MAX: usize = 24;
+const BATCH_MAX: usize = 48;
 /// They do not join the batch of a node that is slower than the fastest one by this factor.
 const BATCH_FACTOR: u32 = 2;
 
