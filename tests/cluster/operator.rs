@@ -60,14 +60,15 @@ fn a_change_outlives_the_node_that_was_asked_for_it() {
     writing(&dev, |progress| {
         let mut ends = Vec::new();
         for (round, wait_ms) in [0, 3, 10, 30, 100, 300].into_iter().enumerate() {
-            let before = agreed(&dev, &[1, 2, 3, 4]);
             let weight = if round % 2 == 0 { "3" } else { "1" };
-            // On a busy machine, a member may confirm too late.
+            // On a busy machine, a member may confirm too late. And the last change may be agreed on
+            // only now: nothing can be staged while it moves.
             let mut plans = (0..10).filter_map(|_| {
+                let before = agreed(&dev, &[1, 2, 3, 4]);
                 asked(&dev, 1, &["ring", "stage", "weight", "n4", weight])?;
-                asked(&dev, 1, &["ring", "plan"])
+                Some((before, asked(&dev, 1, &["ring", "plan"])?))
             });
-            let plan = plans.next().expect("a plan");
+            let (before, plan) = plans.next().expect("a plan");
             let digest = plan["digest"].as_str().expect("it has one").to_owned();
             let mut commit = dev
                 .command()
