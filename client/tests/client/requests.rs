@@ -54,7 +54,8 @@ async fn a_request_that_is_dropped_is_taken_back() {
 
 #[tokio::test]
 async fn an_answered_request_is_not_taken_back() {
-    let cluster = Cluster::start(3, storing());
+    // With more nodes, a get that happens to be slow is hedged, and the loser is cancelled.
+    let cluster = Cluster::start(1, storing());
     let client = cluster.client(LONG).await;
     for n in 0..50_u8 {
         client.put("b", [n], "v").send().await.unwrap();
