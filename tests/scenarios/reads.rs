@@ -1,4 +1,4 @@
-//! Reads of large values, which are sent at most once, and reads from slow replicas.
+//! Reads of large values, which are sent at most once; listings of them; reads from slow replicas.
 
 use quorate_sim::{Options, answers::Answers, story::Story};
 
@@ -123,4 +123,17 @@ fn a_damaged_record_is_read_from_the_others() {
         assert_eq!(story.get(a, KEY, 2).ops(), [op]);
         story.end();
     }
+}
+
+#[test]
+fn a_listing_that_is_cut_by_bytes_has_every_key() {
+    let mut options = Options::calm(71);
+    options.workload.keys = 24;
+    options.limits.listing_bytes_max = 1 << 20;
+    let mut story = Story::with(options);
+    for key in 0..24 {
+        story.put_large(story.owner(key, 0), key, None, 1 << 20);
+    }
+    // Every story ends with a listing, which an oracle compares with the disks.
+    story.end();
 }

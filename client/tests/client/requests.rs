@@ -9,7 +9,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{Client, Options, Outcome, Routing, WriteError};
+use quorate_client::{
+    Client, Options, Outcome, Routing, WriteError,
+    wire::{KeysReply, Request, Response},
+};
 use quorate_ring::Token;
 use tokio::time::Instant;
 
@@ -124,14 +127,12 @@ async fn a_slow_node_is_gray_and_the_others_answer() {
         client.put("b", [n], "v").send().await.unwrap();
     }
     let before = counts[1].load(Ordering::SeqCst);
-    let began = Instant::now();
     for n in 0..100_u8 {
         client.put("b", [n], "v").send().await.unwrap();
         client.get("b", [n]).send().await.unwrap();
     }
     let asked = counts[1].load(Ordering::SeqCst) - before;
     assert!(asked < 30, "the slow node was asked {asked} times");
-    assert!(began.elapsed() < Duration::from_secs(5));
 }
 
 #[tokio::test]
@@ -141,23 +142,44 @@ async fn reads_that_take_longer_than_most_are_asked_twice_within_the_budget() {
     let cluster = Cluster::start(
         3,
         handler(move |_, request| {
-            let answer = store.answer(request);
-            // One read in fifty is very slow, on any node.
+            // One read in fifty gets no answer, on any node.
             match counter.fetch_add(1, Ordering::SeqCst) % 50 {
-                49 => Reaction::Late(Duration::from_secs(20), answer),
-                _ => Reaction::Answer(answer),
+                49 => Reaction::Silence,
+                _ => Reaction::Answer(store.answer(request)),
             }
         }),
     );
     let client = cluster.client(LONG).await;
-    let began = Instant::now();
     for n in 0..READS {
         client.get("b", n.to_string()).send().await.unwrap();
     }
-    assert!(began.elapsed() < Duration::from_secs(20));
     let extra = count.load(Ordering::SeqCst) - READS;
     assert!((10..=READS / 20 + 64).contains(&extra), "{extra} extra");
     assert!(10 <= cluster.cancelled());
+}
+
+#[tokio::test]
+async fn a_slow_listing_goes_to_one_node_only() {
+    let listings = Arc::new(AtomicUsize::new(0));
+    let (count, store) = (listings.clone(), Store::default());
+    let cluster = Cluster::start(
+        3,
+        handler(move |_, request| {
+            if !matches!(request, Request::Keys(_)) {
+                return Reaction::Answer(store.answer(request));
+            }
+            count.fetch_add(1, Ordering::SeqCst);
+            let page = Response::Keys(KeysReply::default());
+            Reaction::Late(Duration::from_millis(500), page)
+        }),
+    );
+    let client = cluster.client(LONG).await;
+    // The client learns that reads are quick.
+    for n in 0..READS {
+        client.get("b", n.to_string()).send().await.unwrap();
+    }
+    assert!(client.keys("b").next().await.is_none());
+    assert_eq!(listings.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]

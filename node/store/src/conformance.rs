@@ -327,7 +327,8 @@ enum Step {
 }
 
 fn any_table() -> impl Strategy<Value = Table> {
-    prop_oneof![8 => Just(Table::Objects), 1 => Just(Table::Meta), 1 => Just(Table::Hints)]
+    use Table::{Hints, Meta, Objects, Trees};
+    prop_oneof![6 => Just(Objects), 1 => Just(Meta), 1 => Just(Hints), 6 => Just(Trees)]
 }
 
 fn any_key() -> impl Strategy<Value = Bytes> {

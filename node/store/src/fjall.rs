@@ -9,6 +9,7 @@
 //! - Every batch carries the number of its commit, for the mark and for the audit of the journals.
 //!   Otherwise damage in a journal would silently drop acknowledged batches, and a mere power cut
 //!   could keep the engine from opening.
+//! - An insert costs a search of the memtable. So the sums of leaves go to a log first (`tree_log`).
 //! - Files that do not open are quarantined, never deleted, and the node starts empty.
 //!
 //! A panic inside the engine, on any thread, leaves locks poisoned. The process must not continue
@@ -21,17 +22,20 @@
 
 #[cfg(test)]
 mod damage;
+mod tree_log;
 
 use std::{
     fmt, io,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
+    sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
 };
 
 use bytes::Bytes;
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode, Slice};
+use fjall::{Database, Guard, Keyspace, KeyspaceCreateOptions, PersistMode, Slice};
 use quorate_core::storage::{AMNESIA_KEY, Table, Unreadable, Write};
 
+use self::tree_log::{Item, TreeLog};
 use crate::{
     directory::{Directory, OpenError},
     engine::{Amnesia, Bounds, CommitError, Engine, Opened, Page, Persist, Refused, Trimmed},
@@ -94,6 +98,7 @@ pub struct FjallEngine {
 #[derive(Clone)]
 pub struct FjallReader {
     keyspace: Keyspace,
+    tree_log: Arc<RwLock<TreeLog>>,
 }
 
 impl fmt::Debug for FjallEngine {
@@ -251,7 +256,8 @@ impl FjallEngine {
             .durability(Some(mode));
         // Sorted writes are faster to insert. If a key is written several times, only its last
         // write has to be in the journal.
-        let mut sorted: Vec<_> = writes.iter().map(|w| ((w.table(), w.key()), w)).collect();
+        let direct = writes.iter().filter(|write| write.table() != Table::Trees);
+        let mut sorted: Vec<_> = direct.map(|w| ((w.table(), w.key()), w)).collect();
         sorted.sort_by_key(|(place, _)| *place);
         let mut full_key = Vec::new();
         for of_key in sorted.chunk_by(|(a, _), (b, _)| a == b) {
@@ -266,8 +272,13 @@ impl FjallEngine {
                 Write::Delete { .. } => batch.remove(keyspace, key),
             }
         }
+        let log = self.reader.tree_log();
+        let entry = log.write((&mut batch, keyspace), sequence, writes);
+        drop(log);
         batch.insert(keyspace, SEQUENCE_KEY, sequence.to_le_bytes());
         batch.commit().map_err(|error| error.to_string())?;
+        let log = self.reader.tree_log.write();
+        log.unwrap_or_else(PoisonError::into_inner).append(entry);
         self.sequence = sequence;
         Ok(())
     }
@@ -343,18 +354,20 @@ impl Engine for FjallEngine {
 impl FjallReader {
     /// As [`Engine::get`].
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
-        let value = self
-            .keyspace
-            .get(prefixed(table as u8, key))
-            .map_err(unreadable)?;
+        let key = &prefixed(table as u8, key)[..];
+        if table == Table::Trees
+            && let Some(value) = self.tree_log().latest(key..=key).get(key)
+        {
+            return Ok(value.map(Bytes::copy_from_slice));
+        }
+        let value = self.keyspace.get(key).map_err(unreadable)?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
     /// As [`Engine::scan`].
     pub fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
-        let mut page = Page::default();
         if bounds.is_empty() {
-            return Ok(page);
+            return Ok(Page::default());
         }
         let start = prefixed(table as u8, &bounds.start);
         let end = if bounds.end.is_empty() {
@@ -362,37 +375,54 @@ impl FjallReader {
         } else {
             prefixed(table as u8, &bounds.end)
         };
-        let mut bytes = 0;
-        for item in self.keyspace.range(start..end) {
-            if bounds.items_max <= page.items.len() || bounds.bytes_max <= bytes {
+        let keys = &start[..]..&end[..];
+        // The lock comes first: a checkpoint must not empty the log after the table was looked at.
+        let log = (table == Table::Trees).then(|| self.tree_log());
+        let items = self.keyspace.range(keys.clone()).map(Guard::into_inner);
+        match &log {
+            Some(log) => page(tree_log::apply(log.latest(keys), items), bounds),
+            None => page(items, bounds),
+        }
+    }
+
+    fn tree_log(&self) -> RwLockReadGuard<'_, TreeLog> {
+        self.tree_log.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The first items, as many as the bounds allow.
+fn page(items: impl Iterator<Item = Item>, bounds: &Bounds) -> Result<Page, Unreadable> {
+    let (mut page, mut bytes) = (Page::default(), 0);
+    for item in items {
+        if bounds.items_max <= page.items.len() || bounds.bytes_max <= bytes {
+            page.more = true;
+            break;
+        }
+        match item {
+            Ok((key, value)) => {
+                bytes += key.len() - 1 + value.len();
+                let key = Bytes::copy_from_slice(&key[1..]);
+                page.items.push((key, Bytes::copy_from_slice(&value)));
+            }
+            Err(error) if page.items.is_empty() => return Err(unreadable(error)),
+            Err(_) => {
                 page.more = true;
                 break;
             }
-            match item.into_inner() {
-                Ok((key, value)) => {
-                    bytes += key.len() - 1 + value.len();
-                    let key = Bytes::copy_from_slice(&key[1..]);
-                    page.items.push((key, Bytes::copy_from_slice(&value)));
-                }
-                Err(error) if page.items.is_empty() => return Err(unreadable(error)),
-                Err(_) => {
-                    page.more = true;
-                    break;
-                }
-            }
         }
-        Ok(page)
     }
+    Ok(page)
+}
 
-    fn sequence(&self) -> Result<u64, Unreadable> {
-        let Some(value) = self.keyspace.get(SEQUENCE_KEY).map_err(unreadable)? else {
-            return Ok(0);
-        };
-        let bytes = value[..].try_into().map_err(|_| Unreadable {
-            reason: "the number of the last commit has a wrong length".into(),
-        })?;
-        Ok(u64::from_le_bytes(bytes))
-    }
+/// The number of the last commit.
+fn sequence(keyspace: &Keyspace) -> Result<u64, Unreadable> {
+    let Some(value) = keyspace.get(SEQUENCE_KEY).map_err(unreadable)? else {
+        return Ok(0);
+    };
+    let bytes = value[..].try_into().map_err(|_| Unreadable {
+        reason: "the number of the last commit has a wrong length".into(),
+    })?;
+    Ok(u64::from_le_bytes(bytes))
 }
 
 /// Checks the journals for holes, and cuts off the torn end of the newest one.
@@ -483,8 +513,9 @@ fn try_start(
         Ok(Err(error)) => return Err(Err(OpenError::io(engine, &error))),
         Err(_) => return Err(Ok("it panicked while opening".into())),
     };
-    let reader = FjallReader { keyspace };
-    let sequence = reader.sequence().map_err(|damage| Ok(damage.to_string()))?;
+    let sequence = sequence(&keyspace).map_err(|damage| Ok(damage.to_string()))?;
+    let tree_log = Arc::new(RwLock::new(TreeLog::read(&keyspace, sequence)));
+    let reader = FjallReader { keyspace, tree_log };
     // If some of its files are missing, the engine opens as if it were new and numbers its entries
     // from the beginning. After the next start it would prefer the old entries to newer ones.
     match expected.in_journals {

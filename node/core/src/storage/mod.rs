@@ -13,6 +13,7 @@ pub(crate) mod trees;
 pub use command::{
     AMNESIA_KEY, Command, Completion, KEY_BYTES_MAX, Table, Ticket, Unreadable, Write,
 };
+pub use trees::SEAL_KEY;
 
 /// The result of a scan.
 pub(crate) type Found<'a> = &'a Result<Vec<(Bytes, Bytes)>, Unreadable>;
