@@ -432,12 +432,11 @@ impl World {
         }
         for name in named {
             let holder = self.layout.names.iter().position(|known| known == name);
+            let is_doubted = |holder: &usize| *holder == node || self.is_lost(config, *holder);
+            let holder = holder.filter(is_doubted);
             let Some(holder) = holder.filter(|holder| !self.covers(*holder, index)) else {
                 continue;
             };
-            if holder != node && !self.is_lost(config, holder) {
-                continue;
-            }
             let (key, w) = (self.history.op(index).key, self.history.op(index).w);
             // A fallback may have delivered its hint, and a former owner may have delivered its
             // record. Then W nodes hold the write.

@@ -90,12 +90,12 @@ impl World {
         let compacted = self.collected_clocks.get(&key);
         let kept = self.kept_dots.get(&key);
         let covers = |dot| {
-            let is_kept = kept.is_some_and(|kept| kept.contains(&dot));
-            clock.covers(dot) || (!is_kept && compacted.is_some_and(|clock| clock.covers(dot)))
+            let is_kept = || kept.is_some_and(|kept| kept.contains(&dot));
+            clock.covers(dot) || (compacted.is_some_and(|clock| clock.covers(dot)) && !is_kept())
         };
         let dots = self.history.dots[place(key)].iter();
         let dropped =
-            dots.filter(|(dot, index)| covers(**dot) && self.history.op(**index).is_over(self.now));
+            dots.filter(|(dot, index)| self.history.op(**index).is_over(self.now) && covers(**dot));
         dropped.map(|(_, index)| *index).collect()
     }
 

@@ -102,12 +102,16 @@ impl<'a> Reader<'a> {
 
     #[inline]
     pub(crate) fn varint(&mut self) -> Result<u64, Malformed> {
-        // Nearly all varints have one byte.
-        if let [byte @ 0..0x80, rest @ ..] = self.rest {
-            self.rest = rest;
-            return Ok(u64::from(*byte));
-        }
-        self.long_varint()
+        // Nearly all varints have one byte; the ages of a busy key's operations have two.
+        let (value, rest) = match *self.rest {
+            [low @ 0..0x80, ref rest @ ..] => (u64::from(low), rest),
+            [low, high @ 1..0x80, ref rest @ ..] => {
+                (u64::from(low & 0x7f) | (u64::from(high) << 7), rest)
+            }
+            _ => return self.long_varint(),
+        };
+        self.rest = rest;
+        Ok(value)
     }
 
     fn long_varint(&mut self) -> Result<u64, Malformed> {
@@ -172,6 +176,20 @@ impl<'a> Reader<'a> {
             Ok(())
         } else {
             Err(Malformed)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_varints_are_read_as_long_ones_are() {
+        for bytes in (0..=u16::MAX).map(u16::to_le_bytes) {
+            let (mut short, mut long) = (Reader::new(&bytes), Reader::new(&bytes));
+            assert_eq!(short.varint(), long.long_varint());
+            assert_eq!(short.rest, long.rest);
         }
     }
 }
