@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_client::wire::{BucketInfo, ErrorBody, ErrorCode};
 use quorate_ring::Phase;
-use quorate_sim::{Options, steer::commit, story::Story};
+use quorate_sim::{Options, disk::Disk, steer::commit, story::Story};
 
 type Told = Result<Vec<BucketInfo>, Option<ErrorBody>>;
 
@@ -148,4 +148,29 @@ fn a_bucket_waits_for_the_end_of_a_ring_change() {
     );
     assert_eq!(replicas(&shown(&mut story, 6, "b")), Some(2));
     story.end();
+}
+
+/// Nodes learn of the drop while their scrub reads the bucket's records, one of them at its start. The
+/// sums of these records leave the trees, which is no sign of damage.
+#[test]
+fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
+    for seed in 380..384 {
+        let mut story = patient(seed, 0);
+        let records = |story: &Story| {
+            let disks = story.world.processes.iter().map(|process| &process.disk);
+            disks.filter_map(Disk::objects).flatten().count()
+        };
+        story.fill_bucket(0, "gone", 2_000);
+        story.wait(2_000);
+        assert_eq!(records(&story), 3 * 2_000);
+        story.world.crash(1, None);
+        story.wait(20_000);
+        let drop = story.start_bucket(0, "drop", "gone", None);
+        story.hear_bucket(drop).expect("n2 is known to be down");
+        story.wait(1_000);
+        story.world.start(1);
+        story.wait(30_000);
+        assert_eq!(records(&story), 0);
+        story.end();
+    }
 }

@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_client::wire::{
     BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Request, Response, RingAnswer,
-    RingRequest,
+    RingRequest, WriteRequest,
 };
 use quorate_ring::{ClusterConfig, Phase};
 
@@ -55,6 +56,40 @@ impl Story {
             Some(Response::Buckets(list)) => Ok(list),
             Some(Response::Error(error)) => Err(Some(error)),
             _ => Err(None),
+        }
+    }
+
+    /// Creates a strong bucket, and writes so many keys to it. No oracle follows their values.
+    ///
+    /// # Panics
+    ///
+    /// If a request fails.
+    pub fn fill_bucket(&mut self, node: usize, name: &str, keys: u128) {
+        let timeout_ms = 5_000;
+        let create = Request::Bucket(BucketRequest {
+            verb: "create".to_owned(),
+            name: name.to_owned(),
+            options: BucketOptions {
+                mode: Some("strong".to_owned()),
+                ..BucketOptions::default()
+            },
+            timeout_ms,
+        });
+        let puts = (0..keys).map(|number| {
+            Request::Put(WriteRequest {
+                bucket: name.to_owned(),
+                key: number.to_string().into(),
+                value: Some(Bytes::new()),
+                op_id: Bytes::copy_from_slice(&number.to_be_bytes()),
+                timeout_ms,
+                ..WriteRequest::default()
+            })
+        });
+        for request in std::iter::once(create).chain(puts) {
+            let serial = self.send_operator(node, request, timeout_ms);
+            let answer = self.hear_operator(serial);
+            let is_done = matches!(answer, Some(Response::Buckets(_) | Response::Written(_)));
+            assert!(is_done, "{answer:?}");
         }
     }
 

@@ -395,7 +395,7 @@ impl Session {
             TreeMessage::Sums { readiness, .. } => Outcome::Failed(match readiness {
                 TreeReadiness::OtherRing => "the rings differ",
                 TreeReadiness::Building | TreeReadiness::Ready => {
-                    "the peer is still building its tree"
+                    "the peer is still loading or building its tree"
                 }
             }),
             TreeMessage::Leaves {

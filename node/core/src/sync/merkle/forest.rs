@@ -249,6 +249,20 @@ impl Forest {
     /// Rebuilds the tries if buckets were dropped. If the catalogue has changed, it may now know the
     /// buckets of records that were left out: scans their leaves again.
     pub(crate) fn learn(&mut self, catalogue: &Catalogue) {
+        self.forget_dropped(catalogue);
+        let known = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
+        if let Some((_, leaves)) = self.strange.take_if(known) {
+            self.scan = None;
+            let mut next = leaves.next(0);
+            while let Some(leaf) = next {
+                self.unread.insert(leaf);
+                next = leaves.next(leaf + 1);
+            }
+        }
+    }
+
+    /// Begins to rebuild the tries if they include records of a dropped bucket.
+    fn forget_dropped(&mut self, catalogue: &Catalogue) {
         let before = self.replicas.len();
         self.replicas.retain(|id, _| !catalogue.is_dropped(*id));
         if self.replicas.len() < before {
@@ -258,15 +272,6 @@ impl Forest {
             self.frontier = 0;
             self.cursor = 0;
             self.scan = None;
-        }
-        let known = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
-        if let Some((_, leaves)) = self.strange.take_if(known) {
-            self.scan = None;
-            let mut next = leaves.next(0);
-            while let Some(leaf) = next {
-                self.unread.insert(leaf);
-                next = leaves.next(leaf + 1);
-            }
         }
     }
 
@@ -357,6 +362,8 @@ impl Forest {
         replica: &Replica,
         catalogue: &Catalogue,
     ) -> Progress {
+        // Otherwise an audit would take the sums of a dropped bucket for errors.
+        self.forget_dropped(catalogue);
         let mut progress = Progress::default();
         let Some(mut open) = self.scan.take_if(|scan| scan.ticket == ticket) else {
             return progress;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_client::wire::BucketOptions;
 use quorate_ring::NodeUuid;
 
 use super::*;
@@ -13,7 +14,7 @@ use crate::{
     versions::{Actor, Clock, Container, Dot, OpId, Sibling},
 };
 
-const BUCKET: &str = "default";
+const BUCKET: &str = "carts";
 
 /// The stored records, and the key that the disk cannot read.
 #[derive(Default)]
@@ -97,7 +98,9 @@ impl Bench {
             rebuilding: false,
             incarnations: Incarnations::default(),
         };
-        let catalogue = Catalogue::founding(3);
+        let mut catalogue = Catalogue::founding(3);
+        let (me, options) = (identity.node, BucketOptions::default());
+        catalogue.create(me, BUCKET, &options, 3).unwrap();
         let mut forest = Forest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1));
         forest.loaded(&Ok(Vec::new()), false, &catalogue);
         Self {
@@ -267,6 +270,18 @@ fn what_was_lost_rotten_or_copied_back_is_noticed_by_the_audit() {
     let absent = Trie::default();
     let trie = bench.forest.trie(3).unwrap_or(&absent);
     assert_ne!(trie.leaf(leaf_of(7 << 55)), 0, "unreadable is not absent");
+}
+
+#[test]
+fn the_sums_of_a_dropped_bucket_are_no_errors() {
+    let mut bench = Bench::new();
+    for (n, token) in (1..).zip(tokens()) {
+        bench.put(token, n, false);
+    }
+    bench.round();
+    bench.catalogue.drop_bucket(BUCKET).unwrap();
+    assert_eq!(bench.round().1, 0);
+    bench.check();
 }
 
 #[test]
