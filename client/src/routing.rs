@@ -69,6 +69,8 @@ const MUCH_FASTER: u64 = 3;
 const BATCH_MAX: usize = 48;
 /// They do not join the batch of a node that is slower than the fastest one by this factor.
 const BATCH_FACTOR: u32 = 2;
+/// Nor if it takes longer than this. Then the values are large or the node is busy: packets matter little.
+const BATCH_LATENCY_MAX: Duration = Duration::from_millis(20);
 
 impl Candidate {
     /// The expected microseconds until one more request is answered.
@@ -85,7 +87,8 @@ impl Candidate {
     }
 
     fn has_room_in_batch(&self, fastest: Duration) -> bool {
-        (1..BATCH_MAX).contains(&self.unsent) && self.latency <= fastest * BATCH_FACTOR
+        let latency_max = BATCH_LATENCY_MAX.min(fastest * BATCH_FACTOR);
+        (1..BATCH_MAX).contains(&self.unsent) && self.latency <= latency_max
     }
 
     /// The class of a candidate; the lowest is the best.
@@ -266,6 +269,12 @@ mod tests {
         let mut no_replica = batch(1);
         no_replica.replica = false;
         assert!(!joins(far) && !joins(silent) && !joins(no_replica));
+        // All nodes are slow alike.
+        let mut slow = [replica(), batch(1)];
+        for one in &mut slow {
+            one.latency = BATCH_LATENCY_MAX + MS;
+        }
+        assert_eq!(picks(&slow, Preference::Batched), [3000, 0]);
     }
 
     #[test]
