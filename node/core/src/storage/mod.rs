@@ -11,9 +11,8 @@ pub mod quarantine;
 pub(crate) mod trees;
 
 pub use command::{
-    AMNESIA_KEY, Command, Completion, KEY_BYTES_MAX, Table, Ticket, Unreadable, Write,
+    AMNESIA_KEY, Command, Completion, KEY_BYTES_MAX, SEAL_KEY, Table, Ticket, Unreadable, Write,
 };
-pub use trees::SEAL_KEY;
 
 /// The result of a scan.
 pub(crate) type Found<'a> = &'a Result<Vec<(Bytes, Bytes)>, Unreadable>;

@@ -10,11 +10,9 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{Table, Write};
+use super::{SEAL_KEY, Table, Write};
 
 const VERSION: u8 = 1;
-/// The key of the seal in [`Table::Trees`]. Without it, no entry of that table counts.
-pub const SEAL_KEY: &[u8] = &[0];
 const SUM_BYTES: usize = 9;
 
 /// An item of the table.
