@@ -3,12 +3,9 @@
 use bytes::BytesMut;
 use quorate_client::{
     tls::Role,
-    wire::{
-        GetRequest, Request, Response, RingReply, RingRequest, decode_body,
-        frame::{append_cancel, kind},
-    },
+    wire::{GetRequest, Request, Response, RingRequest, frame::append_cancel},
 };
-use quorate_ring::Ring;
+use quorate_ring::Member;
 
 use super::support::{Cluster, Running, free_udp};
 
@@ -49,10 +46,6 @@ async fn clients_are_told_a_new_ring_without_asking() {
     let _node = cluster.start(0);
     let mut listener = cluster.client(0, Role::Read).await;
     let mut operator = cluster.client(0, Role::Admin).await;
-    let Response::Ring(reply) = listener.ask(&Request::Ring).await else {
-        panic!("a ring was asked for");
-    };
-    let before = Ring::from_bytes(&reply.ring).unwrap().epoch();
     let mut change = async |verb: &str, digest: &str| {
         let request = Request::RingChange(RingRequest {
             verb: verb.to_owned(),
@@ -70,10 +63,7 @@ async fn clients_are_told_a_new_ring_without_asking() {
     change("weight", "").await;
     let plan = change("plan", "").await.plan.unwrap();
     change("commit", &plan.digest).await;
-    let told = listener.read().await.unwrap();
-    assert_eq!((told.id, told.kind), (0, kind::RING_IS));
-    let reply: RingReply = decode_body(&told.body).unwrap();
-    assert!(before < Ring::from_bytes(&reply.ring).unwrap().epoch());
+    listener.told(|ring| ring.members()[0].weight == 3).await;
 }
 
 #[tokio::test]
@@ -89,14 +79,6 @@ async fn clients_are_told_where_a_member_is_that_has_moved() {
     config.listen = free_udp().to_string();
     let address = config.listen.clone();
     let _moved = Running::start(config);
-    loop {
-        let told = listener.read().await.unwrap();
-        assert_eq!((told.id, told.kind), (0, kind::RING_IS));
-        let reply: RingReply = decode_body(&told.body).unwrap();
-        let ring = Ring::from_bytes(&reply.ring).unwrap();
-        let member = ring.members().iter().find(|member| member.name == "n2");
-        if member.unwrap().address == address {
-            break;
-        }
-    }
+    let moved = |member: &Member| member.name == "n2" && member.address == address;
+    listener.told(|ring| ring.members().iter().any(moved)).await;
 }

@@ -18,7 +18,7 @@ use quorate_client::{
     tls::{Alpn, Credentials, Identity, Role, SERVER_NAME},
     transport::{self, EndpointKeys},
     wire::{
-        Frame, FrameReader, Hello, HelloReply, Request, Response, decode_body,
+        Frame, FrameReader, Hello, HelloReply, Request, Response, RingReply, decode_body,
         frame::{self, kind},
     },
 };
@@ -26,6 +26,7 @@ use quorate_node::{
     config::NodeConfig,
     server::{ExitReason, ServeError, Stop, load_config, serve_within},
 };
+use quorate_ring::Ring;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     SanType,
@@ -264,7 +265,29 @@ impl Client {
         self.send.write_all(bytes).await.map_err(|e| e.to_string())
     }
 
+    /// The next answer. A node may announce a ring at any time, above all soon after its start.
     pub async fn read(&mut self) -> Result<Frame, String> {
+        loop {
+            let frame = self.frame().await?;
+            if (frame.id, frame.kind) != (0, kind::RING_IS) {
+                return Ok(frame);
+            }
+        }
+    }
+
+    /// Waits until the node announces a ring that is `wanted`, without asking for it.
+    pub async fn told(&mut self, wanted: impl Fn(&Ring) -> bool) {
+        loop {
+            let frame = self.frame().await.unwrap();
+            assert_eq!((frame.id, frame.kind), (0, kind::RING_IS));
+            let reply: RingReply = decode_body(&frame.body).unwrap();
+            if wanted(&Ring::from_bytes(&reply.ring).unwrap()) {
+                return;
+            }
+        }
+    }
+
+    async fn frame(&mut self) -> Result<Frame, String> {
         loop {
             if let Some(frame) = self.reader.next_frame().unwrap() {
                 return Ok(frame);
@@ -282,11 +305,7 @@ impl Client {
         let mut out = BytesMut::new();
         request.append_to(&mut out, self.next).unwrap();
         self.write(&out).await?;
-        let mut frame = self.read().await?;
-        while frame.id == 0 {
-            // Skip frames that the node has sent unasked.
-            frame = self.read().await?;
-        }
+        let frame = self.read().await?;
         assert_eq!(frame.id, self.next);
         Ok(Response::decode(frame.kind, &frame.body).unwrap())
     }
