@@ -73,7 +73,7 @@ const LAYERS: &[&[&str]] = &[
     &["sync"],
     &["lifecycle"],
     &["rebalance"],
-    &["view"],
+    &["prefetch", "view"],
     &["parts"],
     &["node"],
     &["bench"],

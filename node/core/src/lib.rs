@@ -36,6 +36,7 @@ mod operation;
 mod options;
 mod outbox;
 mod parts;
+pub mod prefetch;
 mod read_repair;
 pub mod rebalance;
 mod replica;

@@ -21,6 +21,7 @@ use crate::{
     operation::Operations,
     outbox::Then,
     parts::Parts,
+    prefetch::{Input, prefetch},
     rebalance::change::RingChange,
     request::{
         begin::{admit, refusal},
@@ -87,6 +88,12 @@ impl Node {
             compare_catalogues(&mut node.shared.cx(), &mut node.parts.operations, true);
         node.pump();
         Ok(node)
+    }
+
+    /// Makes the next inputs cheaper, and changes nothing. Pass at most
+    /// [`GROUP`](crate::prefetch::GROUP) inputs, just before they are handled.
+    pub fn prefetch<'a>(&self, inputs: impl Iterator<Item = Input<'a>>) {
+        prefetch(&self.shared, &self.parts.sync, inputs);
     }
 
     /// Handles a client's request. Exactly one [`Output::Reply`] follows.

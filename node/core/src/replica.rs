@@ -236,6 +236,18 @@ impl Replica {
         }
     }
 
+    /// The token of the record that a command of the store is about.
+    pub(crate) fn token_of(&self, ticket: Ticket) -> Option<u64> {
+        self.tickets
+            .get(&ticket)
+            .map(|(_, address, _)| address.token)
+    }
+
+    /// The cached record with this token, whatever its key.
+    pub(crate) fn cached_at(&self, token: u64) -> Option<&Arc<Stored>> {
+        self.recent.at(token)
+    }
+
     /// True if completed writes survive a power cut.
     pub(crate) const fn writes_are_durable(&self) -> bool {
         self.durable_writes

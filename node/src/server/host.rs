@@ -24,11 +24,12 @@ use quorate_client::{
     wire::{ErrorBody, ErrorCode, Frame, Hello, Request, Response, frame::kind},
 };
 use quorate_core::{
-    api::{Output, RequestId, Surroundings},
+    api::{Moment, Output, RequestId, Surroundings},
     cluster::pending::Welcome,
     event::Event,
     message::{Message, Principal, wire},
     node::Node,
+    prefetch::{GROUP, Input},
     storage::{Command, Completion},
 };
 use quorate_gossip::{Instant, State};
@@ -93,6 +94,18 @@ struct Inner {
     /// The instant for which the timer task is set.
     armed: Option<Instant>,
     failure: Option<String>,
+}
+
+impl Inner {
+    /// Starts a request, and returns its id.
+    fn begin(&mut self, now: Moment, asker: Asker, from: &Principal, request: Request) -> u64 {
+        self.next_request += 1;
+        let id = self.next_request;
+        let (op, since) = (Op::of(&request), now.mono);
+        self.waiting.insert(id, Waiting { asker, op, since });
+        self.node.handle_request(now, RequestId(id), from, request);
+        id
+    }
 }
 
 /// A request that has no answer yet.
@@ -240,35 +253,23 @@ impl Host {
         let mut inner = self.inner();
         let now = self.clock.now();
         let cancelled = cancelled(frames);
-        for (at, frame) in frames.drain(..).enumerate() {
+        let requests = frames.drain(..).enumerate().filter_map(|(at, frame)| {
             let later = cancelled.get(&frame.id).is_some_and(|last| at < *last);
             if later || frame.kind == kind::CANCEL {
                 // The request was cancelled in the same batch: it is neither started nor answered.
-                continue;
+                return None;
             }
-            let request = match Request::decode(frame.kind, &frame.body) {
-                Ok(request) => request,
-                Err(error) => {
-                    let text = format!("the request cannot be read: {error}");
-                    let error = ErrorBody::new(ErrorCode::InvalidArgument, text);
-                    answer(lane, frame.id, &Response::Error(error));
-                    continue;
-                }
-            };
-            inner.next_request += 1;
-            let id = inner.next_request;
-            let waiting = Waiting {
-                asker: Asker::Lane {
-                    lane: lane.clone(),
-                    frame: frame.id,
-                },
-                op: Op::of(&request),
-                since: now.mono,
-            };
-            inner.waiting.insert(id, waiting);
-            inner.node.handle_request(now, RequestId(id), from, request);
-            self.carry_out(&mut inner);
-        }
+            Some((frame.id, decode_request(&frame, lane)?))
+        });
+        self.handle_all(
+            &mut inner,
+            requests,
+            |(_, request)| Input::Request(request),
+            |inner, (frame, request)| {
+                let lane = lane.clone();
+                inner.begin(now, Asker::Lane { lane, frame }, from, request);
+            },
+        );
         if !cancelled.is_empty() {
             let mut ids = BTreeSet::new();
             for (id, waiting) in &mut inner.waiting {
@@ -287,16 +288,7 @@ impl Host {
     pub(super) fn ask(self: &Arc<Self>, request: Request, from: &Principal) -> Awaited {
         let (sender, answer) = oneshot::channel();
         let mut inner = self.inner();
-        let now = self.clock.now();
-        inner.next_request += 1;
-        let id = inner.next_request;
-        let waiting = Waiting {
-            asker: Asker::Task(sender),
-            op: Op::of(&request),
-            since: now.mono,
-        };
-        inner.waiting.insert(id, waiting);
-        inner.node.handle_request(now, RequestId(id), from, request);
+        let id = inner.begin(self.clock.now(), Asker::Task(sender), from, request);
         self.drain(&mut inner);
         Awaited {
             host: self.clone(),
@@ -322,27 +314,54 @@ impl Host {
     pub(super) fn messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
         let mut inner = self.inner();
         let now = self.clock.now();
-        for frame in frames {
-            let Some(message) = decode(frame, &self.metrics) else {
-                continue;
-            };
-            if let Message::Gossip(gossip) = &message {
-                self.metrics.gossip.received(&gossip.kind);
-            }
-            inner.node.handle_message(now, from, message);
-            self.carry_out(&mut inner);
-        }
+        let frames = frames.into_iter();
+        self.handle_all(
+            &mut inner,
+            frames.filter_map(|frame| decode(frame, &self.metrics)),
+            |message| Input::Message(message),
+            |inner, message| {
+                if let Message::Gossip(gossip) = &message {
+                    self.metrics.gossip.received(&gossip.kind);
+                }
+                inner.node.handle_message(now, from, message);
+            },
+        );
         self.drain(&mut inner);
     }
 
     fn completions(&self, groups: &mut Vec<Vec<Completion>>) {
         let mut inner = self.inner();
         let now = self.clock.now();
-        for completion in groups.drain(..).flatten() {
-            inner.node.handle_completion(now, completion);
-            self.carry_out(&mut inner);
-        }
+        self.handle_all(
+            &mut inner,
+            groups.drain(..).flatten(),
+            |completion| Input::Completion(completion),
+            |inner, completion| inner.node.handle_completion(now, completion),
+        );
         self.drain(&mut inner);
+    }
+
+    /// Handles inputs in their order. The node prefetches the records for a group of them.
+    fn handle_all<T>(
+        &self,
+        inner: &mut Inner,
+        mut inputs: impl Iterator<Item = T>,
+        show: impl Fn(&T) -> Input<'_>,
+        mut handle: impl FnMut(&mut Inner, T),
+    ) {
+        let mut group = Vec::with_capacity(GROUP);
+        loop {
+            group.extend(inputs.by_ref().take(GROUP));
+            match group.len() {
+                0 => return,
+                1 => {}
+                _ => inner.node.prefetch(group.iter().map(&show)),
+            }
+            for input in group.drain(..) {
+                handle(inner, input);
+                self.carry_out(inner);
+            }
+        }
     }
 
     fn timeout(&self) {
@@ -754,6 +773,18 @@ fn answer(lane: &Lane, frame: u64, response: &Response) {
             let _ = lane.push(|buffer| error.append_to(buffer, frame));
         }
     }
+}
+
+/// Decodes a request. An invalid one is answered with an error.
+fn decode_request(frame: &Frame, lane: &Lane) -> Option<Request> {
+    let refuse = |error| {
+        let text = format!("the request cannot be read: {error}");
+        let error = ErrorBody::new(ErrorCode::InvalidArgument, text);
+        answer(lane, frame.id, &Response::Error(error));
+    };
+    Request::decode(frame.kind, &frame.body)
+        .map_err(refuse)
+        .ok()
 }
 
 /// Decodes a message. An invalid one is counted and skipped.

@@ -94,6 +94,11 @@ impl Recent {
         kept.stored.as_ref().filter(|_| kept.is_at(address))
     }
 
+    /// Returns the cached record with this token, whatever its key. Does not mark it as used.
+    pub(super) fn at(&self, token: u64) -> Option<&Arc<Stored>> {
+        self.records.get(&(token, None))?.stored.as_ref()
+    }
+
     /// Returns the cached record if it was decoded from exactly these bytes. Does not mark it as
     /// used.
     pub(super) fn same(&self, address: &Address, bytes: &Bytes) -> Option<&Arc<Stored>> {

@@ -491,6 +491,11 @@ impl AntiEntropy {
         self.forest.writing(ticket, writes, &cx.replica, catalogue);
     }
 
+    /// Loads the sums of a leaf into the processor's cache.
+    pub(crate) fn prefetch(&self, leaf: u32) {
+        self.forest.prefetch(leaf);
+    }
+
     /// A batch of the stored trees is on disk, or was refused.
     pub(crate) fn saved(&mut self, is_stored: bool) {
         self.forest.saved(is_stored);

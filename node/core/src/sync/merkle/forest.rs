@@ -321,6 +321,11 @@ impl Forest {
         }
     }
 
+    /// Loads the sums of a leaf into the processor's cache.
+    pub(crate) fn prefetch(&self, leaf: u32) {
+        self.tries.values().for_each(|trie| trie.prefetch(leaf));
+    }
+
     /// Begins the next scan: of a leaf in doubt, of leaves that were never scanned or, if `audit`,
     /// of the next leaves of the audit. None if there is nothing to scan.
     pub(crate) fn begin(&mut self, ticket: Ticket, audit: bool) -> Option<Command> {
