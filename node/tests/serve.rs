@@ -30,6 +30,7 @@ use quorate_client::{
         frame::{HEADER_BYTES, Header, kind},
     },
 };
+use quorate_core::prefetch::GROUP;
 use quorate_node::server::{ExitReason, ServeError, serve};
 use support::{CLUSTER, Client, Cluster, Running};
 
@@ -313,6 +314,30 @@ async fn garbage_ends_its_connection_and_nothing_else() {
         witness.ask(&Request::Status).await,
         Response::Status(_)
     ));
+}
+
+#[tokio::test]
+async fn each_request_of_a_large_batch_is_answered_also_beside_a_bucket_without_a_token() {
+    let cluster = Cluster::new(1);
+    let _node = cluster.start(0);
+    let mut client = cluster.client(0, Role::Write).await;
+    let nameless = Request::Get(GetRequest {
+        bucket: "b".repeat(1 << 16),
+        key: Bytes::from_static(b"key"),
+        ..GetRequest::default()
+    });
+    let mut out = BytesMut::new();
+    nameless.append_to(&mut out, 1).unwrap();
+    let last = 3 * GROUP as u64;
+    for id in 2..=last {
+        Request::Ring.append_to(&mut out, id).unwrap();
+    }
+    client.write(&out).await.unwrap();
+    for id in 1..=last {
+        let expected = if id == 1 { kind::ERROR } else { kind::RING_IS };
+        let frame = client.read().await.unwrap();
+        assert_eq!((frame.id, frame.kind), (id, expected));
+    }
 }
 
 /// Not a test: the next test starts this program again, and the new process runs this node.

@@ -349,7 +349,8 @@ impl Host {
         show: impl Fn(&T) -> Input<'_>,
         mut handle: impl FnMut(&mut Inner, T),
     ) {
-        let mut group = Vec::with_capacity(GROUP);
+        let most = inputs.size_hint().1.unwrap_or(GROUP);
+        let mut group = Vec::with_capacity(most.min(GROUP));
         loop {
             group.extend(inputs.by_ref().take(GROUP));
             match group.len() {
