@@ -79,6 +79,8 @@ async fn clients_are_told_where_a_member_is_that_has_moved() {
     config.listen = free_udp().to_string();
     let address = config.listen.clone();
     let _moved = Running::start(config);
-    let moved = |member: &Member| member.name == "n2" && member.address == address;
-    listener.told(|ring| ring.members().iter().any(moved)).await;
+    let is_there = |member: &Member| member.name == "n2" && member.address == address;
+    listener
+        .told(|ring| ring.members().iter().any(is_there))
+        .await;
 }
