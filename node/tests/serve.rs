@@ -317,17 +317,17 @@ async fn garbage_ends_its_connection_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn each_request_of_a_large_batch_is_answered_also_beside_a_bucket_without_a_token() {
+async fn a_large_batch_is_answered_in_order_even_if_a_bucket_name_is_too_long() {
     let cluster = Cluster::new(1);
     let _node = cluster.start(0);
     let mut client = cluster.client(0, Role::Write).await;
-    let nameless = Request::Get(GetRequest {
+    let too_long = Request::Get(GetRequest {
         bucket: "b".repeat(1 << 16),
         key: Bytes::from_static(b"key"),
         ..GetRequest::default()
     });
     let mut out = BytesMut::new();
-    nameless.append_to(&mut out, 1).unwrap();
+    too_long.append_to(&mut out, 1).unwrap();
     let last = 3 * GROUP as u64;
     for id in 2..=last {
         Request::Ring.append_to(&mut out, id).unwrap();

@@ -36,7 +36,7 @@ impl Input<'_> {
     /// The token of the record that the input needs, and whether it changes that record.
     fn needs(self, shared: &Shared) -> Option<(u64, bool)> {
         let token = |bucket: &str, key| {
-            // The request has not been checked yet, and a long name has no token.
+            // The request has not been checked yet, and `Token::of` panics on a very long name.
             u8::try_from(bucket.len()).ok()?;
             Some(Token::of(shared.cluster.ring.seed(), bucket, key).get())
         };

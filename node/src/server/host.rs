@@ -7,7 +7,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    ops::Range,
     path::PathBuf,
     pin::Pin,
     sync::{
@@ -17,17 +16,15 @@ use std::{
     task::{Context, Poll},
 };
 
-use bytes::Bytes;
 use quorate_client::{
     tls::{Alpn, Credentials, Expiry, TlsError},
-    transport::PACKET_BYTES_MAX,
-    wire::{ErrorBody, ErrorCode, Frame, Hello, Request, Response, frame::kind},
+    wire::{ErrorBody, Frame, Hello, Request, Response, frame::kind},
 };
 use quorate_core::{
     api::{Moment, Output, RequestId, Surroundings},
     cluster::pending::Welcome,
     event::Event,
-    message::{Message, Principal, wire},
+    message::{Message, Principal},
     node::Node,
     prefetch::{GROUP, Input},
     storage::{Command, Completion},
@@ -44,8 +41,9 @@ use tokio_util::sync::CancellationToken;
 use super::{
     clients::Clients,
     clock::Clock,
+    codec::{answer, cancelled, decode_message, decode_request},
     feed::{Feed, Names},
-    lane::{Lane, Refused},
+    lane::Lane,
     link::Link,
     metrics::{ClusterState, Metrics, Op, Snapshot},
     process,
@@ -55,9 +53,6 @@ use super::{
 
 /// The maximum number of groups of completions processed at once.
 const GROUPS_MAX: usize = 16;
-/// Messages of these sizes get memory of their own. Smaller ones contain no record, and larger ones
-/// have it already, because they were put together from several packets.
-const COPIED_BYTES: Range<usize> = 80..PACKET_BYTES_MAX as usize;
 
 /// The node, and everything that its outputs need.
 pub(super) struct Host {
@@ -317,7 +312,7 @@ impl Host {
         let frames = frames.into_iter();
         self.handle_all(
             &mut inner,
-            frames.filter_map(|frame| decode(frame, &self.metrics)),
+            frames.filter_map(|frame| decode_message(frame, &self.metrics)),
             |message| Input::Message(message),
             |inner, message| {
                 if let Message::Gossip(gossip) = &message {
@@ -749,58 +744,5 @@ impl Host {
         };
         self.show_cluster();
         process::text() + &self.metrics.encode(&snapshot)
-    }
-}
-
-/// For each request that is cancelled in this batch of frames: the position of its cancel frame.
-fn cancelled(frames: &[Frame]) -> BTreeMap<u64, usize> {
-    let cancels = (0_usize..)
-        .zip(frames)
-        .filter(|(_, frame)| frame.kind == kind::CANCEL);
-    cancels.map(|(at, frame)| (frame.id, at)).collect()
-}
-
-/// Sends an answer. If it is too large for a frame, sends an error instead.
-fn answer(lane: &Lane, frame: u64, response: &Response) {
-    match lane.push(|buffer| response.append_to(buffer, frame)) {
-        // The client has disconnected.
-        Ok(()) | Err(Refused::Closed) => {}
-        // The client sends requests but does not read the answers. Closing the connection tells it
-        // that the outcome of the open requests is unknown.
-        Err(Refused::Full) => lane.give_up(),
-        Err(Refused::Encode(error)) => {
-            let text = format!("the answer does not fit into a frame: {error}");
-            let error = Response::Error(ErrorBody::new(ErrorCode::Internal, text));
-            let _ = lane.push(|buffer| error.append_to(buffer, frame));
-        }
-    }
-}
-
-/// Decodes a request. An invalid one is answered with an error.
-fn decode_request(frame: &Frame, lane: &Lane) -> Option<Request> {
-    let refuse = |error| {
-        let text = format!("the request cannot be read: {error}");
-        let error = ErrorBody::new(ErrorCode::InvalidArgument, text);
-        answer(lane, frame.id, &Response::Error(error));
-    };
-    Request::decode(frame.kind, &frame.body)
-        .map_err(refuse)
-        .ok()
-}
-
-/// Decodes a message. An invalid one is counted and skipped.
-fn decode(mut frame: Frame, metrics: &Metrics) -> Option<Message> {
-    // The record in a message may stay in the cache. As a slice it would keep all packets in memory
-    // that arrived with it.
-    if COPIED_BYTES.contains(&frame.body.len()) {
-        frame.body = Bytes::copy_from_slice(&frame.body);
-    }
-    match wire::decode_frame(&frame) {
-        Ok(message) => Some(message),
-        Err(error) => {
-            metrics.undecodable.inc();
-            tracing::debug!(kind = frame.kind, %error, "a message cannot be decoded");
-            None
-        }
     }
 }

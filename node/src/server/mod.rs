@@ -24,6 +24,7 @@ mod accept;
 mod boot;
 mod clients;
 mod clock;
+mod codec;
 mod error;
 mod feed;
 mod files;
