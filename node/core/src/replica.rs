@@ -37,6 +37,7 @@ use std::{
 
 use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
+use smallvec::SmallVec;
 
 use self::{
     answer::refusal,
@@ -388,8 +389,9 @@ impl Replica {
                     return true;
                 };
                 // Each write stores the whole record, so this one also completes all earlier ones.
-                while let Some(write) = entry.writes.pop_front() {
-                    let last = write.ticket == ticket;
+                let at = entry.writes.iter().position(|w| w.ticket == ticket);
+                let count = at.map_or(entry.writes.len(), |at| at + 1);
+                for write in entry.writes.drain(..count) {
                     let new = write.state;
                     self.hints.written(&address, &new);
                     let old = std::mem::replace(&mut entry.durable, new.clone());
@@ -402,9 +404,6 @@ impl Replica {
                     for (caller, voted) in write.callers {
                         let done = voted.map_or(Done::Stored { durable }, Done::voted);
                         self.done.push_back((caller, address.clone(), done));
-                    }
-                    if last {
-                        break;
                     }
                 }
                 self.put_back(address, entry);
@@ -431,9 +430,8 @@ impl Replica {
         let Some(mut entry) = self.entries.remove(&address) else {
             return true;
         };
-        if let Some(at) = entry.writes.iter().position(|w| w.ticket == ticket)
-            && let Some(refused) = entry.writes.remove(at)
-        {
+        if let Some(at) = entry.writes.iter().position(|w| w.ticket == ticket) {
+            let refused = entry.writes.remove(at);
             if entry.writes.is_empty() {
                 entry.latest = entry.durable.clone();
             }
@@ -468,7 +466,7 @@ impl Replica {
         mut entry: Box<Entry>,
         mut new: Option<(Caller, Job)>,
     ) {
-        let mut callers = Vec::new();
+        let mut callers = SmallVec::new();
         let mut changed = false;
         let mut sync = false;
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
@@ -504,7 +502,7 @@ impl Replica {
             // write that contains it.
             if changed {
                 callers.push((caller, vote));
-            } else if let Some(write) = entry.writes.back_mut() {
+            } else if let Some(write) = entry.writes.last_mut() {
                 write.callers.push((caller, vote));
             } else {
                 let durable = self.durable_writes || address.is_hint();
@@ -522,7 +520,7 @@ impl Replica {
             // A lost vote could undo what others have agreed on.
             let sync = sync || !self.durable_writes && stored.record.vote.is_some();
             let ticket = self.put(tickets, &address, &stored.bytes, sync);
-            entry.writes.push_back(InFlight {
+            entry.writes.push(InFlight {
                 ticket,
                 state,
                 callers,

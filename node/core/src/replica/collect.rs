@@ -64,10 +64,10 @@ impl Replica {
         };
         let done = Done::GcRequest(stored);
         self.done.push_back((caller, address.clone(), done));
-        entry.writes.push_back(InFlight {
+        entry.writes.push(InFlight {
             ticket,
             state: entry.latest.clone(),
-            callers: vec![(caller, None)],
+            callers: [(caller, None)].into(),
         });
     }
 

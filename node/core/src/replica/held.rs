@@ -81,12 +81,12 @@ pub(crate) fn hold_vote(
     suspect: bool,
     vote: Option<Vote>,
 ) -> Held {
-    let record = Record {
+    let mut record = Record {
         container,
         suspect,
         vote,
     };
-    let bytes = format::encode(address.bucket.0, &address.key, &record);
+    let bytes = format::encode_and_share(address.bucket.0, &address.key, &mut record);
     Held::Present(Arc::new(Stored::new(record, bytes)))
 }
 

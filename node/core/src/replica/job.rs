@@ -4,6 +4,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, NodeUuid};
+use smallvec::SmallVec;
 
 use super::{
     address::Address,
@@ -242,7 +243,7 @@ pub(crate) struct InFlight {
     pub(crate) ticket: Ticket,
     pub(crate) state: Held,
     /// Each with its answer, if that is another one than [`Done::Stored`].
-    pub(crate) callers: Vec<(Caller, Option<Voted>)>,
+    pub(crate) callers: SmallVec<[(Caller, Option<Voted>); 1]>,
 }
 
 #[derive(Debug)]
@@ -253,7 +254,8 @@ pub(crate) struct Entry {
     pub(crate) queue: VecDeque<(Caller, Job)>,
     pub(crate) latest: Held,
     pub(crate) durable: Held,
-    pub(crate) writes: VecDeque<InFlight>,
+    /// Oldest first.
+    pub(crate) writes: SmallVec<[InFlight; 1]>,
 }
 
 impl Entry {
@@ -265,7 +267,7 @@ impl Entry {
             queue: VecDeque::new(),
             latest: held.clone(),
             durable: held,
-            writes: VecDeque::new(),
+            writes: SmallVec::new(),
         }
     }
 
@@ -277,7 +279,7 @@ impl Entry {
             queue: VecDeque::from([(caller, job)]),
             latest: Held::Absent,
             durable: Held::Absent,
-            writes: VecDeque::new(),
+            writes: SmallVec::new(),
         }
     }
 

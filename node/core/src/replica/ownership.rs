@@ -111,10 +111,10 @@ impl Replica {
             key: address.store_key(),
         };
         let ticket = self.write(tickets, address, vec![write]);
-        entry.writes.push_back(InFlight {
+        entry.writes.push(InFlight {
             ticket,
             state: Held::Absent,
-            callers: Vec::new(),
+            callers: <_>::default(),
         });
     }
 
@@ -139,10 +139,10 @@ impl Replica {
         }
         entry.latest = Held::Absent;
         let ticket = self.write(tickets, address, writes);
-        entry.writes.push_back(InFlight {
+        entry.writes.push(InFlight {
             ticket,
             state: Held::Absent,
-            callers: vec![(caller, None)],
+            callers: [(caller, None)].into(),
         });
     }
 }

@@ -13,6 +13,7 @@
 //! disk.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use smallvec::SmallVec;
 
 use crate::versions::{
     Actor, Clock, Container, Dot, OpHash, OpId, RecentOp, Sibling, Stamp,
@@ -149,6 +150,24 @@ pub fn parse_hint_key(bytes: &[u8]) -> Option<(u64, u64, u64, &[u8])> {
 /// Encodes a record. The checksum binds it to its bucket and key.
 #[must_use]
 pub fn encode(bucket: u64, key: &[u8], record: &Record) -> Bytes {
+    encode_with(bucket, key, record, |_| {})
+}
+
+/// As [`encode`]. Afterwards the values of the record are slices of the result, as after [`decode`].
+/// Otherwise each value would keep the request or the older record in memory that it came with.
+pub(crate) fn encode_and_share(bucket: u64, key: &[u8], record: &mut Record) -> Bytes {
+    let mut ends = SmallVec::<[usize; 4]>::new();
+    let bytes = encode_with(bucket, key, record, |end| ends.push(end));
+    for (value, end) in record.container.values_mut().zip(ends) {
+        if let Some(value) = value {
+            *value = bytes.slice(end - value.len()..end);
+        }
+    }
+    bytes
+}
+
+/// Tells `ended` where each version ends. Its value is its last field.
+fn encode_with(bucket: u64, key: &[u8], record: &Record, mut ended: impl FnMut(usize)) -> Bytes {
     let container = &record.container;
     let mut out = BytesMut::with_capacity(bytes_likely(container));
     out.put_u8(MAGIC);
@@ -171,6 +190,7 @@ pub fn encode(bucket: u64, key: &[u8], record: &Record) -> Bytes {
     codec::put_count(&mut out, container.siblings().len());
     for (dot, sibling) in container.siblings() {
         put_sibling(&mut out, container.clock(), dot, sibling);
+        ended(out.len());
     }
     put_recent(&mut out, container.recent());
     if forgotten != 0 {

@@ -19,9 +19,10 @@
 mod spent;
 mod strong;
 
-use std::{cmp::Ordering, mem};
+use std::mem;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::{
     clock::Clock,
@@ -105,6 +106,9 @@ pub struct RecentOp {
     /// decides when the id is forgotten.
     pub at_ms: u64,
 }
+
+/// The operations of the versions that a merge discards. Usually there is one.
+type Gone = SmallVec<[RecentOp; 2]>;
 
 impl RecentOp {
     /// Combines what two replicas remember of one operation.
@@ -190,6 +194,12 @@ impl Container {
     /// All versions in order of their dots: values, expired values and tombstones.
     pub fn siblings(&self) -> impl ExactSizeIterator<Item = (Dot, &Sibling)> + Clone {
         self.siblings.iter().map(|(dot, sibling)| (*dot, sibling))
+    }
+
+    /// The value of each version. A value may only be replaced by an equal one.
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = Option<&mut Bytes>> {
+        let siblings = self.siblings.iter_mut();
+        siblings.map(|(_, sibling)| sibling.value.as_mut())
     }
 
     /// The versions whose values a reader sees at that time.
@@ -325,7 +335,7 @@ impl Container {
         if let Some(dot) = self.conflict(other) {
             return Err(EqualDotsDiffer { dot });
         }
-        let mut gone = Vec::new();
+        let mut gone = Gone::new();
         let stamped = self.stamp().or_else(|| other.stamp()).is_some();
         let mut changed = if stamped {
             self.sync_latest(other, &mut gone)
@@ -409,7 +419,7 @@ impl Container {
     }
 
     /// Merges the versions if the last write wins, and adds the discarded ones to `gone`.
-    fn sync_latest(&mut self, other: &Self, gone: &mut Vec<RecentOp>) -> bool {
+    fn sync_latest(&mut self, other: &Self, gone: &mut Gone) -> bool {
         let before = self.siblings.clone();
         let held = |dot: &Dot| before.iter().any(|(held, _)| held == dot);
         let new = other.siblings.iter().filter(|(dot, _)| !held(dot));
@@ -455,51 +465,44 @@ impl Container {
     }
 
     /// Merges the versions, and adds the discarded ones to `gone`.
-    fn sync_siblings(&mut self, other: &Self, gone: &mut Vec<RecentOp>) -> bool {
-        let ours = mem::take(&mut self.siblings);
-        let before = ours.len();
-        let mut merged = Vec::with_capacity(before + other.siblings.len());
-        let (mut kept, mut added, mut expired) = (0, 0, false);
-        let mut ours = ours.into_iter().peekable();
-        let mut theirs = other.siblings.iter().peekable();
-        loop {
-            let order = match (ours.peek(), theirs.peek()) {
-                (Some(a), Some(b)) => a.0.cmp(&b.0),
-                (Some(_), None) => Ordering::Less,
-                (None, Some(_)) => Ordering::Greater,
-                (None, None) => break,
-            };
-            if order == Ordering::Greater {
-                let (dot, sibling) = theirs.next().expect("it was peeked at");
-                if self.let_go(*dot, sibling.op) {
-                    gone.push(superseded(sibling, sibling.written_at_ms));
-                } else {
-                    added += 1;
-                    merged.push((*dot, sibling.clone()));
+    fn sync_siblings(&mut self, other: &Self, gone: &mut Gone) -> bool {
+        let (mut new, mut expired) = (Vec::new(), false);
+        for (dot, their) in &other.siblings {
+            match self.position(*dot) {
+                Some(at) if their.is_expired_form() => {
+                    expired |= self.siblings[at].1.value.take().is_some();
                 }
-                continue;
-            }
-            let (dot, mut sibling) = ours.next().expect("it was peeked at");
-            if order == Ordering::Equal
-                && let Some((_, their)) = theirs.next()
-                && their.is_expired_form()
-            {
-                expired |= sibling.value.take().is_some();
-            }
-            if order == Ordering::Less && other.let_go(dot, sibling.op) {
-                gone.push(superseded(&sibling, sibling.written_at_ms));
-            } else {
-                kept += 1;
-                merged.push((dot, sibling));
+                Some(_) => {}
+                None if self.let_go(*dot, their.op) => {
+                    gone.push(superseded(their, their.written_at_ms));
+                }
+                None => new.push((*dot, their.clone())),
             }
         }
-        let total = merged.len();
+        let before = self.siblings.len();
+        self.siblings.retain(|(dot, ours)| {
+            let stays = other.position(*dot).is_some() || !other.let_go(*dot, ours.op);
+            if !stays {
+                gone.push(superseded(ours, ours.written_at_ms));
+            }
+            stays
+        });
+        let (kept, added) = (self.siblings.len(), new.len());
+        if 0 < added {
+            self.siblings.reserve_exact(added);
+            self.siblings.append(&mut new);
+            self.siblings.sort_by_key(|(dot, _)| *dot);
+        }
         if expired || (0 < added && 0 < kept) {
-            collapse(&mut merged);
+            collapse(&mut self.siblings);
         }
-        let collapsed = merged.len() < total;
-        self.siblings = merged;
-        kept < before || 0 < added || collapsed || expired
+        kept < before || 0 < added || expired
+    }
+
+    /// The index of the version with this dot.
+    fn position(&self, dot: Dot) -> Option<usize> {
+        let found = self.siblings.binary_search_by_key(&dot, |(held, _)| *held);
+        found.ok()
     }
 
     /// True if this state has seen the dot or superseded the operation. Only valid for a dot that
@@ -631,7 +634,8 @@ impl Container {
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
             context.clock.covers(*dot) || context.seen.contains(&sibling.op)
         };
-        for (_, gone) in self.siblings.extract_if(.., seen).collect::<Vec<_>>() {
+        let replaced: SmallVec<[_; 1]> = self.siblings.extract_if(.., seen).collect();
+        for (_, gone) in replaced {
             if !self.siblings.iter().any(|(_, live)| live.op == gone.op) {
                 self.remember(superseded(&gone, issued_ms));
             }
