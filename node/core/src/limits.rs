@@ -90,7 +90,7 @@ impl Default for Limits {
             request_bytes_max: 128 << 20,
             replica_keys_max: 65_536,
             store_bytes_max: 256 << 20,
-            recent_bytes_max: 64 << 20,
+            recent_bytes_max: 32 << 20,
             key_queue_max: 4_096,
             repairs_max: 1_024,
             hint_bytes_max: 1 << 30,

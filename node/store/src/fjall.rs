@@ -55,10 +55,11 @@ const WORKERS: usize = 4;
 /// Settings of the engine.
 #[derive(Clone, Copy, Debug)]
 pub struct FjallOptions {
-    /// The size of the block cache. 64 MiB.
+    /// The size of the block cache. 48 MiB.
     pub cache_bytes: u64,
     /// The size at which a memtable is written to disk. 32 MiB: half of that halves the throughput;
-    /// twice as much gains a third and costs 100 MiB of memory.
+    /// twice as much gains a third and costs 100 MiB of memory. Several are in memory at once: the
+    /// engine frees one only when the next is full, and each running compaction keeps another.
     pub memtable_bytes_max: u64,
     /// The maximum size of all journals together. It also bounds the time to reopen. 256 MiB.
     pub journal_bytes_max: u64,
@@ -72,7 +73,7 @@ pub struct FjallOptions {
 impl Default for FjallOptions {
     fn default() -> Self {
         Self {
-            cache_bytes: 64 * MIB,
+            cache_bytes: 48 * MIB,
             memtable_bytes_max: 32 * MIB,
             journal_bytes_max: 256 * MIB,
             disk_reserve_bytes: 512 * MIB,

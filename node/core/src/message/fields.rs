@@ -22,12 +22,22 @@ pub(super) fn frame_id() -> u64 {
     FRAME.with(|frame| frame.id)
 }
 
-/// A part of the frame as a slice of it, without a copy.
+/// A slice keeps its whole frame in memory. That may be twice its own size, and this much more.
+const KEPT_BYTES_MAX: usize = 512;
+
+/// A part of the frame: a slice of it, or a copy if the frame is much larger. Otherwise one cached
+/// record of a parcel would keep all the others in memory.
 pub(super) fn share(part: &[u8]) -> Bytes {
-    FRAME.with(|frame| frame.body.slice_ref(part))
+    FRAME.with(|frame| {
+        if frame.body.len() <= 2 * part.len() + KEPT_BYTES_MAX {
+            frame.body.slice_ref(part)
+        } else {
+            Bytes::copy_from_slice(part)
+        }
+    })
 }
 
-/// Bytes, or an option or a list of them, as slices of the frame.
+/// Bytes, or an option or a list of them, as parts of the frame. See [`share`].
 pub(super) mod slice {
     use super::{Bytes, Deserialize, Deserializer, Serialize, Serializer, share};
 

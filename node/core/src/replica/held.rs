@@ -93,6 +93,24 @@ pub(crate) fn hold_vote(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{message::BucketId, versions::tests::sample};
+
+    #[test]
+    fn a_value_is_in_memory_once() {
+        let address = Address {
+            token: 1,
+            bucket: BucketId(2),
+            key: Bytes::from_static(b"key"),
+            hint_for: None,
+        };
+        let container = sample::put(None, &mut sample::minter(1), 1, &[], Some("value"));
+        let Held::Present(stored) = hold(&address, container, false) else {
+            panic!("a record is held");
+        };
+        let (_, sibling) = stored.record.container.siblings().next().unwrap();
+        let value = sibling.value.as_ref().unwrap();
+        assert!(stored.bytes.as_ptr_range().contains(&value.as_ptr()));
+    }
 
     #[test]
     fn every_byte_and_the_length_are_compared() {

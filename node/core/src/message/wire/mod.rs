@@ -5,8 +5,7 @@
 //! the fields.
 //!
 //! This module does not know streams. It appends frames to a buffer, and reads complete frames.
-//! Keys, values and records are slices of the frame, not copies, so the frame stays in memory as
-//! long as any of them.
+//! A value or record that fills most of its frame is a slice of it, not a copy.
 
 #[cfg(test)]
 pub(super) mod golden;

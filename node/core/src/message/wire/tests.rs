@@ -15,7 +15,10 @@ use crate::{
         Incarnations,
         table::{Announcement, KnownIncarnation, Opinion},
     },
-    message::{BucketId, Principal, ReplicaState, Role, ScannedKey, Verdict},
+    message::{
+        BucketId, Principal, ReplicaState, Role, ScannedKey, Verdict,
+        sync::{Place, TreeMessage},
+    },
 };
 
 const ID: RpcId = RpcId(0x0102);
@@ -297,6 +300,32 @@ fn keys_and_records_are_slices_of_the_frame() {
     };
     let range = bytes.as_ptr_range();
     assert!(range.contains(&key.as_ptr()) && range.contains(&record.as_ptr()));
+}
+
+#[test]
+fn a_small_record_does_not_keep_its_parcel_in_memory() {
+    let place = Place {
+        token: 1,
+        bucket: BucketId(2),
+        key: KEY,
+    };
+    let records = [100, 10_000].map(|bytes| (place.clone(), vec![7; bytes].into(), 0));
+    let records = records.to_vec();
+    let body = TreeMessage::Push { records };
+    let sent = Message::Tree { id: ID, body };
+    let frame = encode(&sent).unwrap();
+    let received = decode(&frame).unwrap();
+    assert_eq!(received, sent);
+    let Message::Tree {
+        body: TreeMessage::Push { records },
+        ..
+    } = received
+    else {
+        panic!("a Push was sent");
+    };
+    let is_slice = |part: &Bytes| frame.as_ptr_range().contains(&part.as_ptr());
+    assert!(!is_slice(&records[0].0.key) && !is_slice(&records[0].1));
+    assert!(is_slice(&records[1].1), "the large record was copied");
 }
 
 #[test]

@@ -228,6 +228,17 @@ proptest! {
     }
 
     #[test]
+    fn a_record_keeps_its_values_and_shares_them_with_its_bytes(before in record()) {
+        let mut record = before.clone();
+        let bytes = encode_and_share(BUCKET, KEY, &mut record);
+        prop_assert_eq!(&bytes, &encode(BUCKET, KEY, &before));
+        prop_assert_eq!(&record, &before);
+        for value in record.container.values_mut().flatten() {
+            prop_assert!(value.is_empty() || bytes.as_ptr_range().contains(&value.as_ptr()));
+        }
+    }
+
+    #[test]
     fn a_flipped_bit_or_a_missing_end_is_noticed(
         record in record(),
         at: prop::sample::Index,
