@@ -709,11 +709,12 @@ fn classes_of_harm(options: &mut Options, rng: &mut Rng) {
 
 /// Mostly the product's limits; sometimes so small that nodes reach them all the time.
 fn limits(rng: &mut Rng) -> Limits {
-    let mut limits = Limits::default();
-    // Caches hide damage to disks, so half of the runs have none.
-    if rng.chance(500_000) {
-        limits.recent_bytes_max = 0;
-    }
+    // Caches hide damage to disks, so half of the runs have none. The size is fixed here: another
+    // one would change the kept seeds that have large values.
+    let mut limits = Limits {
+        recent_bytes_max: if rng.chance(500_000) { 0 } else { 64 << 20 },
+        ..Limits::default()
+    };
     if rng.chance(750_000) {
         return limits;
     }
