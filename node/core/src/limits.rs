@@ -47,7 +47,7 @@ pub struct Limits {
     /// several replicas sends one full read, and digest reads to the others.
     pub full_max: u32,
     /// Total bytes of a key's live versions. A write that would add a sibling beyond that is
-    /// refused.
+    /// refused. A bucket may allow more: see [`siblings_bytes`](Self::siblings_bytes).
     pub siblings_bytes_max: usize,
     /// The longest timeout that a client may set for a request.
     pub timeout_max: Duration,
@@ -81,6 +81,16 @@ pub struct Limits {
     pub tombstone_age: Duration,
     /// Number of closed epochs in a clock from which the clock is compacted.
     pub closed_epochs_min: usize,
+}
+
+impl Limits {
+    /// The total bytes of a key's live versions in a bucket with this `siblings_max`. Above 100
+    /// siblings they grow in proportion. Concurrent writes can pass both limits, and an operator
+    /// must be able to make room for such a key, to restore it.
+    #[must_use]
+    pub fn siblings_bytes(&self, siblings_max: u32) -> usize {
+        self.siblings_bytes_max * siblings_max.max(100) as usize / 100
+    }
 }
 
 impl Default for Limits {

@@ -109,7 +109,7 @@ pub(crate) struct Settings {
     /// Number of siblings that causes a warning.
     #[arg(long)]
     siblings_warn: Option<u32>,
-    /// Number of siblings from which blind writes are refused.
+    /// Number of siblings from which blind writes are refused; each 100 may have 8 MiB together.
     #[arg(long)]
     siblings_max: Option<u32>,
 }

@@ -484,6 +484,35 @@ fn a_restore_keeps_the_settings_of_a_bucket_and_changes_no_key_beyond_its_limits
 }
 
 #[test]
+fn siblings_of_more_than_8_mib_are_restored_whole_or_not_at_all() {
+    let dev = Dev::start();
+    dev.ok(&["bucket", "create", "wide", "--siblings-max=113"]);
+    for byte in b'a'..=b'i' {
+        let put = ["put", "wide", "k", "--file", "-"];
+        assert!(dev.feed(&put, &vec![byte; 1 << 20]).status.success());
+    }
+    // Concurrent writes, too, leave such a key in a bucket with the usual limits.
+    dev.ok(&["bucket", "set", "wide", "--siblings-max=100"]);
+    dev.ok(&["backup", "b", "--bucket", "wide"]);
+    let restore = ["restore", "b", "--as", "copy", "--replace"];
+    let refused = |command: &[&str]| {
+        let answer = dev.run(command);
+        assert_eq!(answer.exit, 1);
+        let message = answer.json["buckets"][0]["failed"][0]["message"].to_string();
+        assert!(message.contains("set copy --siblings-max 113"), "{message}");
+    };
+    refused(&[&restore[..], &["--dry-run"]].concat());
+    dev.ok(&["bucket", "create", "copy"]);
+    dev.ok(&["put", "copy", "k", "precious"]);
+    refused(&restore);
+    assert_eq!(dev.ok(&["get", "copy", "k"]).values(), ["precious"]);
+    dev.ok(&["bucket", "set", "copy", "--siblings-max=113"]);
+    dev.ok(&restore);
+    let [copy, wide] = ["copy", "wide"].map(|name| dev.ok(&["get", name, "k"]).values().concat());
+    assert!(copy == wide && copy.len() == 9 << 20);
+}
+
+#[test]
 fn an_import_fails_at_an_open_quote_and_if_its_bucket_is_dropped() {
     let dev = Dev::start();
     let table = ["import", "default", "-", "--format=csv", "--key=id"];

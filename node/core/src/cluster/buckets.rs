@@ -32,6 +32,8 @@ pub const BUCKETS_MAX: usize = 1_024;
 pub const BUCKET_NAME_BYTES_MAX: usize = 64;
 /// Maximum of a bucket's `value_bytes_max`.
 pub const VALUE_BYTES_MAX: u32 = 4 << 20;
+/// Maximum of a bucket's `siblings_max`.
+pub const SIBLINGS_MAX: u32 = 1_000;
 /// Name of the bucket that always exists.
 pub const DEFAULT_BUCKET: &str = "default";
 
@@ -558,9 +560,9 @@ fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
             info.value_bytes_max
         )));
     }
-    if info.siblings_max == 0 || 1_000 < info.siblings_max {
+    if info.siblings_max == 0 || SIBLINGS_MAX < info.siblings_max {
         return Err(invalid(format!(
-            "siblings-max is 1 to 1000, not {}",
+            "siblings-max is 1 to {SIBLINGS_MAX}, not {}",
             info.siblings_max
         )));
     }

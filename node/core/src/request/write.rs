@@ -260,7 +260,7 @@ impl WriteOp {
             base,
             generation,
             siblings_max: plan.bucket.info.siblings_max as usize,
-            siblings_bytes_max: cx.limits.siblings_bytes_max,
+            siblings_bytes_max: cx.limits.siblings_bytes(plan.bucket.info.siblings_max),
             last_wins: lww,
             disk_low: cx.cluster.surroundings.disk_low,
             precondition: plan.precondition.clone(),

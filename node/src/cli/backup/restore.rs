@@ -26,7 +26,7 @@ use crate::{
     cli::{
         output::{Out, note},
         progress::{Progress, stuck_on_full_disks},
-        record::{Apply, Began, Outcome, Policy, Record, still_exists},
+        record::{Apply, Began, Outcome, Policy, Record, check_limits, still_exists},
         tally::Tally,
         words::show_key,
     },
@@ -281,6 +281,11 @@ impl Restore {
     ) -> Result<Counts, Failure> {
         let mut counts = Counts::default();
         let settings = &goal.part.settings;
+        // The bucket that a dry run does not create.
+        let planned = BucketInfo {
+            name: goal.name.to_owned(),
+            ..settings.clone()
+        };
         let damage = RefCell::new(Damage::default());
         let (mut writes, mut bytes) = (JoinSet::new(), 0);
         for ((_, key), found) in chain.records(&settings.name, &damage) {
@@ -294,8 +299,8 @@ impl Restore {
                 }
             };
             let Some(apply) = &apply else {
-                sum.count(&record);
-                counts.added += 1;
+                let outcome = check_limits(&planned, &record).map(|()| Outcome::Added);
+                counts.take(Ok((record, outcome)), sum)?;
                 continue;
             };
             bytes += record.bytes();

@@ -6,6 +6,7 @@ use quorate_client::{
     Client, Got, OpId, Put,
     wire::{BucketInfo, ErrorCode},
 };
+use quorate_core::{cluster::buckets::SIBLINGS_MAX, limits::Limits};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::line::{Record, Sibling};
@@ -141,7 +142,7 @@ impl Apply {
         // A write that is dated back needs the context of a tombstone to replace it.
         if !self.dry_run
             && self.dated_ms().is_none()
-            && self.check_limits(record).is_ok()
+            && check_limits(&self.bucket, record).is_ok()
             && let [first, others @ ..] = &record.siblings[..]
             && self.begin(record, first, &mut tries).await?
         {
@@ -158,7 +159,7 @@ impl Apply {
                 _ if keeps => return Ok(Outcome::Kept),
                 _ => Outcome::Replaced,
             };
-            self.check_limits(record)?;
+            check_limits(&self.bucket, record)?;
             if self.dry_run {
                 return Ok(outcome);
             }
@@ -190,25 +191,6 @@ impl Apply {
     fn dated_ms(&self) -> Option<u64> {
         let began = self.began.filter(|_| self.bucket.mode == "lww")?;
         Some(began.ms.saturating_sub(SKEW_MAX_MS))
-    }
-
-    /// Refuses a record beyond the bucket's limits. The nodes would refuse only a later sibling, after
-    /// the first one has replaced the key's values.
-    fn check_limits(&self, record: &Record) -> Result<(), Failure> {
-        let sizes = record.siblings.iter().map(|sibling| sibling.value.len());
-        let (count, largest) = (sizes.len(), sizes.max().unwrap_or(0));
-        let (code, option, needed) = if (self.bucket.siblings_max.max(1) as usize) < count {
-            (ErrorCode::TooManySiblings, "siblings-max", count)
-        } else if (self.bucket.value_bytes_max as usize) < largest {
-            (ErrorCode::InvalidArgument, "value-bytes-max", largest)
-        } else {
-            return Ok(());
-        };
-        let name = &self.bucket.name;
-        let message = format!(
-            "the key was not changed; it needs: quorate bucket set {name} --{option} {needed}"
-        );
-        Err(Failure::new(code, message))
     }
 
     /// A new id for a write of this record.
@@ -321,6 +303,34 @@ impl Apply {
         }
         Ok(())
     }
+}
+
+/// Refuses a record beyond the bucket's limits. The nodes would refuse only a later sibling, after
+/// the first one has replaced the key's values.
+pub(crate) fn check_limits(bucket: &BucketInfo, record: &Record) -> Result<(), Failure> {
+    let sizes = record.siblings.iter().map(|sibling| sibling.value.len());
+    let (count, bytes) = (sizes.len(), sizes.clone().sum::<usize>());
+    let largest = sizes.max().unwrap_or(0);
+    let limits = Limits::default();
+    let fits = |max: &u32| count <= *max as usize && bytes <= limits.siblings_bytes(*max);
+    let name = &bucket.name;
+    let needs = |option| format!("it needs: quorate bucket set {name} --{option}");
+    let (code, why) = if (bucket.value_bytes_max as usize) < largest {
+        let option = format!("value-bytes-max {largest}");
+        (ErrorCode::InvalidArgument, needs(option))
+    } else if fits(&bucket.siblings_max.max(1)) {
+        return Ok(());
+    } else if let Some(max) = (1..=SIBLINGS_MAX).find(fits) {
+        let option = format!("siblings-max {max}");
+        (ErrorCode::TooManySiblings, needs(option))
+    } else {
+        let why = format!("no bucket takes {count} siblings of {bytes} bytes together");
+        (ErrorCode::TooManySiblings, why)
+    };
+    Err(Failure::new(
+        code,
+        format!("the key was not changed; {why}"),
+    ))
 }
 
 /// The end of the operation ids with which the siblings of a record are written.

@@ -672,10 +672,15 @@ impl ProposeOp {
     /// Lets the forwarding nodes ask another owner.
     fn give_back(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
         for ask in std::mem::take(&mut self.waiting) {
+            let name = cx.cluster.name(cx.cluster.me);
             let error = if ask.sent {
-                self.late(cx, true)
+                let key = show_key(&self.address.key);
+                let message = format!(
+                    "{name} cannot finish the write of key {key}: {why}. It may have been applied. \
+                     Retry with the same operation id"
+                );
+                ErrorBody::new(ErrorCode::UnknownOutcome, message)
             } else {
-                let name = cx.cluster.name(cx.cluster.me);
                 let message = format!("{name} cannot coordinate the write: {why}");
                 ErrorBody::new(ErrorCode::Unavailable, message)
             };
