@@ -13,6 +13,7 @@
 //! | readers behind | `sessions` |
 //! | who answers when some do not | `availability` |
 //! | large values | `reads` |
+//! | strong keys while members join and leave | `strong` |
 //! | 8, 30 | no story: oracles W4 and W5 in every run, planted bug `merge_by_overwrite` |
 //! | 20, 22, 49 | real files: the store's conformance suite, golden files |
 //! | 40, 47 | real processes: `node/tests` |
@@ -61,6 +62,8 @@ mod ring;
 mod sessions;
 #[path = "scenarios/storage.rs"]
 mod storage;
+#[path = "scenarios/strong.rs"]
+mod strong;
 
 const KEY: u32 = 0;
 

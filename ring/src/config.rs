@@ -18,7 +18,9 @@ use crate::{
 };
 
 const MAGIC: &[u8; 4] = b"QDCR";
-const FORMAT: u16 = 2;
+/// The newest format of configurations. It is written only while members join or leave, so that
+/// releases before 0.1.2 read all other configurations.
+pub const CONFIG_FORMAT: u16 = 3;
 /// Longest note in bytes.
 pub const NOTE_BYTES_MAX: usize = 1_000;
 /// Longest list of buckets in bytes.
@@ -47,7 +49,7 @@ impl Phase {
     }
 }
 
-/// A member that votes on the next epoch.
+/// A member, and the data directory that votes for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Voter {
     /// The member.
@@ -75,6 +77,9 @@ pub struct ClusterConfig {
     pub old: Option<Ring>,
     /// The voting members, ordered by node.
     pub voters: Vec<Voter>,
+    /// During a change, the members of only one of its rings, ordered by node. Strong keys need
+    /// their votes in both steps, although each is among the `voters` in one step only.
+    pub joining_or_leaving: Vec<Voter>,
     /// Members that the operator has declared dead: nothing waits for them.
     pub dead: Vec<NodeId>,
     /// A description for people: what was agreed, and who forced it, if anybody did.
@@ -93,6 +98,7 @@ impl ClusterConfig {
             phase: Phase::Stable,
             base: ring.epoch(),
             voters: voters(&ring, &[], |_| NodeUuid::ANY),
+            joining_or_leaving: Vec::new(),
             ring,
             old: None,
             dead: Vec::new(),
@@ -111,9 +117,15 @@ impl ClusterConfig {
         uuid: impl Fn(NodeId) -> NodeUuid,
     ) -> Self {
         let old = self.ring.clone();
+        let of = |ring| voters(ring, &dead, |node| self.kept(node, &uuid));
+        let mut joining_or_leaving = [of(&old), of(&ring)].concat();
+        joining_or_leaving
+            .retain(|voter| old.member(voter.node).is_none() || ring.member(voter.node).is_none());
+        joining_or_leaving.sort_unstable();
         Self {
             base: self.epoch,
-            voters: voters(&old, &dead, |node| self.kept(node, &uuid)),
+            voters: of(&old),
+            joining_or_leaving,
             ring,
             old: Some(old),
             dead,
@@ -170,7 +182,7 @@ impl ClusterConfig {
     #[must_use]
     pub fn naming(&self, directories: &[Voter], note: String) -> Self {
         let mut next = self.next(self.phase, note);
-        for voter in &mut next.voters {
+        for voter in next.voters.iter_mut().chain(&mut next.joining_or_leaving) {
             if let Some(named) = directories.iter().find(|named| named.node == voter.node) {
                 voter.uuid = named.uuid;
             }
@@ -194,6 +206,13 @@ impl ClusterConfig {
         voter.map(|voter| voter.uuid)
     }
 
+    /// The data directory that votes on strong keys for a member, also one that joins or leaves.
+    #[must_use]
+    pub fn strong_directory(&self, node: NodeId) -> Option<NodeUuid> {
+        let mut all = self.voters.iter().chain(&self.joining_or_leaving);
+        all.find(|voter| voter.node == node).map(|voter| voter.uuid)
+    }
+
     /// True if the member is being rebuilt, so that its earlier acknowledgements do not count.
     #[must_use]
     pub fn suspends(&self, node: NodeId) -> bool {
@@ -203,20 +222,24 @@ impl ClusterConfig {
     /// Keeps the directory that is already named, since only a rebuild may change it. A member
     /// without one gets it when it begins to vote.
     fn kept(&self, node: NodeId, uuid: &impl Fn(NodeId) -> NodeUuid) -> NodeUuid {
-        self.directory(node).unwrap_or_else(|| uuid(node))
+        self.strong_directory(node).unwrap_or_else(|| uuid(node))
     }
 
     fn next(&self, phase: Phase, mut note: String) -> Self {
         while NOTE_BYTES_MAX < note.len() {
             note.pop();
         }
-        Self {
+        let mut next = Self {
             epoch: RingEpoch::new(self.epoch.get() + 1),
             previous: self.hash(),
             phase,
             note,
             ..self.clone()
+        };
+        if phase == Phase::Stable {
+            next.joining_or_leaving.clear();
         }
+        next
     }
 
     /// The ring that reads ask, with the epoch of this configuration.
@@ -316,26 +339,25 @@ impl ClusterConfig {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        out.extend(FORMAT.to_le_bytes());
+        let is_newest = !self.joining_or_leaving.is_empty();
+        out.extend(if is_newest { CONFIG_FORMAT } else { 2 }.to_le_bytes());
         out.extend(self.epoch.get().to_le_bytes());
         out.extend(self.previous.to_le_bytes());
         out.push(self.phase as u8);
         out.extend(self.base.get().to_le_bytes());
         let old = self.old.as_ref().map(Ring::to_bytes).unwrap_or_default();
-        let count = |length: usize| u32::try_from(length).expect("rings and lists are bounded");
         let ring = self.ring.to_bytes();
         for bytes in [&ring, &old, self.note.as_bytes(), &self.buckets] {
             out.extend(count(bytes.len()).to_le_bytes());
             out.extend(bytes);
         }
-        out.extend(count(self.voters.len()).to_le_bytes());
-        for voter in &self.voters {
-            out.extend(voter.node.get().to_le_bytes());
-            out.extend(voter.uuid.get().to_le_bytes());
-        }
+        put_voters(&mut out, &self.voters);
         out.extend(count(self.dead.len()).to_le_bytes());
         for node in &self.dead {
             out.extend(node.get().to_le_bytes());
+        }
+        if is_newest {
+            put_voters(&mut out, &self.joining_or_leaving);
         }
         out
     }
@@ -351,7 +373,7 @@ impl ClusterConfig {
             return Err(BadRing::Damaged);
         }
         let format = u16::from_le_bytes(take(&mut rest)?);
-        if FORMAT < format {
+        if CONFIG_FORMAT < format {
             return Err(BadRing::NewerFormat(format));
         }
         let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
@@ -373,16 +395,16 @@ impl ClusterConfig {
         } else {
             take_block(&mut rest)?
         };
-        let mut voters = Vec::new();
-        for _ in 0..take_count(&mut rest)? {
-            let node = NodeId::new(u64::from_le_bytes(take(&mut rest)?));
-            let uuid = NodeUuid::new(u128::from_le_bytes(take(&mut rest)?));
-            voters.push(Voter { node, uuid });
-        }
+        let voters = take_voters(&mut rest, MEMBERS_MAX)?;
         let mut dead = Vec::new();
-        for _ in 0..take_count(&mut rest)? {
+        for _ in 0..take_count(&mut rest, MEMBERS_MAX)? {
             dead.push(NodeId::new(u64::from_le_bytes(take(&mut rest)?)));
         }
+        let joining_or_leaving = if format < 3 {
+            Vec::new()
+        } else {
+            take_voters(&mut rest, 2 * MEMBERS_MAX)?
+        };
         let lacks = phase != Phase::Stable && old.is_none();
         let foreign = old.as_ref().is_some_and(|old| old.seed() != ring.seed());
         let long = NOTE_BYTES_MAX < text.len() || BUCKETS_BYTES_MAX < buckets.len();
@@ -397,6 +419,7 @@ impl ClusterConfig {
             ring,
             old,
             voters,
+            joining_or_leaving,
             dead,
             note: text.to_owned(),
             buckets: buckets.to_vec(),
@@ -415,9 +438,31 @@ fn voters(ring: &Ring, dead: &[NodeId], uuid: impl Fn(NodeId) -> NodeUuid) -> Ve
         .collect()
 }
 
-fn take_count(rest: &mut &[u8]) -> Result<usize, BadRing> {
+fn count(length: usize) -> u32 {
+    u32::try_from(length).expect("rings and lists are bounded")
+}
+
+fn put_voters(out: &mut Vec<u8>, voters: &[Voter]) {
+    out.extend(count(voters.len()).to_le_bytes());
+    for voter in voters {
+        out.extend(voter.node.get().to_le_bytes());
+        out.extend(voter.uuid.get().to_le_bytes());
+    }
+}
+
+fn take_voters(rest: &mut &[u8], most: usize) -> Result<Vec<Voter>, BadRing> {
+    let mut voters = Vec::new();
+    for _ in 0..take_count(rest, most)? {
+        let node = NodeId::new(u64::from_le_bytes(take(rest)?));
+        let uuid = NodeUuid::new(u128::from_le_bytes(take(rest)?));
+        voters.push(Voter { node, uuid });
+    }
+    Ok(voters)
+}
+
+fn take_count(rest: &mut &[u8], most: usize) -> Result<usize, BadRing> {
     let count = u32::from_le_bytes(take(rest)?) as usize;
-    if MEMBERS_MAX < count {
+    if most < count {
         return Err(BadRing::Damaged);
     }
     Ok(count)

@@ -198,6 +198,29 @@ fn a_directory_nobody_named_does_not_vote() {
     assert!(!moving.may_vote(member(5).id, other));
 }
 
+#[test]
+fn members_that_join_or_leave_are_named_during_the_whole_change_and_no_longer() {
+    let stable = named(&found(4, 8));
+    let next = stable.ring.successor((2..5).map(member).collect()).unwrap();
+    let [dead, leaves, joins] = [0, 1, 4].map(|number| member(number).id);
+    let moving = stable.moving(next, vec![dead], String::new(), uuid);
+    let switched = moving.switched(|_| NodeUuid::new(99));
+    assert_eq!(moving.directory(joins), None, "it votes on no epoch yet");
+    assert_eq!(switched.directory(joins), Some(uuid(joins)));
+    assert_eq!(switched.directory(leaves), None);
+    for config in [&moving, &switched] {
+        let named = [dead, leaves, joins].map(|node| config.strong_directory(node));
+        assert_eq!(named, [None, Some(uuid(leaves)), Some(uuid(joins))]);
+        assert_eq!(
+            &ClusterConfig::from_bytes(&config.to_bytes()).unwrap(),
+            config
+        );
+    }
+    for config in [moving.aborted(uuid).unwrap(), switched.settled(uuid)] {
+        assert_eq!(config.to_bytes()[4], 2, "older releases read this format");
+    }
+}
+
 fn named(config: &ClusterConfig) -> ClusterConfig {
     let voters = config.voters.iter().map(|voter| Voter {
         uuid: uuid(voter.node),

@@ -160,7 +160,7 @@ fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
             let disks = story.world.processes.iter().map(|process| &process.disk);
             disks.filter_map(Disk::objects).flatten().count()
         };
-        story.fill_bucket(0, "gone", 2_000);
+        story.fill_bucket(0, "gone", 3, 2_000);
         story.wait(2_000);
         assert_eq!(records(&story), 3 * 2_000);
         story.world.crash(1, None);

@@ -59,18 +59,20 @@ impl Story {
         }
     }
 
-    /// Creates a strong bucket, and writes so many keys to it. No oracle follows their values.
+    /// Creates a strong bucket with `n` replicas, and writes the empty value to the keys "0", "1"
+    /// and so on. No oracle follows their values.
     ///
     /// # Panics
     ///
     /// If a request fails.
-    pub fn fill_bucket(&mut self, node: usize, name: &str, keys: u128) {
+    pub fn fill_bucket(&mut self, node: usize, name: &str, n: u8, keys: u128) {
         let timeout_ms = 5_000;
         let create = Request::Bucket(BucketRequest {
             verb: "create".to_owned(),
             name: name.to_owned(),
             options: BucketOptions {
                 mode: Some("strong".to_owned()),
+                n: Some(n),
                 ..BucketOptions::default()
             },
             timeout_ms,
@@ -86,11 +88,16 @@ impl Story {
             })
         });
         for request in std::iter::once(create).chain(puts) {
-            let serial = self.send_operator(node, request, timeout_ms);
-            let answer = self.hear_operator(serial);
+            let answer = self.ask(node, request, timeout_ms);
             let is_done = matches!(answer, Some(Response::Buckets(_) | Response::Written(_)));
             assert!(is_done, "{answer:?}");
         }
+    }
+
+    /// Sends a request that no oracle follows to a node, and waits for the answer.
+    pub fn ask(&mut self, node: usize, request: Request, timeout_ms: u32) -> Option<Response> {
+        let serial = self.send_operator(node, request, timeout_ms);
+        self.hear_operator(serial)
     }
 
     fn send_operator(&mut self, node: usize, request: Request, timeout_ms: u32) -> u64 {

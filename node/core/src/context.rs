@@ -243,8 +243,9 @@ impl Cx<'_> {
     /// Whether this node may promise and accept states of a strong key: the members know it by
     /// this data directory, and the directory is complete.
     pub(crate) fn may_vote(&self, address: &Address) -> bool {
+        let named = self.cluster.config.strong_directory(self.cluster.me);
         self.replica.lifecycle() == Lifecycle::Serving
-            && self.cluster.config.directory(self.cluster.me) == Some(self.replica.identity().uuid)
+            && named == Some(self.replica.identity().uuid)
             && self.cluster.belongs_here(address)
     }
 

@@ -206,6 +206,8 @@ impl Cluster {
     /// True if this node's data directory may lack records that the node has acknowledged.
     pub(crate) fn must_rebuild(&self, identity: &Identity) -> bool {
         match self.config.directory(self.me) {
+            // A joining member pulls all that it needs, whatever its directory has lost before.
+            None if self.config.strong_directory(self.me) == Some(identity.uuid) => false,
             // No other node has anything, so this directory is complete.
             Some(_) if self.config.voters.len() == 1 => false,
             Some(named) if named != NodeUuid::ANY => named != identity.uuid,

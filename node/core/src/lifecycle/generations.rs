@@ -113,10 +113,9 @@ pub(crate) fn generation_stored(cx: &mut Cx<'_>, raise: Raise) -> bool {
 pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     let me = cx.cluster.me;
     let before = &cx.cluster.config;
-    // This node has missed configurations, and may have been out of the ring in the first of
-    // them.
+    // This node has missed the end of a change, and was out of the ring when the next one began.
     let missed = after.phase == Phase::Moving
-        && before.epoch.get() + 1 < after.epoch.get()
+        && before.epoch <= after.base
         && after
             .old
             .as_ref()

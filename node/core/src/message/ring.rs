@@ -41,6 +41,9 @@ pub struct Progress {
     /// True while it is draining.
     #[serde(default)]
     pub draining: bool,
+    /// The newest format of configurations that it reads; zero from releases before 0.1.2.
+    #[serde(rename = "format", default, skip_serializing_if = "is_default")]
+    pub config_format: u16,
 }
 
 /// A record that is being transferred to a new owner.

@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, Phase};
+use quorate_ring::{CONFIG_FORMAT, ClusterConfig, NodeId, NodeUuid, Phase, Voter};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -98,6 +98,7 @@ impl RingChange {
             disk_free: cluster.surroundings.disk_free,
             clean: rebalance.clean && !waits,
             draining: cluster.is_draining(),
+            config_format: CONFIG_FORMAT,
         }
     }
 
@@ -188,7 +189,8 @@ impl RingChange {
         if config.phase == Phase::Stable || self.proposing.is_some() {
             return;
         }
-        if !self.is_step_done(cx, &config) {
+        let replaced = self.replaced_directories(cx, &config);
+        if replaced.is_empty() && !self.is_step_done(cx, &config) {
             self.ready_since = None;
             return;
         }
@@ -201,12 +203,35 @@ impl RingChange {
             return;
         }
         let uuid = |node| self.uuid_of(cx, directory, node);
-        let next = if config.phase == Phase::Moving {
+        let next = if !replaced.is_empty() {
+            config.naming(&replaced, config.note.clone())
+        } else if config.phase == Phase::Moving {
             config.switched(uuid)
         } else {
             config.settled(uuid)
         };
         self.propose_alone(cx, &next);
+    }
+
+    /// The joining members that report another directory than the one that is named for them.
+    ///
+    /// The lost directory may have voted for a state that the old owners got only after the new one
+    /// had pulled from them. So the new one is named in an epoch of its own: that ends all rounds,
+    /// and the transfers begin again.
+    fn replaced_directories(&self, cx: &Cx<'_>, config: &ClusterConfig) -> Vec<Voter> {
+        let all = config.joining_or_leaving.iter();
+        let joining = all.filter(|named| {
+            config.phase == Phase::Moving && config.directory(named.node).is_none()
+        });
+        let replaced = |named: &Voter| {
+            let uuid = if named.node == cx.cluster.me {
+                cx.replica.identity().uuid
+            } else {
+                NodeUuid::new(self.reports.get(&named.node)?.uuid)
+            };
+            (uuid != named.uuid).then_some(Voter { uuid, ..*named })
+        };
+        joining.filter_map(replaced).collect()
     }
 
     fn is_step_done(&self, cx: &Cx<'_>, config: &ClusterConfig) -> bool {

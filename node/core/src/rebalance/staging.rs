@@ -13,7 +13,9 @@ use quorate_client::wire::{
     TransferRow,
 };
 use quorate_gossip::Instant;
-use quorate_ring::{Change, ClusterConfig, Member, Move, NodeId, Phase, Plan, Staged};
+use quorate_ring::{
+    CONFIG_FORMAT, Change, ClusterConfig, Member, Move, NodeId, Phase, Plan, Staged,
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::warnings::PlanWarnings;
@@ -197,9 +199,14 @@ impl RingChange {
             note = format!("FORCED by {}: {note}", principal.name);
         }
         let old = Arc::clone(&cx.cluster.config);
-        let config = old.moving(plan.ring, plan.dead, note, |node| {
+        let mut config = old.moving(plan.ring, plan.dead, note, |node| {
             self.uuid_of(cx, directory, node)
         });
+        let mut reports = self.reports.values();
+        if reports.any(|report| report.config_format < CONFIG_FORMAT) {
+            // An upgrade is under way, and the older release could not read these names.
+            config.joining_or_leaving.clear();
+        }
         if request.force {
             return self.force(cx, directory, origin, request, config);
         }

@@ -9,7 +9,9 @@ mod buckets;
 mod moving;
 mod voting;
 
-use quorate_ring::{Change, ClusterConfig, NodeId, NodeUuid, Phase, RingEpoch, Staged, Voter};
+use quorate_ring::{
+    CONFIG_FORMAT, Change, ClusterConfig, NodeId, NodeUuid, Phase, RingEpoch, Staged, Voter,
+};
 
 use crate::{
     agreement::{Ballot, Vote},
@@ -109,6 +111,16 @@ fn prepared(bench: &mut Bench) -> Ballot {
     ballots.max().expect("a ballot has begun")
 }
 
+/// The configuration that the node has asked others to accept.
+fn proposed(bench: &mut Bench) -> ClusterConfig {
+    let said = said(bench);
+    let proposed = said.iter().find_map(|(_, message)| match message {
+        RingMessage::Propose { value, .. } => Some(value),
+        _ => None,
+    });
+    ClusterConfig::from_bytes(proposed.expect("a majority has promised")).unwrap()
+}
+
 #[test]
 fn a_plan_changes_nothing() {
     let mut bench = Bench::new(3);
@@ -141,17 +153,34 @@ fn a_change_is_agreed_on_by_a_majority() {
         vote,
     };
     tell(&mut bench, 2, voted(Vote::Promise(None)));
-    let proposed = said(&mut bench);
-    let proposed = proposed.iter().find_map(|(_, message)| match message {
-        RingMessage::Propose { value, .. } => Some(value.clone()),
-        _ => None,
-    });
-    let config = ClusterConfig::from_bytes(&proposed.expect("a majority has promised")).unwrap();
+    let config = proposed(&mut bench);
     assert_eq!((config.epoch, config.phase), (epoch, Phase::Moving));
     assert!(bench.reply(request).is_none(), "nothing is agreed on yet");
     tell(&mut bench, 2, voted(Vote::Accepted));
     assert_eq!(bench.changed(request).state, "moving");
     assert_eq!(bench.node.view().config().epoch, epoch);
+}
+
+#[test]
+fn no_configuration_is_proposed_that_a_member_cannot_read() {
+    for (config_format, named) in [(CONFIG_FORMAT, 1), (0, 0)] {
+        let mut bench = Bench::new(4);
+        stage_one(&mut bench, "leave", "n4");
+        report(&mut bench, 3, |report| report.config_format = config_format);
+        let digest = plan(&mut bench);
+        commit(&mut bench, &digest);
+        let (epoch, ballot) = (next(&bench), prepared(&mut bench));
+        for from in [2, 3] {
+            let vote = Vote::Promise(None);
+            let voted = RingMessage::Voted {
+                epoch,
+                ballot,
+                vote,
+            };
+            tell(&mut bench, from, voted);
+        }
+        assert_eq!(proposed(&mut bench).joining_or_leaving.len(), named);
+    }
 }
 
 #[test]

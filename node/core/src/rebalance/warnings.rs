@@ -44,7 +44,6 @@ impl PlanWarnings<'_> {
         if !self.plan.moves.is_empty() {
             warnings.extend(self.waits());
             warnings.extend(self.quorums());
-            warnings.extend(self.votes());
         }
         warnings
     }
@@ -169,35 +168,6 @@ impl PlanWarnings<'_> {
         }
         warnings
     }
-
-    /// Warns about strong buckets that need the vote of a joining node. The configuration names its
-    /// directory only when the data has moved, so it cannot vote before.
-    fn votes(&self) -> Vec<String> {
-        let new = &self.plan.ring;
-        let all = new.partitions().count();
-        let is_short = |at: &u32, n: usize| {
-            let owners = new.list(Partition(*at)).owners(n);
-            let stay = owners.iter().filter(|id| self.old.member(**id).is_some());
-            let up = stay.clone().filter(|id| !self.down.contains(id));
-            stay.count() < owners.len() && up.count() <= n / 2
-        };
-        let strong = self.buckets.iter().filter(|bucket| bucket.mode == STRONG);
-        let warning = |bucket: &BucketInfo| {
-            let count = (0..all).filter(|at| is_short(at, bucket.n.into())).count();
-            let advice = match bucket.n {
-                3.. => "Let one node join at a time, while all members are up",
-                _ => "Make the change at a quiet time",
-            };
-            (count != 0).then(|| {
-                format!(
-                    "strong bucket {} is unavailable in {count} of {all} partitions while data \
-                     moves: joining nodes do not vote yet. {advice}",
-                    bucket.name
-                )
-            })
-        };
-        strong.filter_map(warning).collect()
-    }
 }
 
 #[cfg(test)]
@@ -230,15 +200,6 @@ mod tests {
         down: &[&str],
         free: u64,
     ) -> Vec<String> {
-        warnings_in(("siblings", n, w), changes, down, free)
-    }
-
-    fn warnings_in<const CHANGES: usize>(
-        (mode, n, w): (&str, u8, u8),
-        changes: [(&str, Change); CHANGES],
-        down: &[&str],
-        free: u64,
-    ) -> Vec<String> {
         let names = ["n1", "n2", "n3"];
         let members = names.map(member).to_vec();
         let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
@@ -259,7 +220,6 @@ mod tests {
         let reports = ["n1", "n2", "n3", "n4"].map(report).into();
         let bucket = BucketInfo {
             name: "b".to_owned(),
-            mode: mode.to_owned(),
             n,
             w,
             ..BucketInfo::default()
@@ -311,24 +271,6 @@ mod tests {
         let found = warnings_for((1, 1), join(), &[], 1 << 40);
         assert!(found[0].contains("b (n=1)"), "{found:?}");
         assert!(warnings_for((3, 1), join(), &[], 1 << 40).is_empty());
-    }
-
-    #[test]
-    fn a_strong_bucket_that_needs_the_vote_of_a_joining_node_is_named() {
-        let join = |name| (name, Change::Join(member(name)));
-        let warns =
-            |found: Vec<String>| found.iter().any(|line| line.starts_with("strong bucket b"));
-        let (strong, free) = ((STRONG, 3, 2), 1 << 40);
-        assert!(!warns(warnings_in(strong, [join("n4")], &[], free)));
-        assert!(warns(warnings_in(strong, [join("n4")], &["n2"], free)));
-        assert!(warns(warnings_in(
-            strong,
-            ["n4", "n5"].map(join),
-            &[],
-            free
-        )));
-        assert!(warns(warnings_in((STRONG, 1, 1), [join("n4")], &[], free)));
-        assert!(!warns(warnings_of(["n4", "n5"].map(join), &[], free, 2)));
     }
 
     #[test]

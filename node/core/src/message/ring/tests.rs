@@ -39,6 +39,7 @@ fn samples() -> Vec<Message> {
         disk_free: 8,
         clean: true,
         draining: false,
+        config_format: 0,
     };
     let item = |generation| Item {
         bucket: BucketId(1),

@@ -1,0 +1,178 @@
+//! Strong keys while members join and leave.
+
+use bytes::Bytes;
+use quorate_client::wire::{GetRequest, Request, Response, Update, WriteRequest};
+use quorate_ring::{ClusterConfig, NodeId, Phase, Token};
+use quorate_sim::{Options, process::Process, steer::commit, story::Story};
+use quorate_store::memory::Image;
+
+const BUCKET: &str = "logs";
+const KEYS: u8 = 24;
+const TIMEOUT_MS: u32 = 2_000;
+
+/// Keys to which one byte after the other is appended.
+struct Logs {
+    story: Story,
+    n: u8,
+    lengths: [usize; KEYS as usize],
+    ops: u128,
+}
+
+impl Logs {
+    /// A ring of so many members, and three pending ones. Commits these changes.
+    fn change(seed: u64, members: usize, n: u8, changes: &[(&str, usize)]) -> Self {
+        let mut options = Options::calm(seed);
+        (options.nodes, options.spare) = (members, 3);
+        let mut story = Story::with(options);
+        story.fill_bucket(0, BUCKET, n, KEYS.into());
+        let digest = story.stage(0, changes);
+        story.ring(0, commit(&digest)).expect("it is agreed on");
+        Self {
+            story,
+            n,
+            lengths: [0; KEYS as usize],
+            ops: KEYS.into(),
+        }
+    }
+
+    /// Whether a majority of the key's old owners is up, and one of its new owners.
+    fn has_majorities(&self, config: &ClusterConfig, key: &[u8]) -> bool {
+        let token = Token::of(config.ring.seed(), BUCKET, key);
+        let processes = &self.story.world.processes;
+        let is_up = |id: &&NodeId| processes.iter().any(|node| node.id == **id && node.is_up());
+        let mut rings = [config.reading()].into_iter().chain(config.other());
+        rings.all(|ring| {
+            let owners = ring.preference(token).owners(self.n.into());
+            usize::from(self.n) / 2 < owners.iter().filter(is_up).count()
+        })
+    }
+
+    /// Reads, appends to and reads again every key that has its majorities.
+    fn use_all(&mut self, phase: Phase) {
+        let config = self.story.config();
+        let before = self.ops;
+        for number in 0..usize::from(KEYS) {
+            let key = Bytes::from(number.to_string());
+            if self.has_majorities(&config, &key) {
+                assert_eq!(self.length(&key), self.lengths[number]);
+                self.append(&key);
+                self.lengths[number] += 1;
+                assert_eq!(self.length(&key), self.lengths[number]);
+            }
+        }
+        assert!(before < self.ops, "no key was used");
+        assert_eq!((config.phase, self.story.config().phase), (phase, phase));
+    }
+
+    fn length(&mut self, key: &Bytes) -> usize {
+        let get = Request::Get(GetRequest {
+            bucket: BUCKET.to_owned(),
+            key: key.clone(),
+            timeout_ms: TIMEOUT_MS,
+            ..GetRequest::default()
+        });
+        let answer = self.story.ask(0, get, TIMEOUT_MS);
+        let Some(Response::Got(got)) = answer else {
+            panic!("{}: {answer:?}", self.story.config().note);
+        };
+        got.siblings[0].value.as_ref().map_or(0, Bytes::len)
+    }
+
+    fn append(&mut self, key: &Bytes) {
+        self.ops += 1;
+        let put = Request::Put(WriteRequest {
+            bucket: BUCKET.to_owned(),
+            key: key.clone(),
+            value: Some(Bytes::from_static(b"x")),
+            update: Update::Append,
+            op_id: Bytes::copy_from_slice(&self.ops.to_be_bytes()),
+            timeout_ms: TIMEOUT_MS,
+            ..WriteRequest::default()
+        });
+        let answer = self.story.ask(0, put, TIMEOUT_MS);
+        let is_written = matches!(answer, Some(Response::Written(_)));
+        assert!(is_written, "{}: {answer:?}", self.story.config().note);
+    }
+
+    /// Kills a node, so that the change waits in its present step.
+    fn hold(&mut self, node: usize) {
+        self.story.world.crash(node, None);
+        self.story.wait(10_000);
+    }
+
+    /// Waits for the moment in which the first node adopts the second step.
+    fn wait_for_the_switch(&mut self) {
+        let world = &mut self.story.world;
+        for _ in 0..3_000_000 {
+            if world.rings.newest().phase != Phase::Moving {
+                return;
+            }
+            world.run_until(world.now + 20_000);
+        }
+        panic!("the data does not move");
+    }
+
+    fn end(mut self) {
+        self.story.wait_until_settled();
+        self.use_all(Phase::Stable);
+        self.story.end();
+    }
+}
+
+/// A key answers in both steps of a change whenever a majority of its old owners is up, and one of
+/// its new owners. It does not matter how many of them join or leave.
+#[test]
+fn members_that_join_or_leave_vote_in_both_steps() {
+    let changes: [(usize, &[(&str, usize)]); 5] = [
+        (3, &[("join", 3)]),
+        (3, &[("join", 3), ("join", 4)]),
+        (3, &[("join", 3), ("join", 4), ("join", 5)]),
+        (5, &[("leave", 3), ("leave", 4)]),
+        (5, &[("join", 5), ("join", 6), ("leave", 3), ("leave", 4)]),
+    ];
+    for (seed, (members, changes)) in (0..).zip(changes) {
+        for n in [1, 2, 3] {
+            let mut logs = Logs::change(seed, members, n, changes);
+            logs.hold(1);
+            logs.use_all(Phase::Moving);
+            logs.story.world.start(1);
+            logs.wait_for_the_switch();
+            let is_behind = |node: &Process| {
+                let machine = node.machine.as_ref();
+                machine.is_some_and(|node| node.view().config().phase == Phase::Moving)
+            };
+            let late = (1..=2).find(|node| is_behind(&logs.story.world.processes[*node]));
+            let late = late.expect("only one node has switched");
+            logs.hold(late);
+            logs.use_all(Phase::Switched);
+            logs.story.world.start(late);
+            logs.end();
+        }
+    }
+}
+
+/// A joining member loses its directory after it has voted. Its new one votes under a new epoch,
+/// pulls everything again, and needs no rebuild after the change.
+#[test]
+fn a_joining_member_that_loses_its_directory_is_named_anew() {
+    for n in [1, 3] {
+        let mut logs = Logs::change(7, 3, n, &[("join", 3), ("join", 4)]);
+        logs.hold(1);
+        logs.use_all(Phase::Moving);
+        let before = logs.story.config();
+        let world = &mut logs.story.world;
+        world.replace_directory(3, None, Image::default());
+        world.start(3);
+        logs.story.wait(10_000);
+        let (after, id) = (logs.story.config(), logs.story.world.processes[3].id);
+        assert_eq!(after.epoch.get(), before.epoch.get() + 1);
+        assert_ne!(after.strong_directory(id), before.strong_directory(id));
+        logs.use_all(Phase::Moving);
+        logs.story.world.start(1);
+        logs.story.wait_until_settled();
+        logs.story.wait(10_000);
+        let settled = logs.story.config();
+        assert_eq!(settled.epoch.get(), after.epoch.get() + 2, "no rebuild");
+        logs.end();
+    }
+}
