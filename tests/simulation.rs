@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 54] = [
+const FAILED: [(Generation, u64, &str); 55] = [
     (
         Generation::First,
         1000,
@@ -274,6 +274,11 @@ const FAILED: [(Generation, u64, &str); 54] = [
         Generation::Twelfth,
         32_012_031,
         "the oracle forgot what a value had replaced that wrong clocks let expire",
+    ),
+    (
+        Generation::Newest,
+        71_003_933,
+        "a joining node that stored two configurations at once took itself for one that had left",
     ),
 ];
 

@@ -163,6 +163,16 @@ impl ClusterConfig {
         })
     }
 
+    /// The stable configuration that has the ring which reads ask now. It follows from a change
+    /// that is aborted in its first step, or ends in its second.
+    #[must_use]
+    pub fn ended(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+        match self.phase {
+            Phase::Switched => self.settled(uuid),
+            Phase::Stable | Phase::Moving => self.aborted(uuid).unwrap_or_else(|| self.clone()),
+        }
+    }
+
     /// The same ring, with these members marked for a rebuild: their earlier acknowledgements no
     /// longer count. Requests of older epochs must be repeated, because these members may have
     /// acknowledged them.

@@ -94,7 +94,7 @@ impl Plan {
         if staged.base() != config.epoch || staged.changes().next().is_none() {
             return Err(PlanError::Nothing);
         }
-        let (ring, dead) = outcome(old, staged)?;
+        let (ring, dead) = outcome(config, staged)?;
         let mut bytes = ring.to_bytes();
         bytes.extend(old.hash().to_le_bytes());
         for node in &dead {
@@ -109,7 +109,7 @@ impl Plan {
             balance: (balance(old, n), balance(&ring, n)),
             moved_share: ratio(moves.len() as u64, places),
             minimum_share: minimum(old, &ring, n),
-            warnings: warnings(old, &ring, &dead, n),
+            warnings: warnings(config, &ring, &dead, n),
             digest: format!("{:012x}", hash & 0xffff_ffff_ffff),
             ring,
             dead,
@@ -132,7 +132,10 @@ fn places(ring: &Ring, n: usize) -> u64 {
     u64::from(ring.partitions().count()) * list
 }
 
-fn outcome(old: &Ring, staged: &Staged) -> Result<(Ring, Vec<NodeId>), PlanError> {
+fn outcome(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<NodeId>), PlanError> {
+    let old = &config.ring;
+    // The members wait for a node of the previous ring until it has delivered its records.
+    let has_left = |id: NodeId| old.member(id).is_none() && config.concerned().contains(&id);
     let mut members = old.members().to_vec();
     let mut fallbacks = BTreeMap::new();
     let mut dead = Vec::new();
@@ -152,6 +155,9 @@ fn outcome(old: &Ring, staged: &Staged) -> Result<(Ring, Vec<NodeId>), PlanError
             Change::Join(member) => members.push(fresh(&members, member)?),
             Change::Leave(name) => {
                 members.remove(find(&members, name)?);
+            }
+            Change::Remove(name) if has_left(NodeId::of_name(name)) => {
+                dead.push(NodeId::of_name(name));
             }
             Change::Remove(name) => dead.push(members.remove(find(&members, name)?).id),
             Change::Replace(name, member) => {
@@ -321,10 +327,11 @@ fn zones(ring: &Ring) -> Vec<&str> {
 }
 
 fn is_majority(dead: &[NodeId], old: &Ring) -> bool {
-    2 * dead.len() >= old.members().len()
+    let members = dead.iter().filter(|node| old.member(**node).is_some());
+    2 * members.count() >= old.members().len()
 }
 
-fn warnings(old: &Ring, ring: &Ring, dead: &[NodeId], n: usize) -> Vec<String> {
+fn warnings(config: &ClusterConfig, ring: &Ring, dead: &[NodeId], n: usize) -> Vec<String> {
     let mut warnings = Vec::new();
     let count = ring.members().len();
     if count < n {
@@ -340,13 +347,15 @@ fn warnings(old: &Ring, ring: &Ring, dead: &[NodeId], n: usize) -> Vec<String> {
         ));
     }
     for node in dead {
-        let name = old.member(*node).map_or("", |member| member.name.as_str());
+        let name = config
+            .member(*node)
+            .map_or("", |member| member.name.as_str());
         warnings.push(format!(
             "what only {name} holds is lost: writes it alone acknowledged, and those that its \
              replicas have lost since"
         ));
     }
-    if is_majority(dead, old) {
+    if is_majority(dead, &config.ring) {
         warnings.push("a majority is given up: this needs commit --force".to_owned());
     }
     warnings

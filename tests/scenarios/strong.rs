@@ -1,7 +1,9 @@
 //! Strong keys while members join and leave.
 
 use bytes::Bytes;
-use quorate_client::wire::{GetRequest, Request, Response, Update, WriteRequest};
+use quorate_client::wire::{
+    ErrorCode, GetRequest, Request, Response, RingRequest, Update, WriteRequest,
+};
 use quorate_ring::{ClusterConfig, NodeId, Phase, Token};
 use quorate_sim::{Options, process::Process, steer::commit, story::Story};
 use quorate_store::memory::Image;
@@ -112,6 +114,29 @@ impl Logs {
         panic!("the data does not move");
     }
 
+    /// Checks that all other nodes of the change are in the ring, and that none waits for `dead`.
+    fn assert_ring_lacks(&mut self, nodes: &[usize], dead: usize) {
+        let config = self.story.config();
+        let processes = &self.story.world.processes;
+        for (at, node) in processes.iter().enumerate() {
+            let is_member = config.ring.member(node.id).is_some();
+            let is_founder = at < self.story.world.options.nodes;
+            assert!(!is_member || !nodes.contains(&at), "{}", node.name);
+            assert!(
+                is_member || nodes.contains(&at) || !is_founder,
+                "{}",
+                node.name
+            );
+        }
+        let name = processes[dead].name.clone();
+        self.story.wait(5_000);
+        assert!(self.story.is_told_done(0));
+        let Some(Response::Status(status)) = self.story.ask(0, Request::Status, TIMEOUT_MS) else {
+            panic!("no status");
+        };
+        assert!(status.nodes.iter().all(|node| node.name != name));
+    }
+
     fn end(mut self) {
         self.story.wait_until_settled();
         self.use_all(Phase::Stable);
@@ -175,4 +200,85 @@ fn a_joining_member_that_loses_its_directory_is_named_anew() {
         assert_eq!(settled.epoch.get(), after.epoch.get() + 2, "no rebuild");
         logs.end();
     }
+}
+
+/// A proposer that leaves the ring while it waits for votes gives its write up. Another owner then
+/// finishes the write, so the client sees no error.
+#[test]
+fn writes_succeed_once_while_their_proposers_lose_their_keys() {
+    for seed in 0..5 {
+        let changes = [
+            ("join", 3),
+            ("join", 4),
+            ("join", 5),
+            ("leave", 1),
+            ("leave", 2),
+        ];
+        let mut logs = Logs::change(seed, 3, 3, &changes);
+        for round in 0.. {
+            if logs.story.config().phase == Phase::Stable {
+                break;
+            }
+            let number = round % usize::from(KEYS);
+            logs.append(&number.to_string().into());
+            logs.lengths[number] += 1;
+        }
+        logs.end();
+    }
+}
+
+/// A node dies for good during a change, and is given up. The commit aborts the change while data
+/// moves, and completes it after that. No key loses a write, and tombstones can be collected again.
+#[test]
+fn a_node_that_is_lost_during_a_change_is_given_up() {
+    // None of them proposes the switch, so each can die before it has heard of it.
+    let (stays, leaves, joins) = (3, 4, 5);
+    for phase in [Phase::Moving, Phase::Switched, Phase::Stable] {
+        for lost in [stays, leaves, joins] {
+            let mut logs = Logs::change(9, 5, 3, &[("leave", leaves), ("join", joins)]);
+            if phase == Phase::Switched {
+                logs.wait_for_the_switch();
+            } else if phase == Phase::Stable {
+                logs.story.wait_until_settled();
+            }
+            logs.hold(lost);
+            logs.use_all(phase);
+            let digest = logs.story.stage(2, &[("remove", lost)]);
+            logs.story
+                .ring(2, commit(&digest))
+                .expect("it is agreed on");
+            logs.story.wait_until_settled();
+            logs.use_all(Phase::Stable);
+            let gone = if phase == Phase::Moving {
+                joins
+            } else {
+                leaves
+            };
+            logs.assert_ring_lacks(&[gone, lost], lost);
+        }
+    }
+}
+
+/// Most members die for good while data moves. A forced commit aborts the change, and gives them up.
+#[test]
+fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
+    let mut logs = Logs::change(10, 4, 3, &[("join", 4)]);
+    logs.hold(2);
+    logs.use_all(Phase::Moving);
+    logs.hold(3);
+    let digest = logs.story.stage(0, &[("remove", 2), ("remove", 3)]);
+    let refused = logs.story.ring(0, commit(&digest)).unwrap_err();
+    assert_eq!(
+        refused.map(|error| error.code),
+        Some(ErrorCode::Unavailable)
+    );
+    let forced = RingRequest {
+        force: true,
+        cluster: "simulated".to_owned(),
+        ..commit(&digest)
+    };
+    logs.story.ring(0, forced).expect("it needs no majority");
+    logs.story.wait_until_settled();
+    logs.assert_ring_lacks(&[2, 3, 4], 2);
+    logs.use_all(Phase::Stable);
 }

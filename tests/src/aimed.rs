@@ -4,8 +4,8 @@
 //! When a ring begins to change, an owner with a slow disk learns of it late, accepts writes under
 //! the old ring, and loses power. Or a member that is about to leave keeps hints, because it alone
 //! cannot reach their owner. When a ring has changed, a member that left is cut off before it has
-//! delivered its records. The choices come from a separate random stream, and only some runs have
-//! these faults.
+//! delivered its records. A joining member loses its directory. The choices come from a separate
+//! random stream, and only some runs have these faults.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use quorate_core::storage::format;
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Ring, Token};
 
 use crate::{
-    nemesis::Fault,
+    nemesis::{Fault, Harm},
     options::STRONG_BUCKET,
     world::{Event, World},
 };
@@ -36,6 +36,9 @@ impl World {
     /// The first node has adopted a configuration: perhaps aims a fault at this step of a ring
     /// change.
     pub(crate) fn turn(&mut self, config: &Arc<ClusterConfig>) {
+        if self.options.classes.lost_joiner && self.faulty {
+            self.wipe_joiner(config);
+        }
         if !self.options.classes.turning || !self.faulty {
             return;
         }
@@ -55,6 +58,20 @@ impl World {
                 self.cut_off(left[0], 0, lasts);
             }
             Phase::Moving | Phase::Switched | Phase::Stable => {}
+        }
+    }
+
+    /// If the first pending node is joining, it may soon lose its directory, and its votes with it.
+    fn wipe_joiner(&mut self, config: &ClusterConfig) {
+        let node = self.options.nodes;
+        let id = self.processes[node].id;
+        let joins = config.phase == Phase::Moving
+            && config.ring.member(id).is_some()
+            && config.directory(id).is_none();
+        if joins && self.turns.chance(600_000) {
+            let (after, down) = (self.turns.between(1, 200), self.turns.between(1, 100));
+            let wipe = Fault::Harm(Harm::Wipe(node, down * MS));
+            self.queue.plan(self.now + after * MS, Event::Fault(wipe));
         }
     }
 

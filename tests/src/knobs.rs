@@ -11,7 +11,7 @@ use crate::options::{Options, Scans};
 type Knob = (&'static str, fn(&mut Options));
 
 /// All knobs, in the order in which they are tried.
-const KNOBS: [Knob; 49] = [
+const KNOBS: [Knob; 50] = [
     ("crash", |o| o.muted.push("crash")),
     ("power_cut", |o| o.muted.push("power_cut")),
     ("pause", |o| o.muted.push("pause")),
@@ -63,6 +63,7 @@ const KNOBS: [Knob; 49] = [
     ("own_quorum", |o| o.workload.own_quorum = 0),
     ("drains", |o| o.drain_interval = None),
     ("buckets", |o| o.bucket_interval = None),
+    ("lost_joiner", |o| o.classes.lost_joiner = false),
 ];
 
 /// A set of things removed from a run.

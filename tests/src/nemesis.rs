@@ -142,7 +142,11 @@ impl Nemesis {
             keys: options.workload.keys,
             hot_keys: options.workload.hot_keys,
             hot: options.nemesis.hot,
-            victim: Rng::new(options.seed, 0x0e32).index(options.nodes),
+            victim: if options.classes.lost_joiner {
+                options.nodes
+            } else {
+                Rng::new(options.seed, 0x0e32).index(options.nodes)
+            },
             muted: options.muted.clone(),
             rng: Rng::new(options.seed, 0x0e31),
             counts: BTreeMap::new(),

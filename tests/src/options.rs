@@ -71,6 +71,8 @@ pub struct Classes {
     pub unheard: bool,
     /// A process dies just when the members agree that its directory is lost.
     pub broken_off: bool,
+    /// The node that loses its directory is no founder, and often loses it while it joins.
+    pub lost_joiner: bool,
 }
 
 impl Classes {
@@ -333,23 +335,9 @@ impl Options {
                 .without_late_retries()
                 .with_neighbours(),
             Generation::Twelfth => Self::of(seed, Generation::Eleventh).with_listings(),
-            Generation::Newest => Self::of(seed, Generation::Twelfth).with_full_keys(),
+            Generation::Thirteenth => Self::of(seed, Generation::Twelfth).with_full_keys(),
+            Generation::Newest => Self::of(seed, Generation::Thirteenth).with_lost_joiners(),
         }
-    }
-
-    /// In some runs, a few siblings reach the limit of bytes for a key.
-    fn with_full_keys(mut self) -> Self {
-        // The limit also bounds the values that a wrong clock cannot drop, and how far one record may
-        // exceed the limits of queues. Runs with huge values keep the real limit.
-        let usual = Limits::default();
-        let fits = self.workload.huge == 0
-            && self.workload.mortal == 0
-            && self.limits.store_bytes_max == usual.store_bytes_max
-            && self.limits.hint_bytes_max == usual.hint_bytes_max;
-        if fits && Rng::new(self.seed, 0x0924).chance(200_000) {
-            self.limits.siblings_bytes_max = 4 * self.workload.value_max;
-        }
-        self
     }
 
     /// In a third of the runs, clients list keys during faults.

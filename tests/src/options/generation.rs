@@ -28,12 +28,14 @@ pub enum Generation {
     Eleventh,
     /// Listings during faults.
     Twelfth,
+    /// Keys that reach their limit of bytes.
+    Thirteenth,
     /// All classes.
     Newest,
 }
 
 impl Generation {
-    const NAMED: [(&'static str, Self); 12] = [
+    const NAMED: [(&'static str, Self); 13] = [
         ("first", Self::First),
         ("second", Self::Second),
         ("third", Self::Third),
@@ -46,6 +48,7 @@ impl Generation {
         ("tenth", Self::Tenth),
         ("eleventh", Self::Eleventh),
         ("twelfth", Self::Twelfth),
+        ("thirteenth", Self::Thirteenth),
     ];
 
     /// The generation of that name; none if there is none. The newest one has no name yet.

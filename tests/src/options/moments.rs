@@ -67,6 +67,21 @@ impl Options {
         self
     }
 
+    /// In some runs, a few siblings reach the limit of bytes for a key.
+    pub(super) fn with_full_keys(mut self) -> Self {
+        // The limit also bounds the values that a wrong clock cannot drop, and how far one record may
+        // exceed the limits of queues. Runs with huge values keep the real limit.
+        let usual = Limits::default();
+        let fits = self.workload.huge == 0
+            && self.workload.mortal == 0
+            && self.limits.store_bytes_max == usual.store_bytes_max
+            && self.limits.hint_bytes_max == usual.hint_bytes_max;
+        if fits && Rng::new(self.seed, 0x0924).chance(200_000) {
+            self.limits.siblings_bytes_max = 4 * self.workload.value_max;
+        }
+        self
+    }
+
     /// Whether whatever is sent arrives soon, unless its link is cut.
     #[must_use]
     pub fn delivers_in_time(&self) -> bool {

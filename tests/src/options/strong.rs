@@ -138,6 +138,18 @@ impl Options {
         self
     }
 
+    /// In some runs, a node that votes on strong keys while it joins loses its directory.
+    pub(super) fn with_lost_joiners(mut self) -> Self {
+        let joins = self.ring_interval.is_some() && 0 < self.spare && 0 < self.strong.clients;
+        let is_sound = self.extras == Extras::NONE && !self.classes.harm_records();
+        if joins && is_sound && Rng::new(self.seed, 0x0925).chance(400_000) {
+            self.classes.lost_joiner = true;
+            self.extras.wipe = true;
+            self.workload.w_min = 2;
+        }
+        self
+    }
+
     /// Where tombstones are collected at once, a retry may find nothing of its first attempt. So clients
     /// never retry there, and none speaks the Redis protocol: the nodes would retry for it. They also
     /// forward a request again until its time is over, so tombstones live as long.

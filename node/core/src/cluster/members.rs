@@ -368,7 +368,7 @@ impl Cluster {
     /// Keeps nodes that have left the ring as pending members, unless they are gone for good.
     pub(crate) fn keep_those_who_left(&mut self, out: &mut Outbox, before: &ClusterConfig) {
         let heard = Heard::now(self.now.mono);
-        for member in leavers(before) {
+        for member in leavers(before, &self.config.dead.clone()) {
             if self.config.member(member.id).is_none() {
                 let (member, version) = (self.located(member), self.addresses.version(member.id));
                 self.addresses.leave(member.id);
@@ -463,7 +463,7 @@ impl Cluster {
             };
             all.insert(gone.member.id, record);
         }
-        for member in leavers(&self.config) {
+        for member in leavers(&self.config, &after.dead) {
             let record = MemberRecord {
                 left: true,
                 ..MemberRecord::from(&self.located(member))
@@ -497,10 +497,11 @@ impl Cluster {
 }
 
 /// Members of the ring, and of the previous ring during a change, that are not gone for good.
-fn leavers(config: &ClusterConfig) -> impl Iterator<Item = &Member> {
+/// `dead` are those that a later configuration gives up.
+fn leavers<'a>(config: &'a ClusterConfig, dead: &[NodeId]) -> impl Iterator<Item = &'a Member> {
     let old = config.old.iter().flat_map(Ring::members);
     let all = config.ring.members().iter().chain(old);
-    all.filter(|member| !config.dead.contains(&member.id))
+    all.filter(|member| !config.dead.contains(&member.id) && !dead.contains(&member.id))
 }
 
 #[cfg(test)]

@@ -112,10 +112,11 @@ pub(crate) fn generation_stored(cx: &mut Cx<'_>, raise: Raise) -> bool {
 /// the node has no part in what the members agree on.
 pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     let me = cx.cluster.me;
-    let before = &cx.cluster.config;
+    // A configuration that is still being stored will be in force before this one.
+    let before = cx.out.adopting().unwrap_or(&cx.cluster.config);
     // This node has missed the end of a change, and was out of the ring when the next one began.
     let missed = after.phase == Phase::Moving
-        && before.epoch <= after.base
+        && before.epoch < after.base
         && after
             .old
             .as_ref()

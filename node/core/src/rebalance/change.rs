@@ -143,6 +143,8 @@ impl RingChange {
 pub(super) struct Proposing {
     pub(super) proposer: Proposer,
     pub(super) origin: Option<Origin>,
+    /// What is proposed for the same client once this configuration is chosen.
+    pub(super) then: Option<ClusterConfig>,
     pub(super) again: Instant,
     pub(super) beaten: bool,
     pub(super) deadline: Instant,

@@ -259,8 +259,15 @@ impl RingChange {
         }
         if self.staged.base() < config.epoch {
             let staged = std::mem::replace(&mut self.staged, Staged::new(config.epoch));
-            // Staged changes stay valid if only directories or buckets have changed.
-            if before.phase == Phase::Stable && before.ring == config.ring {
+            // Staged changes stay valid if only directories or buckets have changed. Nodes that
+            // were given up during a change stay so after its end.
+            let stays = match before.phase {
+                Phase::Stable => before.ring == config.ring,
+                Phase::Moving | Phase::Switched => {
+                    config.phase == Phase::Stable && config.previous == before.hash()
+                }
+            };
+            if stays {
                 self.staged = staged.rebased(config.epoch);
             }
         }

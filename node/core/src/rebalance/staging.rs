@@ -2,6 +2,9 @@
 //!
 //! A commit proposes the configuration of the plan with the given digest, if that is still the
 //! plan. Only a forced commit changes the ring without a decision of the members.
+//!
+//! A change waits for all its nodes, so a node that is lost for good can be given up during one. The
+//! commit then ends that change first: it is aborted while data moves, and completed after that.
 
 use super::warnings::replica_bytes;
 use crate::request::maintenance::drain_node;
@@ -14,7 +17,8 @@ use quorate_client::wire::{
 };
 use quorate_gossip::Instant;
 use quorate_ring::{
-    CONFIG_FORMAT, Change, ClusterConfig, Member, Move, NodeId, Phase, Plan, Staged,
+    CONFIG_FORMAT, Change, ClusterConfig, Member, Move, NodeId, NodeUuid, Phase, Plan, PlanError,
+    Staged,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -38,6 +42,23 @@ fn invalid(message: impl Into<String>) -> ErrorBody {
 
 fn conflict(message: impl Into<String>) -> ErrorBody {
     ErrorBody::new(ErrorCode::Conflict, message)
+}
+
+fn under_way(cx: &Cx<'_>) -> ErrorBody {
+    let state = cx.cluster.config.phase.as_str();
+    conflict(format!(
+        "a change is under way ({state}); see quorate ring transfers"
+    ))
+}
+
+/// Plans these changes for the ring that reads ask.
+fn plan(cx: &Cx<'_>, staged: &Staged) -> Result<Plan, PlanError> {
+    if staged.base() != cx.cluster.config.epoch {
+        return Err(PlanError::Nothing);
+    }
+    let stable = cx.cluster.config.ended(|_| NodeUuid::ANY);
+    let staged = staged.clone().rebased(stable.epoch);
+    Plan::new(&stable, &staged, cx.cluster.replicas_in_use())
 }
 
 impl RingChange {
@@ -96,18 +117,15 @@ impl RingChange {
         change: Change,
         deadline: Instant,
     ) -> Result<(), ErrorBody> {
-        if cx.cluster.config.phase != Phase::Stable {
-            let state = cx.cluster.config.phase.as_str();
-            let message = format!("a change is under way ({state}); see quorate ring transfers");
-            return Err(conflict(message));
+        if cx.cluster.config.phase != Phase::Stable && !matches!(change, Change::Remove(_)) {
+            return Err(under_way(cx));
         }
         let mut next = self.staged.clone();
         if !next.stage(cx.cluster.me, change) {
             return Err(invalid("too much is staged"));
         }
         // A change that makes no valid plan is refused now, not at the commit.
-        Plan::new(&cx.cluster.config, &next, cx.cluster.replicas_in_use())
-            .map_err(|error| invalid(error.to_string()))?;
+        plan(cx, &next).map_err(|error| invalid(error.to_string()))?;
         self.staged = next;
         self.share_staged(cx, operations, origin, deadline);
         Ok(())
@@ -162,17 +180,10 @@ impl RingChange {
     }
 
     fn plan_ring(&self, cx: &Cx<'_>) -> Result<Plan, ErrorBody> {
-        if cx.cluster.config.phase != Phase::Stable {
-            return Err(conflict(
-                "a change is under way; see quorate ring transfers",
-            ));
+        if cx.cluster.config.phase != Phase::Stable && self.staged.changes().next().is_none() {
+            return Err(under_way(cx));
         }
-        Plan::new(
-            &cx.cluster.config,
-            &self.staged,
-            cx.cluster.replicas_in_use(),
-        )
-        .map_err(|error| conflict(error.to_string()))
+        plan(cx, &self.staged).map_err(|error| conflict(error.to_string()))
     }
 
     fn commit(
@@ -193,15 +204,15 @@ impl RingChange {
             return Err(conflict(message));
         }
         self.all_clean(cx, &plan)?;
+        self.all_switched(cx, &plan)?;
         let changes = self.staged.changes().map(Change::describe);
         let mut note = changes.collect::<Vec<_>>().join(", ");
         if request.force {
             note = format!("FORCED by {}: {note}", principal.name);
         }
-        let old = Arc::clone(&cx.cluster.config);
-        let mut config = old.moving(plan.ring, plan.dead, note, |node| {
-            self.uuid_of(cx, directory, node)
-        });
+        let uuid = |node| self.uuid_of(cx, directory, node);
+        let stable = cx.cluster.config.ended(uuid);
+        let mut config = stable.moving(plan.ring, plan.dead, note, uuid);
         let mut reports = self.reports.values();
         if reports.any(|report| report.config_format < CONFIG_FORMAT) {
             // An upgrade is under way, and the older release could not read these names.
@@ -211,14 +222,37 @@ impl RingChange {
             return self.force(cx, directory, origin, request, config);
         }
         self.may_propose(cx, directory)?;
-        self.propose(cx, &config, Some(origin), deadline);
+        if cx.cluster.config.phase == Phase::Stable {
+            self.propose(cx, &config, Some(origin), deadline);
+        } else {
+            self.propose(cx, &stable, Some(origin), deadline);
+            if let Some(proposing) = &mut self.proposing {
+                proposing.then = Some(config);
+            }
+        }
         Ok(())
+    }
+
+    /// Refuses to complete a change while a node may still read from the old owners: writes would
+    /// no longer reach them.
+    fn all_switched(&self, cx: &Cx<'_>, plan: &Plan) -> Result<(), ErrorBody> {
+        let reports = self.progresses(cx);
+        let mut behind = cx.cluster.config.concerned();
+        behind.retain(|node| !plan.dead.contains(node) && !reports.contains_key(node));
+        if cx.cluster.config.phase != Phase::Switched || behind.is_empty() {
+            return Ok(());
+        }
+        Err(conflict(format!(
+            "the change that is under way also waits for {}. Start it, or stage remove NODE --dead \
+             for it too",
+            cx.cluster.names(behind).join(", ")
+        )))
     }
 
     /// Refuses a plan with a new member that has not reported that it is empty. A node that rejoins
     /// quarantines the records that it has not delivered yet, and they may be the only copies.
     fn all_clean(&self, cx: &Cx<'_>, plan: &Plan) -> Result<(), ErrorBody> {
-        let old = &cx.cluster.config.ring;
+        let old = &cx.cluster.ring;
         let reports = self.progresses(cx);
         let is_empty = |node| match reports.get(&node) {
             Some(report) => report.clean,
@@ -293,7 +327,10 @@ impl RingChange {
         let config = Arc::clone(&cx.cluster.config);
         let Some(back) = config.aborted(|node| self.uuid_of(cx, directory, node)) else {
             let message = match config.phase {
-                Phase::Switched => "reads ask the new ring already: the change cannot be aborted",
+                Phase::Switched => {
+                    "reads ask the new ring already: the change cannot be aborted. If it waits for a \
+                     node that is lost for good: quorate ring stage remove NODE --dead"
+                }
                 Phase::Stable | Phase::Moving => "no change is under way",
             };
             return Err(conflict(message));
@@ -337,14 +374,24 @@ impl RingChange {
         let members = plan.held.keys().copied();
         let down = members.filter(|node| !cx.cluster.is_up(*node) && !plan.dead.contains(node));
         let plan_warnings = PlanWarnings {
-            old: &cx.cluster.config.ring,
+            old: &cx.cluster.ring,
             plan,
             buckets: &cx.cluster.catalogue.list(),
             down: down.collect(),
             reports: &reports,
             name: &|node| cx.cluster.name(node),
         };
+        let config = &cx.cluster.config;
         let mut warnings = plan.warnings.clone();
+        if config.phase == Phase::Moving {
+            let note = &config.note;
+            warnings.push(format!("this aborts the change that is under way: {note}"));
+        }
+        let rebuilt = plan.held.keys().copied();
+        let rebuilt = rebuilt.filter(|node| config.suspends(*node) && !plan.dead.contains(node));
+        warnings.extend(cx.cluster.names(rebuilt).iter().map(|name| {
+            format!("{name} is being rebuilt: that pauses until the change ends, so better wait")
+        }));
         warnings.extend(plan_warnings.warnings());
         warnings
     }
@@ -380,7 +427,7 @@ impl RingChange {
             moves_out: count(&|step| step.from == *node),
         });
         let digest = &plan.digest;
-        let commit = if plan.needs_force(&config.ring) {
+        let commit = if plan.needs_force(&cx.cluster.ring) {
             format!("quorate ring commit --force {} {digest}", cx.cluster.name)
         } else {
             format!("quorate ring commit {digest}")

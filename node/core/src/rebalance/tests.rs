@@ -336,16 +336,22 @@ fn while_nothing_changes_each_member_hears_of_this_one_in_turn() {
 
 #[test]
 fn a_node_whose_join_is_aborted_keeps_its_records_while_it_stores_that() {
-    let mut bench = Bench::new(4);
-    bench.adopt(&settled(&bench.config(), &[2, 3, 4]));
-    bench.pass(5_000);
-    let joining = crate::bench::moving(&bench.config(), &[1, 2, 3, 4]);
-    bench.adopt(&joining);
-    bench.plant("k", bench.record("k", "acknowledged"));
-    bench.hold_disk();
-    bench.adopt(&joining.aborted(|_| NodeUuid::ANY).unwrap());
-    bench.pass(2_000);
-    bench.release_disk();
-    assert_eq!(bench.quarantined(), 0);
-    assert!(bench.stored("k").is_some());
+    for is_named_anew in [false, true] {
+        let mut bench = Bench::new(4);
+        bench.adopt(&settled(&bench.config(), &[2, 3, 4]));
+        bench.pass(5_000);
+        let mut joining = crate::bench::moving(&bench.config(), &[1, 2, 3, 4]);
+        bench.adopt(&joining);
+        bench.plant("k", bench.record("k", "acknowledged"));
+        bench.hold_disk();
+        if is_named_anew {
+            joining = joining.naming(&[], String::new());
+            bench.adopt(&joining);
+        }
+        bench.adopt(&joining.aborted(|_| NodeUuid::ANY).unwrap());
+        bench.pass(2_000);
+        bench.release_disk();
+        assert_eq!(bench.quarantined(), 0);
+        assert!(bench.stored("k").is_some());
+    }
 }

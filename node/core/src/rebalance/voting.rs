@@ -60,6 +60,7 @@ impl RingChange {
         self.proposing = Some(Proposing {
             proposer,
             origin,
+            then: None,
             again: cx.now.mono,
             beaten: true,
             deadline,
@@ -199,6 +200,9 @@ impl RingChange {
             return;
         };
         let won = config.to_bytes()[..] == proposing.proposer.wanted()[..];
+        if won && let Some(next) = &proposing.then {
+            return self.propose(cx, next, Some(origin), proposing.deadline);
+        }
         let response = if won {
             Response::RingChange(Box::new(self.ring_answer(cx)))
         } else {

@@ -35,6 +35,15 @@ pub(super) fn replica_bytes(
     disk / held.max(1)
 }
 
+/// The requests that fail without a write quorum.
+fn needs_w(bucket: &BucketInfo) -> &'static str {
+    if bucket.mode == STRONG {
+        "reads and writes"
+    } else {
+        "writes"
+    }
+}
+
 impl PlanWarnings<'_> {
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = self.lost();
@@ -113,11 +122,7 @@ impl PlanWarnings<'_> {
             .filter(|bucket| (new + 1..=old).contains(&needs(bucket)));
         lost.map(|bucket| {
             let (name, w) = (&bucket.name, needs(&bucket));
-            let what = if bucket.mode == STRONG {
-                "reads and writes"
-            } else {
-                "writes"
-            };
+            let what = needs_w(bucket);
             format!("{what} of bucket {name} fail after the change: they need {w} nodes, not {new}")
         })
         .collect()
@@ -159,9 +164,9 @@ impl PlanWarnings<'_> {
             });
             let short = short.count();
             if short != 0 {
-                let name = &bucket.name;
+                let (what, name) = (needs_w(bucket), &bucket.name);
                 warnings.push(format!(
-                    "writes of bucket {name} fail in {short} partitions while data moves: they \
+                    "{what} of bucket {name} fail in {short} partitions while data moves: they \
                      need w={w} of the old and of the new owners"
                 ));
             }

@@ -255,6 +255,17 @@ impl Operation for ForwardOp {
                 return self.wait();
             }
         }
+        if self.route.is_strong
+            && let Response::Error(error) = &response
+            && (error.code, &error.limit) == (ErrorCode::UnknownOutcome, &None)
+            && cx.now.mono < self.deadline
+        {
+            // The proposer has lost its part in the key. Another owner finds the write by its id.
+            self.refused.push(from);
+            if self.next(cx) {
+                return self.wait();
+            }
+        }
         if let Response::Error(error) = response {
             let doubtful = 1 < self.tried.len();
             response = Response::Error(if doubtful { self.doubt(error) } else { error });

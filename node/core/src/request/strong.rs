@@ -29,9 +29,15 @@ pub(crate) const LATE_MS: u64 = 250;
 /// The bucket, the address and the owners of a key.
 pub(crate) type Place = (Bucket, (Address, Vec<NodeId>));
 
-/// The error if too few owners of a key are up to agree on anything.
+/// The error if too few owners of a key are up to agree on anything, in either ring of a change.
 fn out_of_reach(cx: &Cx<'_>, (bucket, (address, owners)): &Place) -> Option<ErrorBody> {
-    let majority = usize::from(bucket.info.n) / 2 + 1;
+    let others = cx.cluster.others(address, bucket.info.n);
+    let mut sets = [owners, &others].into_iter().filter(|set| !set.is_empty());
+    sets.find_map(|owners| too_few(cx, bucket.info.n, address, owners))
+}
+
+fn too_few(cx: &Cx<'_>, n: u8, address: &Address, owners: &[NodeId]) -> Option<ErrorBody> {
+    let majority = usize::from(n) / 2 + 1;
     let (up, down): (Vec<NodeId>, Vec<NodeId>) =
         owners.iter().partition(|node| cx.cluster.is_up(**node));
     (up.len() < majority).then(|| {
