@@ -32,7 +32,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use fjall::{Database, Guard, Keyspace, KeyspaceCreateOptions, PersistMode, Slice};
+use fjall::{
+    Database, Guard, Keyspace, KeyspaceCreateOptions, PersistMode, Slice, compaction::Leveled,
+};
 use quorate_core::storage::{AMNESIA_KEY, Table, Unreadable, Write};
 
 use self::tree_log::{Item, TreeLog};
@@ -52,14 +54,20 @@ const MIB: u64 = 1024 * 1024;
 /// one waits busily while the other compacts. That took half of the time of a machine with two.
 const WORKERS: usize = 4;
 
+/// How many memtables are written to disk before they are compacted together. With the engine's
+/// default of four, memtables of this size would rewrite the first level twice as often.
+const MEMTABLES_PER_COMPACTION: u8 = 8;
+/// The size of a compacted table. The first level has room for one for each of these memtables.
+const TABLE_BYTES: u64 = 32 * MIB;
+
 /// Settings of the engine.
 #[derive(Clone, Copy, Debug)]
 pub struct FjallOptions {
     /// The size of the block cache. 48 MiB.
     pub cache_bytes: u64,
-    /// The size at which a memtable is written to disk. 32 MiB: half of that halves the throughput;
-    /// twice as much gains a third and costs 100 MiB of memory. Several are in memory at once: the
-    /// engine frees one only when the next is full, and each running compaction keeps another.
+    /// The size at which a memtable is written to disk. 16 MiB, because about five are in memory at
+    /// once: the engine frees one only when the next is full, and each running compaction keeps
+    /// another. The engine stores this size when it is created, and ignores it later.
     pub memtable_bytes_max: u64,
     /// The maximum size of all journals together. It also bounds the time to reopen. 256 MiB.
     pub journal_bytes_max: u64,
@@ -74,7 +82,7 @@ impl Default for FjallOptions {
     fn default() -> Self {
         Self {
             cache_bytes: 48 * MIB,
-            memtable_bytes_max: 32 * MIB,
+            memtable_bytes_max: 16 * MIB,
             journal_bytes_max: 256 * MIB,
             disk_reserve_bytes: 512 * MIB,
             open_files_max: 900,
@@ -504,7 +512,12 @@ fn try_start(
             .worker_threads(WORKERS)
             .open()?;
         let keyspace = db.keyspace("quorate", || {
-            KeyspaceCreateOptions::default().max_memtable_size(options.memtable_bytes_max)
+            let compaction = Leveled::default()
+                .with_l0_threshold(MEMTABLES_PER_COMPACTION)
+                .with_table_target_size(TABLE_BYTES);
+            KeyspaceCreateOptions::default()
+                .max_memtable_size(options.memtable_bytes_max)
+                .compaction_strategy(Arc::new(compaction))
         })?;
         Ok((db, keyspace))
     };
