@@ -13,7 +13,7 @@
 //! | readers behind | `sessions` |
 //! | who answers when some do not | `availability` |
 //! | large values | `reads` |
-//! | strong keys while members join and leave | `strong` |
+//! | strong keys while members join, leave, and are lost | `strong` |
 //! | 8, 30 | no story: oracles W4 and W5 in every run, planted bug `merge_by_overwrite` |
 //! | 20, 22, 49 | real files: the store's conformance suite, golden files |
 //! | 40, 47 | real processes: `node/tests` |

@@ -1,11 +1,16 @@
-//! Strong keys while members join and leave.
+//! Strong keys while members join, leave, and are lost.
 
 use bytes::Bytes;
 use quorate_client::wire::{
     ErrorCode, GetRequest, Request, Response, RingRequest, Update, WriteRequest,
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase, Token};
-use quorate_sim::{Options, process::Process, steer::commit, story::Story};
+use quorate_sim::{
+    Options,
+    process::Process,
+    steer::{commit, say},
+    story::Story,
+};
 use quorate_store::memory::Image;
 
 const BUCKET: &str = "logs";
@@ -144,6 +149,14 @@ impl Logs {
     }
 }
 
+fn forced(digest: &str) -> RingRequest {
+    RingRequest {
+        force: true,
+        cluster: "simulated".to_owned(),
+        ..commit(digest)
+    }
+}
+
 /// A key answers in both steps of a change whenever a majority of its old owners is up, and one of
 /// its new owners. It does not matter how many of them join or leave.
 #[test]
@@ -202,31 +215,6 @@ fn a_joining_member_that_loses_its_directory_is_named_anew() {
     }
 }
 
-/// A proposer that leaves the ring while it waits for votes gives its write up. Another owner then
-/// finishes the write, so the client sees no error.
-#[test]
-fn writes_succeed_once_while_their_proposers_lose_their_keys() {
-    for seed in 0..5 {
-        let changes = [
-            ("join", 3),
-            ("join", 4),
-            ("join", 5),
-            ("leave", 1),
-            ("leave", 2),
-        ];
-        let mut logs = Logs::change(seed, 3, 3, &changes);
-        for round in 0.. {
-            if logs.story.config().phase == Phase::Stable {
-                break;
-            }
-            let number = round % usize::from(KEYS);
-            logs.append(&number.to_string().into());
-            logs.lengths[number] += 1;
-        }
-        logs.end();
-    }
-}
-
 /// A node dies for good during a change, and is given up. The commit aborts the change while data
 /// moves, and completes it after that. No key loses a write, and tombstones can be collected again.
 #[test]
@@ -272,13 +260,59 @@ fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
         refused.map(|error| error.code),
         Some(ErrorCode::Unavailable)
     );
-    let forced = RingRequest {
-        force: true,
-        cluster: "simulated".to_owned(),
-        ..commit(&digest)
-    };
-    logs.story.ring(0, forced).expect("it needs no majority");
+    logs.story
+        .ring(0, forced(&digest))
+        .expect("it needs no majority");
     logs.story.wait_until_settled();
     logs.assert_ring_lacks(&[2, 3, 4], 2);
     logs.use_all(Phase::Stable);
+}
+
+/// Nodes that have left, or whose join was aborted, are switched off. The members do not need them
+/// to start again.
+#[test]
+fn members_restart_without_the_nodes_of_the_previous_ring() {
+    for verb in ["leave", "join"] {
+        let members = if verb == "leave" { 6 } else { 3 };
+        let mut logs = Logs::change(11, members, 3, &[3, 4, 5].map(|node| (verb, node)));
+        if verb == "join" {
+            logs.hold(5);
+            logs.story.ring(0, say("abort")).expect("it is taken back");
+        }
+        logs.story.wait_until_settled();
+        for node in 0..6 {
+            logs.story.world.crash(node, None);
+        }
+        for node in 0..3 {
+            logs.story.world.start(node);
+        }
+        logs.story.wait(10_000);
+        logs.use_all(Phase::Stable);
+    }
+}
+
+/// The second commit aborts the change that gives the first node up, and must not bring that back.
+#[test]
+fn dead_nodes_are_given_up_one_after_the_other() {
+    // In the smaller ring, the two are half of the members.
+    for (members, force) in [(5, false), (4, true)] {
+        let mut logs = Logs::change(12, members, 3, &[("weight", 0)]);
+        logs.story.wait_until_settled();
+        logs.hold(2);
+        let digest = logs.story.stage(0, &[("remove", 2)]);
+        logs.story
+            .ring(0, commit(&digest))
+            .expect("it is agreed on");
+        logs.hold(3);
+        let digest = logs.story.stage(0, &[("remove", 3)]);
+        let request = if force {
+            forced(&digest)
+        } else {
+            commit(&digest)
+        };
+        logs.story.ring(0, request).expect("it is agreed on");
+        logs.story.wait_until_settled();
+        logs.assert_ring_lacks(&[2, 3], 2);
+        logs.use_all(Phase::Stable);
+    }
 }

@@ -284,7 +284,8 @@ impl World {
         let Some(old) = image.meta(META_IDENTITY_KEY) else {
             return false;
         };
-        let members = self.rings.newest().concerned();
+        let voters = self.rings.newest().voters.iter();
+        let members: Vec<_> = voters.map(|voter| voter.node).collect();
         let is_member = |node: usize| members.contains(&self.processes[node].id);
         let others = (0..self.processes.len()).filter(|other| *other != node && is_member(*other));
         let knows = |other: &usize| {

@@ -306,8 +306,10 @@ impl Directory {
         let registration = &self.registration;
         let known = |node: &&NodeId| registration.heard.contains(node);
         let heard = others.iter().filter(known).count();
-        let one = usize::from(cx.cluster.config.directory(cx.cluster.me).is_some());
-        let majority = others.len() + one < 2 * (heard + one);
+        // Only voters count: nodes that have left, or have failed to join, may be gone for good.
+        let voters = cx.cluster.config.voters.iter().map(|voter| &voter.node);
+        let agree = voters.filter(|node| **node == cx.cluster.me || known(node));
+        let majority = cx.cluster.config.voters.len() < 2 * agree.count();
         let now = cx.now.mono;
         let waited = registration.began + cx.limits.ready_wait <= now;
         let up = others.iter().filter(|node| cx.cluster.is_up(**node));

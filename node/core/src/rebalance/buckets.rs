@@ -73,7 +73,7 @@ impl RingChange {
             "set" => next.set(me, name, &options, limit)?,
             _ => next.drop_bucket(name)?,
         };
-        let (up, all) = self.voters_up(cx, directory);
+        let (up, all) = self.voters_up(cx, directory, &cx.cluster.config);
         if 2 * up <= all {
             let message = format!(
                 "{up} of {all} members are up, a majority is needed to change buckets; nothing was \

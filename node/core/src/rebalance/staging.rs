@@ -121,6 +121,11 @@ impl RingChange {
             return Err(under_way(cx));
         }
         let mut next = self.staged.clone();
+        // The commit aborts a change that is moving data. Those that it gives up stay given up.
+        let (config, old) = (&cx.cluster.config, &cx.cluster.ring);
+        for member in config.dead.iter().filter_map(|node| old.member(*node)) {
+            next.stage(cx.cluster.me, Change::Remove(member.name.clone()));
+        }
         if !next.stage(cx.cluster.me, change) {
             return Err(invalid("too much is staged"));
         }
@@ -218,10 +223,13 @@ impl RingChange {
             // An upgrade is under way, and the older release could not read these names.
             config.joining_or_leaving.clear();
         }
+        let voters = self.voters_up(cx, directory, &stable);
         if request.force {
-            return self.force(cx, directory, origin, request, config);
+            may_force(cx, request, voters)?;
+            self.force(cx, directory, origin, config);
+            return Ok(());
         }
-        self.may_propose(cx, directory)?;
+        self.may_propose(cx, voters)?;
         if cx.cluster.config.phase == Phase::Stable {
             self.propose(cx, &config, Some(origin), deadline);
         } else {
@@ -272,8 +280,7 @@ impl RingChange {
         }
     }
 
-    fn may_propose(&self, cx: &Cx<'_>, directory: &Directory) -> Result<(), ErrorBody> {
-        let (up, all) = self.voters_up(cx, directory);
+    fn may_propose(&self, cx: &Cx<'_>, (up, all): (usize, usize)) -> Result<(), ErrorBody> {
         if all < 2 * up {
             if self.proposing.is_some() {
                 return Err(conflict("another change is being agreed on; try again"));
@@ -295,26 +302,13 @@ impl RingChange {
         cx: &mut Cx<'_>,
         directory: &mut Directory,
         origin: Origin,
-        request: &RingRequest,
         config: ClusterConfig,
-    ) -> Result<(), ErrorBody> {
-        if request.cluster != cx.cluster.name {
-            let message = "to force a change, type the name of the cluster";
-            return Err(invalid(message));
-        }
-        let (up, all) = self.voters_up(cx, directory);
-        if all < 2 * up {
-            let message = format!(
-                "{up} of {all} members are up, which is a majority: commit without --force"
-            );
-            return Err(conflict(message));
-        }
+    ) {
         cx.out.event(Event::RingForced {
             note: config.note.clone(),
         });
         self.forced_by = Some(origin);
         Self::learn(cx, directory, Arc::new(config));
-        Ok(())
     }
 
     fn abort(
@@ -337,7 +331,7 @@ impl RingChange {
         };
         // Drop our own proposal of the next step: it would compete with the abort.
         self.proposing.take_if(|proposing| proposing.is_alone());
-        self.may_propose(cx, directory)?;
+        self.may_propose(cx, self.voters_up(cx, directory, &config))?;
         self.propose(cx, &back, Some(origin), deadline);
         Ok(())
     }
@@ -450,6 +444,23 @@ impl RingChange {
         let write = Write::meta(META_STAGED_KEY, self.staged.to_bytes().into());
         cx.out.persist(vec![write], Then::Staged(waiter));
     }
+}
+
+fn may_force(
+    cx: &Cx<'_>,
+    request: &RingRequest,
+    (up, all): (usize, usize),
+) -> Result<(), ErrorBody> {
+    if request.cluster != cx.cluster.name {
+        let message = "to force a change, type the name of the cluster";
+        return Err(invalid(message));
+    }
+    if all < 2 * up {
+        let message =
+            format!("{up} of {all} members are up, which is a majority: commit without --force");
+        return Err(conflict(message));
+    }
+    Ok(())
 }
 
 fn change(cx: &Cx<'_>, request: &RingRequest) -> Result<Change, ErrorBody> {

@@ -281,9 +281,13 @@ impl RingChange {
         known.unwrap_or(NodeUuid::ANY)
     }
 
-    /// The number of voters that are up and may vote, and of all voters.
-    pub(crate) fn voters_up(&self, cx: &Cx<'_>, directory: &Directory) -> (usize, usize) {
-        let config = &cx.cluster.config;
+    /// The number of a configuration's voters that are up and may vote, and of all its voters.
+    pub(crate) fn voters_up(
+        &self,
+        cx: &Cx<'_>,
+        directory: &Directory,
+        config: &ClusterConfig,
+    ) -> (usize, usize) {
         let up = config.voters.iter().filter(|voter| {
             let uuid = match self.uuid_of(cx, directory, voter.node) {
                 NodeUuid::ANY => voter.uuid,

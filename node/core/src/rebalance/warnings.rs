@@ -50,10 +50,8 @@ impl PlanWarnings<'_> {
         warnings.extend(self.capacity());
         warnings.extend(self.too_small());
         warnings.extend(self.few_replicas());
-        if !self.plan.moves.is_empty() {
-            warnings.extend(self.waits());
-            warnings.extend(self.quorums());
-        }
+        warnings.extend(self.waits());
+        warnings.extend(self.quorums());
         warnings
     }
 

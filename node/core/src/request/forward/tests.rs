@@ -5,7 +5,9 @@
     reason = "a test looks for one kind of message"
 )]
 
-use quorate_client::wire::{ErrorBody, ErrorCode, Response, WriteReply, WriteRequest};
+use quorate_client::wire::{
+    BucketOptions, ErrorBody, ErrorCode, Response, WriteReply, WriteRequest,
+};
 use quorate_ring::NodeId;
 
 use crate::{
@@ -80,6 +82,41 @@ fn a_replica_that_refuses_has_not_applied_the_write() {
     let next = forwarded(&mut bench).remove(0);
     assert_ne!(next.to, first.to, "another replica is asked at once");
     assert!(!next.write.retry);
+    answer(&mut bench, &next, Response::Written(WriteReply::default()));
+    bench.written(put);
+}
+
+#[test]
+fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
+    let mut bench = Bench::new(5);
+    let mut catalogue = bench.node.shared.cluster.catalogue.clone();
+    let options = BucketOptions {
+        mode: Some("strong".to_owned()),
+        ..BucketOptions::default()
+    };
+    catalogue.create(node(2), "strong", &options, 3).unwrap();
+    bench.adopt(
+        &bench
+            .config()
+            .defining(catalogue.to_bytes().into(), String::new()),
+    );
+    let (cluster, bucket) = (
+        &bench.node.shared.cluster,
+        catalogue.find("strong").unwrap(),
+    );
+    let mut keys = (0..1_000).map(|number| number.to_string());
+    let is_elsewhere = |key: &String| {
+        !cluster
+            .locate(&bucket, &key.clone().into())
+            .1
+            .contains(&node(1))
+    };
+    let key = keys.find(is_elsewhere).unwrap();
+    let put = bench.put(&key, |write| "strong".clone_into(&mut write.bucket));
+    let first = forwarded(&mut bench).remove(0);
+    refuse(&mut bench, &first, ErrorCode::UnknownOutcome);
+    let next = forwarded(&mut bench).remove(0);
+    assert!(next.to != first.to && next.write.retry);
     answer(&mut bench, &next, Response::Written(WriteReply::default()));
     bench.written(put);
 }
