@@ -14,8 +14,8 @@ use crate::{
     history::{OpIndex, place},
     options::Options,
     oracle::{
-        Broken, Ruling, bounds, convergence, durability, expiry, idempotence, latest, listing,
-        merkle, ring,
+        Broken, Excuses, Ruling, bounds, convergence, durability, expiry, idempotence, latest,
+        listing, merkle, ring,
     },
     process::{Doom, Process},
     rng::Rng,
@@ -45,6 +45,8 @@ pub struct Report {
     pub retries: u64,
     /// Faults by class.
     pub faults: BTreeMap<&'static str, u64>,
+    /// The cases that oracles excused.
+    pub excuses: Excuses,
     /// Seconds until all replicas agreed.
     pub recovery_rounds: u64,
     /// The promise that was broken, if one was.
@@ -62,6 +64,8 @@ const LISTING_MAX: u64 = 60 * SECOND;
 /// Runs a whole run.
 #[must_use]
 pub fn run(options: Options, print: bool) -> Report {
+    // A run that has panicked on this thread has left its counts behind.
+    Excuses::take();
     let mut world = World::new(options, print);
     world.queue.plan(SECOND / 10, Event::Operation);
     if world.options.ring_interval.is_some() {
@@ -462,6 +466,7 @@ impl World {
             acknowledged: self.workload.counts.acknowledged,
             retries: self.workload.counts.retries,
             faults,
+            excuses: Excuses::take(),
             recovery_rounds,
             broken: self.broken.clone(),
         }

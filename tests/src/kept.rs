@@ -15,7 +15,7 @@ use quorate_ring::NodeId;
 
 use crate::{
     history::{OpIndex, place},
-    oracle::{Broken, hints},
+    oracle::{Broken, excuse_if, hints},
     world::World,
 };
 
@@ -101,10 +101,17 @@ impl World {
         let asked = (node, *id, *owner);
         let first = self.asked.fallbacks_answered.insert(asked);
         // After a ring change, a write starts again, so overload reports no longer apply.
-        let stable = self.options.ring_interval.is_none();
+        let moves = self.options.ring_interval.is_some();
         let silent = |sent: &Option<u64>| sent.is_some_and(|sent| sent + SILENT <= self.now);
         let overloaded = self.asked.overloaded.get(&asked);
-        if first && stable && overloaded.is_some_and(|sent| !silent(sent)) {
+        if first
+            && overloaded.is_some_and(|sent| !silent(sent))
+            && !excuse_if(
+                moves,
+                hints::PROMISE,
+                "the ring changes while a replica is overloaded",
+            )
+        {
             let name = &self.processes[node].name;
             let broken = hints::for_overload(name, self.now);
             self.rule(Err(broken));
@@ -129,16 +136,21 @@ impl World {
             let clock = record.container.clock();
             // A hint for the node itself came with the directory of another node.
             let covers = |other: usize| {
-                self.rotted.contains(&(other, key))
-                    || (other != node
-                        && self
-                            .record(other, key)
-                            .is_some_and(|record| record.container.clock().dominates(clock)))
+                (other != node
+                    && self
+                        .record(other, key)
+                        .is_some_and(|record| record.container.clock().dominates(clock)))
+                    || self.excuses_copy(hints::PROMISE, other, key)
             };
             let meant = self.processes.iter().position(|p| p.id == owner);
             let mut covered = meant.is_some_and(covers);
             if !covered && self.options.ring_interval.is_some() {
-                covered = (0..self.processes.len()).any(covers);
+                let reason = "the ring changes, and another node than the owner has the contents";
+                covered = excuse_if(
+                    (0..self.processes.len()).any(covers),
+                    hints::PROMISE,
+                    reason,
+                );
             }
             let owner = meant.map_or("nobody", |owner| &self.processes[owner].name);
             let ruling = hints::gone(&hints::Gone {

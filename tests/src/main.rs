@@ -349,6 +349,7 @@ fn search_models(depth: usize) -> ExitCode {
 }
 
 fn conclude(summary: &Summary, shrink: bool) -> ExitCode {
+    say(&summary.excuses.to_string());
     for (_, broken) in &summary.broken {
         say(&broken.to_string());
     }

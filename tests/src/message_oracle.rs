@@ -25,7 +25,7 @@ use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, Token};
 use crate::{
     history::{OpIndex, Outcome, place},
     options::Extras,
-    oracle::{Ruling, age, handover, outside, rebuilt, receipts, votes::Votes},
+    oracle::{Ruling, age, excuse_if, handover, outside, rebuilt, receipts, votes::Votes},
     rng::nanos,
     workload::{Attempt, Call},
     world::World,
@@ -305,9 +305,6 @@ impl World {
         let (Some(number), true) = (number, owners.contains(&self.processes[node].id)) else {
             return Ok(());
         };
-        if self.rotted.contains(&(node, number)) {
-            return Ok(());
-        }
         let Ok(sent) = format::decode(self.layout.bucket.0, key, record) else {
             return Ok(());
         };
@@ -320,7 +317,7 @@ impl World {
                 collected.is_none_or(|collected| !collected.dominates(clock))
             }
         };
-        if is_current {
+        if is_current || self.excuses_copy(age::PROMISE, node, number) {
             return Ok(());
         }
         let name = &self.processes[node].name;
@@ -380,11 +377,11 @@ impl World {
             return Ok(());
         }
         let has = |other: usize| {
-            self.rotted.contains(&(other, number))
-                || other != node
-                    && self
-                        .record(other, number)
-                        .is_some_and(|record| record.container.clock().dominates(clock))
+            (other != node
+                && self
+                    .record(other, number)
+                    .is_some_and(|record| record.container.clock().dominates(clock)))
+                || self.excuses_copy(handover::PROMISE, other, number)
         };
         let (known, newest) = (machine.view().config(), self.rings.newest());
         let rings = [known, newest].into_iter();
@@ -492,7 +489,13 @@ impl World {
         };
         let again = self.message_oracle.lost_at.get(&node);
         let again = again.is_some_and(|again| lost.at <= *again);
-        if again || lost.ring != before.ring.hash() {
+        if excuse_if(again, rebuilt::PROMISE, "the directory was lost again")
+            || excuse_if(
+                lost.ring != before.ring.hash(),
+                rebuilt::PROMISE,
+                "the ring has changed since the loss",
+            )
+        {
             return Ok(());
         }
         let owned = |key: u32| self.layout.owners[place(key)].contains(&node);

@@ -27,8 +27,8 @@ use crate::{
     history::{OpIndex, Outcome, Reuse, Seen, place},
     options::Extras,
     oracle::{
-        Broken, Listing, Ruling, bounds, causality, conditional, contexts, durability, idempotence,
-        identity, merkle, outcome, phantom, session::Read, sizes,
+        Broken, Listing, Ruling, bounds, causality, conditional, contexts, durability, excuse,
+        excuse_if, idempotence, identity, merkle, outcome, phantom, session::Read, sizes,
     },
     process::{CLUSTER, CONTEXT_SECRET},
     workload::{Attempt, Call, versions},
@@ -125,23 +125,25 @@ impl World {
         }
     }
 
-    fn has_harmed_records(&self, node: usize) -> bool {
-        self.rotted.iter().any(|(harmed, _)| *harmed == node)
+    /// Whether damage to its disk excuses a node whose tree differs from its store.
+    fn excuses_tree(&self, node: usize) -> bool {
+        let is_harmed = self.rotted.iter().any(|(harmed, _)| *harmed == node)
             || self.strong.harmed.contains(&node)
-            || self.options.extras.lying_disk
+            || self.options.extras.lying_disk;
+        excuse_if(is_harmed, merkle::PROMISE, "the disk was damaged")
     }
 
     /// A node has started. The tree that it loads must match its store.
     pub(crate) fn check_stored_tree(&mut self, node: usize) {
-        if !self.has_harmed_records(node) {
-            let ruling = merkle::stored_truth(&self.processes[node], self.now);
+        let ruling = merkle::stored_truth(&self.processes[node], self.now);
+        if ruling.is_err() && !self.excuses_tree(node) {
             self.rule(ruling);
         }
     }
 
     /// A node's Merkle tree differed from its store. Only damage to the disk excuses that.
     fn check_corrected(&mut self, node: usize, leaves: u64) -> bool {
-        if !self.has_harmed_records(node) {
+        if !self.excuses_tree(node) {
             let ruling = merkle::astray(&self.processes[node].name, leaves, self.now);
             self.rule(ruling);
         }
@@ -274,6 +276,8 @@ impl World {
             (Call::Reuse(index), Response::Written(_)) => {
                 if self.remembers_operations(self.history.op(*index).key) {
                     idempotence::reused(&self.history, *index, self.deaths, self.now)?;
+                } else {
+                    excuse(idempotence::PROMISE, "an id is reused in a run with faults");
                 }
                 Ok(None)
             }
@@ -392,6 +396,12 @@ impl World {
         owners.any(|&node| self.rotted.contains(&(node, key)) && !self.covers(node, index))
     }
 
+    /// Whether damage excuses a node that lacks something of a key.
+    pub(crate) fn excuses_copy(&self, promise: &'static str, node: usize, key: u32) -> bool {
+        let is_damaged = self.rotted.contains(&(node, key));
+        excuse_if(is_damaged, promise, "a copy was damaged")
+    }
+
     /// Whether replicas must remember the latest operation ids of a key. They need not if one of
     /// them lost its record, or drops what it has in memory because its disk is full. They need not
     /// if a quorum may be out of reach either: a retried write then proceeds without one. And while
@@ -428,7 +438,7 @@ impl World {
             if node.is_some_and(|node| self.is_on_disk(node, index, &mut last)) {
                 holders += 1;
             } else if !node.is_some_and(|node| self.is_kept(node, index))
-                && !node.is_some_and(|node| self.rotted.contains(&(node, key)))
+                && !node.is_some_and(|node| self.excuses_copy(durability::PROMISE, node, key))
             {
                 missing.push(name.clone());
             }
@@ -459,7 +469,9 @@ impl World {
         let alone = reply.primaries == 1 && 0 < reply.hinted;
         let options = &self.options;
         let may_lose = options.extras != Extras::NONE || options.classes.harm_records();
-        let w = if alone && may_lose { 0 } else { w };
+        let reason = "the only replica that holds a write may lose it";
+        let is_excused = excuse_if(alone && may_lose, durability::PROMISE, reason);
+        let w = if is_excused { 0 } else { w };
         let ack = durability::Ack {
             op: index,
             at: self.now,

@@ -20,7 +20,7 @@ use std::{
 use crate::{
     course::{self, Report},
     options::Generation,
-    oracle::Broken,
+    oracle::{Broken, Excuses},
     replay::Plan,
 };
 
@@ -41,6 +41,8 @@ pub struct Summary {
     pub retries: u64,
     /// Faults by class.
     pub faults: BTreeMap<&'static str, u64>,
+    /// The cases that oracles excused.
+    pub excuses: Excuses,
     /// Broken promises, each with the plan of its run.
     pub broken: Vec<(Plan, Broken)>,
     /// The longest time until all replicas agreed, in seconds.
@@ -87,6 +89,7 @@ impl Summary {
         for (name, count) in &report.faults {
             *self.faults.entry(name).or_default() += count;
         }
+        self.excuses.add(&report.excuses);
         if let Some(broken) = &report.broken {
             self.broken.push((plan, broken.clone()));
         }
@@ -120,6 +123,7 @@ impl Summary {
         for (name, count) in other.faults {
             *self.faults.entry(name).or_default() += count;
         }
+        self.excuses.add(&other.excuses);
         self.broken.extend(other.broken);
         self.encoded
             .add(other.encoded.simulated, other.encoded.busy);

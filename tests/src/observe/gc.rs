@@ -11,7 +11,7 @@ use quorate_core::{
 use crate::{
     history::{OpIndex, place},
     oracle::{
-        Broken, Ruling,
+        Broken, Ruling, excuse_if,
         gc::{self, Collected},
     },
     world::{Event, Payload, World},
@@ -102,14 +102,17 @@ impl World {
     fn check_disks(&self, collected: &Collected<'_>) -> Ruling {
         let ring = &self.rings.newest().ring;
         for node in 0..self.processes.len() {
+            let Some(record) = self.record(node, collected.key) else {
+                continue;
+            };
+            let ruling = collected.is_nowhere(&record.container, &self.processes[node].name);
             // Records of a node outside the ring are too old to be merged. So are those of a
             // restored directory that is about to be quarantined.
             let outside = ring.member(self.processes[node].id).is_none();
-            if outside || self.displaced.contains(&node) {
-                continue;
-            }
-            if let Some(record) = self.record(node, collected.key) {
-                collected.is_nowhere(&record.container, &self.processes[node].name)?;
+            let is_old = outside || self.displaced.contains(&node);
+            let reason = "the value is outside the ring, or in an old directory";
+            if ruling.is_err() && !excuse_if(is_old, gc::PROMISE, reason) {
+                return ruling;
             }
         }
         Ok(())

@@ -7,7 +7,7 @@ use quorate_ring::{ClusterConfig, Phase};
 
 use crate::{
     history::{OpIndex, Outcome, place},
-    oracle::{Ruling, moved},
+    oracle::{Ruling, excuse_if, moved},
     world::World,
 };
 
@@ -15,10 +15,13 @@ impl World {
     /// The first node has adopted a configuration. If reads switch to its ring, the new owners must
     /// hold everything.
     pub(crate) fn check_moved(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
+        if before.phase != Phase::Moving || config.phase != Phase::Switched {
+            return;
+        }
+        let ruling = self.moved(config);
         // After the loss of a directory, the oracle cannot say which copies existed.
-        let sound = self.message_oracle.lost_at.is_empty();
-        if sound && before.phase == Phase::Moving && config.phase == Phase::Switched {
-            let ruling = self.moved(config);
+        let has_lost = !self.message_oracle.lost_at.is_empty();
+        if ruling.is_err() && !excuse_if(has_lost, moved::PROMISE, "a directory was lost") {
             self.rule(ruling);
         }
     }
@@ -51,7 +54,7 @@ impl World {
                 if clock.as_ref().is_some_and(covers) || self.covers(node, index) {
                     continue;
                 }
-                let harmed = |node: &usize| self.rotted.contains(&(*node, op.key));
+                let harmed = |node: &usize| self.excuses_copy(moved::PROMISE, *node, op.key);
                 if harmed(&node) || before.iter().any(harmed) {
                     continue;
                 }

@@ -7,7 +7,7 @@
 
 use super::Broken;
 
-const PROMISE: &str = "age (P4, W11)";
+pub(crate) const PROMISE: &str = "age (P4, W11)";
 
 /// A node acknowledges a write that is too old for its directory, which is being rebuilt.
 #[must_use]

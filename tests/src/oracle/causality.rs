@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::versions::{Clock, Dot};
 
-use super::{Broken, Listing, Ruling};
+use super::{Broken, Listing, Ruling, excuse_if, idempotence::FORGOTTEN};
 use crate::history::{History, OpIndex, place};
 
 const PROMISE: &str = "causality (P2, W1, W4)";
@@ -52,7 +52,11 @@ pub fn listed(history: &History, listing: &Listing) -> Ruling {
         for &other in &listing.ops {
             if other != index
                 && history.replaces(seen, other)
-                && !history.may_be_forgotten(other, listing.at)
+                && !excuse_if(
+                    history.may_be_forgotten(other, listing.at),
+                    PROMISE,
+                    FORGOTTEN,
+                )
             {
                 let key = listing.key;
                 let detail = format!("key {key} lists {other:?} beside {index:?}, which saw it");

@@ -12,7 +12,10 @@
 
 use quorate_client::wire::{Condition, ErrorCode};
 
-use super::{Broken, Listing, Ruling, expiry, session::Session};
+use super::{
+    Broken, Listing, Ruling, excuse_if, expiry,
+    session::{MOOT, Session},
+};
 use crate::history::{History, OpIndex, place};
 
 const PROMISE: &str = "conditional writes (P6)";
@@ -32,16 +35,17 @@ fn beside(history: &History, session: &Session, index: OpIndex, listing: &Listin
     if op.condition == Condition::None || op.sloppy || op.attempts != 1 || op.dots.len() != 1 {
         return Ok(());
     }
-    if session.forgot_since(op.key, op.started) {
-        return Ok(());
-    }
     let n = session.n();
     let asked = (n - op.w + 1).max(n / 2 + 1);
     for known in &op.front {
         let other = history.op(known.op);
         let once = other.dots.len() < 2 && !other.delete && !expiry::may_be_over(other, listing.at);
         let lives = known.op != index && listing.ops.contains(&known.op);
-        if once && lives && session.reaches(op.key, asked, known) {
+        if once
+            && lives
+            && session.reaches(op.key, asked, known)
+            && !excuse_if(session.forgot_since(op.key, op.started), PROMISE, MOOT)
+        {
             let detail = format!(
                 "{index:?} of key {} had the condition {:?} and was minted beside {:?}, \
                  established at {}",
@@ -79,7 +83,8 @@ pub fn refused(
                 .front
                 .iter()
                 .any(|known| had_seen(known.op) && session.reaches(key, asked, known));
-            lives && !session.forgot_since(key, op.started) && saw_all(history, index)
+            let is_moot = session.forgot_since(key, op.started);
+            lives && saw_all(history, index) && !excuse_if(is_moot, PROMISE, MOOT)
         }
     };
     if wrong {

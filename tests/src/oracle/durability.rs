@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use super::{Broken, Ruling};
 use crate::history::{History, OpIndex, Outcome};
 
-const PROMISE: &str = "durability (P1, W2)";
+pub(crate) const PROMISE: &str = "durability (P1, W2)";
 
 /// An acknowledgement when it leaves its node.
 #[derive(Debug)]

@@ -7,7 +7,7 @@
 
 use quorate_core::versions::{Container, SEEN_MAX};
 
-use super::{Broken, Listing, Ruling};
+use super::{Broken, Listing, Ruling, excuse_if};
 use crate::history::{History, Op, OpIndex, Reuse};
 
 const PROMISE: &str = "expiry (P4)";
@@ -31,20 +31,29 @@ pub fn answered(history: &History, started: u64, listing: &Listing, shown: &[OpI
         );
         Err(Broken::new(PROMISE, listing.at, detail))
     };
-    // Two values under one operation id cannot be told apart here.
-    let own = |index: &&OpIndex| history.op(**index).reuse != Reuse::Minted;
-    for index in listing.ops.iter().filter(own) {
-        let expires = history.op(*index).expires;
-        if expires.is_some_and(|(_, latest)| latest.saturating_add(LATE) < started) {
+    for index in &listing.ops {
+        let op = history.op(*index);
+        if op
+            .expires
+            .is_some_and(|(_, latest)| latest.saturating_add(LATE) < started)
+            && !excuse_if(op.reuse == Reuse::Minted, PROMISE, "two values have one id")
+        {
             return broken(index, "is shown after its time");
         }
     }
     // A context names at most `SEEN_MAX` operations. Beyond that, `shown` may include replaced
     // versions.
     let hidden = shown.iter().filter(|index| !listing.ops.contains(index));
-    for index in hidden.filter(|_| shown.len() < SEEN_MAX) {
+    for index in hidden {
         let op = history.op(*index);
-        if op.expires.is_some() && !may_be_over(op, listing.at) {
+        if op.expires.is_some()
+            && !may_be_over(op, listing.at)
+            && !excuse_if(
+                shown.len() >= SEEN_MAX,
+                PROMISE,
+                "a context cannot name all versions",
+            )
+        {
             return broken(index, "is hidden before its time");
         }
     }

@@ -11,7 +11,7 @@ use quorate_core::versions::{Clock, Container, Dot};
 
 use super::{Broken, Ruling};
 
-const PROMISE: &str = "tombstone GC (P4, W11)";
+pub(crate) const PROMISE: &str = "tombstone GC (P4, W11)";
 
 /// One garbage collection.
 #[derive(Debug)]

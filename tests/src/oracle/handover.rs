@@ -6,7 +6,7 @@
 
 use super::Broken;
 
-const PROMISE: &str = "handover (P1, W7)";
+pub(crate) const PROMISE: &str = "handover (P1, W7)";
 
 /// A record was deleted, and some owners lack it.
 #[must_use]

@@ -7,7 +7,7 @@
 
 use super::{Broken, Ruling};
 
-const PROMISE: &str = "hint obligations (W6, W7)";
+pub(crate) const PROMISE: &str = "hint obligations (W6, W7)";
 
 /// A hint that was deleted.
 #[derive(Debug)]

@@ -8,14 +8,17 @@ use std::collections::BTreeMap;
 
 use quorate_client::wire::ErrorCode;
 
-use super::{Broken, Listing, Ruling};
+use super::{Broken, Listing, Ruling, excuse_if};
 use crate::history::{History, OpIndex, Reuse, place};
 
-const PROMISE: &str = "idempotence (P6, W5)";
+pub(crate) const PROMISE: &str = "idempotence (P6, W5)";
 
 /// A retry must be recognised until its key has received this many further operation ids. A record
 /// remembers twice as many.
 pub const WINDOW: usize = 32;
+
+/// The excuse for a replaced value that is back.
+pub(super) const FORGOTTEN: &str = "the id of a write that was applied twice may be forgotten";
 
 /// A write was refused because its operation id belongs to another write.
 pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> Ruling {
@@ -33,7 +36,22 @@ pub fn reused(history: &History, index: OpIndex, deaths: u64, at: u64) -> Ruling
     let op = history.op(index);
     let since = history.ids[place(op.key)] - op.ids_before;
     let was_seen = op.replaced.is_some() || history.was_seen(index) || op.reuse == Reuse::Minted;
-    if !op.prompt || op.deaths != deaths || WINDOW < since || was_seen {
+    if excuse_if(
+        was_seen,
+        PROMISE,
+        "an id is reused after its write was seen",
+    ) || excuse_if(since > WINDOW, PROMISE, "an id is reused after many others")
+        || excuse_if(
+            op.deaths != deaths,
+            PROMISE,
+            "an id is reused after a crash",
+        )
+        || excuse_if(
+            !op.prompt,
+            PROMISE,
+            "the id of a sloppy, forwarded or repeated write is reused",
+        )
+    {
         return Ok(());
     }
     let detail = format!(
@@ -72,8 +90,8 @@ pub fn at_the_end(history: &mut History, live: &BTreeMap<u32, Vec<OpIndex>>, at:
             };
             if let Some(back) = ops
                 .iter()
-                .filter(|&&op| !history.may_be_forgotten(op, at))
-                .find(|&&op| op != index && history.replaces(&seen, op))
+                .filter(|&&op| op != index && history.replaces(&seen, op))
+                .find(|&&op| !excuse_if(history.may_be_forgotten(op, at), PROMISE, FORGOTTEN))
             {
                 let detail = format!("key {key} still holds {back:?}, which {index:?} replaced");
                 return Err(Broken::new(PROMISE, at, detail));

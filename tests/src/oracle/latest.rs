@@ -10,8 +10,8 @@
 use quorate_core::versions::Stamp;
 
 use super::{
-    Broken, Listing, Ruling,
-    session::{Established, Read, Session},
+    Broken, Listing, Ruling, excuse_if,
+    session::{Established, MOOT, Read, Session},
 };
 use crate::history::{History, OpIndex, Outcome, place};
 
@@ -72,7 +72,7 @@ impl Latest {
         listing: &Listing,
         shown: &[OpIndex],
     ) -> Ruling {
-        if session.is_moot(read) {
+        if excuse_if(session.is_moot(read), PROMISE, MOOT) {
             return Ok(());
         }
         for &index in &listing.ops {
@@ -93,7 +93,7 @@ impl Latest {
         let forgotten = forgotten.and_then(|latest| latest.forgotten(read.key));
         let reached = stamps.max().copied().max(forgotten);
         for (stamp, known) in &read.latest {
-            if session.reaches(read.key, read.r, known) && reached < Some(*stamp) {
+            if reached < Some(*stamp) && session.reaches(read.key, read.r, known) {
                 let detail = format!(
                     "a read of key {} with r = {} started at {} shows {shown:?} with stamp \
                      {reached:?}, below that of {known:?}, {stamp}",

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Broken, Ruling,
-    session::{Read, Session},
+    Broken, Ruling, excuse_if,
+    session::{MOOT, Read, Session},
 };
 use crate::history::{History, OpIndex, place};
 
@@ -41,8 +41,8 @@ pub fn left_out(history: &History, session: &Session, read: &Read, at: u64) -> R
         .iter()
         .chain(read.latest.iter().map(|(_, known)| known));
     let owed =
-        known.find(|known| session.reaches(read.key, read.r, known) && !may_be_gone(known.op));
-    match owed.filter(|_| !session.is_moot(read)) {
+        known.find(|known| !may_be_gone(known.op) && session.reaches(read.key, read.r, known));
+    match owed.filter(|_| !excuse_if(session.is_moot(read), PROMISE, MOOT)) {
         Some(known) => {
             let (key, started) = (read.key, read.started);
             let detail =

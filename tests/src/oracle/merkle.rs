@@ -7,7 +7,7 @@
 use super::{Broken, Ruling};
 use crate::{oracle::bounds::Level, process::Process};
 
-const PROMISE: &str = "merkle truth (P5, W15)";
+pub(crate) const PROMISE: &str = "merkle truth (P5, W15)";
 
 /// The first difference between the trees of two replicas; none if all agree.
 #[must_use]

@@ -15,6 +15,7 @@ pub mod contexts;
 pub mod convergence;
 pub mod covers;
 pub mod durability;
+mod excuses;
 pub mod expiry;
 pub mod gc;
 pub mod handover;
@@ -40,6 +41,8 @@ pub mod votes;
 
 use std::fmt;
 
+pub use self::excuses::Excuses;
+pub(crate) use self::excuses::{excuse, excuse_if};
 use crate::history::OpIndex;
 
 /// A broken promise.

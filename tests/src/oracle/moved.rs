@@ -6,7 +6,7 @@
 use super::Broken;
 use crate::history::OpIndex;
 
-const PROMISE: &str = "moved (P1, W8)";
+pub(crate) const PROMISE: &str = "moved (P1, W8)";
 
 /// Reads have switched to a new owner that lacks a write.
 #[must_use]

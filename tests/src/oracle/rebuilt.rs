@@ -9,7 +9,7 @@
 use super::Broken;
 use crate::history::OpIndex;
 
-const PROMISE: &str = "rebuilt (P3)";
+pub(crate) const PROMISE: &str = "rebuilt (P3)";
 
 /// A rebuilt directory is named, and lacks a write.
 #[must_use]

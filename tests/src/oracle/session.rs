@@ -10,10 +10,13 @@
 
 use quorate_core::versions::{SEEN_MAX, Stamp};
 
-use super::{Broken, Listing, Ruling, latest::Latest};
+use super::{Broken, Listing, Ruling, excuse_if, idempotence::FORGOTTEN, latest::Latest};
 use crate::history::{History, OpIndex, place};
 
 const PROMISE: &str = "session (P3, P4)";
+
+/// The excuse for a request that proves nothing.
+pub(super) const MOOT: &str = "a replica lost the key during the request";
 
 /// A write that every later quorum read has to see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +100,14 @@ impl Session {
     /// Whether any `r` replicas include one that holds this write.
     #[must_use]
     pub(super) fn reaches(&self, key: u32, r: u8, known: &Established) -> bool {
-        self.n < r + self.left(key, r, known.w, known.at)
+        let reaches = self.n < r + self.left(key, r, known.w, known.at);
+        let is_owed = self.n < r + known.w;
+        excuse_if(
+            is_owed && !reaches,
+            PROMISE,
+            "a replica lost its copy of a write",
+        );
+        reaches
     }
 
     /// Number of replicas of every key.
@@ -196,17 +206,21 @@ impl Session {
         if self.latest.is_some() {
             return Latest::answered(history, self, read, listing, shown);
         }
-        if self.is_moot(read) {
+        if excuse_if(self.is_moot(read), PROMISE, MOOT) {
             return Ok(());
         }
-        let reaches = |w: u8, at: u64| self.n < read.r + self.left(read.key, read.r, w, at);
+        let reaches = |known: &Established| self.reaches(read.key, read.r, known);
         let broken = |detail: String| Err(Broken::new(PROMISE, listing.at, detail));
         for &index in &listing.ops {
             let op = history.op(index);
             if let Some((at, w)) = op.replaced
                 && at < read.started
-                && reaches(w, at)
-                && !history.may_be_forgotten(index, listing.at)
+                && reaches(&Established { op: index, w, at })
+                && !excuse_if(
+                    history.may_be_forgotten(index, listing.at),
+                    PROMISE,
+                    FORGOTTEN,
+                )
             {
                 let key = read.key;
                 return broken(format!(
@@ -217,7 +231,7 @@ impl Session {
         history.ancestors(shown, |op, _| !op.settled);
         for known in &read.front {
             let settled = history.op(known.op).settled;
-            if reaches(known.w, known.at) && !settled && !history.met(known.op) {
+            if !settled && !history.met(known.op) && reaches(known) {
                 let detail = format!(
                     "a read of key {} with r = {} started at {} and did not see {:?} (w = {}); \
                      it lists {:?}",

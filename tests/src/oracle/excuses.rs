@@ -1,0 +1,71 @@
+//! Counts the cases that oracles excuse.
+//!
+//! An oracle excuses a case if its promise applies, but a fault may explain a wrong result. Every
+//! excuse can hide a bug, so `run` and `soak` print how often each one was used.
+//!
+//! A run has a thread to itself, so the counts are kept by thread. An oracle needs no state for them.
+
+use std::{cell::RefCell, collections::BTreeMap, fmt};
+
+thread_local! {
+    static COUNTED: RefCell<Excuses> = RefCell::default();
+}
+
+/// How often each excuse was used, by promise and reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Excuses(BTreeMap<(&'static str, &'static str), u64>);
+
+/// Counts a case in which the oracle of `promise` does not insist.
+pub(crate) fn excuse(promise: &'static str, reason: &'static str) {
+    COUNTED.with_borrow_mut(|counted| *counted.0.entry((promise, reason)).or_default() += 1);
+}
+
+/// Counts an excuse if it `applies`, and returns that. Ask it last in a condition, so that it counts
+/// only cases that would break the promise.
+pub(crate) fn excuse_if(applies: bool, promise: &'static str, reason: &'static str) -> bool {
+    if applies {
+        excuse(promise, reason);
+    }
+    applies
+}
+
+impl Excuses {
+    /// Takes the counts of this thread, which then begin again.
+    pub(crate) fn take() -> Self {
+        COUNTED.take()
+    }
+
+    /// Adds the counts of other runs.
+    pub(crate) fn add(&mut self, other: &Self) {
+        for (excuse, count) in &other.0 {
+            *self.0.entry(*excuse).or_default() += count;
+        }
+    }
+}
+
+/// The total, and one line for each excuse.
+impl fmt::Display for Excuses {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "oracles excused {} cases", self.0.values().sum::<u64>())?;
+        for ((promise, reason), count) in &self.0 {
+            write!(f, "\n{count:>9}  {promise}: {reason}")?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_excuses_that_apply_are_counted_and_each_run_begins_at_zero() {
+        assert!(!excuse_if(false, "bounds", "never"));
+        assert!(excuse_if(true, "session", "lost"));
+        let mut sum = Excuses::take();
+        excuse("session", "lost");
+        sum.add(&Excuses::take());
+        let lines = "oracles excused 2 cases\n        2  session: lost";
+        assert_eq!(sum.to_string(), lines);
+    }
+}
