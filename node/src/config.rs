@@ -99,6 +99,10 @@ pub struct NodeConfig {
     /// The ids of revoked bearer tokens, as shown by `quorate tls token`. Reloaded at SIGHUP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoked_tokens: Vec<String>,
+    /// The file in which `quorate dev cut` names the nodes that cannot reach each other. Only for
+    /// nodes that listen on loopback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dev_cut_file: Option<PathBuf>,
     /// The file that contains this configuration. It is read again at SIGHUP.
     #[serde(skip)]
     pub file: Option<PathBuf>,
@@ -281,6 +285,7 @@ impl NodeConfig {
         if let Some(RedisTls { cert, key }) = &mut config.redis_tls {
             (*cert, *key) = (dir.join(&*cert), dir.join(&*key));
         }
+        config.dev_cut_file = config.dev_cut_file.map(|file| dir.join(file));
         Ok(config)
     }
 
@@ -309,6 +314,18 @@ impl NodeConfig {
                     "redis_buckets: {name:?} is the bucket of two databases"
                 ));
             }
+        }
+    }
+
+    /// Refuses the means to cut the network on a node that other machines can reach.
+    fn check_cut(&self, problems: &mut Vec<String>) {
+        let listen = self.listen.parse::<SocketAddr>();
+        if self.dev_cut_file.is_some() && listen.is_ok_and(|at| !at.ip().is_loopback()) {
+            problems.push(format!(
+                "dev_cut_file is for `quorate dev`, and listen = {:?} is not on loopback: remove \
+                 dev_cut_file",
+                self.listen
+            ));
         }
     }
 
@@ -366,6 +383,7 @@ impl NodeConfig {
             }
         }
         self.check_redis(&mut problems);
+        self.check_cut(&mut problems);
         self.check_members(&mut problems);
         if problems.is_empty() {
             Ok(())

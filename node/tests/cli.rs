@@ -9,6 +9,8 @@
 
 #[path = "cli/backup.rs"]
 mod backup;
+#[path = "cli/cut.rs"]
+mod cut;
 #[path = "cli/dev.rs"]
 mod dev;
 #[path = "cli/hardship.rs"]

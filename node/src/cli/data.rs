@@ -485,7 +485,10 @@ fn got_lines(bucket: &str, key: &[u8], got: &Got) -> Vec<String> {
         1 => format!("1 value    {answered}"),
         many => format!("{many} siblings, written concurrently    {answered}"),
     }];
-    for (number, sibling) in (1..).zip(&got.siblings) {
+    // The order of dots means nothing to people.
+    let mut siblings: Vec<&Version> = got.siblings.iter().collect();
+    siblings.sort_by_key(|sibling| sibling.written_at_ms);
+    for (number, sibling) in (1..).zip(siblings) {
         let value = show_value(sibling.value.as_deref().unwrap_or_default());
         let when = rfc3339(sibling.written_at_ms);
         let end = sibling.expires_at_ms.map(rfc3339);

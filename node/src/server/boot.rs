@@ -27,6 +27,7 @@ use quorate_store::{Durability, Engine, FjallEngine, FjallOptions, Opened, Persi
 use self::{beginning::read, record::Record};
 use super::{
     clock::Clock,
+    cut::Cut,
     error::ServeError,
     files::{cluster_key, credentials, endpoint_keys},
     join::Asker,
@@ -67,6 +68,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         credentials: credentials.clone(),
         me: me.clone(),
         through: through(config),
+        cut: Cut::of(config),
     };
     let (mut engine, opened) = FjallEngine::open(&config.data_dir, store_options()?)?;
     report(&config.data_dir, &opened);

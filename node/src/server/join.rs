@@ -24,6 +24,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    cut::Cut,
     error::ServeError,
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
     host::Host,
@@ -41,6 +42,7 @@ pub(super) struct Asker {
     pub(super) me: Member,
     /// The addresses of members, asked in this order.
     pub(super) through: Vec<String>,
+    pub(super) cut: Option<Cut>,
 }
 
 /// Why a request to join failed.
@@ -152,6 +154,12 @@ impl Asker {
     }
 
     async fn converse(&self, address: &str) -> Result<Welcome, AskError> {
+        // This connection has a socket of its own, which would get around a cut.
+        if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
+            && cut.hides(address)
+        {
+            return std::future::pending().await;
+        }
         let endpoint = dialler()?;
         let dial = self.credentials.client_config(Alpn::Peer, None)?;
         let connection = connect(&endpoint, &dial, address).await?;

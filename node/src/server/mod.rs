@@ -25,6 +25,7 @@ mod boot;
 mod clients;
 mod clock;
 mod codec;
+pub(crate) mod cut;
 mod error;
 mod feed;
 mod files;
@@ -54,7 +55,7 @@ use std::{
     time::Duration,
 };
 
-use quinn::{Endpoint, TokioRuntime};
+use quinn::{Endpoint, Runtime as _, TokioRuntime};
 use quorate_client::{
     transport::{self, close},
     wire::Hello,
@@ -74,6 +75,7 @@ use self::{
     accept::Acceptor,
     boot::{Booted, record::Record},
     clock::Clock,
+    cut::Cut,
     frames::code,
     host::{Dialler, Disk, Host, Parts},
     http::Web,
@@ -277,19 +279,30 @@ async fn live(
     Ok(reason)
 }
 
+fn endpoint(config: &NodeConfig, booted: &Booted, udp: UdpSocket) -> Result<Endpoint, ServeError> {
+    let socket = TokioRuntime
+        .wrap_udp_socket(udp)
+        .map_err(ServeError::Start)?;
+    let socket = match Cut::of(config) {
+        Some(cut) => cut.around(socket),
+        None => socket,
+    };
+    Endpoint::new_with_abstract_socket(
+        booted.keys.endpoint_config(),
+        Some(booted.credentials.server_config()?),
+        socket,
+        Arc::new(TokioRuntime),
+    )
+    .map_err(ServeError::Start)
+}
+
 fn assemble(
     config: &NodeConfig,
     booted: Booted,
     sockets: Sockets,
     clock: Clock,
 ) -> Result<Server, ServeError> {
-    let endpoint = Endpoint::new(
-        booted.keys.endpoint_config(),
-        Some(booted.credentials.server_config()?),
-        sockets.quic,
-        Arc::new(TokioRuntime),
-    )
-    .map_err(ServeError::Start)?;
+    let endpoint = endpoint(config, &booted, sockets.quic)?;
     let http = tokio::net::TcpListener::from_std(sockets.http).map_err(ServeError::Start)?;
     let (redis_tls, tls) = watch::channel(files::redis_tls(config)?);
     let redis = match sockets.redis {

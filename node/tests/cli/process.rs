@@ -100,7 +100,7 @@ fn the_commands_that_dev_prints_work_as_they_are() {
     let commands: Vec<&str> = commands
         .map(|line| line.split("  ").next().unwrap())
         .collect();
-    assert_eq!(commands.len(), 5, "{printed}");
+    assert_eq!(commands.len(), 6, "{printed}");
     for command in commands {
         let mut bash = Command::new("bash");
         let bash = bash.args(["-c", command]).current_dir(&dev.dir);
@@ -130,6 +130,10 @@ fn a_cluster_in_the_foreground_takes_commands_and_ends_with_its_program() {
     talk.say(":start n2");
     assert_eq!(talk.ask("get default k")["siblings"][0]["value"], "v");
     assert!(dev.runs(2));
+    talk.say(":cut n1,n2");
+    assert!(talk.ask("put default k v --w 3 --timeout 1s")["error"].is_object());
+    talk.say(":heal");
+    assert!(talk.ask("repair --wait")["pairs"].is_array());
     assert_eq!(talk.ask("frobnicate")["error"]["code"], "invalid_argument");
     signal(&talk.child, "-TERM");
     assert_eq!(talk.child.wait().unwrap().code(), Some(0));

@@ -118,7 +118,13 @@ fn act(dir: &Path, profile: Option<&str>, story: &[Step<'_>], place: impl Fn(&st
 fn the_story_in_the_readme_is_true() {
     let dev = Dev::start();
     let five_minutes = story(README, "Five minutes");
-    act(dev.dir.path(), None, &five_minutes, str::to_owned);
+    let place = |command: &str| {
+        (1..=3).fold(command.to_owned(), |command, number| {
+            let shown = format!("127.0.0.1:{}", 7_399 + number);
+            command.replace(&shown, &dev.address(number))
+        })
+    };
+    act(dev.dir.path(), None, &five_minutes, place);
     let change = story(OPERATIONS, "Change the ring");
     act(dev.dir.path(), None, &change, str::to_owned);
 }

@@ -15,7 +15,7 @@ use std::{
 
 use quorate_client::wire::ErrorCode;
 
-use super::{options::Shape, seat::Seat};
+use super::{network, options::Shape, seat::Seat};
 use crate::{cli::tls, view::failure::Failure};
 
 const PROFILE: &str = "client.toml";
@@ -232,11 +232,12 @@ impl Layout {
         let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
         let ca = self.dir.join("ca");
         tls::node(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
+        let cut = network::FILE;
         let text = format!(
             "name = \"n{number}\"\nlisten = \"127.0.0.1:{port}\"\n\
              http = \"127.0.0.1:{http}\"\nredis = \"127.0.0.1:{redis}\"\n\
              data_dir = \"data\"\nzone = \"{zone}\"\n\
-             drain_grace_seconds = 0\n{before}\n[tls]\n\
+             drain_grace_seconds = 0\ndev_cut_file = \"../{cut}\"\n{before}\n[tls]\n\
              ca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\nkey = \"tls/node.key\"\n\
              cluster_key = \"tls/cluster.key\"\n{after}"
         );

@@ -5,6 +5,7 @@
 //! nodes are not restarted. If the start fails, all new processes and files are removed.
 
 mod layout;
+mod network;
 pub(super) mod options;
 mod seat;
 
@@ -20,6 +21,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::{
     layout::{Layout, Lock},
+    network::Network,
     options::{Dev, Verb},
     seat::Seat,
 };
@@ -41,6 +43,8 @@ const OWN_WORDS: &[(&str, &[&str])] = &[
     (":stop", NAMES),
     (":pause", NAMES),
     (":resume", NAMES),
+    (":cut", NAMES),
+    (":heal", &[]),
     (":quit", &[]),
 ];
 const NAMES: &[&str] = &["n1", "n2", "n3", "n4", "n5"];
@@ -91,7 +95,22 @@ impl Dev {
                 let json = json!({ "node": seat.name, "done": action });
                 answer(format, &json, &format!("{action} {}", seat.name))
             }
+            Some(Verb::Cut { numbers }) => {
+                self.rewire(&Network::cut(&self.dir, numbers)?, format)
+                    .await
+            }
+            Some(Verb::Heal) => self.rewire(&Network::whole(&self.dir)?, format).await,
         }
+    }
+
+    async fn rewire(&self, network: &Network, format: Format) -> Result<(), Failure> {
+        network.apply().await?;
+        let json = json!({ "sides": network.names() });
+        answer(format, &json, &self.describe(network))
+    }
+
+    fn describe(&self, network: &Network) -> String {
+        network.describe(&format!("{} dev heal{}", program(), self.at()))
     }
 
     async fn add(&self, format: Format) -> Result<(), Failure> {
@@ -100,6 +119,8 @@ impl Dev {
         let seat = layout.add()?;
         let started = async {
             seat.check_ports()?;
+            // The new node needs a side, or it would connect the sides of a cut.
+            Network::of(&self.dir)?.apply().await?;
             seat.spawn()?;
             seat.wait_ready().await
         };
@@ -175,6 +196,10 @@ impl Dev {
             done.made = Some(Layout::make(&self.dir, &shape)?);
         } else {
             self.shape.check(&Seat::all(&self.dir)?)?;
+        }
+        let network = Network::of(&self.dir)?;
+        if network.is_cut() {
+            note(&self.describe(&network));
         }
         let seats = Seat::all(&self.dir)?;
         let idle = || seats.iter().filter(|seat| seat.pid().is_none());
@@ -262,10 +287,12 @@ impl Dev {
              http://{http}/kv/default/hello
 {redis}  look      http://{http}/#token={token}
   break it  {program} dev node kill n2{at}     (start, stop, pause, resume)
+            {program} dev cut n{last}{at}     (dev heal ends it)
 {stop}",
             env!("CARGO_PKG_VERSION"),
             seats.len(),
-            cluster.took.as_secs_f64()
+            cluster.took.as_secs_f64(),
+            last = seats.len(),
         ))
     }
 
@@ -276,7 +303,9 @@ impl Dev {
         format: Format,
         end: &mut End,
     ) -> Result<(), Failure> {
-        note("  :kill n2  :start n2  :pause n2  :resume n2  :stop n2  :quit   put, get, ... too");
+        note(
+            "  :kill n2  :start n2  :pause n2  :resume n2  :cut n3  :heal  :quit   put, get, ... too",
+        );
         session.target.profile = Some(self.dir.join("client.toml"));
         let mut shell = Shell::new(session, format);
         let words = Words::new(manual::grammar(), OWN_WORDS);
@@ -287,7 +316,10 @@ impl Dev {
                 let text = text.trim_ascii();
                 match text.strip_prefix(b":") {
                     Some(b"quit") => return,
-                    Some(verb) => obey(&self.dir, &String::from_utf8_lossy(verb)).await,
+                    Some(verb) => match obey(&self.dir, &String::from_utf8_lossy(verb)).await {
+                        Ok(answer) => note(&answer),
+                        Err(failure) => note(&format!("error: {failure}")),
+                    },
                     None if matches!(text, b"exit" | b"quit") => return,
                     None => shell.obey(text).await,
                 }
@@ -344,19 +376,23 @@ fn stop_all(dir: &Path) -> Result<usize, Failure> {
     Ok(running.len())
 }
 
-async fn obey(dir: &Path, text: &str) {
-    let mut words = text.split_whitespace();
-    let (action, who) = (words.next().unwrap_or_default(), words.next());
-    let number = who.ok_or_else(|| "which node? for example :kill n2".to_owned());
-    let seat = number.and_then(seat::number).map_err(Failure::usage);
-    let result = match seat.and_then(|number| Seat::numbered(dir, number)) {
-        Ok(seat) => seat.act(action).await,
-        Err(failure) => Err(failure),
+/// Runs one of the prompt's own commands, and returns its answer.
+async fn obey(dir: &Path, text: &str) -> Result<String, Failure> {
+    let (action, who) = text.split_once(' ').unwrap_or((text, ""));
+    let words = who.split([' ', ',']).filter(|word| !word.is_empty());
+    let numbers: Result<Vec<u16>, String> = words.map(seat::number).collect();
+    let network = match (action, &numbers.map_err(Failure::usage)?[..]) {
+        ("heal", []) => Network::whole(dir)?,
+        ("heal", _) => return Err(Failure::usage(":heal ends all cuts, and takes no node")),
+        ("cut", numbers @ [_, ..]) => Network::cut(dir, numbers)?,
+        (_, [number]) => {
+            Seat::numbered(dir, *number)?.act(action).await?;
+            return Ok("ok".to_owned());
+        }
+        _ => return Err(Failure::usage("name one node, for example :kill n2")),
     };
-    match result {
-        Ok(()) => note("ok"),
-        Err(failure) => note(&format!("error: {failure}")),
-    }
+    network.apply().await?;
+    Ok(network.describe(":heal"))
 }
 
 fn answer(format: Format, json: &serde_json::Value, text: &str) -> Result<(), Failure> {

@@ -41,6 +41,18 @@ pub(super) enum Verb {
         #[arg(value_name = "NODE", value_parser = seat::number)]
         number: u16,
     },
+    /// Cut the network between some nodes and all others. Clients still reach both sides.
+    ///
+    /// Packets vanish in both directions until `dev heal`, also if nodes restart. Cuts add up.
+    #[command(after_help = examples(&["dev cut n3", "dev cut n1,n2"]))]
+    Cut {
+        /// The nodes of one side: n3, or n1,n2.
+        #[arg(value_name = "NODES", required = true, value_delimiter = ',', value_parser = seat::number)]
+        numbers: Vec<u16>,
+    },
+    /// End all cuts of the network.
+    #[command(after_help = examples(&["dev heal"]))]
+    Heal,
 }
 
 /// The number of nodes, their ports and zones.

@@ -19,7 +19,7 @@ use quorate_store::{Engine as _, FjallEngine, Persist};
 
 use crate::{
     config::{MemberConfig, NodeConfig},
-    server::{boot::record::Record, error::ServeError, join::Asker},
+    server::{boot::record::Record, cut::Cut, error::ServeError, join::Asker},
 };
 
 /// The key of the founding ring in [`Table::Meta`].
@@ -118,6 +118,7 @@ fn recover(
         credentials: asker.credentials.clone(),
         me: asker.me.clone(),
         through,
+        cut: Cut::of(config),
     };
     match asker.ask_all(true) {
         Ok(welcome) => joined(config, engine, welcome),
