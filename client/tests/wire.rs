@@ -231,6 +231,7 @@ fn bucket() -> BucketInfo {
         ttl_ms: 0,
         value_bytes_max: 1 << 20,
         siblings_warn: 25,
+        version_floor: None,
         siblings_max: 100,
     }
 }

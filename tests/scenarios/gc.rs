@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_client::wire::{Condition, RingRequest};
+use bytes::Bytes;
+use quorate_client::wire::{
+    BucketOptions, BucketRequest, Condition, GetRequest, Request, Response, RingRequest,
+    WriteRequest,
+};
 use quorate_core::{
     message::{BucketId, Message, RpcId},
     storage::format,
@@ -264,4 +268,54 @@ fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
     assert_eq!(held(&story), 0);
     assert_eq!(story.get(c, KEY, 3).ops(), []);
     story.end();
+}
+
+/// A restore sets a floor far above all write generations.
+#[test]
+fn versions_above_a_floor_are_collected_and_keep_rising() {
+    const FLOOR: u64 = 1 << 50;
+    let (bucket, key, timeout_ms) = ("locks", Bytes::from_static(b"0"), 5_000);
+    let mut story = story(338);
+    story.fill_bucket(0, bucket, 3, 1);
+    let raise = Request::Bucket(BucketRequest {
+        verb: "set".to_owned(),
+        name: bucket.to_owned(),
+        options: BucketOptions {
+            version_floor: Some(FLOOR),
+            ..BucketOptions::default()
+        },
+        timeout_ms,
+    });
+    let raised = story.ask(0, raise, timeout_ms);
+    assert!(matches!(raised, Some(Response::Buckets(_))), "{raised:?}");
+
+    let mut highest = FLOOR;
+    for round in 1..=3_u128 {
+        let write = |id: u128, value| WriteRequest {
+            bucket: bucket.to_owned(),
+            key: key.clone(),
+            value,
+            op_id: Bytes::copy_from_slice(&id.to_be_bytes()),
+            timeout_ms,
+            ..WriteRequest::default()
+        };
+        let put = Request::Put(write(2 * round, Some(Bytes::new())));
+        for request in [put, Request::Delete(write(2 * round + 1, None))] {
+            let Some(Response::Written(written)) = story.ask(0, request, timeout_ms) else {
+                panic!("round {round} is not written");
+            };
+            assert!(written.version > Some(highest), "{written:?}");
+            highest = written.version.expect("the key is strong");
+        }
+        story.wait(15_000);
+        let get = Request::Get(GetRequest {
+            bucket: bucket.to_owned(),
+            key: key.clone(),
+            timeout_ms,
+            ..GetRequest::default()
+        });
+        let got = story.ask(0, get, timeout_ms);
+        let is_collected = matches!(&got, Some(Response::Got(got)) if got.version == Some(0));
+        assert!(is_collected, "{got:?}");
+    }
 }

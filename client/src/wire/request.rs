@@ -231,4 +231,7 @@ pub struct BucketOptions {
     pub siblings_warn: Option<u32>,
     /// Number of siblings from which blind writes are refused.
     pub siblings_max: Option<u32>,
+    /// Each later write to a strong key gets a version above this one. It is never lowered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version_floor: Option<u64>,
 }

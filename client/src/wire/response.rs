@@ -209,6 +209,9 @@ pub struct BucketInfo {
     pub siblings_warn: u32,
     /// Number of siblings from which blind writes are refused.
     pub siblings_max: u32,
+    /// Each write to a strong key gets a version above this one. A restore raises it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version_floor: Option<u64>,
     /// Only in the answer to `show`. A bucket that is dropped and created again gets another id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,

@@ -131,6 +131,7 @@ impl From<&Settings> for BucketOptions {
             value_bytes_max: settings.value_bytes_max,
             siblings_warn: settings.siblings_warn,
             siblings_max: settings.siblings_max,
+            version_floor: None,
         }
     }
 }

@@ -550,3 +550,47 @@ fn an_import_reads_an_export_with_a_binary_key_first_or_a_very_long_line() {
     dev.ok(&["import", "default", dev.path("lines").to_str().unwrap()]);
     assert!(export(&dev, "default").iter().rev().eq(&lines));
 }
+
+#[test]
+fn fencing_tokens_rise_across_a_restore_also_for_locks_that_the_backup_lacks() {
+    let take = |dev: &Dev, lock: &str| {
+        let taken = dev.ok(&["put", "locks", lock, "holder", "--if-absent"]);
+        let version = taken.json["version"].as_u64().unwrap();
+        dev.ok(&[
+            "delete",
+            "locks",
+            lock,
+            "--if-version",
+            &version.to_string(),
+        ]);
+        version
+    };
+    let create = ["bucket", "create", "locks", "--mode", "strong"];
+    let old = Dev::start();
+    old.ok(&create);
+    old.ok(&["put", "locks", "held", "anna"]);
+    old.ok(&["backup", "monday"]);
+    let backup = old.dir.path().join("monday");
+    let restore = ["restore", backup.to_str().unwrap(), "--merge"];
+    let mut highest = (0..3).map(|_| take(&old, "free")).max().unwrap();
+    old.ok(&["dev", "stop"]);
+
+    // The same backup is restored twice: into a new bucket, and into one that is in use already.
+    for is_in_use in [false, true] {
+        let new = Dev::start();
+        if is_in_use {
+            new.ok(&create);
+            take(&new, "free");
+        }
+        new.ok(&restore);
+        let held = new.ok(&["get", "locks", "held"]);
+        assert!(held.json["version"].as_u64().unwrap() > highest);
+        new.ok(&["delete", "locks", "held", "--if-match", held.context()]);
+        let token = take(&new, "free");
+        assert!(
+            token > highest && token < 1 << 53,
+            "{token} after {highest}"
+        );
+        highest = token;
+    }
+}

@@ -40,6 +40,9 @@ pub const DEFAULT_BUCKET: &str = "default";
 /// How many replicas a bucket has if the ring is large enough and nobody says otherwise.
 pub const REPLICAS: u8 = 3;
 
+/// Maximum of a bucket's `version_floor`, so that versions cannot overflow.
+const VERSION_FLOOR_MAX: u64 = 1 << 62;
+
 const FORMAT: u16 = 2;
 /// Bits of a bucket id that hold the counter. The bits above hold the creator's number.
 const COUNT_BITS: u32 = 40;
@@ -170,6 +173,7 @@ fn default_info(name: &str) -> BucketInfo {
         value_bytes_max: 1 << 20,
         siblings_warn: 25,
         siblings_max: 100,
+        version_floor: None,
     }
 }
 
@@ -285,6 +289,12 @@ impl Catalogue {
         let info = self.by_id.get(&id)?.clone();
         let bucket = Bucket { id, info };
         bucket.is_strong().then_some(bucket)
+    }
+
+    /// The version above which all writes to a strong bucket are.
+    pub(crate) fn version_floor(&self, id: BucketId) -> u64 {
+        let info = self.by_id.get(&id);
+        info.and_then(|info| info.version_floor).unwrap_or(0)
     }
 
     /// True if there is a bucket in which the last write wins.
@@ -540,6 +550,7 @@ fn apply(info: &mut BucketInfo, options: &BucketOptions) {
     info.value_bytes_max = options.value_bytes_max.unwrap_or(info.value_bytes_max);
     info.siblings_warn = options.siblings_warn.unwrap_or(info.siblings_warn);
     info.siblings_max = options.siblings_max.unwrap_or(info.siblings_max);
+    info.version_floor = options.version_floor.max(info.version_floor);
 }
 
 fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
@@ -558,6 +569,11 @@ fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
         return Err(invalid(format!(
             "value-bytes-max is 1 to {VALUE_BYTES_MAX}, not {}",
             info.value_bytes_max
+        )));
+    }
+    if info.version_floor > Some(VERSION_FLOOR_MAX) {
+        return Err(invalid(format!(
+            "version_floor is at most {VERSION_FLOOR_MAX}"
         )));
     }
     if info.siblings_max == 0 || SIBLINGS_MAX < info.siblings_max {

@@ -185,7 +185,8 @@ impl Voter {
                 let candidate = asked.find(|asked| Address::from(&asked.place) == *address);
                 if candidate.is_some_and(|candidate| agrees(cx, &held, candidate)) {
                     agreed.insert(address.clone());
-                    *floor = (*floor).max(held.container().map_or(0, floor_of));
+                    let of_key = |container| floor_of(cx, address, container);
+                    *floor = (*floor).max(held.container().map_or(0, of_key));
                 }
             }
             _ => {}
@@ -270,20 +271,22 @@ fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
     let settled = !stored.record.vote.is_some_and(open);
     let epoch = cx.cluster.ring.epoch().get();
     settled
-        && floor_of(container) >> 32 <= epoch
+        && floor_of(cx, &Address::from(&candidate.place), container) >> 32 <= epoch
         && ripe
         && !stored.record.suspect
         && digest(container) == candidate.digest
 }
 
-/// The highest round and version of a strong key; zero for other keys.
-fn floor_of(container: &Container) -> u64 {
+/// The highest round and version of a strong key; zero for other keys. The version counts from the
+/// bucket's floor, because the next version of the key is that floor plus the generation.
+fn floor_of(cx: &Cx<'_>, address: &Address, container: &Container) -> u64 {
+    let floor = cx.cluster.catalogue.version_floor(address.bucket);
     let stamp = container
         .ballot()
         .map_or(0, |ballot| ballot.round.stamp.get());
     container
         .strong()
-        .map_or(0, |strong| strong.version.max(stamp))
+        .map_or(0, |strong| strong.version.saturating_sub(floor).max(stamp))
 }
 
 /// Whether this node can take part in garbage collection for an initiator with this ring epoch.

@@ -188,16 +188,14 @@ impl Replica {
         };
         let ballot = Ballot { round, n: n + 1 };
         let version_min = self.generations.of(slot_of(address.token));
-        let (next, answers) = apply::apply(
-            &base,
-            ballot,
-            version_min,
-            &proposal.commands,
-            proposal.now_ms,
-        );
-        let next = next.or_else(|| {
-            is_prepared.then(|| apply::renewed(&base, ballot, version_min, proposal.now_ms))
-        });
+        let floor = apply::VersionFloor {
+            bucket: proposal.version_floor,
+            generation: version_min,
+        };
+        let (next, answers) =
+            apply::apply(&base, ballot, floor, &proposal.commands, proposal.now_ms);
+        let next = next
+            .or_else(|| is_prepared.then(|| apply::renewed(&base, ballot, floor, proposal.now_ms)));
         let changed = next.is_some();
         // If nothing has changed, the others confirm the state as it is.
         if let Some(next) = next {

@@ -24,6 +24,8 @@ pub(crate) struct Proposal {
     pub(crate) epoch_min: RingEpoch,
     /// The highest round that another replica has promised, as far as known.
     pub(crate) above: Option<Round>,
+    /// The bucket's setting.
+    pub(crate) version_floor: u64,
     pub(crate) now_ms: u64,
 }
 

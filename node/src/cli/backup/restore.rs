@@ -91,9 +91,12 @@ impl Restore {
         let began = Instant::now();
         let chain = Chain::open(Folder::open(&self.target)?)?;
         let goals = self.goals(client, &chain).await?;
-        // The start decides what `--replace` spares, and dates the values where the last write wins.
-        let is_lww = goals.iter().any(|goal| goal.part.settings.mode == "lww");
-        let start = if self.replace || (is_lww && !self.dry_run) {
+        // The start decides what `--replace` spares. It also dates the values where the last write
+        // wins, and gives strong keys their versions.
+        let is_timed = goals
+            .iter()
+            .any(|goal| goal.part.settings.mode != "siblings");
+        let start = if self.replace || (is_timed && !self.dry_run) {
             Some(Began::ask(client, began, patience).await?)
         } else {
             None
@@ -239,9 +242,23 @@ impl Restore {
         let settings = &goal.part.settings;
         let is_plain = !(self.merge || self.replace || self.dry_run);
         let is_default = goal.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
+        // The old cluster went on after the backup, and gave out versions that the backup lacks.
+        // The floor of the backup counts too, in case the clocks were ahead when it was set.
+        let strong = began.filter(|_| settings.mode == "strong" && !self.dry_run);
+        let above_backup = settings
+            .version_floor
+            .map_or(0, |old| old.saturating_add(1 << 40));
+        let version_floor = strong.map(|began| began.version_floor().max(above_backup));
         let bucket = match &goal.bucket {
             None if self.dry_run => return Ok(None),
-            None => create(client, goal.name, settings).await?,
+            None => {
+                let settings = BucketInfo {
+                    version_floor,
+                    ..settings.clone()
+                };
+                create(client, goal.name, &settings).await?
+            }
+            Some(_) if version_floor.is_some() => raise(client, goal.name, version_floor).await?,
             // Every cluster begins with this bucket. The settings of all others were somebody's choice.
             Some(bucket) if is_plain && is_default && bucket.n == settings.n => {
                 note(&format!(
@@ -466,6 +483,25 @@ async fn create(client: &Client, name: &str, info: &BucketInfo) -> Result<Bucket
     })
 }
 
+/// Raises the versions of an existing strong bucket.
+async fn raise(
+    client: &Client,
+    name: &str,
+    version_floor: Option<u64>,
+) -> Result<BucketInfo, Failure> {
+    let changes = BucketOptions {
+        version_floor,
+        ..BucketOptions::default()
+    };
+    client.set_bucket(name, changes).await.map_err(|error| {
+        let mut failure = Failure::from(error);
+        failure.message = format!(
+            "bucket {name} was not restored, because its versions cannot be raised: {failure}"
+        );
+        failure
+    })
+}
+
 /// The settings for a new bucket. A strong one has fewer.
 fn options(info: &BucketInfo) -> BucketOptions {
     let common = BucketOptions {
@@ -473,6 +509,7 @@ fn options(info: &BucketInfo) -> BucketOptions {
         mode: Some(info.mode.clone()),
         ttl_ms: Some(info.ttl_ms),
         value_bytes_max: Some(info.value_bytes_max),
+        version_floor: info.version_floor,
         ..BucketOptions::default()
     };
     if info.mode == "strong" {

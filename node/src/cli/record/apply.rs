@@ -80,6 +80,12 @@ impl Began {
             }
         }
     }
+
+    /// A version above all that a cluster can have given out before: the time in microseconds. No
+    /// key is written once a microsecond, and the number is still exact in JavaScript.
+    pub(crate) const fn version_floor(self) -> u64 {
+        self.ms.saturating_mul(1_000)
+    }
 }
 
 fn elapsed_ms(since: Instant) -> u64 {

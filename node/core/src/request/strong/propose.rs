@@ -165,6 +165,7 @@ impl ProposeOp {
             prepared,
             epoch_min: cx.cluster.config.oldest(Token::new(self.address.token)),
             above: self.above,
+            version_floor: cx.cluster.catalogue.version_floor(self.address.bucket),
             now_ms: cx.time_ms(),
         };
         self.generation = cx.replica.generation(self.address.token);

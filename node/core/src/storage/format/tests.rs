@@ -9,7 +9,7 @@ use crate::versions::{
     Minter,
     strong::{
         Ballot,
-        apply::{Anchor, Command, Condition, Update, apply},
+        apply::{Anchor, Command, Condition, Update, VersionFloor, apply},
     },
     tests::sample,
 };
@@ -62,7 +62,11 @@ fn golden_strong() -> Record {
     ];
     let now_ms = 1_700_000_000_001;
     let ballot = Ballot { round, n: 2 };
-    let (container, _) = apply(&Container::new(), ballot, 10, &commands, now_ms);
+    let floor = VersionFloor {
+        bucket: 0,
+        generation: 10,
+    };
+    let (container, _) = apply(&Container::new(), ballot, floor, &commands, now_ms);
     Record {
         container: container.expect("the increment changes the key"),
         suspect: false,

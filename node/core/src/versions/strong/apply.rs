@@ -40,6 +40,22 @@ pub enum Condition {
     Absent,
 }
 
+/// Keeps versions from falling when earlier ones are forgotten.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VersionFloor {
+    /// Above all versions of the cluster from which the bucket was restored.
+    pub bucket: u64,
+    /// The key's write generation: above the versions of collected tombstones, less `bucket`.
+    pub generation: u64,
+}
+
+impl VersionFloor {
+    /// The version of a key before its first write.
+    const fn first(self) -> u64 {
+        self.bucket.saturating_add(self.generation)
+    }
+}
+
 /// An operation on a strong key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
@@ -119,16 +135,17 @@ struct Draft {
     written_at_ms: u64,
     expires_at_ms: Option<u64>,
     strong: Strong,
+    floor: VersionFloor,
     /// The operations of this proposal, which may be more than the key remembers.
     applied: Vec<KnownOp>,
     changed: bool,
 }
 
 impl Draft {
-    fn new(base: &Container, version_min: u64) -> Self {
+    fn new(base: &Container, floor: VersionFloor) -> Self {
         let last = base.siblings().next().map(|(_, sibling)| sibling.clone());
         let strong = base.strong().cloned().unwrap_or_else(|| Strong {
-            version: version_min,
+            version: floor.first(),
             ..Strong::default()
         });
         let last = last.unwrap_or_else(|| Sibling {
@@ -149,6 +166,7 @@ impl Draft {
             written_at_ms: last.written_at_ms,
             expires_at_ms: last.expires_at_ms,
             strong,
+            floor,
             applied: Vec::new(),
             changed: false,
         }
@@ -158,6 +176,10 @@ impl Draft {
         self.value = value;
         self.expires_at_ms = expires_at_ms;
         self.written_at_ms = now_ms;
+        // The key is older than the restore. It has kept its version so far, for conditions.
+        if self.strong.version < self.floor.bucket {
+            self.strong.version = self.floor.first();
+        }
         self.strong.version += 1;
         self.changed = true;
         self.strong.version
@@ -282,11 +304,11 @@ fn number(value: &[u8]) -> Result<i64, Why> {
 pub fn apply(
     base: &Container,
     ballot: Ballot,
-    version_min: u64,
+    floor: VersionFloor,
     commands: &[Command],
     now_ms: u64,
 ) -> (Option<Container>, Vec<Answer>) {
-    let mut draft = Draft::new(base, version_min);
+    let mut draft = Draft::new(base, floor);
     let mark = ballot.mark();
     let answers = commands.iter().map(|command| {
         let is_new = base
@@ -304,8 +326,8 @@ pub fn apply(
 
 /// The same state under another ballot. An absent key becomes a tombstone.
 #[must_use]
-pub fn renewed(base: &Container, ballot: Ballot, version_min: u64, now_ms: u64) -> Container {
-    let mut draft = Draft::new(base, version_min);
+pub fn renewed(base: &Container, ballot: Ballot, floor: VersionFloor, now_ms: u64) -> Container {
+    let mut draft = Draft::new(base, floor);
     if base.strong().is_none() {
         draft.strong.touched_ms = now_ms;
         draft.written_at_ms = now_ms;

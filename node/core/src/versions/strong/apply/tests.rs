@@ -39,7 +39,13 @@ impl Key {
     fn run(&mut self, command: &Command, now_ms: u64) -> Answer {
         self.1 += 1;
         let commands = std::slice::from_ref(command);
-        let (next, answers) = apply(&self.0, ballot(self.1), 0, commands, now_ms);
+        let (next, answers) = apply(
+            &self.0,
+            ballot(self.1),
+            VersionFloor::default(),
+            commands,
+            now_ms,
+        );
         self.0 = next.unwrap_or_else(|| self.0.clone());
         answers[0]
     }
@@ -246,7 +252,13 @@ fn operations_of_one_proposal_see_each_other() {
         command(2, Update::Increment(1)),
         command(1, Update::Increment(1)),
     ];
-    let (next, answers) = apply(&Container::new(), ballot(1), 0, &commands, NOW_MS);
+    let (next, answers) = apply(
+        &Container::new(),
+        ballot(1),
+        VersionFloor::default(),
+        &commands,
+        NOW_MS,
+    );
     assert_eq!(answers, [sum(1, 1), sum(2, 2), sum(1, 1)]);
     assert_eq!(next.unwrap().ballot(), Some(ballot(1)));
 }
