@@ -15,6 +15,8 @@ mod cut;
 mod dev;
 #[path = "cli/hardship.rs"]
 mod hardship;
+#[path = "cli/import.rs"]
+mod import;
 #[path = "cli/joining.rs"]
 mod joining;
 #[path = "cli/maintenance.rs"]

@@ -6,8 +6,10 @@
 //! Lines are distributed over workers by key, so lines with the same key are written in order. The
 //! operation id of a line is derived from bucket, key and line: a repeated import recognises its
 //! earlier writes, and continues from there. After success, every key has the value of its last
-//! line. Concurrent writes of other clients stay as siblings.
+//! line. Concurrent writes of other clients stay as siblings. In a bucket with a time to live, a
+//! repeated import writes every line again, which renews it.
 
+mod sniff;
 mod worker;
 
 use std::{
@@ -67,8 +69,8 @@ pub(crate) struct Import {
     /// The format of the file, if it cannot be seen from its first line.
     #[arg(long, value_enum)]
     format: Option<LineFormat>,
-    /// The field or column that is the key, for jsonl and csv. Not needed for lines that export has
-    /// written.
+    /// The field or column that is the key. With it, the first line of tsv has the names of the
+    /// columns, as in csv. Not needed for lines that export has written.
     #[arg(long)]
     key: Option<String>,
     /// Number of concurrent writes.
@@ -105,27 +107,7 @@ impl Import {
         if input.fill_buf()?.starts_with(b"\x1f\x8b") {
             input = Box::new(BufReader::new(MultiGzDecoder::new(input)));
         }
-        let format = match self.format {
-            Some(format) => format,
-            None => LineFormat::guess(input.fill_buf()?, &self.file)?,
-        };
-        match (format, &self.key) {
-            (LineFormat::Jsonl, None) if !looks_like_export(input.fill_buf()?) => {
-                return Err(Failure::usage(
-                    "the lines are not those of an export, so --key FIELD is needed: the field \
-                     that contains the key",
-                ));
-            }
-            (LineFormat::Csv, None) => {
-                let message = "csv needs --key COLUMN, the column that contains the key";
-                return Err(Failure::usage(message));
-            }
-            (LineFormat::Tsv, Some(_)) => {
-                let message = "tsv takes no --key: the key is the text before the tab";
-                return Err(Failure::usage(message));
-            }
-            _ => {}
-        }
+        let format = self.format(input.fill_buf()?)?;
         let read = Arc::new(AtomicU64::new(0));
         let mut lines = Lines {
             format,
@@ -168,6 +150,38 @@ impl Import {
         })?;
         still_exists(client, &bucket).await?;
         self.report(&tally, began.elapsed(), out)
+    }
+
+    /// The format of a file with this beginning. Refuses a file that would be misread.
+    fn format(&self, begin: &[u8]) -> Result<LineFormat, Failure> {
+        if sniff::is_redis_snapshot(begin) {
+            return Err(Failure::usage(
+                "this is a snapshot of Redis (RDB), which import cannot read; nothing was imported",
+            ));
+        }
+        let format = match self.format {
+            Some(format) => format,
+            None => LineFormat::guess(begin, &self.file)?,
+        };
+        let is_guessed_tsv = self.format.is_none() && format == LineFormat::Tsv;
+        let problem = match (format, &self.key) {
+            _ if is_guessed_tsv && !sniff::is_text(begin) => {
+                "this is not text in UTF-8; nothing was imported. If its lines are key, tab and \
+                 value all the same, say --format tsv"
+            }
+            (LineFormat::Tsv, None) if is_guessed_tsv && sniff::has_header(begin) => {
+                "the first line looks like the names of columns; nothing was imported. If it is, \
+                 name the column that contains the key with --key COLUMN. If it is a key and its \
+                 value, say --format tsv"
+            }
+            (LineFormat::Jsonl, None) if !looks_like_export(begin) => {
+                "the lines are not those of an export, so --key FIELD is needed: the field that \
+                 contains the key"
+            }
+            (LineFormat::Csv, None) => "csv needs --key COLUMN, the column that contains the key",
+            _ => return Ok(format),
+        };
+        Err(Failure::usage(problem))
     }
 
     fn open(&self) -> Result<(Box<dyn BufRead + Send>, Option<u64>), Failure> {

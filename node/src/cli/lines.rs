@@ -2,7 +2,8 @@
 //!
 //! In jsonl, a line is a record as `export` writes it, or it is the value, and one of its fields is
 //! the key. In tsv, a line has key, tab and value; further tabs belong to the value. In csv, the
-//! first line has the names of the columns, and each other row becomes a JSON object.
+//! first line has the names of the columns, and each other row becomes a JSON object; so it is in
+//! tsv if a column is named as the key. Columns that a row leaves out at its end are empty.
 //!
 //! A line ends with LF or CRLF, and its other bytes are not changed. A byte order mark and empty
 //! lines are skipped. Files in UTF-16 or with CR alone are refused as a whole, because their lines
@@ -53,7 +54,9 @@ impl LineFormat {
         let begin = begin.strip_prefix(BYTE_ORDER_MARK).unwrap_or(begin);
         let begin = begin.trim_ascii_start();
         let first = begin.split(|byte| *byte == b'\n').next();
-        if begin.starts_with(b"{") || begin.is_empty() {
+        if first.is_some_and(is_utf16) {
+            Err(utf16())
+        } else if begin.starts_with(b"{") || begin.is_empty() {
             Ok(Self::Jsonl)
         } else if file
             .extension()
@@ -93,8 +96,8 @@ pub(crate) struct BadLine {
 #[derive(Clone, Debug)]
 pub(crate) struct Lines {
     pub(crate) format: LineFormat,
-    /// The field or column that contains the key, for jsonl and csv. Without it, the lines of jsonl
-    /// are records.
+    /// The field or column that contains the key. Without it, the lines of jsonl are records, and
+    /// tsv has no names of columns.
     pub(crate) field: Option<String>,
     /// The maximum length of a line in bytes. A longer value could not be stored.
     pub(crate) bytes_max: usize,
@@ -120,6 +123,7 @@ impl Lines {
         std::thread::spawn(move || {
             let ended = match self.format {
                 LineFormat::Csv => self.each_row(input, &read, &told),
+                LineFormat::Tsv if self.field.is_some() => self.each_row(input, &read, &told),
                 LineFormat::Jsonl | LineFormat::Tsv => self.each(input, &read, &told),
             };
             if let Err(error) = ended {
@@ -193,7 +197,12 @@ impl Lines {
         if first.starts_with(BYTE_ORDER_MARK) {
             input.consume(BYTE_ORDER_MARK.len());
         }
-        let mut table = csv::Reader::from_reader(io::Read::chain(input, TABLE_END.as_bytes()));
+        let mut dialect = csv::ReaderBuilder::new();
+        dialect.flexible(true);
+        if self.format == LineFormat::Tsv {
+            dialect.delimiter(b'\t').quoting(false);
+        }
+        let mut table = dialect.from_reader(io::Read::chain(input, TABLE_END.as_bytes()));
         let unread = |error: csv::Error| Failure::usage(error.to_string());
         let names = table.headers().map_err(unread)?.clone();
         let field = self.field.as_deref().unwrap_or_default();
@@ -211,7 +220,14 @@ impl Lines {
                 Ok(true) if row.as_slice().ends_with(TABLE_END) => Err(
                     "a quote is never closed, so the rest of the file was not imported".to_owned(),
                 ),
-                Ok(true) if row[key].is_empty() => Err(format!("column {field:?} is empty")),
+                Ok(true) if row.len() > names.len() => Err(format!(
+                    "the row has {} columns, and the first line names only {}",
+                    row.len(),
+                    names.len()
+                )),
+                Ok(true) if row.get(key).is_none_or(str::is_empty) => {
+                    Err(format!("column {field:?} is empty"))
+                }
                 Ok(true) => Ok((
                     Bytes::copy_from_slice(row[key].as_bytes()),
                     object(&names, &row),
@@ -295,7 +311,7 @@ fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {
 
 /// A row as a JSON object, with its columns in their order.
 fn object(names: &csv::StringRecord, row: &csv::StringRecord) -> Bytes {
-    let fields = names.iter().zip(row);
+    let fields = names.iter().zip(row.iter().chain(std::iter::repeat("")));
     let fields = fields.map(|(name, value)| format!("{}:{}", json!(name), json!(value)));
     format!("{{{}}}", fields.collect::<Vec<_>>().join(",")).into()
 }
@@ -343,7 +359,7 @@ mod tests {
     fn lines(format: LineFormat) -> Lines {
         Lines {
             format,
-            field: Some("id".to_owned()),
+            field: (format != LineFormat::Tsv).then(|| "id".to_owned()),
             bytes_max: 40,
         }
     }

@@ -5,6 +5,9 @@
 //! returns the earlier result. If there is another live value, the worker reads the key and
 //! replaces what it has read. If the line was written before and replaced since, it is postponed to
 //! the end, because a later line of the same file has usually replaced it.
+//!
+//! In a bucket with a time to live, each import has ids of its own: a write that the node
+//! recognises would not renew the value.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -51,6 +54,8 @@ enum Written {
 pub(super) struct Worker {
     client: Client,
     bucket: String,
+    /// What all operation ids derive from: the bucket, and this import if values expire.
+    scope: Vec<u8>,
     /// Writes the lines that are records.
     apply: Option<Apply>,
     patience: Option<Duration>,
@@ -77,8 +82,13 @@ impl Worker {
             dry_run: false,
             patience,
         });
+        let mut scope = bucket.name.clone().into_bytes();
+        if bucket.ttl_ms > 0 {
+            scope.extend(client.op_id().as_bytes());
+        }
         Self {
             client,
+            scope,
             bucket: bucket.name.clone(),
             apply,
             patience,
@@ -149,7 +159,7 @@ impl Worker {
 
     /// Writes a line whose key probably has no value yet.
     async fn write_first(&self, line: &Line) -> Result<Written, Failure> {
-        let op = operation(&self.bucket, line, 0, None);
+        let op = operation(&self.scope, line, 0, None);
         let mut tries = Tries::new(&self.tally, self.patience);
         loop {
             let put = self
@@ -179,7 +189,7 @@ impl Worker {
         let mut tries = Tries::new(&self.tally, self.patience);
         let mut seen = self.read(line, &mut tries).await?;
         loop {
-            let op = operation(&self.bucket, line, nth, seen.as_ref());
+            let op = operation(&self.scope, line, nth, seen.as_ref());
             let put = self
                 .client
                 .put(self.bucket.as_str(), &line.key, line.value.clone());
@@ -222,10 +232,10 @@ impl Worker {
 }
 
 /// The operation id of the `nth` line with its key, which replaces the versions in the context.
-fn operation(bucket: &str, line: &Line, nth: u32, context: Option<&Context>) -> OpId {
+fn operation(scope: &[u8], line: &Line, nth: u32, context: Option<&Context>) -> OpId {
     let mut hasher = blake3::Hasher::new_derive_key("quorate 2026 import operation");
     let context = context.map(|context| &context.as_bytes()[..]);
-    for part in [bucket.as_bytes(), &line.key, &line.value] {
+    for part in [scope, &line.key, &line.value] {
         hasher.update(&(part.len() as u64).to_le_bytes());
         hasher.update(part);
     }
@@ -247,19 +257,19 @@ mod tests {
             key: key.into(),
             value: value.into(),
         };
-        let id = operation("b", &line("k", "v"), 0, None);
+        let id = operation(b"b", &line("k", "v"), 0, None);
         let again = Line {
             number: 9,
             ..line("k", "v")
         };
-        assert_eq!(operation("b", &again, 0, None), id);
+        assert_eq!(operation(b"b", &again, 0, None), id);
         let seen = Context::from_bytes(Bytes::from_static(b"c"));
         for other in [
-            operation("c", &line("k", "v"), 0, None),
-            operation("b", &line("kv", ""), 0, None),
-            operation("b", &line("k", "w"), 0, None),
-            operation("b", &line("k", "v"), 1, None),
-            operation("b", &line("k", "v"), 0, Some(&seen)),
+            operation(b"c", &line("k", "v"), 0, None),
+            operation(b"b", &line("kv", ""), 0, None),
+            operation(b"b", &line("k", "w"), 0, None),
+            operation(b"b", &line("k", "v"), 1, None),
+            operation(b"b", &line("k", "v"), 0, Some(&seen)),
         ] {
             assert_ne!(other, id);
         }

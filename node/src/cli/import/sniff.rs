@@ -1,0 +1,68 @@
+//! Recognises files that only look like lines of key, tab and value.
+//!
+//! These are guesses from the beginning of a file. They never change how a file is read: they stop
+//! the import, and the user says what the file is.
+
+/// The number of rows that are compared with the first line.
+const ROWS: usize = 20;
+
+/// Whether the file begins with `REDIS` and the four digits of a version, and goes on in binary.
+pub(super) fn is_redis_snapshot(begin: &[u8]) -> bool {
+    let version = begin.strip_prefix(b"REDIS").and_then(|rest| rest.get(..4));
+    version.is_some_and(|digits| digits.iter().all(u8::is_ascii_digit)) && !is_text(begin)
+}
+
+/// Whether the bytes are UTF-8 without zeros. The last character may be incomplete.
+pub(super) fn is_text(begin: &[u8]) -> bool {
+    let invalid = std::str::from_utf8(begin).err();
+    invalid.is_none_or(|error| error.error_len().is_none()) && !begin.contains(&0)
+}
+
+/// Whether the first line seems to name the columns: all its fields are words, and one is a common
+/// name of keys or stands above numbers.
+pub(super) fn has_header(begin: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(begin).to_lowercase();
+    let lines = text.trim_start_matches(['\u{feff}', '#', ' ']).lines();
+    let lines = lines.filter(|line| !line.is_empty()).take(1 + ROWS);
+    let table: Vec<Vec<&str>> = lines.map(|line| line.split('\t').collect()).collect();
+    let [names, rows @ ..] = &table[..] else {
+        return false;
+    };
+    let is_word = |name: &&str| name.starts_with(|c: char| c.is_alphabetic() || c == '_');
+    let names_keys = |name: &&str| matches!(*name, "id" | "key" | "name") || name.ends_with("_id");
+    let is_number =
+        |field: &str| field.starts_with(|c: char| c.is_ascii_digit() || "+-".contains(c));
+    let has_numbers = |column: usize| {
+        let mut fields = rows.iter().filter_map(|row| row.get(column));
+        fields.clone().count() > 1 && fields.all(|field| is_number(field))
+    };
+    !rows.is_empty()
+        && names.iter().all(is_word)
+        && (names.iter().any(names_keys) || (0..names.len()).any(has_numbers))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_of_columns_are_told_from_a_key_and_its_value() {
+        for (text, is_header) in [
+            ("Key\tValue\na\tb\n", true),
+            ("user_id\tcity\r\nu1\tOslo\r\n", true),
+            ("#code\tplace\nAD\t+4230\nAE\t-2518\n", true),
+            ("fruit\tprice\napple\t12\npear\t7\n", true),
+            ("apple\t12\npear\t7\nplum\t3\n", false),
+            ("anna\tmilk\nben\ttea\ncarl\t2 eggs\n", false),
+            ("key\tvalue\n", false),
+        ] {
+            assert_eq!(has_header(text.as_bytes()), is_header, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn text_may_end_within_a_character_and_begin_like_a_snapshot() {
+        assert!(is_text(b"k\t\xc3") && !is_text(b"k\t\xc3v") && !is_text(b"k\t\0"));
+        assert!(!is_redis_snapshot(b"REDIS2026\tv\n"));
+    }
+}
