@@ -230,6 +230,7 @@ fn last_part(out: &Path) -> Result<String, Failure> {
 
 /// A certificate authority, loaded from a directory that `tls ca` has created.
 struct Authority {
+    dir: PathBuf,
     cluster: u128,
     name: String,
     issuer: Issuer<'static, KeyPair>,
@@ -320,6 +321,7 @@ impl Authority {
         let parsed = CertificateDer::from_pem_slice(certificate.as_bytes());
         let parsed = parsed.map_err(|error| bad(&error.to_string()))?;
         Ok(Self {
+            dir: dir.to_owned(),
             cluster,
             name: text("name").unwrap_or_default().to_owned(),
             issuer: issuer.map_err(|error| bad(&error.to_string()))?,
@@ -337,7 +339,22 @@ impl Authority {
         key: &KeyPair,
         expires: Option<Duration>,
     ) -> Result<(String, u64), Failure> {
-        let expires = end(expires.unwrap_or(EXPIRES))?.min(self.expires);
+        let ends = rfc3339(self.expires * 1_000);
+        let renew = format!("quorate tls renew --ca {}", self.dir.display());
+        if self.expires <= end(Duration::ZERO)? {
+            return Err(Failure::usage(format!(
+                "the authority's certificate expired at {ends}, so nothing was written. Renew it \
+                 first: {renew}"
+            )));
+        }
+        let wanted = end(expires.unwrap_or(EXPIRES))?;
+        if wanted > self.expires {
+            note(&format!(
+                "the certificate ends early, with the authority's at {ends}. For a longer one, \
+                 renew that first: {renew}"
+            ));
+        }
+        let expires = wanted.min(self.expires);
         let mut params = CertificateParams::new(hosts.to_vec()).map_err(usage)?;
         params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(expires);
         let uri = identity.to_uri().try_into().map_err(usage)?;
@@ -345,6 +362,8 @@ impl Authority {
         params
             .distinguished_name
             .push(DnType::CommonName, identity.name.clone());
+        // RFC 5280 requires it, and Python refuses a certificate without it.
+        params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if identity.role == Role::Node {
@@ -415,6 +434,9 @@ fn renew(
     if dirs.is_empty() {
         let (certificate, expires) = self_signed(&authority.name, authority.issuer.key(), expires)?;
         replace(&ca.join("ca.pem"), &certificate)?;
+        note(
+            "nodes and clients keep their copies of the old one until you renew their directories",
+        );
         let files = vec!["ca.pem"];
         return Made { files, expires }.tell(ca, format);
     }
@@ -557,4 +579,48 @@ fn internal(error: rcgen::Error) -> Failure {
 
 fn usage(error: rcgen::Error) -> Failure {
     Failure::usage(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use x509_parser::extensions::ParsedExtension;
+
+    use super::*;
+
+    /// The identifiers of the certificate's own key, and of its issuer's.
+    fn key_ids(file: &Path) -> [Option<Vec<u8>>; 2] {
+        let der = CertificateDer::from_pem_file(file).unwrap();
+        let (_, parsed) = X509Certificate::from_der(&der).unwrap();
+        let (mut own, mut issuer) = (None, None);
+        for extension in parsed.extensions() {
+            let extension = extension.parsed_extension();
+            if let ParsedExtension::SubjectKeyIdentifier(id) = extension {
+                own = Some(id.0.to_vec());
+            } else if let ParsedExtension::AuthorityKeyIdentifier(id) = extension {
+                issuer = id.key_identifier.as_ref().map(|id| id.0.to_vec());
+            }
+        }
+        [own, issuer]
+    }
+
+    #[test]
+    fn certificates_name_the_key_of_their_authority_and_need_one_that_is_valid() {
+        let dir = tempfile::tempdir().unwrap();
+        let (ca, dirs) = (dir.path().join("ca"), [dir.path().join("n1")]);
+        authority(&ca, "test", None).unwrap();
+        node(&ca, &["localhost".to_owned()], &dirs[0], "n1", None).unwrap();
+        let certificate = dirs[0].join("node.pem");
+        let before = fs::read(&certificate).unwrap();
+
+        renew(&ca, &[], Some(Duration::ZERO), Format::Json).unwrap();
+        let [own, _] = key_ids(&ca.join("ca.pem"));
+        let [_, issuer] = key_ids(&certificate);
+        assert!(own.is_some() && own == issuer);
+        let refused = renew(&ca, &dirs, None, Format::Json).unwrap_err();
+        assert!(refused.message.contains("Renew it first"), "{refused}");
+        assert_eq!(fs::read(&certificate).unwrap(), before);
+
+        renew(&ca, &[], None, Format::Json).unwrap();
+        renew(&ca, &dirs, None, Format::Json).unwrap();
+    }
 }
