@@ -135,6 +135,12 @@ impl<'a> View<'a> {
             .progress(&self.shared.cluster, &self.shared.replica, &self.shared.out)
     }
 
+    /// The bytes that transfers have received since this node started.
+    #[must_use]
+    pub const fn received_bytes(self) -> u64 {
+        self.rebalance.received_bytes
+    }
+
     /// The largest number of replicas of any bucket.
     #[must_use]
     pub fn replicas_most(self) -> usize {

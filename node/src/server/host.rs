@@ -694,7 +694,7 @@ impl Host {
         let (config, pairs) = (node.view().config().clone(), node.view().pairs());
         let (replicas, progress) = (node.view().replicas_most(), node.view().progress_of_moves());
         let rebuilding = (node.view().is_rebuilding(), node.view().rebuild_left());
-        let quarantine = node.view().quarantine();
+        let (quarantine, received_bytes) = (node.view().quarantine(), node.view().received_bytes());
         let links = inner.links.values();
         let rtt = links.filter_map(|link| link.round_trip());
         let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
@@ -707,6 +707,7 @@ impl Host {
             me: NodeId::of_name(&self.name),
             replicas,
             progress,
+            received_bytes,
             rebuilding,
             quarantine,
             pairs: &pairs,

@@ -49,6 +49,8 @@ pub(crate) struct RingChange {
     /// Messages of this node that were refused under a newer configuration than ours.
     pub(super) refused: Vec<(NodeId, RpcId)>,
     pub(super) rebalance: Rebalance,
+    /// The bytes that transfers have received since the start. `rebalance` counts one step only.
+    pub(crate) received_bytes: u64,
     pub(super) next_beat: Instant,
     /// Which of the other nodes hears of this one next, while nothing changes.
     pub(super) next_peer: usize,
@@ -88,6 +90,7 @@ impl RingChange {
             fenced: BTreeMap::new(),
             refused: Vec::new(),
             rebalance: Rebalance::new(config, me, Some((&stored, identity))),
+            received_bytes: 0,
             next_beat: now,
             next_peer: 0,
             ready_since: None,

@@ -63,6 +63,7 @@ impl RingChange {
     /// A page of a transfer has been merged.
     pub(crate) const fn received(&mut self, bytes: u64) {
         self.rebalance.bytes += bytes;
+        self.received_bytes += bytes;
     }
 
     /// A transfer is complete.

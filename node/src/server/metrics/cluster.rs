@@ -26,7 +26,6 @@ pub(in crate::server) struct Cluster {
     owned: Family<Label, Gauge>,
     transfers: Gauge,
     transfer_bytes: Counter,
-    received: AtomicU64,
     pairs: Family<Label, Gauge>,
     behind_keys: Gauge,
     rebuilding: Gauge,
@@ -45,6 +44,8 @@ pub(in crate::server) struct ClusterState<'a> {
     /// The largest number of replicas of any bucket.
     pub(in crate::server) replicas: usize,
     pub(in crate::server) progress: Progress,
+    /// The bytes of all transfers since the start.
+    pub(in crate::server) received_bytes: u64,
     /// Whether this node is being rebuilt, and how many transfers are left.
     pub(in crate::server) rebuilding: (bool, usize),
     /// The number of quarantined records, and their bytes.
@@ -90,7 +91,6 @@ impl Cluster {
             owned: family(registry, "ring_partitions_owned", "Partitions of this node"),
             transfers: transfers.get_or_create(&[("direction", "in")]).clone(),
             transfer_bytes: moved.get_or_create(&[("direction", "in")]).clone(),
-            received: AtomicU64::new(0),
             pairs: family(
                 registry,
                 "antientropy_pairs",
@@ -149,14 +149,10 @@ impl Cluster {
         for (gauge, value) in self.quarantine.iter().zip([records, bytes]) {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         }
-        let Progress {
-            done, total, bytes, ..
-        } = now.progress;
+        let Progress { done, total, .. } = now.progress;
         self.transfers.set(i64::from(total.saturating_sub(done)));
-        // The progress starts from zero with each change of the ring.
-        let before = self.received.swap(bytes, Ordering::Relaxed);
-        let more = bytes.checked_sub(before).unwrap_or(bytes);
-        self.transfer_bytes.inc_by(more);
+        let total_bytes = self.transfer_bytes.inner();
+        total_bytes.fetch_max(now.received_bytes, Ordering::Relaxed);
         self.show_pairs(now);
         let Expiry { own, authority } = now.expiry;
         for (certificate, end) in [("node", own), ("authority", authority)] {
@@ -273,6 +269,7 @@ mod tests {
             rebuilding: (false, 0),
             quarantine: (0, 0),
             progress: Progress::default(),
+            received_bytes: 0,
             pairs: &[],
             wall_ms: 0,
             rtt: vec![("n2".to_owned(), 0.5)],
@@ -281,8 +278,8 @@ mod tests {
                 authority: 2,
             },
         };
-        for bytes in [100, 150, 20] {
-            now.progress.bytes = bytes;
+        for bytes in [100, 170] {
+            now.received_bytes = bytes;
             cluster.show(&now);
         }
         now.rtt = vec![("n3".to_owned(), 0.25)];
