@@ -7,6 +7,8 @@
     reason = "a test that cannot go on fails, and one of processes waits for them"
 )]
 
+#[path = "cli/advice.rs"]
+mod advice;
 #[path = "cli/backup.rs"]
 mod backup;
 #[path = "cli/cut.rs"]

@@ -66,6 +66,15 @@ fn a_kill_turns_the_page_and_a_start_turns_it_back() {
             .starts_with("2/3 up")
     );
 
+    assert!(notices.contains("All keys are still served") && !notices.contains("replace"));
+
+    dev.node("kill", 2);
+    browser.until("document.getElementById('notices').innerText.includes('n2 is down')");
+    let notices = text(&mut browser, "notices");
+    assert!(notices.contains("requests fail for keys in default"));
+    assert!(notices.contains("make sure that they are stopped") && !notices.contains("served"));
+
+    dev.node("start", 2);
     dev.node("start", 3);
     browser.until("document.getElementById('summary').textContent === 'All 3 nodes up'");
     browser.until("document.getElementById('notices').innerText === ''");

@@ -346,17 +346,25 @@ fn warnings(config: &ClusterConfig, ring: &Ring, dead: &[NodeId], n: usize) -> V
             zones.len()
         ));
     }
-    for node in dead {
-        let name = config
+    let name = |node: &NodeId| {
+        config
             .member(*node)
-            .map_or("", |member| member.name.as_str());
+            .map_or("", |member| member.name.as_str())
+    };
+    for name in dead.iter().map(name) {
         warnings.push(format!(
             "what only {name} holds is lost: writes it alone acknowledged, and those that its \
              replicas have lost since"
         ));
     }
     if is_majority(dead, &config.ring) {
-        warnings.push("a majority is given up: this needs commit --force".to_owned());
+        let names: Vec<&str> = dead.iter().map(name).collect();
+        warnings.push(format!(
+            "a majority is given up: this needs commit --force. Stop {} first, and keep them \
+             stopped. If they are only cut off, both sides go on as clusters: every lock can have \
+             two holders, and what the other side acknowledges is lost",
+            names.join(", ")
+        ));
     }
     warnings
 }

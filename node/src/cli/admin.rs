@@ -296,8 +296,9 @@ fn status_lines(status: &StatusReply) -> Vec<String> {
     let down = nodes.iter().filter(|node| node.state == "down").count();
     let most = nodes.len() < 2 * down;
     let remarks = nodes.iter().flat_map(|node| remarks(node, most));
-    let alone = "most members look down from here. Only if another node says so, too (--node), and they \
-                 are lost for good: quorate ring stage remove NODE --dead, then quorate ring commit --force";
+    let alone = "most members look down from here, but they may only be cut off. If they are lost for \
+                 good, make sure that they are stopped: then quorate ring stage remove NODE --dead for \
+                 each, and quorate ring plan";
     let remarks = remarks.chain(most.then(|| alone.to_owned()));
     let remarks = remarks.chain(unreachable(nodes)).chain(stuck(nodes));
     lines.extend(remarks.map(|text| format!("! {text}")));
@@ -318,8 +319,8 @@ fn unreachable(nodes: &[NodeStatus]) -> Vec<String> {
 fn stuck(nodes: &[NodeStatus]) -> Option<String> {
     let rebuilding = nodes.iter().filter(|node| node.rebuilding).count();
     (nodes.len() < 2 * rebuilding).then(|| {
-        "most members have lost their data, so this does not end by itself: give them up (quorate \
-         ring stage remove NODE --dead, then quorate ring commit --force), and let them join again \
+        "most members have lost their data, so this does not end by itself: stop them, give them up \
+         (quorate ring stage remove NODE --dead, then quorate ring plan), and let them join again \
          with empty directories. Keep the old ones: their quarantines may hold the only copies \
          (quorate salvage NODE)"
             .to_owned()

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     output::Out,
+    repair::silent,
     watch::{self, Look},
 };
 use crate::{text::size, view::failure::Failure};
@@ -57,7 +58,9 @@ fn hints_json(reply: &MaintenanceReply) -> Value {
 
 fn lines(reply: &MaintenanceReply) -> Vec<String> {
     let mut lines = Vec::new();
-    if reply.kept.is_empty() {
+    if reply.kept.is_empty() && silent(reply).next().is_some() {
+        lines.push("no hints on the nodes that answered".to_owned());
+    } else if reply.kept.is_empty() {
         lines.push("no hints: no write waits for its delivery".to_owned());
     } else {
         lines.push(format!(

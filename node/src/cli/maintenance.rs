@@ -125,6 +125,7 @@ impl Sum {
             "{records} records read, {size}, in {took}: {}",
             match self.differences {
                 0 if !self.unlisted.is_empty() => "other records cannot be read".to_owned(),
+                0 if !self.silent.is_empty() => "not all nodes were checked".to_owned(),
                 0 => "no problems".to_owned(),
                 count => format!("{count} problems"),
             }
@@ -281,7 +282,7 @@ impl Scrub {
         if !self.wait {
             return out.answer(scrubs_json(&rows, &goals), || {
                 let names: Vec<&str> = goals.keys().map(|node| &node[..]).collect();
-                let mut lines = vec![format!("all records are checked by {}", names.join(", "))];
+                let mut lines = vec![format!("the scrub has begun on {}", names.join(", "))];
                 lines.extend(silent(&rows).map(|node| format!("{node} does not answer")));
                 lines
             });

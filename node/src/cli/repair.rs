@@ -58,9 +58,16 @@ fn lines(reply: &MaintenanceReply) -> Vec<String> {
     lines
 }
 
+/// The reasons that name nodes without an answer.
+pub(super) fn silent(reply: &MaintenanceReply) -> impl Iterator<Item = &String> {
+    reply
+        .reasons
+        .iter()
+        .filter(|reason| reason.contains("answer"))
+}
+
 /// The pairs that have not been compared yet, and the nodes that do not answer.
 fn missing(reply: &MaintenanceReply) -> Vec<String> {
-    let silent = reply.reasons.iter().filter(|r| r.contains("answer"));
     let undone = reply.pairs.iter().filter(|pair| !pair.done).map(|pair| {
         let PairStatus {
             node,
@@ -75,7 +82,7 @@ fn missing(reply: &MaintenanceReply) -> Vec<String> {
         };
         format!("{node} and {peer}: {trouble}")
     });
-    silent.cloned().chain(undone).collect()
+    silent(reply).cloned().chain(undone).collect()
 }
 
 fn late(what: &str, reasons: &[String], reply: &MaintenanceReply) -> Failure {
@@ -87,11 +94,11 @@ fn late(what: &str, reasons: &[String], reply: &MaintenanceReply) -> Failure {
 
 /// The last reason for waiting that was shown.
 #[derive(Default)]
-struct Told(String);
+pub(super) struct Told(String);
 
 impl Told {
     /// Shows the first reason if it is news.
-    fn waits_for(&mut self, reasons: &[String]) {
+    pub(super) fn waits_for(&mut self, reasons: &[String]) {
         let first = reasons.first().cloned().unwrap_or_default();
         if first != self.0 {
             note(&format!("waiting: {first}"));
@@ -113,7 +120,9 @@ impl Repair {
         let mut reply = ask(client, "compare", bucket).await?;
         if !self.wait {
             return out.answer(SyncView::new(&reply), || {
-                vec![format!("comparing {} pairs of replicas", reply.pairs.len())]
+                let mut lines = vec![format!("comparing {} pairs of replicas", reply.pairs.len())];
+                lines.extend(silent(&reply).map(|reason| format!("! {reason}")));
+                lines
             });
         }
         loop {

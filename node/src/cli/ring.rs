@@ -9,7 +9,7 @@ use std::{
 
 use quorate_client::{
     Client,
-    wire::{PlanReply, RingAnswer, RingRequest},
+    wire::{PlanReply, RingAnswer, RingRequest, TransferRow},
 };
 use quorate_core::api::NOT_EMPTY;
 use serde::Serialize;
@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use super::{
     examples::examples,
     output::{Format, Out, note},
+    repair::Told,
     watch::Screen,
 };
 use crate::{
@@ -63,7 +64,7 @@ pub(crate) enum Stage {
         #[arg(long, required = true)]
         dead: bool,
     },
-    /// Replace a member by a node that has joined.
+    /// Replace a member that is up by a node that has joined. For a dead one, stage remove and join.
     #[command(after_help = examples(&["ring stage replace n3 n4"]))]
     Replace {
         /// The name of the member to replace.
@@ -225,7 +226,7 @@ const REPORTS_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Debug, clap::Args)]
 pub(crate) struct Commit {
     /// Apply it without a majority of the members, if that is gone for good; needs the cluster's
-    /// name.
+    /// name. Stop the others first: if they are only cut off, every lock can have two holders.
     #[arg(long)]
     force: bool,
     /// The plan's digest; with --force the cluster's name and the digest.
@@ -264,7 +265,12 @@ impl Commit {
         };
         out.answer(state_json(&answer), || {
             let next = "watch    quorate ring transfers --watch      stop      quorate ring abort";
-            vec![state_line(&answer), next.to_owned()]
+            let lines = [
+                Some(state_line(&answer)),
+                blocked(&answer),
+                Some(next.to_owned()),
+            ];
+            lines.into_iter().flatten().collect()
         })
     }
 }
@@ -297,6 +303,7 @@ fn transfers_lines(answer: &RingAnswer) -> Vec<String> {
             },
         ));
     }
+    lines.extend(blocked(answer).map(|text| format!("! {text}")));
     lines
 }
 
@@ -417,6 +424,41 @@ fn is_over(answer: &RingAnswer) -> bool {
     answer.state == "stable" && done
 }
 
+/// The names of the matching nodes, if there are any.
+fn names(answer: &RingAnswer, matches: impl Fn(&TransferRow) -> bool) -> Option<String> {
+    let rows = answer.transfers.iter().filter(|row| matches(row));
+    let names: Vec<&str> = rows.map(|row| row.node.as_str()).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// Says what to do if the change cannot end because nodes are down.
+fn blocked(answer: &RingAnswer) -> Option<String> {
+    let has_ended = |row: &TransferRow| answer.state == "stable" && row.adopted && row.clean;
+    let down = names(answer, |row| !row.up && !has_ended(row))?;
+    let what = if answer.state == "stable" {
+        "this ring is not confirmed by"
+    } else {
+        "the change waits for"
+    };
+    Some(format!(
+        "{what} nodes that are down: {down}. Start them. Give up those that are lost \
+         for good: quorate ring stage remove NODE --dead, then quorate ring plan"
+    ))
+}
+
+/// Why a change is not over. Names only the first cause, because the other nodes wait for that.
+fn delay(answer: &RingAnswer) -> String {
+    let cause = |what: &str, matches: fn(&TransferRow) -> bool| {
+        names(answer, matches).map(|names| format!("{what} {names}"))
+    };
+    let cleans = || cause("old copies are being removed on", |row| !row.clean);
+    blocked(answer)
+        .or_else(|| cause("this step is not confirmed by", |row| !row.adopted))
+        .or_else(|| cause("data is moving to", |row| row.done < row.total))
+        .or_else(|| cleans().filter(|_| answer.state == "stable"))
+        .unwrap_or_else(|| "the members are agreeing on the next step".to_owned())
+}
+
 /// `ring wait`: waits until the ring is stable, every member has adopted it, and every cleanup is
 /// done.
 pub(crate) async fn wait(
@@ -425,34 +467,26 @@ pub(crate) async fn wait(
     out: &mut Out,
 ) -> Result<(), Failure> {
     let until = tokio::time::Instant::now() + limit.unwrap_or(WAIT);
+    let mut told = Told::default();
     loop {
         let answer = simple(client, "transfers").await?;
         if is_over(&answer) {
             return out.answer(TransfersView::new(&answer), || vec![state_line(&answer)]);
         }
+        let delay = delay(&answer);
         if until <= tokio::time::Instant::now() {
-            let open = answer
-                .transfers
-                .iter()
-                .filter(|row| !row.adopted || !row.clean);
-            let open: Vec<&str> = open.map(|row| row.node.as_str()).collect();
-            let message = format!(
-                "ring {} is {} and not finished on {}; see quorate ring transfers",
-                answer.epoch,
-                answer.state,
-                open.join(", "),
-            );
+            let (epoch, state) = (answer.epoch, &answer.state);
+            let message = format!("ring {epoch} is {state} and not finished: {delay}");
             let code = quorate_client::wire::ErrorCode::UnknownOutcome;
             return Err(Failure::new(code, message));
         }
+        told.waits_for(&[delay]);
         tokio::time::sleep(LOOK).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::wire::TransferRow;
-
     use super::*;
 
     fn answer(epoch: u64, done: u32, bytes: u64) -> RingAnswer {

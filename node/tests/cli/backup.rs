@@ -234,6 +234,12 @@ fn values_that_have_expired_since_replace_nothing() {
     dev.ok(&["put", "default", "session", "new"]);
     let restored = dev.ok(&["restore", "b", "--replace"]).json;
     assert_eq!(restored["buckets"][0]["expired"], 1);
+    let said = dev.plain(&["restore", "b", "--merge"]).output().unwrap();
+    let said = String::from_utf8(said.stdout).unwrap();
+    assert!(
+        said.contains("ok  1 keys have expired; every other"),
+        "{said}"
+    );
     assert_eq!(
         dev.ok(&["import", "default", "b/default.1.jsonl.gz"]).json["expired"],
         1

@@ -289,8 +289,9 @@ impl RingChange {
         }
         let message = format!(
             "{up} of {all} members of the ring are up, a majority is needed to change it; nothing \
-             was changed. If the others are gone for good: stage remove NODE --dead for each, then \
-             quorate ring commit --force {} DIGEST",
+             was changed. Start the others, or mend the network. If they are gone for good, make \
+             sure that they are stopped: then stage remove NODE --dead for each, and quorate ring \
+             commit --force {} DIGEST",
             cx.cluster.name
         );
         Err(ErrorBody::new(ErrorCode::Unavailable, message))

@@ -417,8 +417,9 @@ fn report(
     }
     let exit = sum.exit();
     out.answer(sum.json(began), || {
+        let state = if exit == 0 { "ok" } else { "incomplete" };
         let mut lines = vec![format!(
-            "ok  {} keys of {} buckets, {}, in {:.1} s",
+            "{state}  {} keys of {} buckets, {}, in {:.1} s",
             sum.keys,
             manifest.buckets.len(),
             size(sum.bytes),

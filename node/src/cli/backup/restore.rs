@@ -382,16 +382,25 @@ impl Restore {
                 lines.push(format!("Remove the cause; then {}", self.resume()));
             }
             lines.extend(sum.lines());
-            let kept: u64 = rows.iter().map(|(_, counts)| counts.kept).sum();
             if exit == 0 && !self.dry_run {
-                lines.push(match kept {
-                    0 => "ok  every key of the backup is there, with its values".to_owned(),
-                    _ => format!("ok  every key of the backup is there, {kept} with other values"),
-                });
+                lines.push(verdict(rows));
             }
             lines
         })?;
         Ok(exit)
+    }
+}
+
+/// The last line of a restore without failures.
+fn verdict(rows: &[(&str, Counts)]) -> String {
+    let sum = |count: fn(&Counts) -> u64| rows.iter().map(|(_, counts)| count(counts)).sum::<u64>();
+    let keys = match sum(|counts| counts.expired) {
+        0 => "every key of the backup is there".to_owned(),
+        expired => format!("{expired} keys have expired; every other key of the backup is there"),
+    };
+    match sum(|counts| counts.kept) {
+        0 => format!("ok  {keys}, with its values"),
+        kept => format!("ok  {keys}, {kept} with other values"),
     }
 }
 

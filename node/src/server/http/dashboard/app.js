@@ -23,6 +23,7 @@ const view = {
   token: "",
   status: null,
   ring: null,
+  buckets: [],
   transfers: null,
   order: [],
   since: new Map(),
@@ -86,14 +87,16 @@ async function ask(path) {
 
 /** Queries the status and metrics, and the ring if it has changed. */
 async function look() {
-  const [status, metrics] = await Promise.all([
+  const [status, { buckets }, metrics] = await Promise.all([
     ask("/v1/status"),
+    ask("/v1/buckets"),
     fetch("/metrics").then((response) => response.text()),
   ]);
   const { epoch, ring_state } = status.cluster;
   if (!view.ring || view.ring.epoch !== epoch || view.ring.state !== ring_state)
     view.ring = await ask("/v1/ring");
   view.status = status;
+  view.buckets = buckets;
   const known = [...status.nodes, ...view.ring.nodes].map(({ name }) => name);
   view.order = [...new Set(known)].sort((a, b) => a.localeCompare(b, "en", { numeric: true }));
   status.nodes.sort((a, b) => view.order.indexOf(a.name) - view.order.indexOf(b.name));

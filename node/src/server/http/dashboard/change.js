@@ -46,7 +46,9 @@ function underWay(view, { note, state, epoch, transfers }) {
         )
       : null,
     idle.length ? el("p", { class: "muted small" }, `Nothing to receive: ${list(idle)}`) : null,
-    el("p", { class: "next" }, "To stop it ", command("quorate ring abort")),
+    state === "moving"
+      ? el("p", { class: "next" }, "To stop it ", command("quorate ring abort"))
+      : null,
   ];
 }
 

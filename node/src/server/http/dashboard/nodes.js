@@ -97,9 +97,8 @@ function update(item, node) {
 /** The most important problems: severity, text, and commands that help. */
 export function notices(view) {
   const { nodes, cluster } = view.status;
-  const found = nodes
-    .filter(({ state }) => state === "down" || state === "suspect")
-    .map((node) => away(view, node));
+  const gone = nodes.filter(({ state }) => state === "down" || state === "suspect");
+  const found = [...outage(view), ...gone.map((node) => away(view, node))];
   for (const { name } of nodes.filter(({ rebuilding }) => rebuilding)) {
     const until = "until then its copies do not count for reads";
     found.push(["warn", `${name} lost data and is being rebuilt; ${until}.`]);
@@ -123,6 +122,39 @@ export function notices(view) {
   return found;
 }
 
+const isDown = (view, name) => view.stateOf(name) === "down";
+const membersUp = (view) => view.ring.nodes.filter(({ name }) => !isDown(view, name)).length;
+const hasMajority = (view) => 2 * membersUp(view) > view.ring.nodes.length;
+
+/** Whether too few nodes are up to read and write some keys of a bucket with its own quorums. */
+function fails(view, { n, r, w, pr, pw, sloppy }) {
+  const needs = (count) => Math.min(count, view.ring.nodes.length);
+  const [quorum, members] = [needs(Math.max(r, w)), membersUp(view)];
+  // Any member can be a fallback, but only a replica has the old values.
+  const primaries = needs(Math.max(pr, pw, sloppy ? 1 : quorum));
+  const up = ({ replicas }) => replicas.slice(0, n).filter((name) => !isDown(view, name)).length;
+  return members < quorum || view.ring.partitions.some((partition) => up(partition) < primaries);
+}
+
+/** What the members that are down mean for requests, all of them together. */
+function outage(view) {
+  if (membersUp(view) === view.ring.nodes.length) return [];
+  const failing = view.buckets.filter((bucket) => fails(view, bucket)).map(({ name }) => name);
+  const found = [
+    failing.length
+      ? ["bad", `Too few replicas are up: requests fail for keys in ${failing.join(", ")}.`]
+      : ["info", "All keys are still served, by the replicas that are up."],
+  ];
+  if (!hasMajority(view)) {
+    const text =
+      "No majority is up, so the ring and the buckets cannot be changed. The others may only be " +
+      "cut off from this node: look at their pages. If they are lost for good, make sure that " +
+      "they are stopped, give up each, and read the plan:";
+    found.push(["bad", text, "quorate ring stage remove NODE --dead", "quorate ring plan"]);
+  }
+  return found;
+}
+
 function away(view, node) {
   const since = view.since.get(node.name);
   const is = `${node.name} is ${node.state}`;
@@ -130,18 +162,17 @@ function away(view, node) {
   if (node.state === "suspect") {
     return ["warn", `${text} It has not answered its peers lately.`];
   }
-  if (view.status.cluster.ring_state !== "stable") {
-    const waits = "The change of the ring waits for it, or can be aborted:";
-    return ["bad", `${text} ${waits}`, "quorate ring abort"];
-  }
-  if (!node.owned) return ["warn", `${text} It owns nothing.`];
+  const takesPart = view.transfers?.transfers.some((row) => row.node === node.name);
+  const delays = view.status.cluster.ring_state !== "stable" && takesPart;
+  if (!node.owned && !delays) return ["warn", `${text} It owns nothing.`];
+  const waits = delays ? " The change of the ring waits for it." : "";
   const owed = node.hints_owed
     ? ` Other nodes hold ${plural(node.hints_owed, "write")} for it.`
     : "";
+  if (!hasMajority(view)) return ["bad", `${text}${waits}${owed}`];
   return [
     "bad",
-    `${text} Its partitions are served by their other replicas.${owed} If it will not come back:`,
-    `quorate ring stage replace ${node.name} NEWNODE`,
+    `${text}${waits}${owed} Start it. If it will not come back, give it up:`,
     `quorate ring stage remove ${node.name} --dead`,
   ];
 }

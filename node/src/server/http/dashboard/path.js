@@ -25,7 +25,7 @@ function verdict(found) {
   const versions = answered[0].versions;
   const live = versions.filter(({ tombstone }) => !tombstone).length;
   const what = !versions.length
-    ? "No replica has this key."
+    ? `No replica ${missing ? "that answered " : ""}has this key.`
     : !live
       ? "It is deleted: only a tombstone is left."
       : live === 1

@@ -40,7 +40,10 @@ export function hints(view) {
   const rows = view.status.nodes.filter(({ hints_held }) => hints_held);
   const kept = rows.map(({ name, hints_for }) => [name, hints_for ?? {}]);
   const held = new Map(kept);
-  show($("hints"), [kept, view.order], () =>
+  const none = view.status.nodes.some(({ version }) => version === "")
+    ? "No hints on the nodes that answered."
+    : "No hints: no write waits for its delivery.";
+  show($("hints"), [kept, view.order, none], () =>
     kept.length
       ? matrix(view, "hints, by holder and owner", (holder, owner) => {
           const number = held.get(holder)?.[owner];
@@ -48,7 +51,7 @@ export function hints(view) {
             ? ["warn", count(number), `${holder} holds ${plural(number, "write")} for ${owner}`]
             : undefined;
         })
-      : empty("No hints: no write waits for its delivery."),
+      : empty(none),
   );
 }
 
