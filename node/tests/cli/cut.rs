@@ -64,4 +64,10 @@ fn a_node_that_other_machines_can_reach_cannot_be_cut() {
     let serve = ["serve", "--config", config, "--listen", &listen];
     let refused = dev.refused(2, "invalid_argument", &serve);
     assert!(refused.json.to_string().contains("dev_cut_file"));
+
+    // Without the setting the node would ignore a cut, so none is claimed.
+    let file = dev.path("node1/node.toml");
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(&file, text.replace("dev_cut_file", "# dev_cut_file")).unwrap();
+    dev.refused(2, "invalid_argument", &["dev", "cut", "n3"]);
 }

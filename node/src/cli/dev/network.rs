@@ -56,6 +56,13 @@ impl Network {
     /// The present network, with one more cut between these nodes and all others.
     pub(super) fn cut(dir: &Path, numbers: &[u16]) -> Result<Self, Failure> {
         let mut network = Self::of(dir)?;
+        if let Some(seat) = network.seats.iter().find(|seat| !seat.can_be_cut) {
+            return Err(Failure::usage(format!(
+                "nothing was cut, because {} would ignore it: add dev_cut_file = \"../{FILE}\" at \
+                 the top of its node.toml, and restart it",
+                seat.name
+            )));
+        }
         let address = |number: &u16| Ok(Seat::numbered(dir, *number)?.quic);
         let named: Vec<_> = numbers
             .iter()

@@ -47,6 +47,8 @@ pub(super) struct Seat {
     /// None if its cluster was made before there was such an interface.
     pub(super) redis: Option<SocketAddr>,
     pub(super) zone: String,
+    /// Whether its configuration names the file of `dev cut`.
+    pub(super) can_be_cut: bool,
     /// The node's directory, as an absolute path.
     dir: PathBuf,
 }
@@ -96,6 +98,7 @@ impl Seat {
             http: address("http")?,
             redis: address("redis").ok(),
             zone: field("zone")?.to_owned(),
+            can_be_cut: table.contains_key("dev_cut_file"),
             dir: home.canonicalize()?,
         })
     }

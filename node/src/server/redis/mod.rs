@@ -1,4 +1,4 @@
-//! The Redis interface: any Redis client reads and writes buckets.
+//! The Redis interface: Redis clients read and write buckets.
 //!
 //! Database 0 is the bucket `redis`, database N the bucket `redis-N`, unless `redis_buckets` names
 //! others. They are created at their first use as strong buckets.
