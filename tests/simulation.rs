@@ -276,7 +276,7 @@ const FAILED: [(Generation, u64, &str); 55] = [
         "the oracle forgot what a value had replaced that wrong clocks let expire",
     ),
     (
-        Generation::Newest,
+        Generation::Fourteenth,
         71_003_933,
         "a joining node that stored two configurations at once took itself for one that had left",
     ),

@@ -36,6 +36,7 @@ impl World {
     /// The first node has adopted a configuration: perhaps aims a fault at this step of a ring
     /// change.
     pub(crate) fn turn(&mut self, config: &Arc<ClusterConfig>) {
+        self.aim_loss(config);
         if self.options.classes.lost_joiner && self.faulty {
             self.wipe_joiner(config);
         }
@@ -75,7 +76,7 @@ impl World {
         }
     }
 
-    fn number(&self, id: NodeId) -> Option<usize> {
+    pub(crate) fn number(&self, id: NodeId) -> Option<usize> {
         self.processes.iter().position(|process| process.id == id)
     }
 

@@ -76,6 +76,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.plan_drain();
     world.plan_define();
     world.plan_strong();
+    world.plan_loss();
     if let Some(pause) = world.nemesis.pause() {
         world.queue.plan(pause, Event::Strike);
     }
@@ -102,6 +103,9 @@ impl World {
         let limit = self.now + convergence::RECOVERY_MAX;
         while self.broken.is_none() && !self.is_at_rest() {
             self.let_back();
+            if self.workload.waiting() == 0 {
+                self.give_up();
+            }
             if limit < self.now {
                 convergence::silent(
                     "not every node is ready and every client answered",
@@ -110,6 +114,7 @@ impl World {
             }
             self.run_until(self.now + SECOND / 4);
         }
+        self.discard_dead_disk();
         let mut rounds = 0;
         loop {
             if self.broken.is_some() {
@@ -150,7 +155,7 @@ impl World {
     /// Waits until all Merkle trees agree, then compares each with its store.
     fn agree(&mut self) -> Ruling {
         let limit = self.now + convergence::RECOVERY_MAX;
-        while let Some(detail) = merkle::disagreement(&self.processes) {
+        while let Some(detail) = merkle::disagreement(self.survivors()) {
             if limit < self.now {
                 return merkle::differ(&detail, self.now);
             }
@@ -255,7 +260,9 @@ impl World {
                         && node.view().is_authoritative()
                 })
         };
-        self.workload.waiting() == 0 && self.processes.iter().all(settled)
+        self.workload.waiting() == 0
+            && self.awaited_dead().is_none()
+            && self.survivors().all(settled)
     }
 
     /// Reads every key from all its replicas, then gives repairs time to end.
@@ -438,6 +445,10 @@ impl World {
             ("limits_met", self.refusals),
             ("answers_owed", self.reach.owed),
             ("strong_answers", self.strong.answered),
+            (
+                "strong_answers_owed_in_changes",
+                self.strong.owed_in_changes,
+            ),
             ("answered_whole", self.answers.whole),
             ("answered_with_digest", self.answers.digest),
             (
@@ -455,6 +466,7 @@ impl World {
         }
         faults.extend(self.workload.counts.faults());
         faults.extend(self.kept.named());
+        faults.extend(self.node_loss.named());
         Report {
             seed: self.options.seed,
             options_hash: self.options.hash(),

@@ -159,6 +159,7 @@ impl World {
             }
             Fault::Ambush(key, lasts) => self.ambush(key, lasts),
             Fault::LoseDisk(node) => self.lose_disk(node),
+            Fault::LoseNode => self.lose_node(),
             Fault::Brownout(down, lasts, requests) => self.brownout(down, lasts, requests),
             Fault::Harm(harm) => self.harm(harm),
         }
@@ -405,8 +406,11 @@ impl World {
         self.note_reach();
     }
 
-    /// Starts a node that is down.
+    /// Starts a node that is down, unless it is lost for good.
     pub fn start(&mut self, node: usize) {
+        if self.node_loss.dead == Some(node) {
+            return;
+        }
         if self.processes[node].disk.is_full() {
             // Without a durable lease, a process cannot start. Try again later.
             let relief = Event::Relief(Relief::Start(node));

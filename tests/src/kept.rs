@@ -190,7 +190,7 @@ impl World {
 
     /// The first node that still keeps hints, or does not know whether it does.
     pub(crate) fn keeps_hints(&self) -> Option<Broken> {
-        self.processes.iter().find_map(|process| {
+        self.survivors().find_map(|process| {
             let count = process.disk.hints().len();
             let machine = process.machine.as_ref();
             let told = machine.and_then(|node| node.view().hints_held());

@@ -11,7 +11,7 @@ use crate::options::{Options, Scans};
 type Knob = (&'static str, fn(&mut Options));
 
 /// All knobs, in the order in which they are tried.
-const KNOBS: [Knob; 50] = [
+const KNOBS: [Knob; 51] = [
     ("crash", |o| o.muted.push("crash")),
     ("power_cut", |o| o.muted.push("power_cut")),
     ("pause", |o| o.muted.push("pause")),
@@ -64,6 +64,7 @@ const KNOBS: [Knob; 50] = [
     ("drains", |o| o.drain_interval = None),
     ("buckets", |o| o.bucket_interval = None),
     ("lost_joiner", |o| o.classes.lost_joiner = false),
+    ("lost_node", |o| o.loss = None),
 ];
 
 /// A set of things removed from a run.

@@ -30,6 +30,7 @@ mod maintenance;
 pub mod message_oracle;
 pub mod nemesis;
 pub mod net;
+mod node_loss;
 pub mod observe;
 pub mod operator;
 pub mod options;

@@ -60,6 +60,8 @@ pub enum Fault {
     Brownout(Vec<(usize, u64)>, u64, u32),
     /// This node loses its directory at the worst moment.
     LoseDisk(usize),
+    /// Some node dies for good.
+    LoseNode,
 }
 
 /// Damage to what is stored.

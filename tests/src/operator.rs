@@ -1,8 +1,8 @@
 //! An operator who changes the ring during a run.
 //!
 //! The operator stages a change, asks for the plan, and commits it; sometimes aborts it. Each
-//! request goes to a random node, which may be down. The operator never declares a node dead: that
-//! may rightly lose data, so no oracle could check it.
+//! request goes to a random node, which may be down. The operator gives a node up only if it is dead for
+//! good (see `node_loss`).
 
 use std::collections::BTreeSet;
 
@@ -101,6 +101,21 @@ impl Operator {
         Some(Request::RingChange(asked))
     }
 
+    /// The next request to give up a node that is dead for good.
+    pub fn give_up(&mut self, node: String) -> Request {
+        // Changes that were staged before may prevent a plan, or its commit.
+        let verb = if self.rng.chance(200_000) {
+            "unstage"
+        } else {
+            "remove"
+        };
+        Request::RingChange(RingRequest {
+            verb: verb.to_owned(),
+            node,
+            ..request()
+        })
+    }
+
     /// The next request after this answer, if any.
     pub fn heard(&mut self, response: &Response) -> Option<Request> {
         let Response::RingChange(answer) = response else {
@@ -114,7 +129,8 @@ impl Operator {
             };
             return Some(Request::RingChange(commit));
         }
-        let wants = answer.state == "stable" && !answer.staged.is_empty();
+        let gives_up = answer.staged.iter().any(|it| it.starts_with("remove"));
+        let wants = gives_up || (answer.state == "stable" && !answer.staged.is_empty());
         // Not always, so that several changes may come together in one plan.
         (wants && self.rng.chance(700_000)).then(|| {
             let verb = "plan".to_owned();

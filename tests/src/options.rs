@@ -4,6 +4,7 @@
 //! exist. So common faults do not hide rare combinations. No seed damages all copies of a key (see
 //! `nemesis`), so every failure of an oracle is a bug.
 
+mod changes;
 mod extras;
 mod generation;
 mod moments;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use quorate_core::{cluster::buckets::DEFAULT_BUCKET, limits::Limits};
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use self::{extras::Extras, generation::Generation, strong::StrongOptions};
+pub use self::{changes::Loss, extras::Extras, generation::Generation, strong::StrongOptions};
 use crate::rng::{Rng, nanos};
 
 /// The classes of fault a run may contain.
@@ -293,6 +294,8 @@ pub struct Options {
     pub sloppy: bool,
     /// Faults of whole directories.
     pub extras: Extras,
+    /// When a node dies for good; none if all come back.
+    pub loss: Option<Loss>,
     /// Clients of strong keys.
     pub strong: StrongOptions,
     /// Names of faults that are drawn and not carried out.
@@ -336,7 +339,10 @@ impl Options {
                 .with_neighbours(),
             Generation::Twelfth => Self::of(seed, Generation::Eleventh).with_listings(),
             Generation::Thirteenth => Self::of(seed, Generation::Twelfth).with_full_keys(),
-            Generation::Newest => Self::of(seed, Generation::Thirteenth).with_lost_joiners(),
+            Generation::Fourteenth => Self::of(seed, Generation::Thirteenth).with_lost_joiners(),
+            Generation::Newest => Self::of(seed, Generation::Fourteenth)
+                .with_patient_strong_clients()
+                .with_lost_nodes(),
         }
     }
 
@@ -590,6 +596,7 @@ impl Options {
             self.classes.misdirected = false;
             self.workload.w_min = 2;
             self.ring_interval = None;
+            self.loss = None;
         }
         self
     }
@@ -637,6 +644,7 @@ impl Options {
             lww: false,
             sloppy: false,
             extras: Extras::NONE,
+            loss: None,
             strong: StrongOptions::NONE,
             muted: Vec::new(),
         }

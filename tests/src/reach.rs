@@ -1,5 +1,7 @@
 //! Since when each node has been well, and each link open: what the promise of answers rests on.
 
+mod strong;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;

@@ -19,6 +19,7 @@ use crate::{
     oracle::{
         Broken, Ruling,
         linear::{Deed, Register, Told, Wanted},
+        strong_availability,
     },
     redis_clients::sayable,
     rng::Rng,
@@ -84,6 +85,8 @@ pub struct StrongClients {
     deaf_until: u64,
     /// Operations that were answered.
     pub answered: u64,
+    /// Answers that were owed, and given, during ring changes.
+    pub owed_in_changes: u64,
 }
 
 impl StrongClients {
@@ -107,6 +110,7 @@ impl StrongClients {
             deaf: 0,
             deaf_until: 0,
             answered: 0,
+            owed_in_changes: 0,
         }
     }
 
@@ -489,8 +493,7 @@ impl World {
                     self.strong_alone(key, deed.clone());
                 }
                 if self.broken.is_none() && self.strong.answered == before {
-                    let detail = format!("strong key {key} does not answer after all faults");
-                    return Err(Broken::new("availability (strong keys)", self.now, detail));
+                    return Err(strong_availability::silent(key, self.now));
                 }
             }
         }

@@ -36,6 +36,7 @@ use crate::{
     message_oracle::MessageOracle,
     nemesis::{Fault, Nemesis},
     net::Network,
+    node_loss::NodeLoss,
     operator::Operator,
     options::Options,
     oracle::{Broken, bounds, causality::Causality, ring::Rings, session::Session, stamps::Stamps},
@@ -208,6 +209,8 @@ pub struct World {
     pub listed: Option<KeysReply>,
     /// Drains nodes.
     pub(crate) drains: Drains,
+    /// The node that dies for good.
+    pub(crate) node_loss: NodeLoss,
     /// Creates, changes and drops buckets.
     pub(crate) bucket_changes: BucketChanges,
     /// Clients of strong keys.
@@ -293,6 +296,7 @@ impl World {
             verified: None,
             listed: None,
             drains: Drains::new(&options),
+            node_loss: NodeLoss::new(&options),
             bucket_changes: BucketChanges::new(&options),
             strong: StrongClients::new(&options, layout.strong),
             fronts: Fronts::new(options.seed),
@@ -425,7 +429,7 @@ impl World {
             kept.entry(serial).or_insert_with(|| heard.clone());
         }
         if let Heard::Answer(response, _) = &heard
-            && self.faulty
+            && (self.faulty || self.awaited_dead().is_some())
             && self.options.ring_interval.is_some()
             && let Some(request) = self.operator.heard(response)
         {
@@ -450,7 +454,9 @@ impl World {
 
     fn operate(&mut self) {
         let config = Arc::clone(self.rings.newest());
-        if let Some(request) = self.operator.ask(&config) {
+        if !self.give_up()
+            && let Some(request) = self.operator.ask(&config)
+        {
             self.ask_ring(request);
         }
         if self.faulty {
@@ -482,7 +488,11 @@ impl World {
     }
 
     /// A client sends a request.
-    pub fn send_request(&mut self, attempt: Attempt) {
+    pub fn send_request(&mut self, mut attempt: Attempt) {
+        // After the faults, clients know which node is lost for good.
+        if !self.faulty && self.node_loss.dead == Some(attempt.target) {
+            attempt.target = (attempt.target + 1) % self.processes.len();
+        }
         if let Call::Write(index) = attempt.call {
             let op = &mut self.history.ops[index.at()];
             if op.attempts == 1 {
@@ -682,6 +692,7 @@ impl World {
         match waiting {
             Some(waiting) => {
                 self.check_counted(node, machine.view().config(), &waiting.attempt, &response);
+                self.check_strong_refusal(node, &waiting, &response);
                 // One that was away when the ring changed does not know who owns what.
                 let newest = self.rings.newest().epoch;
                 if machine.view().is_authoritative() && machine.view().config().epoch == newest {

@@ -30,12 +30,14 @@ pub enum Generation {
     Twelfth,
     /// Keys that reach their limit of bytes.
     Thirteenth,
+    /// Joining nodes that lose their directory.
+    Fourteenth,
     /// All classes.
     Newest,
 }
 
 impl Generation {
-    const NAMED: [(&'static str, Self); 13] = [
+    const NAMED: [(&'static str, Self); 14] = [
         ("first", Self::First),
         ("second", Self::Second),
         ("third", Self::Third),
@@ -49,6 +51,7 @@ impl Generation {
         ("eleventh", Self::Eleventh),
         ("twelfth", Self::Twelfth),
         ("thirteenth", Self::Thirteenth),
+        ("fourteenth", Self::Fourteenth),
     ];
 
     /// The generation of that name; none if there is none. The newest one has no name yet.

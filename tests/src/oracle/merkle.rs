@@ -11,8 +11,9 @@ pub(crate) const PROMISE: &str = "merkle truth (P5, W15)";
 
 /// The first difference between the trees of two replicas; none if all agree.
 #[must_use]
-pub fn disagreement(processes: &[Process]) -> Option<String> {
-    for process in processes {
+pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Option<String> {
+    let processes: Vec<&Process> = processes.into_iter().collect();
+    for process in &processes {
         let Some(node) = process
             .machine
             .as_ref()

@@ -37,6 +37,7 @@ pub mod ring;
 pub mod session;
 pub mod sizes;
 pub mod stamps;
+pub mod strong_availability;
 pub mod votes;
 
 use std::fmt;

@@ -18,6 +18,8 @@ const PROMISE: &str = "single ring history (W8)";
 pub struct Rings {
     hashes: BTreeMap<u64, u128>,
     newest: Arc<ClusterConfig>,
+    /// The earlier configurations, each with the time at which it was replaced.
+    earlier: Vec<(Arc<ClusterConfig>, u64)>,
     changes: u64,
     moving_since: u64,
     lost: BTreeMap<NodeId, Lost>,
@@ -43,6 +45,7 @@ impl Rings {
         Self {
             hashes: BTreeMap::from([(founding.epoch.get(), founding.hash())]),
             newest: Arc::new(founding),
+            earlier: Vec::new(),
             changes: 0,
             moving_since: 0,
             lost: BTreeMap::new(),
@@ -53,6 +56,13 @@ impl Rings {
     #[must_use]
     pub const fn newest(&self) -> &Arc<ClusterConfig> {
         &self.newest
+    }
+
+    /// Every configuration that has been the newest one since then.
+    pub fn since(&self, at: u64) -> impl Iterator<Item = &Arc<ClusterConfig>> {
+        let earlier = self.earlier.iter().rev();
+        let earlier = earlier.take_while(move |(_, replaced)| *replaced >= at);
+        earlier.map(|(config, _)| config).chain([&self.newest])
     }
 
     /// Whether no ring change is in progress.
@@ -127,7 +137,8 @@ impl Rings {
                 lost.now = now;
             }
         }
-        self.newest = Arc::clone(config);
+        let before = std::mem::replace(&mut self.newest, Arc::clone(config));
+        self.earlier.push((before, at));
         Ok(true)
     }
 }

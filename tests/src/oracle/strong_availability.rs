@@ -1,0 +1,56 @@
+//! Availability of strong keys: a request is answered whenever a majority of the key's owners is
+//! healthy and reachable from the node that was asked.
+//!
+//! A ring change is no excuse. While it lasts, a majority of the old owners and one of the new owners
+//! must be healthy, but it does not matter how many of them join or leave, or how many steps the
+//! change takes during the request. `reach` determines who is healthy.
+
+use quorate_client::wire::ErrorBody;
+use quorate_ring::{ClusterConfig, NodeId, Phase, Token};
+
+use super::Broken;
+
+pub(crate) const PROMISE: &str = "availability (strong keys)";
+
+/// Whether the `healthy` nodes include a majority of `n` owners in each ring of a configuration. A
+/// member that is being rebuilt does not vote.
+#[must_use]
+pub fn has_majorities(config: &ClusterConfig, token: Token, n: u8, healthy: &[NodeId]) -> bool {
+    let votes = |node: &&NodeId| healthy.contains(node) && !config.suspends(**node);
+    let old = config
+        .old
+        .as_ref()
+        .filter(|_| config.phase != Phase::Stable);
+    old.into_iter().chain([&config.ring]).all(|ring| {
+        let owners = ring.preference(token).owners(n.into());
+        owners.iter().filter(votes).count() > usize::from(n) / 2
+    })
+}
+
+/// A request was refused although its majorities were healthy.
+#[must_use]
+pub fn refused(
+    node: &str,
+    key: &[u8],
+    config: &ClusterConfig,
+    error: &ErrorBody,
+    at: u64,
+) -> Broken {
+    let detail = format!(
+        "{node} refused a request for {} in epoch {} ({}: {}): {}: {}",
+        key.escape_ascii(),
+        config.epoch,
+        config.phase.as_str(),
+        config.note,
+        error.code.as_str(),
+        error.message
+    );
+    Broken::new(PROMISE, at, detail)
+}
+
+/// A key does not answer after all faults have ended.
+#[must_use]
+pub fn silent(key: usize, at: u64) -> Broken {
+    let detail = format!("strong key {key} does not answer after all faults");
+    Broken::new(PROMISE, at, detail)
+}
