@@ -313,6 +313,16 @@ fn the_first_seeds_pass_with_and_without_encoding() {
     assert!(summary.acknowledged > 1_000, "{summary}");
 }
 
+#[test]
+fn rings_with_fewer_members_than_replicas_keep_all_promises() {
+    let mut summary = Summary::default();
+    let small = (0..).filter(|seed| Options::from_seed(*seed).nodes < 3);
+    for seed in small.take(6) {
+        summary.run(Plan::new(seed), false);
+    }
+    check(&summary);
+}
+
 /// W12: at another hour, nodes mint the same dots and give the same answers. Clocks that differ
 /// between nodes are a class of fault, and may change the timing of answers.
 #[test]

@@ -336,7 +336,8 @@ fn warnings(config: &ClusterConfig, ring: &Ring, dead: &[NodeId], n: usize) -> V
     let count = ring.members().len();
     if count < n {
         warnings.push(format!(
-            "the ring has fewer nodes ({count}) than a bucket has replicas ({n})"
+            "the ring has fewer nodes ({count}) than a bucket has replicas ({n}): buckets are \
+             under-replicated, and quorums count the nodes that there are"
         ));
     }
     let zones = zones(ring);

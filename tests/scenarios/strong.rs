@@ -1,5 +1,7 @@
 //! Strong keys while members join, leave, and are lost.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_client::wire::{
     ErrorCode, GetRequest, Request, Response, RingRequest, Update, WriteRequest,
@@ -23,6 +25,8 @@ struct Logs {
     n: u8,
     lengths: [usize; KEYS as usize],
     ops: u128,
+    /// The node that is asked.
+    by: usize,
 }
 
 impl Logs {
@@ -39,6 +43,7 @@ impl Logs {
             n,
             lengths: [0; KEYS as usize],
             ops: KEYS.into(),
+            by: 0,
         }
     }
 
@@ -50,7 +55,7 @@ impl Logs {
         let mut rings = [config.reading()].into_iter().chain(config.other());
         rings.all(|ring| {
             let owners = ring.preference(token).owners(self.n.into());
-            usize::from(self.n) / 2 < owners.iter().filter(is_up).count()
+            owners.len() / 2 < owners.iter().filter(is_up).count()
         })
     }
 
@@ -78,7 +83,7 @@ impl Logs {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        let answer = self.story.ask(0, get, TIMEOUT_MS);
+        let answer = self.story.ask(self.by, get, TIMEOUT_MS);
         let Some(Response::Got(got)) = answer else {
             panic!("{}: {answer:?}", self.story.config().note);
         };
@@ -96,7 +101,7 @@ impl Logs {
             timeout_ms: TIMEOUT_MS,
             ..WriteRequest::default()
         });
-        let answer = self.story.ask(0, put, TIMEOUT_MS);
+        let answer = self.story.ask(self.by, put, TIMEOUT_MS);
         let is_written = matches!(answer, Some(Response::Written(_)));
         assert!(is_written, "{}: {answer:?}", self.story.config().note);
     }
@@ -187,6 +192,95 @@ fn members_that_join_or_leave_vote_in_both_steps() {
             logs.end();
         }
     }
+}
+
+/// While a ring is smaller than n, a majority counts its members. Each ring of a change is counted by
+/// its own size.
+#[test]
+fn a_ring_with_fewer_members_than_replicas_serves_and_grows() {
+    for (members, n) in [(1, 3), (2, 3), (1, 5), (2, 5)] {
+        let joins: Vec<_> = (members..3).map(|node| ("join", node)).collect();
+        let mut logs = Logs::change(13, members, n, &joins);
+        logs.hold(2);
+        logs.use_all(Phase::Moving);
+        logs.story.world.start(2);
+        logs.story.wait_until_settled();
+        logs.hold(1);
+        logs.use_all(Phase::Stable);
+        logs.story.world.start(1);
+        logs.end();
+    }
+}
+
+/// The members that stay have missed a write, and are a quorum of the smaller ring. They must have
+/// it before reads ask that ring, not only when the others hand their records over.
+#[test]
+fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
+    for (members, n, stay) in [(3, 3, 1), (5, 5, 3)] {
+        let mut options = Options::calm(14);
+        options.nodes = members;
+        // Nothing else brings the write.
+        options.trees.interval = Duration::from_hours(1);
+        let mut story = Story::with(options);
+        story.fill_bucket(0, BUCKET, n, 0);
+        let missing = 0..stay / 2 + 1;
+        for node in missing.clone() {
+            story.world.crash(node, None);
+        }
+        let keys = (0..KEYS).map(|key| Bytes::from(key.to_string()));
+        let mut logs = Logs {
+            story,
+            n,
+            lengths: [1; KEYS as usize],
+            ops: 0,
+            by: members - 1,
+        };
+        logs.story.wait(10_000);
+        for key in keys {
+            logs.append(&key);
+        }
+        let leaves: Vec<_> = (stay..members).map(|node| ("leave", node)).collect();
+        let digest = logs.story.stage(logs.by, &leaves);
+        logs.story
+            .ring(logs.by, commit(&digest))
+            .expect("it is agreed on");
+        for node in missing.clone() {
+            logs.story.world.start(node);
+        }
+        logs.wait_for_the_switch();
+        for node in missing {
+            let held = logs.story.world.processes[node].disk.objects();
+            assert_eq!(held.map(|held| held.len()), Some(KEYS.into()));
+        }
+        logs.by = 0;
+        logs.end();
+    }
+}
+
+/// One of two members is given up. Both had accepted every write, so the other goes on alone.
+#[test]
+fn the_last_member_of_two_serves_when_the_other_is_given_up() {
+    let mut logs = Logs::change(15, 1, 3, &[("join", 1)]);
+    logs.story.wait_until_settled();
+    logs.use_all(Phase::Stable);
+    logs.hold(1);
+    let get = Request::Get(GetRequest {
+        bucket: BUCKET.to_owned(),
+        key: Bytes::from_static(b"0"),
+        timeout_ms: TIMEOUT_MS,
+        ..GetRequest::default()
+    });
+    let answer = logs.story.ask(0, get, TIMEOUT_MS);
+    assert!(
+        matches!(answer, Some(Response::Error(_))),
+        "a member that is down counts"
+    );
+    let digest = logs.story.stage(0, &[("remove", 1)]);
+    logs.story
+        .ring(0, forced(&digest))
+        .expect("it needs no majority");
+    logs.story.wait_until_settled();
+    logs.use_all(Phase::Stable);
 }
 
 /// A joining member loses its directory after it has voted. Its new one votes under a new epoch,

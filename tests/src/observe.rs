@@ -358,7 +358,11 @@ impl World {
         let shown = seen.map_or(&listing.ops[..], |seen| &seen.ops);
         // Only replicas promise to hold what was acknowledged; fallbacks do not.
         let mut read = Read {
-            r: read.r.min(primaries),
+            r: if self.is_whole_ring(primaries) {
+                read.r
+            } else {
+                read.r.min(primaries)
+            },
             ..read.clone()
         };
         // With a wrong clock, a node may treat any value with a ttl as expired, or set its expiry to any
@@ -386,6 +390,12 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Whether so many replicas are all members of a stable ring. They promise as much as any quorum
+    /// of a larger ring, also after the ring has grown.
+    fn is_whole_ring(&self, replicas: u8) -> bool {
+        self.rings.is_stable() && self.rings.newest().ring.members().len() <= replicas.into()
     }
 
     /// Whether a replica's disk was damaged, and does not hold this operation again yet. The
@@ -422,7 +432,8 @@ impl World {
     fn check_ack(&mut self, node: usize, index: OpIndex, reply: &WriteReply) -> Ruling {
         self.kept.counted += u64::from(0 < reply.hinted);
         let op = &mut self.history.ops[index.at()];
-        let (key, w) = (op.key, op.w);
+        let members = self.rings.fewest_since(op.started);
+        let (key, wanted, w) = (op.key, op.w, op.w.min(members));
         if !matches!(op.outcome, Outcome::Acknowledged { .. }) {
             let owner = self.layout.owners[place(key)].contains(&node);
             op.prompt = op.attempts == 1 && owner && !op.sloppy;
@@ -472,6 +483,7 @@ impl World {
         let reason = "the only replica that holds a write may lose it";
         let is_excused = excuse_if(alone && may_lose, durability::PROMISE, reason);
         let w = if is_excused { 0 } else { w };
+        let w = if self.is_whole_ring(w) { wanted } else { w };
         let ack = durability::Ack {
             op: index,
             at: self.now,
@@ -480,6 +492,7 @@ impl World {
             missing,
             hinted: reply.hinted,
             primaries: reply.primaries,
+            members,
         };
         durability::acknowledged(&self.history, &ack)?;
         self.session

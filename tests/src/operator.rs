@@ -11,7 +11,7 @@ use quorate_ring::{ClusterConfig, Partition, Phase};
 
 use crate::{options::Options, rng::Rng};
 
-/// The fewest members in the ring: as many as there are replicas.
+/// The fewest members in the ring, unless it was founded with fewer: as many as there are replicas.
 const MEMBERS_MIN: usize = 3;
 
 /// Draws the operator's requests.
@@ -21,6 +21,8 @@ pub struct Operator {
     names: Vec<String>,
     /// Owners replaced so far, if each is to be replaced in turn.
     turns: Option<usize>,
+    /// Whether the ring may shrink to one member.
+    is_small: bool,
     rng: Rng,
 }
 
@@ -32,6 +34,7 @@ impl Operator {
             interval: options.ring_interval.unwrap_or(0),
             names,
             turns: options.replaces_in_turn.then_some(0),
+            is_small: options.nodes < MEMBERS_MIN,
             rng: Rng::new(options.seed, 0x3077),
         }
     }
@@ -77,7 +80,7 @@ impl Operator {
                 "join".clone_into(&mut asked.verb);
                 asked.node.clone_from(self.rng.pick(&outside));
             }
-            3 | 4 if MEMBERS_MIN < inside.len() => {
+            3 | 4 if inside.len() > if self.is_small { 1 } else { MEMBERS_MIN } => {
                 "leave".clone_into(&mut asked.verb);
                 asked.node.clone_from(self.rng.pick(&inside));
             }
@@ -122,6 +125,12 @@ impl Operator {
             return None;
         };
         if let Some(plan) = &answer.plan {
+            // Several staged leaves may add up. A single member would not survive a lost directory.
+            let members = plan.nodes.iter().filter(|node| node.after > 0).count();
+            if members == 1 && !self.is_small {
+                let verb = "unstage".to_owned();
+                return Some(Request::RingChange(RingRequest { verb, ..request() }));
+            }
             let commit = RingRequest {
                 verb: "commit".to_owned(),
                 digest: plan.digest.clone(),

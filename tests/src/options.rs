@@ -342,7 +342,8 @@ impl Options {
             Generation::Fourteenth => Self::of(seed, Generation::Thirteenth).with_lost_joiners(),
             Generation::Newest => Self::of(seed, Generation::Fourteenth)
                 .with_patient_strong_clients()
-                .with_lost_nodes(),
+                .with_lost_nodes()
+                .with_small_rings(),
         }
     }
 

@@ -250,12 +250,9 @@ impl World {
         // A node outside the ring is not known to all members in the moment when it starts.
         let id = self.processes[node].id;
         let is_member = self.rings.newest().ring.member(id).is_some();
-        // A ring may have shrunk to fewer members than a key has replicas.
-        let all = usize::from(read.r) <= owners.len();
         let may_refuse = !self.options.has_usual_limits();
         if is_auditor
             && is_member
-            && all
             && !may_refuse
             && !owners.iter().any(harmed)
             && owners.iter().all(hears)
@@ -315,9 +312,9 @@ impl World {
             all.iter().filter(sound).count()
         };
         if let Call::Read(read) = &attempt.call {
-            let r = usize::from(read.r);
+            let r = usize::from(read.r).min(owners.len());
             // A read of a majority brings replicas up to date before it answers.
-            let majority = usize::from(self.options.replicas) < 2 * r;
+            let majority = owners.len() < 2 * r;
             let degree = if majority {
                 Degree::Stores
             } else {
@@ -338,7 +335,7 @@ impl World {
             // Whether it holds is asked of a quorum, which takes time.
             return None;
         }
-        let w = usize::from(op.w.max(op.pw));
+        let [w, pw] = [op.w.max(op.pw), op.pw].map(|count| owners.len().min(count.into()));
         let (stored, roomy) = (replicas(Degree::Stores), replicas(Degree::HasRoom));
         let others = all.iter().filter(|node| {
             !owners.contains(node)
@@ -364,7 +361,7 @@ impl World {
         };
         let needed = Count {
             nodes: w,
-            replicas: if op.sloppy { usize::from(op.pw) } else { w },
+            replicas: if op.sloppy { pw } else { w },
         };
         Some((key, healthy, needed))
     }

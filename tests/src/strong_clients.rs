@@ -472,12 +472,7 @@ impl World {
 
     /// After all faults, every strong key in use can be read and written.
     pub(crate) fn read_strong(&mut self) -> Ruling {
-        // After several staged changes, the ring may be too small for a majority of three replicas.
-        let nodes = self.processes.iter();
-        let configs = nodes.filter_map(|process| Some(process.machine.as_ref()?.view().config()));
-        let newest = configs.max_by_key(|config| config.epoch);
-        let is_served = newest.is_some_and(|config| 1 < config.ring.members().len());
-        if self.strong.open.is_empty() || !is_served {
+        if self.strong.open.is_empty() {
             return Ok(());
         }
         let keys = self.strong.keys.iter().take(LAST_KEYS);

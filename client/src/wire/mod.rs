@@ -27,7 +27,8 @@ pub use request::{
 };
 pub use response::{
     AgreementReport, BucketInfo, ExplainReply, GetReply, HintReport, KeyItem, KeysReply,
-    NodeStatus, ReplicaReport, Response, RingReply, RoundReport, StatusReply, WriteReply,
+    NodeStatus, ReplicaReport, Response, RingReply, RoundReport, StatusReply, UnderReplicated,
+    WriteReply,
 };
 pub use ring::{PlanMove, PlanNode, PlanReply, RingAnswer, RingRequest, TransferRow};
 pub use session::{SeenKey, SessionToken};

@@ -324,4 +324,30 @@ pub struct StatusReply {
     pub ring_state: String,
     /// Ordered by name.
     pub nodes: Vec<NodeStatus>,
+    /// Set while the ring has fewer nodes than a bucket has replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub under_replicated: Option<UnderReplicated>,
+}
+
+/// Buckets that have more replicas than the ring has nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnderReplicated {
+    /// Nodes in the ring. Each holds a replica of every key of these buckets.
+    pub nodes: u8,
+    /// The names of the buckets, in order.
+    pub buckets: Vec<String>,
+}
+
+impl std::fmt::Display for UnderReplicated {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "under-replicated buckets: {}. ", self.buckets.join(", "))?;
+        match self.nodes {
+            1 => f.write_str("The ring has one node, so one lost disk loses their data")?,
+            nodes => write!(
+                f,
+                "The ring has {nodes} nodes, so their keys have {nodes} replicas"
+            )?,
+        }
+        f.write_str(". Add nodes: quorate ring stage join NODE")
+    }
 }

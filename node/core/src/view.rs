@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::wire::{BucketInfo, NodeStatus, RingReply};
+use quorate_client::wire::{BucketInfo, NodeStatus, RingReply, UnderReplicated};
 use quorate_gossip::State;
 use quorate_ring::{ClusterConfig, Member, NodeId, Partition, Phase};
 
@@ -145,6 +145,15 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn replicas_most(self) -> usize {
         self.shared.cluster.replicas_in_use()
+    }
+
+    /// The buckets that have more replicas than the ring has nodes, if any.
+    #[must_use]
+    pub fn under_replicated(self) -> Option<UnderReplicated> {
+        let cluster = &self.shared.cluster;
+        cluster
+            .catalogue
+            .under_replicated(cluster.ring.members().len())
     }
 
     /// A node's name, or its id in hex if the node is unknown.

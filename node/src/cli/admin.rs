@@ -8,15 +8,14 @@ use std::{
 
 use quorate_client::{
     Client,
-    wire::{BucketInfo, BucketOptions, NodeStatus, StatusReply},
+    wire::{BucketInfo, BucketOptions, NodeStatus, StatusReply, UnderReplicated},
 };
-use quorate_core::cluster::buckets::REPLICAS;
 use quorate_ring::{Partition, Token};
 use serde_json::json;
 
 use super::{
     examples::examples,
-    output::Out,
+    output::{Out, note},
     watch::{self, Look},
 };
 use crate::{
@@ -78,7 +77,8 @@ pub(crate) enum Bucket {
 /// A bucket's settings.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Settings {
-    /// Replicas of each key. It never changes. While the ring has fewer nodes, each has a replica.
+    /// Replicas of each key: 3 unless given. It never changes. While the ring has fewer nodes, each
+    /// has a replica, and quorums count those.
     #[arg(long)]
     n: Option<u8>,
     /// Replicas a read waits for.
@@ -170,17 +170,14 @@ impl Bucket {
         let info = match self {
             Self::Create { name, settings } => {
                 let info = client.create_bucket(name, settings.into()).await?;
-                return out.answer(&info, || {
-                    let mut lines = vec![bucket_line(&info)];
-                    if settings.n.is_none() && info.n < REPLICAS {
-                        lines.push(format!(
-                            "n={} because the ring has one node; it stays when others join. If they \
-                             will, use --n {REPLICAS}: then writes need a second node",
-                            info.n
-                        ));
-                    }
-                    lines
-                });
+                // The bucket exists now, so a failure to get the ring must not fail the command.
+                let nodes = client.ring().await.map(|about| about.ring.members().len());
+                let nodes = nodes.ok().and_then(|nodes| u8::try_from(nodes).ok());
+                if let Some(nodes) = nodes.filter(|nodes| *nodes < info.n) {
+                    let buckets = vec![info.name.clone()];
+                    note(&UnderReplicated { nodes, buckets }.to_string());
+                }
+                info
             }
             Self::Set { name, settings } => client.set_bucket(name, settings.into()).await?,
             Self::Show { name } => BucketInfo {
@@ -301,6 +298,7 @@ fn status_lines(status: &StatusReply) -> Vec<String> {
                  each, and quorate ring plan";
     let remarks = remarks.chain(most.then(|| alone.to_owned()));
     let remarks = remarks.chain(unreachable(nodes)).chain(stuck(nodes));
+    let remarks = remarks.chain(status.under_replicated.iter().map(ToString::to_string));
     lines.extend(remarks.map(|text| format!("! {text}")));
     lines
 }

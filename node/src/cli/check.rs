@@ -10,6 +10,7 @@ use quorate_client::{
     Client,
     wire::{BucketInfo, ErrorCode, NodeStatus, StatusReply},
 };
+use quorate_core::cluster::quorum;
 use quorate_ring::{NodeId, Partition, Ring};
 use serde_json::{Value, json};
 
@@ -78,8 +79,10 @@ struct Left {
 
 impl Left {
     fn of(bucket: BucketInfo, after: &After<'_>) -> Self {
-        let reads = usize::from(bucket.r.max(bucket.pr));
-        let writes = usize::from(bucket.w.max(bucket.pw));
+        let replicas = after.ring.members().len().min(bucket.n.into());
+        let reads = quorum::of_reads(&bucket, replicas);
+        let writes = quorum::of_writes(&bucket, replicas);
+        let [w, pw] = [bucket.w, bucket.pw].map(|wanted| quorum::needed(wanted, replicas));
         // Any other member can serve as a fallback, but does not count as a primary (`pw`).
         let (members, _) = after.members();
         let (mut least, mut short, mut lost) = (usize::MAX, (0, 0), 0);
@@ -90,8 +93,8 @@ impl Left {
             least = least.min(left);
             short.0 += u32::from(readable < reads);
             short.1 += u32::from(left < writes);
-            let enough = left != 0 && usize::from(bucket.pw) <= left;
-            lost += u32::from(!(enough && usize::from(bucket.w) <= members));
+            let enough = left != 0 && usize::from(pw) <= left;
+            lost += u32::from(!(enough && usize::from(w) <= members));
         }
         if !bucket.sloppy {
             lost = short.1;

@@ -10,7 +10,7 @@ use quorate_client::{
     Client,
     wire::{
         Difference, ErrorCode, MaintenanceReply, MaintenanceRequest, RingRequest, ScrubStatus,
-        Verified,
+        UnderReplicated, Verified,
     },
 };
 use serde_json::{Value, json};
@@ -102,6 +102,7 @@ struct Sum {
     differences: u64,
     silent: BTreeSet<String>,
     unlisted: BTreeSet<String>,
+    under_replicated: Option<UnderReplicated>,
 }
 
 impl Sum {
@@ -126,10 +127,13 @@ impl Sum {
             match self.differences {
                 0 if !self.unlisted.is_empty() => "other records cannot be read".to_owned(),
                 0 if !self.silent.is_empty() => "not all nodes were checked".to_owned(),
+                0 if self.under_replicated.is_some() =>
+                    "nothing differs, but replicas are missing".to_owned(),
                 0 => "no problems".to_owned(),
                 count => format!("{count} problems"),
             }
         )];
+        lines.extend(self.under_replicated.iter().map(ToString::to_string));
         if 0 < self.changing {
             let count = self.changing;
             lines.push(format!(
@@ -210,11 +214,13 @@ impl Verify {
             after = next;
         }
         let seconds = begun.elapsed().as_secs();
+        sum.under_replicated = client.status().await?.under_replicated;
+        let short = sum.under_replicated.iter().flat_map(|short| &short.buckets);
         let json = json!({
             "ok": sum.is_good(), "records": sum.records, "bytes": sum.bytes,
             "differences": listed, "differences_total": sum.differences,
             "changing": sum.changing, "silent": sum.silent, "unlisted": sum.unlisted,
-            "seconds": seconds,
+            "under_replicated": short.collect::<Vec<_>>(), "seconds": seconds,
         });
         out.answer(json, || sum.lines(seconds))?;
         Ok(u8::from(!sum.is_good()))

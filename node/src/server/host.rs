@@ -30,7 +30,7 @@ use quorate_core::{
     storage::{Command, Completion},
 };
 use quorate_gossip::{Instant, State};
-use quorate_ring::{ClusterConfig, Member, NodeId};
+use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
 use rustc_hash::FxHashMap;
 use tokio::{
     sync::{Notify, mpsc, oneshot},
@@ -429,6 +429,18 @@ impl Host {
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
                     let name = |node| inner.node.view().name_of(node);
                     report(&event, &name, &self.metrics);
+                    // Buckets are created in epochs of the ring too.
+                    if matches!(
+                        event,
+                        Event::Ready
+                            | Event::RingChanged {
+                                phase: Phase::Stable,
+                                ..
+                            }
+                    ) && let Some(short) = inner.node.view().under_replicated()
+                    {
+                        tracing::warn!("{short}");
+                    }
                     let names = Names {
                         node: &name,
                         bucket: &|bucket| inner.node.view().bucket_name(bucket),

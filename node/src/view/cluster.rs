@@ -22,6 +22,7 @@ struct ClusterView<'a> {
     ring_state: &'a str,
     hints: u64,
     corrupt: u64,
+    under_replicated: &'a [String],
 }
 
 impl<'a> StatusView<'a> {
@@ -34,6 +35,10 @@ impl<'a> StatusView<'a> {
                 ring_state: &status.ring_state,
                 hints: status.nodes.iter().map(|node| node.hints_held).sum(),
                 corrupt: status.nodes.iter().map(|node| node.corrupt).sum(),
+                under_replicated: status
+                    .under_replicated
+                    .as_ref()
+                    .map_or(&[], |short| &short.buckets),
             },
             nodes: status.nodes.iter().map(NodeView::new).collect(),
         }

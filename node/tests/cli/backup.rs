@@ -449,7 +449,7 @@ fn an_interrupted_backup_is_continued() {
     small.refused(2, "invalid_argument", &since);
     let copy = ["restore", backup.to_str().unwrap(), "--as", "copy"];
     small.ok(&copy);
-    assert_eq!(small.ok(&["bucket", "show", "copy"]).json["n"], 1);
+    assert_eq!(small.ok(&["bucket", "show", "copy"]).json["n"], 3);
 
     // The files of a backup can be imported as well.
     small.ok(&["bucket", "create", "import"]);

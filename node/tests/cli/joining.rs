@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use serde_json::json;
 use tempfile::TempDir;
 
 use crate::dev::{Dev, alone, ended, free_ports};
@@ -190,18 +191,16 @@ fn a_cluster_is_founded_by_one_node_and_grows_by_those_that_join() {
     );
     nodes.wait(&[("m1", "up")]);
 
-    // One node cannot store two replicas, so the write must fail.
+    // Quorums count the one node, and the operator is told what that means.
     let alone = nodes.client(&["put", "default", "k", "v"]);
-    assert_eq!(
-        (alone.exit, alone.code()),
-        (5, "unavailable"),
-        "{}",
-        alone.json
-    );
-    assert_eq!(
-        nodes.client(&["put", "default", "k", "v", "--w", "1"]).exit,
-        0
-    );
+    assert_eq!(alone.json["durable_on"], json!(["m1"]), "{}", alone.json);
+    let early = nodes.client(&["bucket", "create", "early", "--mode", "strong"]);
+    assert_eq!(early.json["n"], 3);
+    assert_eq!(nodes.client(&["put", "early", "k", "v"]).exit, 0);
+    let both = json!(["default", "early"]);
+    let status = nodes.client(&["cluster", "status"]);
+    assert_eq!(status.json["cluster"]["under_replicated"], both);
+    assert_eq!(nodes.client(&["verify"]).json["under_replicated"], both);
 
     let first = format!("127.0.0.1:{}", nodes.base);
     nodes.start(2, &["--join", &first]);
@@ -218,6 +217,8 @@ fn a_cluster_is_founded_by_one_node_and_grows_by_those_that_join() {
     nodes.wait(&[("m1", "up"), ("m2", "up"), ("m3", "up")]);
     let status = nodes.client(&["cluster", "status"]);
     assert_eq!(status.json["cluster"]["name"], "orders");
+    assert_eq!(status.json["cluster"]["under_replicated"], json!([]));
+    assert_eq!(nodes.client(&["get", "early", "k"]).values(), ["v"]);
     let put = nodes.client(&["put", "default", "other", "v", "--w", "3"]);
     assert_eq!(put.json["durable_on"].as_array().unwrap().len(), 3);
     assert_eq!(

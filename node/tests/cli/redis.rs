@@ -85,3 +85,37 @@ fn redis_clients_get_the_configured_bucket_and_a_certificate_that_can_be_renewed
     assert!((0..1_200).any(is_renewed));
     ask(&dev, &old, "PING").unwrap_err();
 }
+
+#[test]
+fn a_database_is_created_only_by_an_admin_and_has_three_replicas_on_one_node() {
+    let dev = Dev::idle();
+    let ports = dev.ports();
+    let ports = ports.each_ref().map(String::as_str);
+    dev.ok(&[&["dev", "--detach", "--nodes", "1"], &ports[..]].concat());
+    let config = quorate_node::server::load_config(&dev.path("node1/node.toml")).unwrap();
+    let ask = |role: &str, command: &str| {
+        let ca = dev.path("ca");
+        let token = dev.ok(&["tls", "token", "--ca", ca.to_str().unwrap(), "--role", role]);
+        let token = token.json["token"].as_str().unwrap();
+        let mut stream = TcpStream::connect(config.redis.as_ref().unwrap()).unwrap();
+        write!(stream, "AUTH {token}\r\n{command}\r\n").unwrap();
+        BufReader::new(stream).lines().nth(1).unwrap().unwrap()
+    };
+    for (role, command) in [("read", "GET k"), ("read", "DBSIZE"), ("write", "SET k v")] {
+        let refusal = ask(role, command);
+        assert!(refusal.starts_with("-NOPERM"), "{refusal}");
+        assert!(refusal.contains("quorate bucket create redis"), "{refusal}");
+    }
+    dev.refused(2, "unknown_bucket", &["bucket", "show", "redis"]);
+    assert_eq!(ask("admin", "GET k"), "$-1");
+    assert_eq!(ask("write", "SET k v"), "+OK");
+    assert!(ask("write", "COPY k k DB 1").starts_with("-NOPERM"));
+    for bucket in ["default", "redis"] {
+        assert_eq!(dev.ok(&["bucket", "show", bucket]).json["n"], 3);
+    }
+    let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
+    assert!(
+        log.contains("under-replicated buckets: default, redis."),
+        "{log}"
+    );
+}

@@ -49,6 +49,19 @@ impl Options {
         self
     }
 
+    /// In some runs, the ring begins with fewer members than a key has replicas, and grows and shrinks.
+    /// No data is destroyed in them, because there may be no second copy.
+    pub(super) fn with_small_rings(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0930);
+        let is_sound = self.extras == Extras::NONE && !self.classes.harm_records();
+        let changes = self.ring_interval.is_some() && !self.replaces_in_turn;
+        if changes && is_sound && self.loss.is_none() && rng.chance(500_000) {
+            self.nodes = 1 + rng.index(2);
+            self.spare = 3 - self.nodes + rng.index(2);
+        }
+        self
+    }
+
     /// Disks are nearly full now and then. In many runs messages arrive in time and clients have
     /// some patience, so that they are owed an answer whenever enough nodes are well.
     pub(super) fn with_promptness(mut self) -> Self {

@@ -1,6 +1,7 @@
 //! P1: an acknowledged write is never lost. W2, W9: when a node acknowledges a write, at least W
 //! distinct nodes hold it on their synced disks, PW of them as replicas. The others are replicas
-//! too, or, with a sloppy quorum, fallbacks for one replica each.
+//! too, or, with a sloppy quorum, fallbacks for one replica each. In a ring with fewer members than
+//! W or PW, all members hold it.
 //!
 //! W2 and W9 are checked on the disks at every acknowledgement. P1 is checked at the end: every
 //! acknowledged write must be live, or seen by the author of a later write, and so on to a live
@@ -30,6 +31,8 @@ pub struct Ack<'a> {
     pub hinted: u8,
     /// Number of replicas that hold the write.
     pub primaries: u8,
+    /// Members of the smallest ring since the write began.
+    pub members: u8,
 }
 
 /// Checks an acknowledgement against the disks.
@@ -46,10 +49,10 @@ pub fn acknowledged(history: &History, ack: &Ack<'_>) -> Ruling {
     if distinct.len() != ack.durable_on.len() {
         return broken("a node is named twice");
     }
-    if distinct.len() < usize::from(op.w) {
+    if distinct.len() < usize::from(op.w.min(ack.members)) {
         return broken(&format!("fewer than w = {}", op.w));
     }
-    if ack.primaries < op.pw {
+    if ack.primaries < op.pw.min(ack.members) {
         return broken(&format!(
             "{} replicas, fewer than pw = {}",
             ack.primaries, op.pw

@@ -71,6 +71,15 @@ impl Rings {
         self.newest.phase == Phase::Stable
     }
 
+    /// The members of the smallest ring that quorums were counted in, from that time until now.
+    #[must_use]
+    pub fn fewest_since(&self, at: u64) -> u8 {
+        let least = self.since(at).map(|config| fewest(config)).min();
+        least
+            .and_then(|least| u8::try_from(least).ok())
+            .unwrap_or(u8::MAX)
+    }
+
     /// Completed and aborted changes.
     #[must_use]
     pub const fn changes(&self) -> u64 {
@@ -141,6 +150,13 @@ impl Rings {
         self.earlier.push((before, at));
         Ok(true)
     }
+}
+
+/// The members of the smaller one of the rings in force.
+fn fewest(config: &ClusterConfig) -> usize {
+    let old = config.old.iter().filter(|_| config.phase != Phase::Stable);
+    let sizes = old.map(|ring| ring.members().len());
+    sizes.fold(config.ring.members().len(), usize::min)
 }
 
 fn covered(config: &ClusterConfig, at: u64) -> Ruling {

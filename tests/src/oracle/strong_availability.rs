@@ -12,7 +12,7 @@ use super::Broken;
 
 pub(crate) const PROMISE: &str = "availability (strong keys)";
 
-/// Whether the `healthy` nodes include a majority of `n` owners in each ring of a configuration. A
+/// Whether the `healthy` nodes include a majority of the owners in each ring of a configuration. A
 /// member that is being rebuilt does not vote.
 #[must_use]
 pub fn has_majorities(config: &ClusterConfig, token: Token, n: u8, healthy: &[NodeId]) -> bool {
@@ -23,7 +23,7 @@ pub fn has_majorities(config: &ClusterConfig, token: Token, n: u8, healthy: &[No
         .filter(|_| config.phase != Phase::Stable);
     old.into_iter().chain([&config.ring]).all(|ring| {
         let owners = ring.preference(token).owners(n.into());
-        owners.iter().filter(votes).count() > usize::from(n) / 2
+        owners.iter().filter(votes).count() > owners.len() / 2
     })
 }
 

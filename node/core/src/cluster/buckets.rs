@@ -20,7 +20,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::wire::{BucketInfo, BucketOptions, ErrorBody, ErrorCode, decode_body};
+use quorate_client::wire::{
+    BucketInfo, BucketOptions, ErrorBody, ErrorCode, UnderReplicated, decode_body,
+};
 use quorate_ring::NodeId;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -37,7 +39,7 @@ pub const SIBLINGS_MAX: u32 = 1_000;
 /// Name of the bucket that always exists.
 pub const DEFAULT_BUCKET: &str = "default";
 
-/// How many replicas a bucket has if the ring is large enough and nobody says otherwise.
+/// How many replicas a bucket has unless its creator gives another number.
 pub const REPLICAS: u8 = 3;
 
 /// Maximum of a bucket's `version_floor`, so that versions cannot overflow.
@@ -308,6 +310,15 @@ impl Catalogue {
     pub fn replica_counts(&self) -> Vec<u8> {
         let counts: BTreeSet<u8> = self.entries.values().map(|entry| entry.info.n).collect();
         counts.into_iter().collect()
+    }
+
+    /// The buckets with more replicas than a ring of this many nodes can hold. None if there is none.
+    #[must_use]
+    pub fn under_replicated(&self, nodes: usize) -> Option<UnderReplicated> {
+        let nodes = u8::try_from(nodes).ok()?;
+        let short = self.entries.values().filter(|entry| entry.info.n > nodes);
+        let buckets: Vec<String> = short.map(|entry| entry.info.name.clone()).collect();
+        (!buckets.is_empty()).then_some(UnderReplicated { nodes, buckets })
     }
 
     /// All buckets, in order of name.

@@ -39,6 +39,7 @@ pub(crate) mod hybrid_clock;
 pub(crate) mod members;
 pub(crate) mod peers;
 pub mod pending;
+pub mod quorum;
 
 /// A few nodes, such as the replicas of a key.
 pub(crate) type Nodes = smallvec::SmallVec<[NodeId; 4]>;
@@ -392,18 +393,12 @@ impl Cluster {
             _ => "; nothing was applied",
         };
         let all = replicas.len();
-        let message = if down.is_empty() {
-            format!(
-                "the ring is too small: a key has {all} of the {needed} replicas that {what}={needed} \
-                 needs{outcome}. Add nodes (quorate ring stage join), or ask for fewer with --{what}"
-            )
-        } else {
-            format!(
-                "{up} of {all} replicas are up, {what}={needed} needed (down: {}){outcome}. Start \
-                 them, or ask for fewer with --{what}",
-                down.join(", "),
-            )
-        };
+        let needed = quorum::needed(needed, all);
+        let message = format!(
+            "{up} of {all} replicas are up, {what}={needed} needed (down: {}){outcome}. Start \
+             them, or ask for fewer with --{what}",
+            down.join(", "),
+        );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
 }

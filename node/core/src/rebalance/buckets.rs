@@ -61,16 +61,12 @@ impl RingChange {
         request: &BucketRequest,
     ) -> Result<(ClusterConfig, BucketInfo), ErrorBody> {
         let (me, ring) = (cx.cluster.me, &cx.cluster.ring);
-        let (name, mut options) = (request.name.as_str(), request.options.clone());
-        if request.verb == "create" && ring.members().len() == 1 {
-            // With more replicas, writes would need a second node.
-            options.n.get_or_insert(1);
-        }
+        let (name, options) = (request.name.as_str(), &request.options);
         let limit = ring.replicas_limit();
         let mut next = cx.cluster.catalogue.clone();
         let info = match request.verb.as_str() {
-            "create" => next.create(me, name, &options, limit)?,
-            "set" => next.set(me, name, &options, limit)?,
+            "create" => next.create(me, name, options, limit)?,
+            "set" => next.set(me, name, options, limit)?,
             _ => next.drop_bucket(name)?,
         };
         let (up, all) = self.voters_up(cx, directory, &cx.cluster.config);

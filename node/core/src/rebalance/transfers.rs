@@ -167,7 +167,8 @@ pub(crate) fn read_pulled(bytes: &Bytes, epoch: u64, uuid: NodeUuid) -> BTreeSet
         .collect()
 }
 
-/// The ranges that `me` has to pull: where it becomes an owner, or rises in the preference list.
+/// The ranges that `me` has to pull: where it becomes an owner, rises in the preference list, or
+/// stays in a list that gets shorter, so that its copy weighs more in a quorum.
 /// Each is pulled from every old owner that was not declared dead.
 pub(crate) fn tasks(config: &ClusterConfig, me: NodeId) -> Vec<Range> {
     let mut tasks = Vec::new();
@@ -193,7 +194,9 @@ pub(crate) fn tasks(config: &ClusterConfig, me: NodeId) -> Vec<Range> {
         let Some(after) = place(&config.ring, token) else {
             continue;
         };
-        if place(old, token).is_some_and(|before| before <= after) {
+        let length = |ring: &Ring| ring.preference(token).owners(usize::MAX).len();
+        let shrinks = length(&config.ring) < length(old);
+        if !shrinks && place(old, token).is_some_and(|before| before <= after) {
             continue;
         }
         for source in old.preference(token).owners(usize::MAX) {
@@ -208,4 +211,26 @@ pub(crate) fn tasks(config: &ClusterConfig, me: NodeId) -> Vec<Range> {
         }
     }
     tasks
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{Change, Member, Partitions, Plan, Staged};
+
+    use super::*;
+
+    #[test]
+    fn the_member_that_stays_alone_pulls_everything_from_those_that_leave() {
+        let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
+        let members = ["n1", "n2", "n3"].map(member).to_vec();
+        let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
+        let config = ClusterConfig::founding(ring);
+        let mut staged = Staged::new(config.epoch);
+        for name in ["n2", "n3"] {
+            staged.stage(NodeId::of_name(name), Change::Leave(name.to_owned()));
+        }
+        let ring = Plan::new(&config, &staged, 3).unwrap().ring;
+        let moving = config.moving(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
+        assert_eq!(tasks(&moving, NodeId::of_name("n1")).len(), 2 * 16);
+    }
 }

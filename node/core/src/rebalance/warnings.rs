@@ -9,7 +9,10 @@ use quorate_client::wire::BucketInfo;
 use quorate_ring::{NodeId, Partition, Plan, Ring, Token};
 
 use crate::{
-    cluster::buckets::{REPLICAS, STRONG},
+    cluster::{
+        buckets::{REPLICAS, STRONG},
+        quorum,
+    },
     message::ring::Progress,
 };
 
@@ -48,7 +51,6 @@ impl PlanWarnings<'_> {
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = self.lost();
         warnings.extend(self.capacity());
-        warnings.extend(self.too_small());
         warnings.extend(self.few_replicas());
         warnings.extend(self.waits());
         warnings.extend(self.quorums());
@@ -109,24 +111,7 @@ impl PlanWarnings<'_> {
         })
     }
 
-    /// Warns about buckets whose writes need more nodes than the new ring has.
-    fn too_small(&self) -> Vec<String> {
-        let count = |ring: &Ring| ring.members().len();
-        let (old, new) = (count(self.old), count(&self.plan.ring));
-        let needs = |bucket: &&BucketInfo| usize::from(bucket.w.max(bucket.pw));
-        let lost = self
-            .buckets
-            .iter()
-            .filter(|bucket| (new + 1..=old).contains(&needs(bucket)));
-        lost.map(|bucket| {
-            let (name, w) = (&bucket.name, needs(&bucket));
-            let what = needs_w(bucket);
-            format!("{what} of bucket {name} fail after the change: they need {w} nodes, not {new}")
-        })
-        .collect()
-    }
-
-    /// Warns about buckets from the time when the ring was smaller. They do not grow with it.
+    /// Warns about buckets that were created with few replicas. They do not grow with the ring.
     fn few_replicas(&self) -> Option<String> {
         let count = |ring: &Ring| ring.members().len();
         let (old, new) = (count(self.old), count(&self.plan.ring));
@@ -147,18 +132,18 @@ impl PlanWarnings<'_> {
     fn quorums(&self) -> Vec<String> {
         let new = &self.plan.ring;
         let moving: BTreeSet<Partition> = self.plan.moves.iter().map(|m| m.partition).collect();
-        let up = |ring: &Ring, partition: Partition, n: u8| {
+        let lacks = |ring: &Ring, partition: Partition, bucket: &BucketInfo| {
             let token = Token::new(*new.partitions().tokens(partition).start());
-            let owners = ring.preference(token).owners(usize::from(n));
+            let owners = ring.preference(token).owners(usize::from(bucket.n));
             let gone = |node: &&NodeId| self.down.contains(node) || self.plan.dead.contains(node);
-            owners.iter().filter(|node| !gone(node)).count()
+            let up = owners.iter().filter(|node| !gone(node)).count();
+            up < quorum::of_writes(bucket, owners.len())
         };
         let mut warnings = Vec::new();
         for bucket in self.buckets {
-            let w = usize::from(bucket.w.max(bucket.pw));
+            let w = bucket.w.max(bucket.pw);
             let short = moving.iter().filter(|partition| {
-                let lacks = |ring| up(ring, **partition, bucket.n) < w;
-                lacks(self.old) || lacks(new)
+                lacks(self.old, **partition, bucket) || lacks(new, **partition, bucket)
             });
             let short = short.count();
             if short != 0 {
@@ -247,13 +232,9 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_that_gets_too_small_for_a_bucket_is_said_to() {
+    fn quorums_shrink_with_the_ring() {
         let leave = ["n2", "n3"].map(|name| (name, Change::Leave(name.to_owned())));
-        let found = warnings_of(leave, &[], 1 << 40, 2);
-        assert_eq!(
-            found,
-            ["writes of bucket b fail after the change: they need 2 nodes, not 1"]
-        );
+        assert!(warnings_of(leave, &[], 1 << 40, 3).is_empty());
     }
 
     #[test]

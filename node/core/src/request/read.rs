@@ -23,7 +23,7 @@ use quorate_ring::NodeId;
 use self::known::Known;
 use super::{replicas::OWNER, version::version};
 use crate::{
-    cluster::{buckets::Bucket, show_key},
+    cluster::{buckets::Bucket, quorum, show_key},
     context::{Cx, Origin},
     event::Event,
     generations::slot_of,
@@ -262,12 +262,14 @@ impl ReadOp {
     fn ask_first(&mut self, cx: &mut Cx<'_>) -> bool {
         let mut order = cx.by_speed(&self.replicas);
         self.fallbacks.clear();
-        self.quorum = self.wanted.all.max(self.wanted.primaries);
+        let all = quorum::needed(self.wanted.all, self.replicas.len());
+        let primaries = quorum::needed(self.wanted.primaries, self.replicas.len());
+        self.quorum = all.max(primaries);
         if order.len() < usize::from(self.quorum) {
-            if order.len() < usize::from(self.wanted.primaries) {
+            if order.len() < usize::from(primaries) {
                 return false;
             }
-            self.quorum = self.wanted.all;
+            self.quorum = all;
             self.fallbacks = self.may_be_fallbacks(cx, Fallbacks::ForTheDown);
             order.extend(self.fallbacks.iter().copied());
             if order.len() < usize::from(self.quorum) {

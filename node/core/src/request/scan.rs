@@ -16,7 +16,7 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition, Token};
 
 use crate::{
-    cluster::buckets::Bucket,
+    cluster::{buckets::Bucket, quorum},
     context::{Cx, Origin},
     message::{Class, Message, RpcId, ScannedKey},
     operation::{Answer, Flow, Operation},
@@ -270,7 +270,7 @@ impl ScanOp {
 
     /// The read quorum of a partition with these replicas.
     fn needed(&self, replicas: &[NodeId]) -> usize {
-        usize::from(self.r).min(replicas.len())
+        quorum::needed(self.r, replicas.len()).into()
     }
 
     fn end(&mut self, cx: &mut Cx<'_>, place: Option<Place>) -> Flow {

@@ -153,6 +153,10 @@ impl Question for AllStatus {
             epoch: cx.cluster.ring.epoch().get(),
             ring_state: cx.cluster.config.phase.as_str().to_owned(),
             nodes,
+            under_replicated: cx
+                .cluster
+                .catalogue
+                .under_replicated(cx.cluster.ring.members().len()),
         };
         cx.reply(origin, Response::Status(reply));
     }

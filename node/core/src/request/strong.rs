@@ -15,7 +15,7 @@ use quorate_ring::NodeId;
 
 use super::version::version;
 use crate::{
-    cluster::{buckets::Bucket, show_key},
+    cluster::{buckets::Bucket, quorum::majority, show_key},
     context::Cx,
     event::{AgreementStep, Event},
     replica::Address,
@@ -33,28 +33,20 @@ pub(crate) type Place = (Bucket, (Address, Vec<NodeId>));
 fn out_of_reach(cx: &Cx<'_>, (bucket, (address, owners)): &Place) -> Option<ErrorBody> {
     let others = cx.cluster.others(address, bucket.info.n);
     let mut sets = [owners, &others].into_iter().filter(|set| !set.is_empty());
-    sets.find_map(|owners| too_few(cx, bucket.info.n, address, owners))
+    sets.find_map(|owners| too_few(cx, address, owners))
 }
 
-fn too_few(cx: &Cx<'_>, n: u8, address: &Address, owners: &[NodeId]) -> Option<ErrorBody> {
-    let majority = usize::from(n) / 2 + 1;
+fn too_few(cx: &Cx<'_>, address: &Address, owners: &[NodeId]) -> Option<ErrorBody> {
     let (up, down): (Vec<NodeId>, Vec<NodeId>) =
         owners.iter().partition(|node| cx.cluster.is_up(**node));
-    (up.len() < majority).then(|| {
+    (up.len() < majority(owners.len())).then(|| {
         let (count, key) = (owners.len(), show_key(&address.key));
-        let message = if down.is_empty() {
-            format!(
-                "the ring is too small: key {key} has {count} of the {majority} replicas that have to \
-                 agree; nothing was applied. Add nodes (quorate ring stage join)"
-            )
-        } else {
-            format!(
-                "{} of {count} replicas of key {key} are up, and a majority has to agree (down: \
-                 {}); nothing was applied",
-                up.len(),
-                cx.cluster.names(down).join(", ")
-            )
-        };
+        let message = format!(
+            "{} of {count} replicas of key {key} are up, and a majority has to agree (down: \
+             {}); nothing was applied",
+            up.len(),
+            cx.cluster.names(down).join(", ")
+        );
         ErrorBody::new(ErrorCode::Unavailable, message)
     })
 }
@@ -100,9 +92,8 @@ fn got(
 }
 
 /// Whether these nodes are a majority of the owners, and during a ring change also of the owners in
-/// the other ring. A majority is counted from the bucket's n, however few owners there are.
-fn is_quorum(n: u8, sets: [&[NodeId]; 2], has: impl Fn(&NodeId) -> bool) -> bool {
-    let majority = usize::from(n) / 2;
+/// the other ring. Each ring is counted by its own number of owners.
+fn is_quorum(sets: [&[NodeId]; 2], has: impl Fn(&NodeId) -> bool) -> bool {
     let mut sets = sets.into_iter().filter(|set| !set.is_empty());
-    sets.all(|set| majority < set.iter().filter(|node| has(node)).count())
+    sets.all(|set| set.iter().filter(|node| has(node)).count() >= majority(set.len()))
 }

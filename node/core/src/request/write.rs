@@ -204,7 +204,7 @@ impl WriteOp {
         } else {
             left
         };
-        let n = self.plan.bucket.info.n.min(cx.cluster.ring.replicas_max());
+        let n = self.plan.bucket.info.n;
         let quorum = (n - self.plan.w + 1).max(n / 2 + 1);
         let read = cx.out.op_key();
         let op = ReadOp::inner(
@@ -442,7 +442,7 @@ impl WriteOp {
                 .collect(),
             durable_on: cx.cluster.names(self.durable.iter().copied()),
             stored_on: cx.cluster.names(self.everywhere()),
-            primaries: u8::try_from(primaries).unwrap_or(u8::MAX),
+            primaries: u8::try_from(primaries.min(self.stored.len())).unwrap_or(u8::MAX),
             hinted: u8::try_from(self.hinted.len()).unwrap_or(u8::MAX),
             op_id: Bytes::copy_from_slice(&self.plan.op.id.to_be_bytes()),
             time_ms: cx.cluster_time_ms().unwrap_or(0),

@@ -371,14 +371,16 @@ pub(crate) fn scan_objects(cx: &mut Cx<'_>, purpose: Purpose, start: Bytes, end:
     ticket
 }
 
-/// True if this node becomes an owner of the token, for a bucket with `n` replicas. Previous
-/// ownership does not matter if the data has to be transferred `again`.
+/// True if this node becomes an owner of the token, for a bucket with `n` replicas, or stays one
+/// of fewer owners than before. Previous ownership does not matter if the data has to be
+/// transferred `again`.
 fn gains(cx: &Cx<'_>, token: u64, n: u8, again: bool) -> bool {
-    let token = Token::new(token);
-    let owns = |ring: &quorate_ring::Ring| {
-        let owners = ring.preference(token).owners(usize::from(n));
-        owners.contains(&cx.cluster.me)
-    };
-    let old = cx.cluster.config.old.as_ref();
-    owns(&cx.cluster.config.ring) && (again || !old.is_some_and(owns))
+    let (token, n, me) = (Token::new(token), usize::from(n), cx.cluster.me);
+    let config = &cx.cluster.config;
+    let owners = config.ring.preference(token).owners(n);
+    let keeps_its_place = config.old.as_ref().is_some_and(|old| {
+        let before = old.preference(token).owners(n);
+        before.contains(&me) && before.len() <= owners.len()
+    });
+    owners.contains(&me) && (again || !keeps_its_place)
 }

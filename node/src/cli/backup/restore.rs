@@ -12,7 +12,7 @@ use quorate_client::{
     Client,
     wire::{BucketInfo, BucketOptions, ErrorCode},
 };
-use quorate_core::cluster::buckets::{DEFAULT_BUCKET, check_name};
+use quorate_core::cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -169,16 +169,14 @@ impl Restore {
             return Err(Failure::usage(message));
         }
         let existing = client.buckets().await?;
-        let members = client.ring().await?.ring.members().len();
         let mut goals = Vec::new();
         for part in parts {
             let name = self.name.as_ref().unwrap_or(&part.settings.name);
             check_name(name)?;
             let bucket = existing.iter().find(|bucket| bucket.name == *name);
             if let Some(bucket) = bucket {
-                reachable(bucket, members)?;
                 self.check(client, part, bucket).await?;
-            } else if usize::from(part.settings.n) < members.min(3) {
+            } else if part.settings.n < REPLICAS {
                 note(&format!(
                     "bucket {name} gets only n={}, as in the backup; for more replicas, create it first",
                     part.settings.n
@@ -447,49 +445,16 @@ impl Counts {
     }
 }
 
-/// Checks that the ring has as many nodes as the requests of a bucket need.
-fn reachable(bucket: &BucketInfo, members: usize) -> Result<(), Failure> {
-    let (name, needs) = (&bucket.name, bucket.r.max(bucket.w));
-    if usize::from(needs) <= members {
-        return Ok(());
-    }
-    let instead = if bucket.mode == "strong" {
-        "restore it under another name (--as), which gets fewer replicas".to_owned()
-    } else {
-        format!("run this first: quorate bucket set {name} --r {members} --w {members}")
-    };
-    let message = format!(
-        "bucket {name} needs {needs} nodes, and the ring has {members}: add nodes, or {instead}"
-    );
-    Err(Failure::new(ErrorCode::Unavailable, message))
-}
-
-/// Creates a bucket with the settings of the old one. It has fewer replicas if the cluster is too
-/// small for its writes.
+/// Creates a bucket with the settings of the old one.
 async fn create(client: &Client, name: &str, info: &BucketInfo) -> Result<BucketInfo, Failure> {
-    let members = client.ring().await?.ring.members().len();
-    let members = u8::try_from(members).unwrap_or(u8::MAX);
-    let options = if members < info.w {
-        note(&format!(
-            "bucket {name} gets n={members} instead of {}: there are no more nodes",
-            info.n
-        ));
-        BucketOptions {
-            n: Some(members),
-            r: None,
-            w: None,
-            pr: None,
-            pw: None,
-            ..options(info)
-        }
-    } else {
-        options(info)
-    };
-    client.create_bucket(name, options).await.map_err(|error| {
-        let mut failure = Failure::from(error);
-        failure.message = format!("bucket {name} cannot be created: {}", failure.message);
-        failure
-    })
+    client
+        .create_bucket(name, options(info))
+        .await
+        .map_err(|error| {
+            let mut failure = Failure::from(error);
+            failure.message = format!("bucket {name} cannot be created: {}", failure.message);
+            failure
+        })
 }
 
 /// Raises the versions of an existing strong bucket.

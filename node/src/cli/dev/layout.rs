@@ -201,12 +201,7 @@ impl Layout {
             );
             addresses.push(format!("\"127.0.0.1:{port}\""));
         }
-        // Otherwise the bucket `default` could not be written in a cluster of one or two nodes.
-        let replicas = match shape.nodes() {
-            few @ (1 | 2) => format!("replicas_max = {few}\n"),
-            _ => String::new(),
-        };
-        let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = 256\n{replicas}{members}");
+        let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = 256\n{members}");
         for number in 1..=shape.nodes() {
             self.furnish(
                 number,

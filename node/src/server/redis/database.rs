@@ -77,7 +77,7 @@ impl Session {
             "flushdb" => self.flush(&database).await,
             "flushall" => {
                 for number in self.front.keys.used().await? {
-                    let database = self.front.keys.database(number).await?;
+                    let database = self.numbered(number).await?;
                     self.flush(&database).await?;
                 }
                 Ok(Reply::OK)
@@ -266,7 +266,7 @@ impl Session {
                 if REDIS_DATABASES <= number {
                     return Err(Reply::error("DB index is out of range"));
                 }
-                target = self.front.keys.database(number).await?;
+                target = self.numbered(number).await?;
             } else {
                 return Err(syntax());
             }

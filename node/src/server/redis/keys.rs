@@ -82,7 +82,7 @@ impl Keys {
             }),
             principal: Principal {
                 name: "redis".to_owned(),
-                role: Role::Admin,
+                role: Role::Write,
             },
         }
     }
@@ -93,7 +93,11 @@ impl Keys {
 
     /// Asks the node for all clients.
     pub(super) async fn ask(&self, request: Request) -> Result<Response, ErrorBody> {
-        match self.host.ask(request, &self.principal).await {
+        self.ask_as(&self.principal, request).await
+    }
+
+    async fn ask_as(&self, user: &Principal, request: Request) -> Result<Response, ErrorBody> {
+        match self.host.ask(request, user).await {
             Ok(Response::Error(error)) => Err(error),
             Ok(response) => Ok(response),
             Err(_) => {
@@ -182,20 +186,33 @@ impl Keys {
         Some(jobs)
     }
 
-    /// The bucket of a database. It is created as a strong one if there is none.
-    pub(super) async fn database(&self, number: u32) -> Result<Arc<Database>, Reply> {
+    /// The bucket of a database. If there is none, it is created as a strong one in the name of
+    /// the user, who needs the role for that.
+    pub(super) async fn database(
+        &self,
+        user: &Principal,
+        number: u32,
+    ) -> Result<Arc<Database>, Reply> {
         if let Some((since, database)) = self.inner().databases.get(&number)
             && since.elapsed() < FRESH
         {
             return Ok(database.clone());
         }
         let name = self.names[number as usize].clone();
-        let info = match self.bucket("show", &name).await {
+        let info = match self.bucket(user, "show", &name).await {
             Err(error) if error.code == ErrorCode::UnknownBucket => {
-                match self.bucket("create", &name).await {
+                match self.bucket(user, "create", &name).await {
                     // Another client was faster.
                     Err(error) if error.code == ErrorCode::Conflict => {
-                        self.bucket("show", &name).await
+                        self.bucket(user, "show", &name).await
+                    }
+                    // Not an empty database: a node that was cut off may only not know of it.
+                    Err(error) if error.code == ErrorCode::Denied => {
+                        return Err(Reply::Error(format!(
+                            "NOPERM database {number} does not exist yet, and only the role admin \
+                             may create it: quorate bucket create {name} --mode strong \
+                             --value-bytes-max 4MiB"
+                        )));
                     }
                     created => created,
                 }
@@ -241,7 +258,12 @@ impl Keys {
         self.inner().env.random()
     }
 
-    async fn bucket(&self, verb: &str, name: &str) -> Result<BucketInfo, ErrorBody> {
+    async fn bucket(
+        &self,
+        user: &Principal,
+        verb: &str,
+        name: &str,
+    ) -> Result<BucketInfo, ErrorBody> {
         let options = BucketOptions {
             mode: Some("strong".to_owned()),
             value_bytes_max: u32::try_from(VALUE_BYTES_MAX).ok(),
@@ -259,7 +281,7 @@ impl Keys {
             timeout_ms: TIMEOUT_MS,
         });
         let missing = || ErrorBody::new(ErrorCode::Internal, "the bucket cannot be read");
-        if let Response::Buckets(buckets) = self.ask(request).await? {
+        if let Response::Buckets(buckets) = self.ask_as(user, request).await? {
             buckets.into_iter().next().ok_or_else(missing)
         } else {
             Err(missing())

@@ -64,6 +64,10 @@ fn error(message: &str) -> Reply {
     Reply::Error(message.to_owned())
 }
 
+fn unknown_user() -> Reply {
+    error("NOAUTH Authentication required.")
+}
+
 fn crossing() -> Reply {
     error("CROSSSLOT Keys in request don't hash to the same slot: only one key changes at a time")
 }
@@ -164,7 +168,7 @@ impl Session {
         }
         match &self.user {
             None if needs_nothing => Ok(command),
-            None => Err(error("NOAUTH Authentication required.")),
+            None => Err(unknown_user()),
             Some(user) if command.writes && user.role == Role::Read => Err(Reply::Error(format!(
                 "NOPERM User {} has no permissions to run the '{}' command",
                 user.name, command.name
@@ -212,7 +216,13 @@ impl Session {
 
     /// The bucket of the chosen database.
     pub(super) async fn database(&self) -> Result<Arc<Database>, Reply> {
-        self.front.keys.database(self.who.database).await
+        self.numbered(self.who.database).await
+    }
+
+    /// The bucket of any database.
+    pub(super) async fn numbered(&self, number: u32) -> Result<Arc<Database>, Reply> {
+        let user = self.user.as_ref().ok_or_else(unknown_user)?;
+        self.front.keys.database(user, number).await
     }
 
     /// Adds a command to the transaction.

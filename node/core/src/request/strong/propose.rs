@@ -282,7 +282,6 @@ impl ProposeOp {
     }
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let n = self.bucket.info.n;
         let me = cx.cluster.me;
         let left = |node: &NodeId| !self.refused.contains(node);
         match &mut self.phase {
@@ -293,20 +292,20 @@ impl ProposeOp {
             } => {
                 // This node uses a round only if it has promised it itself.
                 if promised.contains(&me)
-                    && is_quorum(n, [&self.owners[..], &[]], |node| promised.contains(node))
+                    && is_quorum([&self.owners[..], &[]], |node| promised.contains(node))
                 {
                     let prepared = (*round, std::mem::take(newest), self.generation);
                     self.apply(cx, Some(prepared));
-                } else if !left(&me) || !is_quorum(n, [&self.owners[..], &[]], left) {
+                } else if !left(&me) || !is_quorum([&self.owners[..], &[]], left) {
                     return self.rest(cx);
                 }
             }
             Phase::Accepting { accepted, .. } => {
                 let sets = [&self.owners[..], &self.others[..]];
-                if is_quorum(n, sets, |node| accepted.contains(node)) {
+                if is_quorum(sets, |node| accepted.contains(node)) {
                     return self.agreed(cx);
                 }
-                if !left(&me) || !is_quorum(n, sets, left) {
+                if !left(&me) || !is_quorum(sets, left) {
                     return self.rest(cx);
                 }
             }

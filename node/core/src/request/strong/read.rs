@@ -18,7 +18,7 @@ use quorate_ring::NodeId;
 
 use super::{Place, got, is_quorum, note};
 use crate::{
-    cluster::{buckets::Bucket, show_key},
+    cluster::{buckets::Bucket, quorum::majority, show_key},
     context::{Cx, Origin},
     event::AgreementStep,
     generations::slot_of,
@@ -128,10 +128,9 @@ impl StrongReadOp {
         self.asked.clear();
         self.known.clear();
         self.repairing = None;
-        let majority = usize::from(self.bucket.info.n) / 2 + 1;
         let mut first = cx.by_speed(&self.owners);
         if self.others.is_empty() {
-            first.truncate(majority);
+            first.truncate(majority(self.owners.len()));
         } else {
             first = self.all().into();
         }
@@ -181,7 +180,6 @@ impl StrongReadOp {
     }
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let n = self.bucket.info.n;
         let sets = [&self.owners[..], &self.others[..]];
         let newest = self
             .known
@@ -204,11 +202,11 @@ impl StrongReadOp {
                 known.is_some_and(|known| known.accepted && known.ballot == ballot)
                     || repaired(node)
             };
-            if is_quorum(n, sets, proves) {
+            if is_quorum(sets, proves) {
                 return self.agreed(cx, ballot);
             }
         }
-        let heard = is_quorum(n, sets, |node| self.known.contains_key(node));
+        let heard = is_quorum(sets, |node| self.known.contains_key(node));
         let open = self.asked.len() - self.known.len();
         if heard && open == 0 && !self.ask_all(cx) {
             return self.repair(cx, newest);
@@ -428,9 +426,7 @@ impl Operation for StrongReadOp {
             if !self.ask_all(cx) {
                 let mut silent = self.all();
                 silent.retain(|node| !self.known.contains_key(node));
-                if is_quorum(self.bucket.info.n, [&self.owners, &self.others], |node| {
-                    !silent.contains(node)
-                }) {
+                if is_quorum([&self.owners, &self.others], |node| !silent.contains(node)) {
                     let newest = self.known.values().map(|known| known.ballot).max();
                     return self.repair(cx, newest.flatten());
                 }

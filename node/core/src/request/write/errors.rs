@@ -4,7 +4,7 @@ use quorate_client::wire::{ErrorBody, ErrorCode};
 
 use super::{Phase, WriteOp};
 use crate::{
-    cluster::{hybrid_clock, show_key},
+    cluster::{hybrid_clock, quorum, show_key},
     context::Cx,
     replica::Refusal,
 };
@@ -20,7 +20,7 @@ impl WriteOp {
         let troubles = troubles.collect::<Vec<_>>().join(", ");
         let (count, w) = (
             self.stored.len() + self.hinted.len(),
-            self.plan.w.max(self.plan.pw),
+            quorum::needed(self.plan.w.max(self.plan.pw), self.plan.replicas.len()),
         );
         let lack = if count < usize::from(w) {
             let all = self.plan.replicas.len();

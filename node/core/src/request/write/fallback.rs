@@ -12,7 +12,7 @@ use quorate_ring::NodeId;
 
 use super::{Phase, Plan, WriteOp};
 use crate::{
-    cluster::takes_part,
+    cluster::{quorum, takes_part},
     context::Cx,
     event::Event,
     message::{Message, RpcId, hint::HintMessage},
@@ -24,10 +24,11 @@ pub(super) fn out_of_reach(cx: &Cx<'_>, plan: &Plan) -> Option<ErrorBody> {
     let sets = [&plan.replicas, &plan.others];
     for set in sets.into_iter().filter(|set| !set.is_empty()) {
         let up = set.iter().filter(|node| cx.cluster.is_up(**node)).count();
-        if up < usize::from(plan.pw) {
-            return Some(cx.cluster.unavailable("pw", plan.pw, set));
+        let [w, pw] = [plan.w, plan.pw].map(|wanted| quorum::needed(wanted, set.len()));
+        if up < usize::from(pw) {
+            return Some(cx.cluster.unavailable("pw", pw, set));
         }
-        if usize::from(plan.w) <= up {
+        if usize::from(w) <= up {
             continue;
         }
         let mut reached = up;
@@ -35,8 +36,8 @@ pub(super) fn out_of_reach(cx: &Cx<'_>, plan: &Plan) -> Option<ErrorBody> {
             let fallbacks = cx.cluster.fallbacks_up(&plan.address, plan.bucket.info.n);
             reached += fallbacks.len().min(set.len() - up);
         }
-        if reached < usize::from(plan.w) {
-            return Some(cx.cluster.unavailable("w", plan.w, set));
+        if reached < usize::from(w) {
+            return Some(cx.cluster.unavailable("w", w, set));
         }
     }
     None
@@ -181,7 +182,7 @@ impl WriteOp {
 
     /// (replicas that have the write or a hint for it, replicas that have it themselves). During a
     /// ring change both rings need a quorum of their own, so each number is the lower one of the
-    /// two rings.
+    /// two rings. In a ring with fewer than n nodes, all replicas together count as n.
     pub(super) fn counted(&self) -> (usize, usize) {
         let sets = [&self.plan.replicas, &self.plan.others];
         let (mut held, mut primaries) = (usize::MAX, usize::MAX);
@@ -190,8 +191,10 @@ impl WriteOp {
             let kept = set
                 .iter()
                 .filter(|node| !self.stored.contains(node) && self.is_kept(**node));
-            held = held.min(own + kept.count());
-            primaries = primaries.min(own);
+            let n = usize::from(self.plan.bucket.info.n);
+            let worth = |count: usize| if count == set.len() { n } else { count };
+            held = held.min(worth(own + kept.count()));
+            primaries = primaries.min(worth(own));
         }
         (held, primaries)
     }

@@ -103,6 +103,11 @@ export function notices(view) {
     const until = "until then its copies do not count for reads";
     found.push(["warn", `${name} lost data and is being rebuilt; ${until}.`]);
   }
+  if (cluster.under_replicated.length) {
+    const what = `Under-replicated buckets: ${cluster.under_replicated.join(", ")}.`;
+    const why = `The ring has ${plural(view.ring.nodes.length, "node")}, too few for their replicas.`;
+    found.push(["warn", `${what} ${why} To add one:`, "quorate ring stage join NODE"]);
+  }
   if (cluster.corrupt) {
     const what = plural(cluster.corrupt, "damaged record");
     const text = `${what} found, to be repaired from other replicas. To check everything:`;
