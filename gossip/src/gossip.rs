@@ -24,6 +24,7 @@ use rand_pcg::Pcg64Mcg;
 
 use crate::{
     config::Config,
+    distance::Distance,
     health::Health,
     member::{State, Update},
     message::{Kind, Message},
@@ -63,6 +64,7 @@ struct Row {
     /// The directory and boot number in the member's last message. They differ from those in
     /// `update` until the new process has raised its incarnation above that of its predecessor.
     process: (NodeUuid, u64),
+    distance: Distance,
 }
 
 impl Row {
@@ -81,6 +83,7 @@ impl Row {
             refute_until: now,
             missed: false,
             process: (NodeUuid::new(0), 0),
+            distance: Distance::UNKNOWN,
         }
     }
 }
@@ -233,6 +236,22 @@ impl Gossip {
         self.health.score()
     }
 
+    /// The time that the network takes for a message to a member and its answer. Zero if unknown.
+    #[must_use]
+    pub fn round_trip(&self, node: NodeId) -> Duration {
+        let row = self.rows.get(&node);
+        row.map_or(Duration::ZERO, |row| row.distance.round_trip())
+    }
+
+    /// The longest round trip to a member that is not down.
+    #[must_use]
+    pub fn round_trip_max(&self) -> Duration {
+        let rows = self.rows.values();
+        let live = rows.filter(|row| row.update.state != State::Down);
+        let round_trips = live.map(|row| row.distance.round_trip());
+        round_trips.max().unwrap_or_default()
+    }
+
     /// Records that a peer has sent something, and so is alive.
     pub fn note_alive(&mut self, now: Instant, node: NodeId) {
         let Some(row) = self.rows.get_mut(&node) else {
@@ -270,6 +289,9 @@ impl Gossip {
         if let Some(row) = self.rows.get_mut(&from) {
             row.heard = now;
             row.process = (me.uuid, me.boot);
+            if let Kind::Ack(number) = kind {
+                row.distance.acked(now, number);
+            }
         }
         match kind {
             Kind::Ping(number) => self.send(from, Kind::Ack(number)),

@@ -4,6 +4,7 @@
 //! messages and events. The set of members is given; this crate finds out which of them are alive.
 
 mod config;
+mod distance;
 mod gossip;
 mod health;
 mod member;

@@ -383,3 +383,28 @@ fn each_owner_is_replaced_in_turn_and_reads_follow_writes_all_the_while() {
     }
     story.end();
 }
+
+/// Simulated milliseconds of a join while clients work, if messages take this long each way.
+fn join_takes(delay_ms: u64) -> u64 {
+    let mut options = Options::calm(19);
+    options.spare = 1;
+    options.net.delay_min += delay_ms * 1_000_000;
+    let mut story = Story::with(options);
+    story.fill_bucket(0, "filled", 3, 300);
+    let digest = story.stage(0, &[("join", 5)]);
+    story.ring(0, commit(&digest)).expect("it is agreed on");
+    let began = story.world.now;
+    while !story.is_settled() {
+        use_all(&mut story, &[0, 1, 2, 3, 4, 5]);
+        story.wait(200);
+    }
+    (story.world.now - began) / 1_000_000
+}
+
+/// Round trips are not load: a join between distant zones takes only some of them longer.
+#[test]
+fn distance_does_not_slow_a_join_down() {
+    let (near, far) = (join_takes(0), join_takes(20));
+    eprintln!("{near} ms, and {far} ms with a delay");
+    assert!(far < near + 4_000, "{near} ms, and {far} ms with a delay");
+}

@@ -319,7 +319,10 @@ fn a_node_that_is_lost_during_a_change_is_given_up() {
         for lost in [stays, leaves, joins] {
             let mut logs = Logs::change(9, 5, 3, &[("leave", leaves), ("join", joins)]);
             if phase == Phase::Switched {
+                // With a fast disk, it could be the first to adopt the switch.
+                logs.story.world.processes[lost].disk.set_slow(true);
                 logs.wait_for_the_switch();
+                logs.story.world.processes[lost].disk.set_slow(false);
             } else if phase == Phase::Stable {
                 logs.story.wait_until_settled();
             }

@@ -22,6 +22,9 @@ impl Gossip {
     pub(super) fn start_probe(&mut self, now: Instant, target: NodeId) {
         self.number += 1;
         let number = self.number;
+        if let Some(row) = self.rows.get_mut(&target) {
+            row.distance.pinged(now, number);
+        }
         self.probe = Some(Probe {
             target,
             number,

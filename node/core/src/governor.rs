@@ -10,6 +10,9 @@
 //! In every 16 windows, all background jobs pause for two, so that the governor can measure latency
 //! without them. It never learns the usual latency while a job works, however long that takes.
 //!
+//! Distance is not load. A request may take a few round trips to the farthest member without being
+//! slow, and the time that a step of a job spends on the network is rest, not work.
+//!
 //! Not decided here: which jobs there are, how large a step is, and limits in bytes.
 
 mod latency;
@@ -35,6 +38,8 @@ const AFTERMATH: u32 = 1;
 /// The node is idle after this many windows in which no request was answered.
 const IDLE: u32 = 25;
 const REST_MAX: Duration = Duration::from_secs(2);
+/// The most round trips of an undisturbed request: it is forwarded, asks for promises, and writes.
+const REQUEST_ROUND_TRIPS: u32 = 3;
 
 /// The kind of a client's request. Each has its own usual latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +93,8 @@ pub(crate) const WORKS: [&str; 4] = ["compare", "scrub", "expiry", "transfer"];
 #[derive(Debug)]
 pub(crate) struct Governor {
     share: u32,
+    /// The round trip to the farthest member.
+    distance: Duration,
     asked: [Latency; 4],
     ends: Option<Instant>,
     /// Number of windows so far; decides which of them are pauses.
@@ -106,6 +113,7 @@ impl Default for Governor {
     fn default() -> Self {
         Self {
             share: SHARE_ALL,
+            distance: Duration::ZERO,
             asked: std::array::from_fn(|_| Latency::new()),
             ends: None,
             windows: 0,
@@ -123,6 +131,11 @@ impl Governor {
         self.asked[asked as usize].observe(took);
     }
 
+    /// Notes the round trip to the farthest member.
+    pub(crate) const fn note_distance(&mut self, round_trip: Duration) {
+        self.distance = round_trip;
+    }
+
     /// Closes the window if it is over. `in_flight` requests of at most `max` are in progress.
     pub(crate) fn tick(&mut self, now: Instant, in_flight: usize, max: usize) {
         let ends = *self.ends.get_or_insert(now + WINDOW);
@@ -137,7 +150,7 @@ impl Governor {
         };
         let mut any = false;
         for asked in &mut self.asked {
-            any |= asked.close(AFTERMATH < self.rested);
+            any |= asked.close(AFTERMATH < self.rested, self.distance * REQUEST_ROUND_TRIPS);
         }
         self.idle = if any { 0 } else { self.idle.saturating_add(1) };
         let crowded = max < 4 * in_flight;
@@ -364,6 +377,24 @@ mod tests {
         assert_eq!(windows(&mut governor, 64, 5), SHARE_ALL / 2);
         assert_eq!(windows(&mut governor, 5, 40), SHARE_LEAST);
         assert_eq!(windows(&mut governor, 400, 40), SHARE_ALL / 2);
+    }
+
+    #[test]
+    fn round_trips_are_no_load_but_what_comes_on_top_of_them_is() {
+        let mut governor = Governor::default();
+        governor.note_distance(Duration::from_millis(40));
+        let mut share_after = |windows: std::ops::Range<u64>, ms: u64| {
+            for window in windows {
+                for round_trips in 0..=3 {
+                    governor.observe(Asked::Put, Duration::from_millis(40 * round_trips + ms));
+                }
+                governor.rest(Duration::from_millis(1));
+                governor.tick(after(window * 200), 1, 100);
+            }
+            governor.share()
+        };
+        assert_eq!(share_after(0..50, 5), SHARE_ALL / 2);
+        assert_eq!(share_after(50..70, 100), SHARE_LEAST);
     }
 
     #[test]

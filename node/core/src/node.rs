@@ -214,6 +214,8 @@ impl Node {
             if self.parts.sync.poll_timeout() <= now {
                 if self.parts.sync.ticks_at() <= now {
                     let max = self.shared.cluster.limits.requests_max;
+                    let distance = self.shared.cluster.gossip.round_trip_max();
+                    self.shared.governor.note_distance(distance);
                     self.shared
                         .governor
                         .tick(now, self.shared.load.requests, max);

@@ -271,7 +271,9 @@ impl TombstoneGc {
         let now = cx.now.mono;
         if let Some(round) = self.round.take() {
             let took = now.since(round.begun);
-            self.next = now + cx.governor.rest(took).max(took);
+            // Each of the three steps is a round trip.
+            let travel = cx.cluster.gossip.round_trip_max() * 3;
+            self.next = now + cx.governor.rest(took.saturating_sub(travel)).max(took);
         }
     }
 

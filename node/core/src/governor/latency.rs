@@ -4,7 +4,7 @@
 //! last eight 99th percentiles, so two outliers do not matter, and it rises by at most 5 % at a
 //! time. A request is slow if it takes more than 1.5 times the usual latency. So if background work
 //! raises the 99th percentile by less than half, at most one request in a hundred is slow. That
-//! many are allowed.
+//! many are allowed. The limit is never below the time that the network alone may take.
 //!
 //! Not decided here: how background work is limited when more are slow.
 
@@ -16,7 +16,7 @@ const BUCKET_FIRST_US: u64 = 64;
 const PER_OCTAVE: usize = 8;
 /// Requests that are faster than this are never slow.
 const SLOW_LEAST_US: u64 = 500;
-/// The limit for slow requests while the usual latency is unknown.
+/// The limit for slow requests while the usual latency is unknown, without their time on the network.
 const SLOW_UNKNOWN_US: u64 = 25_000;
 /// Number of requests in one measurement; if a window has fewer, several windows are joined.
 const USUAL_REQUESTS: u32 = 12;
@@ -112,9 +112,10 @@ impl Latency {
     }
 
     /// Closes a window; if all jobs `rested`, the usual latency is learned from it. True if there
-    /// were requests.
-    pub(super) fn close(&mut self, rested: bool) -> bool {
-        let slow = u64::from(self.window.from(self.limit_us()));
+    /// were requests. A request may have spent up to `travel` on the network.
+    pub(super) fn close(&mut self, rested: bool, travel: Duration) -> bool {
+        let travel_us = u64::try_from(travel.as_micros()).unwrap_or(u64::MAX);
+        let slow = u64::from(self.window.from(self.limit_us(travel_us)));
         let count = u64::from(self.window.all);
         self.seen = self.seen * (MEMORY - 1) / MEMORY + count * MEMORY;
         self.slow = self.slow * (MEMORY - 1) / MEMORY + slow * MEMORY;
@@ -155,9 +156,11 @@ impl Latency {
     }
 
     /// Requests that take longer than this are slow.
-    fn limit_us(&self) -> u64 {
-        self.usual_us.map_or(SLOW_UNKNOWN_US, |usual| {
-            SLOW_LEAST_US.max(usual.saturating_mul(3) / 2)
+    fn limit_us(&self, travel_us: u64) -> u64 {
+        let unknown = SLOW_UNKNOWN_US.saturating_add(travel_us);
+        // The few requests of a measurement may all have had short ways.
+        self.usual_us.map_or(unknown, |usual| {
+            SLOW_LEAST_US.max(usual.max(travel_us).saturating_mul(3) / 2)
         })
     }
 }
@@ -195,7 +198,7 @@ mod tests {
             for request in 0..100 {
                 latency.observe(if request < slow { ms(50) } else { ms(4) });
             }
-            assert!(latency.close(rested));
+            assert!(latency.close(rested, Duration::ZERO));
         }
     }
 
@@ -211,13 +214,13 @@ mod tests {
     #[test]
     fn slow_is_half_as_long_again_as_usual() {
         let mut latency = Latency::new();
-        assert_eq!(latency.limit_us(), SLOW_UNKNOWN_US);
+        assert_eq!(latency.limit_us(0), SLOW_UNKNOWN_US);
         windows(&mut latency, 10, 0, true);
-        let limit = latency.limit_us();
+        let limit = latency.limit_us(0);
         assert!((5_300..6_700).contains(&limit), "{limit}");
         // What is seen while jobs work is never learned.
         windows(&mut latency, 1_000, 50, false);
-        assert_eq!(latency.limit_us(), limit);
+        assert_eq!(latency.limit_us(0), limit);
     }
 
     #[test]
@@ -240,7 +243,7 @@ mod tests {
         let mut latency = Latency::new();
         latency.observe(ms(100));
         latency.observe(ms(100));
-        latency.close(false);
+        latency.close(false, Duration::ZERO);
         assert!(!latency.is_slow());
     }
 
@@ -248,14 +251,14 @@ mod tests {
     fn what_is_usual_changes_little_at_a_time() {
         let mut latency = Latency::new();
         windows(&mut latency, 1_000, 0, true);
-        let before = latency.limit_us();
+        let before = latency.limit_us(0);
         windows(&mut latency, 2, 100, true);
-        assert_eq!(latency.limit_us(), before);
+        assert_eq!(latency.limit_us(0), before);
         windows(&mut latency, 10, 100, true);
-        assert!(latency.is_slow() && latency.limit_us() < 2 * before);
+        assert!(latency.is_slow() && latency.limit_us(0) < 2 * before);
         windows(&mut latency, 300, 100, true);
         assert!(!latency.is_slow());
         windows(&mut latency, 8, 0, true);
-        assert_eq!(latency.limit_us(), before);
+        assert_eq!(latency.limit_us(0), before);
     }
 }

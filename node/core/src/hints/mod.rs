@@ -227,7 +227,10 @@ impl Hints {
             }
         }
         if self.batch.is_empty() {
-            let rest = cx.governor.rest(now.since(self.begun));
+            let travel = cx.cluster.gossip.round_trip(owner);
+            let rest = cx
+                .governor
+                .rest(now.since(self.begun).saturating_sub(travel));
             let least = if self.delivered { Duration::ZERO } else { TICK };
             self.next_tick = now + rest.max(least);
         }

@@ -27,12 +27,10 @@ use crate::{
     stored_ring::META_PULLED_KEY,
     sync::{
         merkle::hash::Hasher,
-        pull::{PullOp, scan},
+        pull::{PullOp, pulls_max, scan},
     },
 };
 
-/// Transfers that run at the same time.
-const PULLS_MAX: usize = 4;
 /// How many completed transfers are stored in one write.
 const SAVE_EVERY: usize = 16;
 
@@ -41,7 +39,7 @@ impl RingChange {
         if cx.cluster.config.phase != Phase::Moving {
             return;
         }
-        while self.rebalance.running.len() < PULLS_MAX {
+        while self.rebalance.running.len() < pulls_max(cx) {
             let rebalance = &self.rebalance;
             // Another source of the same range follows later, when most of its records are known.
             let tokens = |at: usize| (rebalance.tasks[at].first, rebalance.tasks[at].last);

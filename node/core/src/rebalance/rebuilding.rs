@@ -24,11 +24,9 @@ use crate::{
     },
     operation::Operations,
     rebalance::change::RingChange,
-    sync::pull::PullOp,
+    sync::pull::{PullOp, pulls_max},
 };
 
-/// Transfers that run at the same time.
-const PULLS_MAX: usize = 4;
 /// How long to wait for missing founders before the others are named without them.
 const FOUNDERS_WAIT: Duration = Duration::from_secs(3);
 
@@ -152,7 +150,7 @@ impl RingChange {
             }
             return;
         }
-        while directory.rebuild.running.len() < PULLS_MAX {
+        while directory.rebuild.running.len() < pulls_max(cx) {
             let rebuild = &directory.rebuild;
             let busy: BTreeSet<usize> = rebuild.running.values().copied().collect();
             let open = |at: &usize| !rebuild.done.contains(at) && !busy.contains(at);

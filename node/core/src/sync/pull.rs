@@ -6,7 +6,8 @@
 //! The records of a page are merged one by one. The next page is requested when all of them are
 //! durable here; a lost or refused page is requested again. Between pages, the transfer pauses as
 //! the governors of both nodes require. The local governor alone is not enough: a new owner may
-//! have no clients yet, and would pull as fast as it can.
+//! have no clients yet, and would pull as fast as it can. If members are far apart, more
+//! transfers run at the same time, and each pauses longer, so that the load stays the same.
 //!
 //! The new owner also adopts the write generations of the source. They are all that is left of
 //! collected keys: the versions of a strong key that is created again begin above them.
@@ -42,6 +43,25 @@ const MERGES_MAX: usize = 8;
 const PAGE_ITEMS: usize = 256;
 /// A page ends with the record that reaches this size, in bytes.
 const PAGE_BYTES: usize = 256 << 10;
+
+/// Transfers that run at the same time if all members are near.
+const PULLS_NEAR: usize = 4;
+/// A page takes about this long to read and merge. Each such time on the network leaves room for
+/// another page.
+const PAGE_TIME: Duration = Duration::from_millis(5);
+/// At most this many times as many transfers run if members are far.
+const OVERLAP_MAX: u8 = 8;
+
+/// How many transfers may run at the same time.
+pub(crate) fn pulls_max(cx: &Cx<'_>) -> usize {
+    PULLS_NEAR * usize::from(overlap(cx))
+}
+
+/// How many transfers share the work of one, because each mostly waits for the network.
+fn overlap(cx: &Cx<'_>) -> u8 {
+    let pages = cx.cluster.gossip.round_trip_max().as_micros() / PAGE_TIME.as_micros();
+    u8::try_from(pages).map_or(OVERLAP_MAX, |pages| pages.clamp(1, OVERLAP_MAX))
+}
 
 /// A range to transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -187,11 +207,16 @@ impl PullOp {
             return self.wait();
         }
         let next = next.clone();
-        let took = cx.now.mono.since(self.sent).min(REST_MAX);
+        let travel = cx.cluster.gossip.round_trip(self.range.source);
+        let took = cx.now.mono.since(self.sent).saturating_sub(travel);
         let rest = if self.empty {
             Duration::ZERO
         } else {
-            cx.governor.rest_with(Work::Transfer, took, self.lent)
+            let share = self.lent.min(cx.governor.share()) / u32::from(overlap(cx));
+            let rest = cx
+                .governor
+                .rest_with(Work::Transfer, took.min(REST_MAX), share);
+            rest.saturating_sub(travel)
         };
         if !next.is_empty() {
             self.after = next;

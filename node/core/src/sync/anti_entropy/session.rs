@@ -384,7 +384,8 @@ impl Session {
             return Outcome::Going;
         };
         let now = cx.now.mono;
-        let took = now.since(asked.sent);
+        let travel = cx.cluster.gossip.round_trip(self.peer);
+        let took = now.since(asked.sent).saturating_sub(travel);
         self.rests = now + cx.governor.rest_of(Work::Compare, took);
         self.tally.moved_bytes += answer.weight() as u64;
         match answer {
