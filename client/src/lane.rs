@@ -129,6 +129,11 @@ impl Lane {
         &self.node
     }
 
+    /// The shortest round trip that the connection has measured.
+    pub(crate) fn distance(&self) -> Duration {
+        self.connection.min_rtt()
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         self.lock().closed
     }

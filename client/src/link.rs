@@ -21,6 +21,9 @@ use crate::{
 /// How long a draining node is avoided after it has refused a request.
 const SENT_AWAY: Duration = Duration::from_secs(2);
 
+/// How often the connection is asked for its round trip, which takes its lock.
+const MEASURE_EVERY: Duration = Duration::from_millis(250);
+
 /// Why there is no connection.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -41,6 +44,9 @@ struct Tries {
 #[derive(Debug, Default)]
 struct Record {
     latency: Latency,
+    /// The shortest round trip of the connection, and when that was looked up.
+    distance: Duration,
+    measured: Option<Instant>,
     in_flight: usize,
     /// The time of the last answer, or of the first request after all others had been answered.
     heard: Option<Instant>,
@@ -128,7 +134,19 @@ impl Link {
     /// The state of the node for routing. Also requests a connection if there is none.
     pub(crate) fn candidate(&self, replica: bool, now: Instant) -> Candidate {
         let unsent = self.lane.load().as_ref().and_then(|lane| lane.unsent());
-        let record = self.record();
+        let mut record = self.record();
+        if record.measured.is_none_or(|at| now >= at + MEASURE_EVERY)
+            && let Some(lane) = self.lane.load().as_ref()
+        {
+            (record.distance, record.measured) = (lane.distance(), Some(now));
+        }
+        // The latency of an unused node decays, but no answer is faster than the network.
+        let latency = record.latency.expected(now);
+        let least = if latency.is_zero() {
+            latency
+        } else {
+            record.distance
+        };
         let health = if record.drains.is_some_and(|until| now < until) {
             Health::Down
         } else if unsent.is_some() {
@@ -141,7 +159,8 @@ impl Link {
             replica,
             in_flight: record.in_flight,
             unsent: unsent.unwrap_or(0),
-            latency: record.latency.expected(now),
+            latency: latency.max(least),
+            distance: record.distance,
             silent: record.is_silent(now),
         }
     }

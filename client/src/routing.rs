@@ -4,7 +4,10 @@
 //! Candidates are ranked by class: replicas before nodes that would have to forward, then *gray*
 //! nodes (connected, but silent or much slower than the others), then nodes that cannot be reached.
 //!
-//! Within the best class, a read draws two random candidates. It takes the one with the lower
+//! Within the best class, only the nearest nodes are considered. A far coordinator adds its round trip
+//! to every request, and its latency alone does not show that: a quorum may be far from all nodes.
+//!
+//! Among these, a read draws two random candidates. It takes the one with the lower
 //! expected delay, from the latency and the number of unanswered requests. With this power of two
 //! choices, clients do not all overload the fastest node.
 //!
@@ -41,6 +44,8 @@ pub(crate) struct Candidate {
     pub(crate) unsent: usize,
     /// Its expected latency; zero if unknown.
     pub(crate) latency: Duration,
+    /// The shortest round trip of its connection; zero if unknown.
+    pub(crate) distance: Duration,
     /// It has unanswered requests, and has been silent for longer than usual.
     pub(crate) silent: bool,
 }
@@ -62,6 +67,8 @@ pub(crate) enum Preference {
 const GRAY_FACTOR: u32 = 4;
 /// and by at least this time: smaller differences are noise of the network or the machine.
 const GRAY_MIN: Duration = Duration::from_millis(10);
+/// A node is far if its round trip is longer than that of the nearest by more than this.
+const FAR_MIN: Duration = Duration::from_millis(5);
 /// The first replica coordinates a write unless the second would be faster by more than this
 /// factor.
 const MUCH_FASTER: u64 = 3;
@@ -129,9 +136,13 @@ pub(crate) fn pick(candidates: &[Candidate], preference: Preference, word: u64) 
         Preference::First | Preference::Soonest | Preference::Batched => one.class(fastest),
     };
     let best = candidates.iter().map(class).min()?;
-    let equals: SmallVec<[usize; 4]> = (0..candidates.len())
+    let mut equals: SmallVec<[usize; 4]> = (0..candidates.len())
         .filter(|at| class(&candidates[*at]) == best)
         .collect();
+    if preference != Preference::Any {
+        let nearest = equals.iter().map(|at| candidates[*at].distance).min()?;
+        equals.retain(|at| candidates[*at].distance <= nearest + FAR_MIN);
+    }
     let cost = |at: &usize| candidates[*at].cost();
     match preference {
         Preference::First => match equals[..] {
@@ -188,6 +199,7 @@ mod tests {
             in_flight: 0,
             unsent: 0,
             latency: MS,
+            distance: MS / 10,
             silent: false,
         }
     }
@@ -289,6 +301,22 @@ mod tests {
         };
         // The near node would take four milliseconds, the far one three.
         assert_eq!(picks(&[near, far], Preference::Soonest), [0, 3000]);
+    }
+
+    #[test]
+    fn a_near_replica_coordinates_unless_it_is_gray() {
+        // Each of them waits for a replica in another zone.
+        let at = |distance: u32, latency: u32| Candidate {
+            distance: distance * MS,
+            latency: latency * MS,
+            ..replica()
+        };
+        for preference in [Preference::First, Preference::Soonest, Preference::Batched] {
+            let nodes = [at(40, 82), at(40, 0), at(1, 43)];
+            assert_eq!(picks(&nodes, preference), [0, 0, 3000]);
+            assert_eq!(picks(&[at(1, 900), at(40, 82)], preference), [0, 3000]);
+        }
+        assert_eq!(picks(&[at(3, 5), at(1, 5)], Preference::First), [3000, 0]);
     }
 
     #[test]
