@@ -15,6 +15,8 @@ mod backup;
 mod cut;
 #[path = "cli/dev.rs"]
 mod dev;
+#[path = "cli/disks.rs"]
+mod disks;
 #[path = "cli/hardship.rs"]
 mod hardship;
 #[path = "cli/import.rs"]

@@ -40,6 +40,51 @@ fn damaged_bytes_are_neither_served_nor_spread() {
     }
 }
 
+/// A record that was lost with its block comes back without any request, although it is still cached.
+#[test]
+fn a_lost_block_is_fetched_from_the_other_replicas() {
+    let mut story = Story::begin(260);
+    let a = story.owner(KEY, 0);
+    let (first, _) = story.put(a, KEY, None);
+    story.wait(1_000);
+    story.world.lose_block(a, KEY);
+    assert!(story.world.record(a, KEY).is_none());
+    story.wait(3_000);
+    assert_eq!(story.world.processes[a].disk.gaps(), []);
+    assert!(story.world.record(a, KEY).is_some());
+    assert_eq!(story.get(a, KEY, 1).ops(), [first]);
+    story.end();
+}
+
+/// Two replicas have lost the record, and the third is down: the key is never called absent. The gaps
+/// outlast a restart, and close when the third replica is back.
+#[test]
+fn lost_blocks_wait_for_the_replica_that_has_their_records() {
+    let mut story = Story::begin(261);
+    let [a, b, c] = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let (first, _) = story.put(a, KEY, None);
+    story.wait(1_000);
+    story.world.crash(c, None);
+    story.world.lose_block(a, KEY);
+    story.world.lose_block(b, KEY);
+    story.world.crash(b, None);
+    story.world.start(b);
+    story.wait(20_000);
+    let gaps = |story: &Story| [a, b].map(|node| story.world.processes[node].disk.gaps().len());
+    assert_eq!(gaps(&story), [1, 1]);
+    assert_eq!(story.get(a, KEY, 3).code(), Some(ErrorCode::Unavailable));
+    story.world.start(c);
+    story.wait(10_000);
+    assert_eq!(gaps(&story), [0, 0]);
+    assert!(
+        [a, b]
+            .iter()
+            .all(|node| story.world.record(*node, KEY).is_some())
+    );
+    assert_eq!(story.get(b, KEY, 3).ops(), [first]);
+    story.end();
+}
+
 /// Row 27: the checksum includes the key, so the record of another key counts as damaged.
 #[test]
 fn a_record_found_under_another_key_is_damage() {

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    Command, Completion, Table, Ticket, Write, quarantine::QUARANTINE_PREFIX,
+    Command, Completion, Table, Ticket, Write, gap::Gap, quarantine::QUARANTINE_PREFIX,
 };
 use quorate_store::{
     Bounds, Durability, Engine, MemoryEngine, Opened, Persist, Worker,
@@ -299,6 +299,17 @@ impl Disk {
         let rot = *self.rng.pick(&[Rot::Flip, Rot::Truncate, Rot::Unreadable]);
         let engine = self.worker.engine_mut();
         engine.rot_key(&mut self.chance, Table::Objects, key, rot)
+    }
+
+    /// Loses the objects of a damaged block.
+    pub fn lose_block(&mut self, gap: Gap) {
+        self.worker.engine_mut().lose_block(gap);
+    }
+
+    /// Where objects may be missing, because blocks were lost.
+    #[must_use]
+    pub fn gaps(&self) -> Vec<Gap> {
+        self.worker.engine().gaps().collect()
     }
 
     /// Replaces one stored object by the value of another; false if it is not there.

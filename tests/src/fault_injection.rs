@@ -4,6 +4,7 @@
 //! left.
 
 use bytes::Bytes;
+use quorate_core::storage::gap::{Gap, token_of};
 use quorate_core::{
     identity::{
         META_IDENTITY_KEY,
@@ -496,6 +497,21 @@ impl World {
             self.causality.forget(node, key);
         }
         damaged
+    }
+
+    /// Loses a block of a node's disk that held the record of this key, and no other.
+    pub fn lose_block(&mut self, node: usize, key: u32) {
+        let token = token_of(&self.layout.store_keys[place(key)]);
+        let process = &mut self.processes[node];
+        process.disk.lose_block(Gap {
+            first: token,
+            last: token,
+        });
+        if let Some(machine) = &mut process.machine {
+            machine.handle_gaps(process.disk.gaps());
+        }
+        self.rotted.insert((node, key));
+        self.causality.forget(node, key);
     }
 
     /// Replaces a node's record of a key by that of another key; false if it holds none.

@@ -112,6 +112,8 @@ impl World {
             | NodeEvent::Agreement { .. }
             | NodeEvent::GcBlocked { .. }
             | NodeEvent::DroppedRemoved { .. }
+            | NodeEvent::RefillWaits { .. }
+            | NodeEvent::Refilled
             | NodeEvent::RingForced { .. }
             | NodeEvent::Scrubbed { .. }
             | NodeEvent::Rebuilding { .. }

@@ -192,6 +192,7 @@ impl Process {
             },
         });
         node.handle_surroundings(surroundings(self.is_low));
+        node.handle_gaps(self.disk.gaps());
         self.machine = Some(Box::new(node));
         self.links.clear();
         self.timer = None;

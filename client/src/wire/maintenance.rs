@@ -12,13 +12,15 @@ use super::version::Version;
 /// - `roots`: returns that state only;
 /// - `scrub`: starts a scrub on every node;
 /// - `scrubs`: returns the progress of the scrubs;
+/// - `compact`: starts a scrub on every node, and then a compaction of its store;
+/// - `compactions`: returns their progress;
 /// - `verify`: compares one page of all records;
 /// - `hints`: returns which nodes keep hints, and for whom;
 /// - `salvage`: returns a page of the records that one node has in quarantine;
 /// - `salvage-discard`: deletes some of these records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MaintenanceRequest {
-    /// `compare`, `roots`, `scrub`, `scrubs`, `verify`, `hints`, `salvage` or `salvage-discard`.
+    /// What is requested.
     pub verb: String,
     /// Only replicas with keys of this bucket; all buckets if empty.
     #[serde(default)]
@@ -100,6 +102,9 @@ pub struct MaintenanceReply {
     /// For `scrub` and `scrubs`: the progress of each node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub scrubs: Vec<ScrubStatus>,
+    /// For `compact` and `compactions`: the progress of each node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub compactions: Vec<CompactionStatus>,
     /// For `verify`: a page of results.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verified: Option<Box<Verified>>,
@@ -174,6 +179,29 @@ pub struct ScrubStatus {
     pub damaged: u64,
     /// Milliseconds since the last pass ended.
     pub ended_ms_ago: Option<u64>,
+}
+
+/// The progress of the compaction that an operator has requested of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CompactionStatus {
+    /// Its name.
+    pub node: String,
+    /// True if the node did not answer; the other fields are then meaningless.
+    pub silent: bool,
+    /// The number of the last request since the node started. Numbers rise.
+    pub wished: u64,
+    /// The number of the last request whose compaction has ended.
+    pub fulfilled: u64,
+    /// True during the first step, which removes expired values and dropped buckets. The second
+    /// step rewrites the files of the store.
+    pub scrubbing: bool,
+    /// How far the current step is.
+    pub percent: u8,
+    /// The size of the store.
+    pub disk_bytes: u64,
+    /// Why the last compaction ended early, if it did.
+    pub failure: Option<String>,
 }
 
 /// A problem with one node's copy of a key.

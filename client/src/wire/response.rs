@@ -266,6 +266,9 @@ pub struct NodeStatus {
     /// Corrupt records repaired since it started, including some that were found earlier.
     #[serde(skip_serializing_if = "is_no_count")]
     pub mended: u64,
+    /// Damaged blocks whose records it has not yet fetched from all other replicas.
+    #[serde(skip_serializing_if = "is_no_count")]
+    pub gaps: u64,
     /// Seconds since its last scrub pass ended; absent if none has ended since it started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrubbed_seconds_ago: Option<u64>,

@@ -73,6 +73,20 @@ pub struct Surroundings {
     pub unreachable: Vec<(String, String)>,
     /// When the first of its certificates expires, in Unix seconds; zero if unknown.
     pub certificate_expires: u64,
+    /// How far the store is with the compaction that an operator has requested.
+    pub compaction: Compaction,
+}
+
+/// The progress of a store with the requests of
+/// [`Node::compaction_due`](crate::node::Node::compaction_due).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Compaction {
+    /// The number of the last request whose compaction has ended.
+    pub fulfilled: u64,
+    /// How far the current one is.
+    pub percent: u8,
+    /// Why the last one ended early, if it did.
+    pub failure: Option<String>,
 }
 
 impl Surroundings {

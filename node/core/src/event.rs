@@ -132,6 +132,13 @@ pub enum Event {
         /// The state until now.
         state: Box<Container>,
     },
+    /// The records of a damaged block cannot be fetched from all other replicas yet.
+    RefillWaits {
+        /// A replica that is down.
+        node: NodeId,
+    },
+    /// All other replicas have sent their records of a damaged block.
+    Refilled,
     /// A cleanup pass removed records of dropped buckets.
     DroppedRemoved {
         /// Number of records.

@@ -30,7 +30,7 @@ use crate::{
         recover::{DamageTotals, recover},
         status::compare_catalogues,
     },
-    storage::{Command, Completion},
+    storage::{Command, Completion, gap::Gap},
     sync::{anti_entropy::AntiEntropy, inspect::Inspections},
 };
 
@@ -71,6 +71,7 @@ impl Node {
             directory: Directory::new(identity, now.mono),
             rebalance: RingChange::new(stored, config, &identity, options.me, now.mono),
             damage_totals: DamageTotals::default(),
+            compaction_wished: 0,
             next_compare: now.mono + Duration::from_millis(1),
             failed: false,
         };
@@ -353,6 +354,19 @@ impl Node {
     pub fn handle_surroundings(&mut self, surroundings: Surroundings) {
         let Shared { cluster, out, .. } = &mut self.shared;
         cluster.note_surroundings(out, surroundings);
+    }
+
+    /// Tells the node of the gaps that its store has. Call it before the completion of any scan that
+    /// may have met a new one. The node fills them, and deletes their notes.
+    pub fn handle_gaps(&mut self, gaps: Vec<Gap>) {
+        self.parts.note_gaps(&mut self.shared, gaps);
+    }
+
+    /// The number of the last request for a compaction, once the store may begin with it.
+    #[must_use]
+    pub fn compaction_due(&self) -> Option<u64> {
+        let wished = self.parts.compaction_wished;
+        self.parts.sync.has_scrubbed(wished).then_some(wished)
     }
 
     /// Sets which members the process knows besides those of the ring, and at which address it is.

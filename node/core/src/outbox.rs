@@ -17,7 +17,7 @@ use crate::{
     message::{Class, Message, RpcId},
     notice::{News, Notice},
     replica::{Done, OpKey, Refusal},
-    storage::{Command, Ticket, Write},
+    storage::{Command, Ticket, Write, gap::Gap},
 };
 
 /// Why a part of the node reads pages of the store.
@@ -57,6 +57,8 @@ pub(crate) enum Then {
     CameBack(RingEpoch),
     /// The quarantine has begun, has moved a batch, or has ended.
     Quarantine,
+    /// The note of this gap has been deleted.
+    Refilled(Gap),
     /// A peer's request has dropped this number of quarantined records.
     Discarded(NodeId, RpcId, u64),
     Catalogue(CatalogueWaiter),

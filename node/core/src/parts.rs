@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_client::wire::{ErrorBody, Request, Response};
+use quorate_client::wire::{CompactionStatus, ErrorBody, Request, Response};
 use quorate_gossip::{Event as MemberEvent, Instant, State};
 use quorate_ring::{ClusterConfig, NodeId};
 
 use crate::{
     cluster::buckets::Catalogue,
-    context::{Origin, QUARANTINING, Shared},
+    context::{Cx, Origin, QUARANTINING, Shared},
     event::Event,
     gc::{TombstoneGc, queue::Queue},
     hints::{Hints, receive::answer_holder},
@@ -40,7 +40,7 @@ use crate::{
         status::{catalogue_stored, reported},
         strong,
     },
-    storage::{Ticket, Unreadable},
+    storage::{Ticket, Unreadable, gap::Gap},
     sync::{anti_entropy::AntiEntropy, inspect::Inspections, pull::PullOp},
     view::View,
 };
@@ -58,6 +58,8 @@ pub(crate) struct Parts {
     pub(crate) directory: Directory,
     pub(crate) rebalance: RingChange,
     pub(crate) damage_totals: DamageTotals,
+    /// The request for a scrub that the last request for a compaction has made; zero if none.
+    pub(crate) compaction_wished: u64,
     /// When the catalogue of buckets is next compared with a peer's.
     pub(crate) next_compare: Instant,
     /// True once the store has failed.
@@ -201,6 +203,9 @@ impl Parts {
             MaintenanceMessage::Scrub { begin } => {
                 MaintenanceMessage::Scrubbing(self.sync.scrub(cx, begin))
             }
+            MaintenanceMessage::Compact { begin } => {
+                MaintenanceMessage::Compacting(Box::new(self.compact(cx, begin)))
+            }
             MaintenanceMessage::Inspect { .. } => {
                 return self.inspections.start(cx, (from, id), body);
             }
@@ -215,6 +220,7 @@ impl Parts {
                 return self.directory.drop_quarantined(cx, from, id, keys);
             }
             MaintenanceMessage::Scrubbing(_)
+            | MaintenanceMessage::Compacting(_)
             | MaintenanceMessage::QuarantinePage { .. }
             | MaintenanceMessage::Discarded { .. }
             | MaintenanceMessage::Inspected { .. }
@@ -225,6 +231,43 @@ impl Parts {
         };
         let message = Message::Maintenance { id, body: answer };
         shared.out.send(from, Class::Control, message);
+    }
+
+    /// The progress of the compaction; `begin` requests one. A scrub comes first, because it removes
+    /// expired values and dropped buckets.
+    fn compact(&mut self, cx: &Cx<'_>, begin: bool) -> CompactionStatus {
+        let scrub = self.sync.scrub(cx, begin);
+        if begin {
+            self.compaction_wished = scrub.wished;
+        }
+        let surroundings = &cx.cluster.surroundings;
+        let scrubbing = scrub.fulfilled < self.compaction_wished;
+        CompactionStatus {
+            wished: self.compaction_wished,
+            fulfilled: surroundings.compaction.fulfilled,
+            scrubbing,
+            percent: if scrubbing {
+                u8::try_from(scrub.reached_millionths / 10_000).unwrap_or(100)
+            } else {
+                surroundings.compaction.percent
+            },
+            disk_bytes: surroundings.disk_bytes,
+            failure: surroundings.compaction.failure.clone(),
+            ..CompactionStatus::default()
+        }
+    }
+
+    /// Takes note of the gaps that the store has.
+    pub(crate) fn note_gaps(&mut self, shared: &mut Shared, gaps: Vec<Gap>) {
+        for gap in gaps {
+            if !shared.cluster.gaps.contains(&gap) {
+                shared.cluster.gaps.push(gap);
+                // A lost record that is still cached would look stored, and not be fetched.
+                shared.replica.forget_cached();
+                self.sync.lost(gap);
+                self.damage_totals.found += 1;
+            }
+        }
     }
 
     fn report(&mut self, shared: &mut Shared, from: NodeId, id: RpcId, catalogue_hash: u64) {
@@ -268,6 +311,11 @@ impl Parts {
             }
             Then::Stamps => {
                 shared.clock.written(ticket, true);
+            }
+            Then::Refilled(gap) => {
+                shared.cluster.gaps.retain(|open| *open != gap);
+                self.damage_totals.mended += 1;
+                shared.out.event(Event::Refilled);
             }
             Then::Saved => self.sync.saved(true),
             Then::Nothing => {}

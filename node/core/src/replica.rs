@@ -328,6 +328,11 @@ impl Replica {
         self.done.push_back((caller, address, Done::Refused(why)));
     }
 
+    /// Empties the cache of records, because the store may no longer have them.
+    pub(crate) fn forget_cached(&mut self) {
+        self.recent.clear();
+    }
+
     /// Handles a completed read. False if the ticket belongs to another component.
     pub(crate) fn handle_read(
         &mut self,

@@ -406,6 +406,7 @@ impl<'a> View<'a> {
             hints_for: self.hints_for(),
             corrupt,
             mended,
+            gaps: self.shared.cluster.gaps.len() as u64,
             scrubbed_seconds_ago: self
                 .sync
                 .scrubbed()

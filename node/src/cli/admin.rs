@@ -344,8 +344,15 @@ fn remarks(node: &NodeStatus, most: bool) -> Vec<String> {
     }
     if let Some(free) = node.disk_low {
         remarks.push(format!(
-            "{name} has only {} of its disk free, and takes no new values: free space, or add nodes",
+            "{name} has only {} of its disk free, and takes no new values: delete data, free \
+             space, or add nodes",
             size(free)
+        ));
+    }
+    if node.gaps > 0 {
+        remarks.push(format!(
+            "{name} has lost records with a damaged block. It rebuilds them by itself, once all their \
+             other replicas are up and the ring is stable"
         ));
     }
     if node.rebuilding {

@@ -16,6 +16,7 @@ use quorate_client::{
 use serde_json::{Value, json};
 
 use super::{
+    compact,
     examples::examples,
     hints,
     output::{Format, Out, note},
@@ -48,6 +49,9 @@ pub(crate) enum Command {
     /// Let every node check all its stored records, and repair damaged ones.
     #[command(after_help = examples(&["scrub --wait"]))]
     Scrub(Scrub),
+    /// Give back the disk space of deleted, expired, dropped and moved data now.
+    #[command(after_help = examples(&["compact"]))]
+    Compact(compact::Compact),
     /// Stop a node from serving clients, before a restart.
     #[command(after_help = examples(&["drain n2", "drain n2 --undo"]))]
     Drain(Drain),
@@ -74,6 +78,7 @@ impl Command {
             Self::Hints(hints) => hints.run(client, out).await.map(|()| 0),
             Self::Verify(verify) => verify.run(client, out).await,
             Self::Scrub(scrub) => scrub.run(client, timeout, out).await.map(|()| 0),
+            Self::Compact(compact) => compact.run(client, timeout, out).await,
             Self::Drain(drain) => drain.run(client, out).await.map(|()| 0),
             Self::Salvage(salvage) => salvage.run(client, out).await,
         }
@@ -145,14 +150,13 @@ impl Sum {
         }
         for node in &self.unlisted {
             lines.push(format!(
-                "the store of {node} is so damaged that some keys cannot be listed"
+                "{node} has a damaged block, so some keys cannot be listed"
             ));
         }
         if !self.unlisted.is_empty() {
-            lines.push("next   quorate repair; then stop the node, move its data directory aside, \
-                 and start it. \
-                 Data that no other node holds (n = 1, or written with w = 1) does not come back. If \
-                 several nodes are named, read the known limits first (limits.md)".to_owned());
+            let next = "next   start all nodes that are down: the records are then rebuilt from the \
+                        other replicas. Then quorate verify";
+            lines.push(next.to_owned());
         }
         if 0 < self.differences {
             lines.push("next   quorate scrub --wait, then quorate repair --wait".to_owned());

@@ -12,6 +12,7 @@
 mod admin;
 mod backup;
 mod check;
+mod compact;
 mod complete;
 mod data;
 mod dev;

@@ -70,7 +70,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         through: through(config),
         cut: Cut::of(config),
     };
-    let (mut engine, opened) = FjallEngine::open(&config.data_dir, store_options()?)?;
+    let (mut engine, opened) = FjallEngine::open(&config.data_dir, store_options(config)?)?;
     report(&config.data_dir, &opened);
     let mut record = Record::read(config, cluster);
     let known = beginning::find(config, &mut engine, cluster, &asker, &record)?;
@@ -131,12 +131,13 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
     })
 }
 
-fn store_options() -> Result<FjallOptions, ServeError> {
+fn store_options(config: &NodeConfig) -> Result<FjallOptions, ServeError> {
     let defaults = FjallOptions::default();
     // Connections and compactions need the other half.
     let files = usize::try_from(process::raise_open_files()? / 2).unwrap_or(usize::MAX);
     Ok(FjallOptions {
         open_files_max: defaults.open_files_max.min(files),
+        disk_low_bytes: config.disk_free_min,
         ..defaults
     })
 }

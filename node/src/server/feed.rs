@@ -149,6 +149,8 @@ fn told(event: &Event, names: &Names<'_>) -> Option<Value> {
             json!({ "kind": "rebuilding", "transfers": transfers })
         }
         Event::Rebuilt => json!({ "kind": "rebuilt" }),
+        Event::RefillWaits { node } => json!({ "kind": "refill_waits", "node": name(*node) }),
+        Event::Refilled => json!({ "kind": "refilled" }),
         Event::DroppedRemoved { records } => {
             json!({ "kind": "dropped_removed", "records": records })
         }

@@ -11,7 +11,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
 };
@@ -71,7 +71,6 @@ pub(super) struct Host {
     pub(super) callers: Arc<AtomicUsize>,
     pub(super) cluster: u128,
     pub(super) name: String,
-    disk_bytes: Arc<AtomicU64>,
     disk: Disk,
     dialler: Dialler,
     /// Cancelled when the node has to stop because its store failed.
@@ -164,7 +163,6 @@ pub(super) struct Parts {
     pub(super) metrics: Metrics,
     pub(super) cluster: u128,
     pub(super) name: String,
-    pub(super) disk_bytes: Arc<AtomicU64>,
     pub(super) disk: Disk,
 }
 
@@ -230,7 +228,6 @@ impl Host {
             callers: Arc::default(),
             cluster: parts.cluster,
             name: parts.name,
-            disk_bytes: parts.disk_bytes,
             disk: parts.disk,
             dialler: parts.dialler,
             failed: CancellationToken::new(),
@@ -593,6 +590,8 @@ impl Host {
             return false;
         };
         if let Some(completion) = inner.store.execute(scan) {
+            let gaps = inner.store.reader().gaps();
+            inner.node.handle_gaps(gaps);
             inner.node.handle_completion(self.clock.now(), completion);
             self.drain(&mut inner);
         }
@@ -617,7 +616,6 @@ impl Host {
     /// Informs the node of what it cannot observe itself: bytes on disk, free space, failed
     /// connections, and the expiry of certificates.
     pub(super) fn note_surroundings(&self) {
-        let bytes = self.disk_bytes.load(Ordering::Relaxed);
         let free = self.disk.free();
         let low = free.is_some_and(|free| free < self.disk.free_min);
         if self.disk.is_low.swap(low, Ordering::Relaxed) != low {
@@ -626,7 +624,8 @@ impl Host {
                 tracing::warn!(
                     free_mib,
                     min_mib,
-                    "the disk is nearly full: this node takes no new values; free space, or add nodes"
+                    "the disk is nearly full: this node takes no new values; delete data, free space, \
+                     or add nodes"
                 );
             } else {
                 tracing::info!(free_mib, "the disk has space again");
@@ -637,8 +636,14 @@ impl Host {
         let failures = inner.links.values().filter_map(|link| link.failure());
         let failures = failures.collect();
         let first = expiry.own.min(expiry.authority);
+        let store = inner.store.reader().clone();
+        if let Some(wish) = inner.node.compaction_due() {
+            store.compact(wish);
+        }
+        inner.node.handle_gaps(store.gaps());
         inner.node.handle_surroundings(Surroundings {
-            disk_bytes: bytes,
+            compaction: store.compaction(),
+            disk_bytes: store.disk_bytes(),
             disk_free: free.unwrap_or(0),
             disk_low: low,
             unreachable: failures,
@@ -746,7 +751,7 @@ impl Host {
                 epoch: inner.node.view().config().epoch.get(),
                 members,
                 uptime: self.clock.mono().since(Instant::START),
-                disk_bytes: self.disk_bytes.load(Ordering::Relaxed),
+                disk_bytes: inner.store.reader().disk_bytes(),
                 disk_free: self.disk.free().unwrap_or(0),
                 share: inner.node.view().background_share(),
                 mended: inner.node.view().mended(),

@@ -336,7 +336,6 @@ fn assemble(
         metrics,
         cluster,
         name: config.name.clone(),
-        disk_bytes: store.disk_bytes.clone(),
         disk: Disk {
             dir: config.data_dir.clone(),
             free_min: config.disk_free_min,

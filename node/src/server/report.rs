@@ -84,6 +84,14 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::MemberMoved { name, address } => {
             tracing::info!(node = name, address, "moved to another address");
         }
+        Event::RefillWaits { node } => tracing::error!(
+            node = name(*node),
+            "the records of a damaged block cannot be rebuilt while this replica is down: start it, \
+             or give it up with quorate ring stage remove NODE --dead"
+        ),
+        Event::Refilled => tracing::warn!(
+            "the records of a damaged block are rebuilt; any that no other replica had are lost"
+        ),
         Event::MemberForgotten { name } => tracing::warn!(node = name, "forgotten"),
         Event::RingChanged { epoch, phase, .. } => {
             tracing::info!(%epoch, step = phase.as_str(), "the ring has changed");

@@ -5,13 +5,9 @@
 
 use std::{
     io, mem,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-        mpsc::{Sender, channel},
-    },
+    sync::mpsc::{Sender, channel},
     thread::{self, JoinHandle},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use prometheus_client::metrics::histogram::Histogram;
@@ -23,7 +19,6 @@ use tokio::sync::mpsc;
 
 /// The capacity of the channel for groups of completions.
 const COMPLETIONS_MAX: usize = 64;
-const DISK_BYTES_EVERY: Duration = Duration::from_secs(5);
 
 /// The node's access to the store.
 #[derive(Debug)]
@@ -40,7 +35,6 @@ pub(super) type StoreJoin = JoinHandle<Result<(), CommitError>>;
 #[derive(Debug)]
 pub(super) struct StoreThread {
     pub(super) completions: mpsc::Receiver<Vec<Completion>>,
-    pub(super) disk_bytes: Arc<AtomicU64>,
     pub(super) thread: StoreJoin,
 }
 
@@ -53,13 +47,7 @@ pub(super) fn start(
     let (commands, received) = channel();
     let (done, completions) = mpsc::channel(COMPLETIONS_MAX);
     let reader = engine.reader();
-    let disk_bytes = Arc::new(AtomicU64::new(engine.disk_bytes()));
-    let engine = Watched {
-        engine,
-        syncs,
-        disk_bytes: disk_bytes.clone(),
-        looked: Instant::now(),
-    };
+    let engine = Watched { engine, syncs };
     let thread = thread::Builder::new()
         .name("store".to_owned())
         .spawn(move || {
@@ -76,7 +64,6 @@ pub(super) fn start(
     };
     let thread = StoreThread {
         completions,
-        disk_bytes,
         thread,
     };
     Ok((store, thread))
@@ -105,12 +92,6 @@ impl Store {
                     bytes_max,
                 };
                 let page = self.reader.scan(table, &bounds);
-                if let Err(Unreadable { reason }) = &page {
-                    tracing::error!(
-                        reason,
-                        "a part of the store cannot be read, so ring changes may wait: run quorate verify"
-                    );
-                }
                 let more = page.as_ref().is_ok_and(|page| page.more);
                 Some(Completion::Scanned {
                     ticket,
@@ -123,6 +104,10 @@ impl Store {
                 None
             }
         }
+    }
+
+    pub(super) const fn reader(&self) -> &FjallReader {
+        &self.reader
     }
 
     pub(super) const fn has_waiting(&self) -> bool {
@@ -146,13 +131,11 @@ impl Store {
     }
 }
 
-/// The engine, with measurements of its syncs and its size.
+/// The engine, with measurements of its syncs.
 #[derive(Debug)]
 struct Watched {
     engine: FjallEngine,
     syncs: Histogram,
-    disk_bytes: Arc<AtomicU64>,
-    looked: Instant,
 }
 
 impl Engine for Watched {
@@ -169,11 +152,6 @@ impl Engine for Watched {
         let outcome = self.engine.commit(writes, persist);
         if persist == Persist::Now {
             self.syncs.observe(start.elapsed().as_secs_f64());
-        }
-        if DISK_BYTES_EVERY <= start - self.looked {
-            self.looked = start;
-            let bytes = self.engine.disk_bytes();
-            self.disk_bytes.store(bytes, Ordering::Relaxed);
         }
         outcome
     }

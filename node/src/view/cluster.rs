@@ -68,6 +68,7 @@ struct NodeView<'a> {
     rebuilding: bool,
     draining: bool,
     mended: u64,
+    gaps: u64,
     #[serde(rename = "quarantined")]
     quarantine: u64,
     unreachable: BTreeMap<&'a str, &'a str>,
@@ -109,6 +110,7 @@ impl<'a> NodeView<'a> {
             rebuilding: node.rebuilding,
             draining: node.draining,
             mended: node.mended,
+            gaps: node.gaps,
             quarantine: node.quarantine,
             unreachable: unreachable
                 .map(|(peer, why)| (peer.as_str(), why.as_str()))

@@ -7,6 +7,8 @@
 //! DIR/engine/            the engine's own files
 //! DIR/engine.refused-N/  quarantined files of an engine that did not open; never read again
 //! DIR/engine.tail-N      the torn end of a journal; never read again
+//! DIR/engine.damaged-N   a table with a damaged block, which a copy has replaced; never read again
+//! DIR/drafts/            copies of tables that are being written
 //! ```
 //!
 //! This module deletes nothing, and ignores all other files in the directory.
@@ -111,6 +113,10 @@ impl Directory {
 
     pub(super) fn engine(&self) -> PathBuf {
         self.path.join("engine")
+    }
+
+    pub(super) fn drafts(&self) -> PathBuf {
+        self.path.join("drafts")
     }
 
     pub(super) fn mark(&self) -> PathBuf {

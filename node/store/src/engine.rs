@@ -9,7 +9,7 @@ use quorate_core::storage::{Table, Unreadable, Write};
 
 /// An ordered map of bytes per table.
 pub trait Engine {
-    /// Reads one key.
+    /// Reads one key. An absent object in a [gap](quorate_core::storage::gap) is unreadable.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable>;
 
     /// Reads keys in ascending order. A scan stops before the first damaged item; it fails only if

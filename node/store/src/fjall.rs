@@ -17,118 +17,65 @@
 //! catches a panic during opening and quarantines the engine.
 //!
 //! Damage in a table is found by the checksum of a block when it is read, and reported as
-//! unreadable. If a compaction finds it, the engine refuses further writes: the worker is poisoned,
-//! and the node stops.
+//! unreadable. The *keeper*, a thread of the engine, then replaces the table by what can be read of it
+//! (`mend`). If a compaction finds the damage, commits wait for that. The keeper also gives back the
+//! space of dead values (`space`).
 
 #[cfg(test)]
 mod damage;
+mod database;
+mod draft;
+mod keeper;
+mod mend;
+mod orders;
+mod reader;
+mod space;
 mod tree_log;
+#[cfg(test)]
+mod upkeep;
+mod writer;
 
-use std::{
-    fmt, io,
-    panic::{AssertUnwindSafe, catch_unwind},
-    path::Path,
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
-};
+use std::{fmt, io, path::Path};
 
 use bytes::Bytes;
-use fjall::{
-    Database, Guard, Keyspace, KeyspaceCreateOptions, PersistMode, Slice, compaction::Leveled,
-};
+use fjall::{Database, Keyspace};
 use quorate_core::storage::{AMNESIA_KEY, Table, Unreadable, Write};
 
-use self::tree_log::{Item, TreeLog};
+pub use self::{database::FjallOptions, reader::FjallReader};
+use self::{
+    database::{SEQUENCE_KEY, WORKERS, is_damage},
+    keeper::KeeperThread,
+    tree_log::TreeLog,
+    writer::{Halt, SharedWriter, Writer},
+};
 use crate::{
     directory::{Directory, OpenError},
     engine::{Amnesia, Bounds, CommitError, Engine, Opened, Page, Persist, Refused, Trimmed},
-    journal::{self, Audit, Keys},
+    journal::Audit,
     mark::{Found, Mark},
 };
 
-/// The key that stores the number of the last commit. No table has this prefix.
-const SEQUENCE_KEY: [u8; 1] = [0];
-
-const MIB: u64 = 1024 * 1024;
-
-/// The engine's threads for flushes and compactions. It starts one for each processor, and with two,
-/// one waits busily while the other compacts. That took half of the time of a machine with two.
-const WORKERS: usize = 4;
-
-/// How many memtables are written to disk before they are compacted together. With the engine's
-/// default of four, memtables of this size would rewrite the first level twice as often.
-const MEMTABLES_PER_COMPACTION: u8 = 8;
-/// The size of a compacted table. The first level has room for one for each of these memtables.
-const TABLE_BYTES: u64 = 32 * MIB;
-
-/// Settings of the engine.
-#[derive(Clone, Copy, Debug)]
-pub struct FjallOptions {
-    /// The size of the block cache. 48 MiB.
-    pub cache_bytes: u64,
-    /// The size at which a memtable is written to disk. 16 MiB, because about five are in memory at
-    /// once: the engine frees one only when the next is full, and each running compaction keeps
-    /// another. The engine stores this size when it is created, and ignores it later.
-    pub memtable_bytes_max: u64,
-    /// The maximum size of all journals together. It also bounds the time to reopen. 256 MiB.
-    pub journal_bytes_max: u64,
-    /// Below this free disk space, puts of objects and hints are refused, so that compaction,
-    /// deletes and the node's own metadata still have room. 512 MiB.
-    pub disk_reserve_bytes: u64,
-    /// The maximum number of table files kept open. 900.
-    pub open_files_max: usize,
-}
-
-impl Default for FjallOptions {
-    fn default() -> Self {
-        Self {
-            cache_bytes: 48 * MIB,
-            memtable_bytes_max: 16 * MIB,
-            journal_bytes_max: 256 * MIB,
-            disk_reserve_bytes: 512 * MIB,
-            open_files_max: 900,
-        }
-    }
-}
+/// How many damaged tables a start mends to read the node's own state.
+const MENDINGS_MAX: usize = 16;
 
 /// An open engine, and its only writer.
 pub struct FjallEngine {
+    // The first field, so that the thread has ended when the engine is closed.
+    _keeper: KeeperThread,
     reader: FjallReader,
-    db: Database,
-    mark: Mark,
-    sequence: u64,
-    unsynced: bool,
-    dead: Option<String>,
-    disk_reserve_bytes: u64,
-    // The last field, so that the lock is released after the engine is closed.
-    directory: Directory,
-}
-
-/// A handle for reads, also while the writer commits. Clones share everything.
-#[derive(Clone)]
-pub struct FjallReader {
-    keyspace: Keyspace,
-    tree_log: Arc<RwLock<TreeLog>>,
+    writer: SharedWriter,
 }
 
 impl fmt::Debug for FjallEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FjallEngine")
-            .field("directory", &self.directory.path())
-            .field("sequence", &self.sequence)
-            .finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for FjallReader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FjallReader").finish_non_exhaustive()
+        f.debug_struct("FjallEngine").finish_non_exhaustive()
     }
 }
 
 /// An engine that has opened.
 struct Start {
     db: Database,
-    reader: FjallReader,
+    keyspace: Keyspace,
     sequence: u64,
     refused: Option<Refused>,
 }
@@ -170,7 +117,7 @@ impl FjallEngine {
         };
         let Start {
             db,
-            reader,
+            keyspace,
             sequence,
             refused,
         } = start(&directory, options, expected)?;
@@ -192,22 +139,24 @@ impl FjallEngine {
         if reason.is_none() {
             mark.write(sequence).map_err(mark_io)?;
         }
-        let mut engine = Self {
-            reader,
-            db,
+        let writer = Writer {
+            reader: FjallReader::new(keyspace.clone(), TreeLog::read(&keyspace, sequence)),
+            open: Some((db, keyspace)),
             mark,
             sequence: last,
+            journaled: sequence,
+            had_hole: audit.hole.is_some(),
             unsynced: false,
             dead: None,
-            disk_reserve_bytes: options.disk_reserve_bytes,
+            meta: None,
+            written_bytes: 0,
+            options,
             directory,
         };
-        if let Some(reason) = reason.or(audit.hole) {
-            engine.remember_amnesia(reason)?;
-        }
+        let (engine, amnesia) = Self::begin(writer, reason.or(audit.hole))?;
         let opened = Opened {
-            sequence: engine.sequence,
-            amnesia: engine.amnesia()?,
+            sequence: engine.writer.lock().sequence,
+            amnesia,
             refused,
             trimmed,
         };
@@ -219,89 +168,59 @@ impl FjallEngine {
         self.reader.clone()
     }
 
-    /// Stores the loss in the engine, so that every start reports it until the node has dealt with
-    /// it.
-    fn remember_amnesia(&mut self, reason: String) -> Result<(), OpenError> {
-        let write = Write::Put {
-            table: Table::Meta,
-            key: Bytes::from_static(AMNESIA_KEY),
-            value: Bytes::from(reason),
+    /// Starts the keeper, and reads the node's own state. A `loss` is stored in the engine, so that
+    /// every start reports it until the node has dealt with it.
+    fn begin(writer: Writer, loss: Option<String>) -> Result<(Self, Option<Amnesia>), OpenError> {
+        let (path, reader) = (writer.directory.engine(), writer.reader.clone());
+        let writer = SharedWriter::new(writer);
+        let keeper = KeeperThread::start(writer.clone(), reader.orders.clone());
+        let mut engine = Self {
+            _keeper: keeper.map_err(|error| OpenError::io(&path, &error))?,
+            reader,
+            writer,
         };
-        self.commit(&[write], Persist::Now)
-            .and_then(|()| self.flush())
-            .map_err(|error| OpenError::io(&self.directory.engine(), &error))
-    }
-
-    fn amnesia(&self) -> Result<Option<Amnesia>, OpenError> {
-        let reason = self
-            .get(Table::Meta, AMNESIA_KEY)
-            .map_err(|error| OpenError::io(&self.directory.engine(), &error))?;
-        Ok(reason.map(|reason| Amnesia {
+        if let Some(reason) = loss {
+            let write = Write::Put {
+                table: Table::Meta,
+                key: Bytes::from_static(AMNESIA_KEY),
+                value: Bytes::from(reason),
+            };
+            let stored = engine
+                .commit(&[write], Persist::Now)
+                .and_then(|()| engine.flush());
+            stored.map_err(|error| OpenError::io(&path, &error))?;
+        }
+        let reason = engine
+            .load_meta()
+            .and_then(|()| engine.get(Table::Meta, AMNESIA_KEY));
+        let reason = reason.map_err(|error| OpenError::io(&path, &error))?;
+        let amnesia = reason.map(|reason| Amnesia {
             reason: String::from_utf8_lossy(&reason).into_owned(),
-        }))
+        });
+        Ok((engine, amnesia))
     }
 
-    fn check_space(&self, writes: &[Write]) -> Result<(), CommitError> {
-        let spends = |write: &Write| match write {
-            Write::Put { table, .. } => matches!(table, Table::Objects | Table::Hints),
-            Write::Delete { .. } => false,
-        };
-        if self.disk_reserve_bytes == 0 || !writes.iter().any(spends) {
-            return Ok(());
+    fn load_meta(&self) -> Result<(), Unreadable> {
+        for _ in 0..MENDINGS_MAX {
+            if self.writer.lock().load_meta().is_ok() {
+                return Ok(());
+            }
+            self.reader.orders.await_mending();
         }
-        let left = fs4::available_space(self.directory.path())
-            .map_err(|error| CommitError::Failed(format!("cannot ask for disk space: {error}")))?;
-        if left < self.disk_reserve_bytes {
-            Err(CommitError::Full)
-        } else {
-            Ok(())
-        }
+        self.writer.lock().load_meta()
     }
 
-    fn apply(&mut self, writes: &[Write], mode: PersistMode) -> Result<(), String> {
-        let keyspace = &self.reader.keyspace;
-        let sequence = self.sequence + 1;
-        let mut batch = fjall::OwnedWriteBatch::with_capacity(self.db.clone(), writes.len() + 1)
-            .durability(Some(mode));
-        // Sorted writes are faster to insert. If a key is written several times, only its last
-        // write has to be in the journal.
-        let direct = writes.iter().filter(|write| write.table() != Table::Trees);
-        let mut sorted: Vec<_> = direct.map(|w| ((w.table(), w.key()), w)).collect();
-        sorted.sort_by_key(|(place, _)| *place);
-        let mut full_key = Vec::new();
-        for of_key in sorted.chunk_by(|(a, _), (b, _)| a == b) {
-            let (_, write) = of_key[of_key.len() - 1];
-            full_key.clear();
-            full_key.push(write.table() as u8);
-            full_key.extend_from_slice(write.key());
-            let key = Slice::from(&full_key[..]);
-            match write {
-                // Copy the value: it may be a slice of a large frame.
-                Write::Put { value, .. } => batch.insert(keyspace, key, Slice::from(&value[..])),
-                Write::Delete { .. } => batch.remove(keyspace, key),
+    /// Repeats `write` until no failed compaction keeps the database from taking it. The keeper
+    /// mends a table for each attempt, or ends the writer.
+    fn write(&self, write: impl Fn(&mut Writer) -> Result<(), Halt>) -> Result<(), CommitError> {
+        loop {
+            let outcome = write(&mut self.writer.lock());
+            match outcome {
+                Ok(()) => return Ok(()),
+                Err(Halt::Error(error)) => return Err(error),
+                Err(Halt::Poisoned) => self.reader.orders.await_mending(),
             }
         }
-        let log = self.reader.tree_log();
-        let entry = log.write((&mut batch, keyspace), sequence, writes);
-        drop(log);
-        batch.insert(keyspace, SEQUENCE_KEY, sequence.to_le_bytes());
-        batch.commit().map_err(|error| error.to_string())?;
-        let log = self.reader.tree_log.write();
-        log.unwrap_or_else(PoisonError::into_inner).append(entry);
-        self.sequence = sequence;
-        Ok(())
-    }
-
-    fn check(&self) -> Result<(), CommitError> {
-        self.dead
-            .clone()
-            .map_or(Ok(()), |reason| Err(CommitError::Failed(reason)))
-    }
-
-    fn die(&mut self, what: &str, error: &impl fmt::Display) -> CommitError {
-        let reason = format!("{what} failed: {error}");
-        self.dead = Some(reason.clone());
-        CommitError::Failed(reason)
     }
 }
 
@@ -315,112 +234,19 @@ impl Engine for FjallEngine {
     }
 
     fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
-        self.check()?;
-        self.check_space(writes)?;
-        let mode = match persist {
-            Persist::Now => PersistMode::SyncData,
-            // Write to the operating system, so that `kill -9` loses nothing.
-            Persist::Later => PersistMode::Buffer,
-        };
-        self.apply(writes, mode)
-            .map_err(|error| self.die("commit", &error))?;
-        match persist {
-            Persist::Now => {
-                self.unsynced = false;
-                self.mark
-                    .write(self.sequence)
-                    .map_err(|error| self.die("mark", &error))
-            }
-            Persist::Later => {
-                self.unsynced = true;
-                Ok(())
-            }
-        }
+        self.write(|writer| {
+            writer.check_space(writes)?;
+            writer.commit(writes, persist)
+        })
     }
 
     fn flush(&mut self) -> Result<(), CommitError> {
-        self.check()?;
-        if self.unsynced {
-            self.db
-                .persist(PersistMode::SyncData)
-                .map_err(|error| self.die("sync", &error))?;
-            self.unsynced = false;
-            self.mark
-                .write(self.sequence)
-                .map_err(|error| self.die("mark", &error))?;
-        }
-        self.mark
-            .sync()
-            .map_err(|error| self.die("sync of the mark", &error))
+        self.write(Writer::flush)
     }
 
     fn disk_bytes(&self) -> u64 {
-        // Without the journals, which reserve more than they use.
-        self.reader.keyspace.disk_space() + self.db.write_buffer_size()
+        self.reader.disk_bytes()
     }
-}
-
-impl FjallReader {
-    /// As [`Engine::get`].
-    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
-        let key = &prefixed(table as u8, key)[..];
-        if table == Table::Trees
-            && let Some(value) = self.tree_log().latest(key..=key).get(key)
-        {
-            return Ok(value.map(Bytes::copy_from_slice));
-        }
-        let value = self.keyspace.get(key).map_err(unreadable)?;
-        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
-    }
-
-    /// As [`Engine::scan`].
-    pub fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
-        if bounds.is_empty() {
-            return Ok(Page::default());
-        }
-        let start = prefixed(table as u8, &bounds.start);
-        let end = if bounds.end.is_empty() {
-            prefixed(table as u8 + 1, &[])
-        } else {
-            prefixed(table as u8, &bounds.end)
-        };
-        let keys = &start[..]..&end[..];
-        // The lock comes first: a checkpoint must not empty the log after the table was looked at.
-        let log = (table == Table::Trees).then(|| self.tree_log());
-        let items = self.keyspace.range(keys.clone()).map(Guard::into_inner);
-        match &log {
-            Some(log) => page(tree_log::apply(log.latest(keys), items), bounds),
-            None => page(items, bounds),
-        }
-    }
-
-    fn tree_log(&self) -> RwLockReadGuard<'_, TreeLog> {
-        self.tree_log.read().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// The first items, as many as the bounds allow.
-fn page(items: impl Iterator<Item = Item>, bounds: &Bounds) -> Result<Page, Unreadable> {
-    let (mut page, mut bytes) = (Page::default(), 0);
-    for item in items {
-        if bounds.items_max <= page.items.len() || bounds.bytes_max <= bytes {
-            page.more = true;
-            break;
-        }
-        match item {
-            Ok((key, value)) => {
-                bytes += key.len() - 1 + value.len();
-                let key = Bytes::copy_from_slice(&key[1..]);
-                page.items.push((key, Bytes::copy_from_slice(&value)));
-            }
-            Err(error) if page.items.is_empty() => return Err(unreadable(error)),
-            Err(_) => {
-                page.more = true;
-                break;
-            }
-        }
-    }
-    Ok(page)
 }
 
 /// The number of the last commit.
@@ -436,14 +262,9 @@ fn sequence(keyspace: &Keyspace) -> Result<u64, Unreadable> {
 
 /// Checks the journals for holes, and cuts off the torn end of the newest one.
 fn audit(directory: &Directory) -> Result<(Audit, Option<Trimmed>), OpenError> {
-    let skip = prefixed(Table::Meta as u8, AMNESIA_KEY);
-    let keys = Keys {
-        sequence: &SEQUENCE_KEY,
-        skip: &skip,
-    };
     let engine = directory.engine();
     let io = |error: io::Error| OpenError::io(&engine, &error);
-    let audit = journal::audit(&engine, keys).map_err(io)?;
+    let audit = database::audit_journals(&engine).map_err(io)?;
     let Some(tail) = &audit.tail else {
         return Ok((audit, None));
     };
@@ -504,32 +325,13 @@ fn try_start(
     if engine.exists() && !engine.join("version").exists() {
         return Err(Ok("its version file is missing".into()));
     }
-    let open = || {
-        let db = Database::builder(engine)
-            .cache_size(options.cache_bytes)
-            .max_journaling_size(options.journal_bytes_max)
-            .max_cached_files(Some(options.open_files_max))
-            .worker_threads(WORKERS)
-            .open()?;
-        let keyspace = db.keyspace("quorate", || {
-            let compaction = Leveled::default()
-                .with_l0_threshold(MEMTABLES_PER_COMPACTION)
-                .with_table_target_size(TABLE_BYTES);
-            KeyspaceCreateOptions::default()
-                .max_memtable_size(options.memtable_bytes_max)
-                .compaction_strategy(Arc::new(compaction))
-        })?;
-        Ok((db, keyspace))
-    };
-    let (db, keyspace) = match catch_unwind(AssertUnwindSafe(open)) {
-        Ok(Ok(opened)) => opened,
-        Ok(Err(error)) if is_damage(&error) => return Err(Ok(error.to_string())),
-        Ok(Err(error)) => return Err(Err(OpenError::io(engine, &error))),
-        Err(_) => return Err(Ok("it panicked while opening".into())),
+    let (db, keyspace) = match database::open(engine, options, WORKERS) {
+        Some(Ok(opened)) => opened,
+        Some(Err(error)) if is_damage(&error) => return Err(Ok(error.to_string())),
+        Some(Err(error)) => return Err(Err(OpenError::io(engine, &error))),
+        None => return Err(Ok("it panicked while opening".into())),
     };
     let sequence = sequence(&keyspace).map_err(|damage| Ok(damage.to_string()))?;
-    let tree_log = Arc::new(RwLock::new(TreeLog::read(&keyspace, sequence)));
-    let reader = FjallReader { keyspace, tree_log };
     // If some of its files are missing, the engine opens as if it were new and numbers its entries
     // from the beginning. After the next start it would prefer the old entries to newer ones.
     match expected.in_journals {
@@ -539,7 +341,7 @@ fn try_start(
         None if expected.any && sequence == 0 => Err(Ok("it opened empty".into())),
         Some(_) | None => Ok(Start {
             db,
-            reader,
+            keyspace,
             sequence,
             refused: None,
         }),
@@ -555,33 +357,9 @@ struct Expected {
     any: bool,
 }
 
-/// Whether the error means that files are damaged. A lack of file descriptors, permissions or disk
-/// space is no reason to give up a data directory.
-fn is_damage(error: &fjall::Error) -> bool {
-    if let fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) = error {
-        return matches!(
-            error.kind(),
-            io::ErrorKind::UnexpectedEof
-                | io::ErrorKind::InvalidData
-                | io::ErrorKind::InvalidInput
-                | io::ErrorKind::NotFound
-                | io::ErrorKind::AlreadyExists
-                | io::ErrorKind::Other
-        );
-    }
-    !matches!(error, fjall::Error::Locked)
-}
-
 #[expect(clippy::needless_pass_by_value, reason = "fits map_err")]
 fn unreadable(error: fjall::Error) -> Unreadable {
     Unreadable {
         reason: error.to_string(),
     }
-}
-
-fn prefixed(prefix: u8, key: &[u8]) -> Vec<u8> {
-    let mut prefixed = Vec::with_capacity(1 + key.len());
-    prefixed.push(prefix);
-    prefixed.extend_from_slice(key);
-    prefixed
 }

@@ -14,7 +14,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::storage::{AMNESIA_KEY, Table, Unreadable, Write};
+use quorate_core::storage::{
+    AMNESIA_KEY, Table, Unreadable, Write,
+    gap::{GAP_PREFIX, Gap, token_of},
+};
 use rand::Rng;
 
 use crate::engine::{Amnesia, Bounds, CommitError, Engine, Opened, Page, Persist, Refused};
@@ -250,6 +253,24 @@ impl MemoryEngine {
         true
     }
 
+    /// Loses the objects in a range of tokens and notes the gap, as the real engine does with a
+    /// damaged block.
+    pub fn lose_block(&mut self, gap: Gap) {
+        let is_lost = |key: &&Bytes| gap.overlaps(token_of(key), token_of(key));
+        let lost = self.image.objects.keys().filter(is_lost).cloned();
+        let table = Table::Objects;
+        let mut writes: Vec<Write> = lost.map(|key| Write::Delete { table, key }).collect();
+        writes.push(gap.open());
+        self.apply(&writes);
+        self.sync();
+    }
+
+    /// The gaps that are noted.
+    pub fn gaps(&self) -> impl Iterator<Item = Gap> {
+        let from = self.image.meta.range(Bytes::from_static(GAP_PREFIX)..);
+        from.map_while(|(key, _)| Gap::parse(key))
+    }
+
     /// The number of commits that a power cut could lose now.
     pub fn unsynced(&self) -> usize {
         self.undo.len() - self.synced
@@ -349,6 +370,9 @@ impl Engine for MemoryEngine {
             return Err(Unreadable {
                 reason: format!("simulated damage of {} B", value.len()),
             });
+        }
+        if value.is_none() && table == Table::Objects {
+            self.gaps().try_for_each(|gap| gap.check_absent(key))?;
         }
         Ok(value.cloned())
     }

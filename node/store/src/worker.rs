@@ -2,11 +2,14 @@
 //!
 //! A group consists of all commands that are waiting. There is no timer: while one group is synced,
 //! the next one gathers. All writes of a group are committed before any of its reads is executed.
+//! On a full disk, each command is tried alone.
 //! No client can observe this order, because no command of the group has completed before.
 //!
 //! The first failure of the engine poisons the worker for good. It is then unknown what reached the
 //! disk, and a repeated sync may report success without having written anything. So nothing is
 //! retried, every later command fails, reads included, and the process should stop.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 use quorate_core::storage::{Command, Completion, Table, Ticket, Write};
@@ -47,7 +50,8 @@ pub struct Worker<E> {
 
 /// A command whose writes are in the batch, and whose completion is still to be made.
 enum Pending {
-    Written(Ticket),
+    /// With the place of its writes in the batch.
+    Written(Ticket, Range<usize>),
     Read(Ticket, Table, Bytes),
     Scan(Ticket, Table, Bounds),
 }
@@ -99,8 +103,9 @@ impl<E: Engine> Worker<E> {
         for command in group {
             pending.push(match command {
                 Command::Write { ticket, writes } => {
+                    let first = self.batch.len();
                     self.batch.extend(writes);
-                    Pending::Written(ticket)
+                    Pending::Written(ticket, first..self.batch.len())
                 }
                 Command::Read { ticket, table, key } => Pending::Read(ticket, table, key),
                 Command::Scan {
@@ -123,12 +128,20 @@ impl<E: Engine> Worker<E> {
         }
         assert!(pending.len() <= GROUP_COMMANDS_MAX);
         let persist = self.persist();
-        let outcome = self.commit(persist);
+        let outcome = self.commit(0..self.batch.len(), persist);
+        let mut completions = Vec::with_capacity(pending.len());
+        for pending in pending {
+            let outcome = match (&pending, &outcome) {
+                // A value that has no room must not keep the deletes of its group from making room.
+                (Pending::Written(_, writes), Err(CommitError::Full)) => {
+                    self.commit(writes.clone(), persist)
+                }
+                _ => outcome.clone(),
+            };
+            completions.push(self.complete(pending, &outcome, persist));
+        }
         self.batch.clear();
-        pending
-            .into_iter()
-            .map(|pending| self.complete(pending, &outcome, persist))
-            .collect()
+        completions
     }
 
     /// Executes a single read, outside of any group.
@@ -174,14 +187,14 @@ impl<E: Engine> Worker<E> {
         }
     }
 
-    fn commit(&mut self, persist: Persist) -> Result<(), CommitError> {
+    fn commit(&mut self, writes: Range<usize>, persist: Persist) -> Result<(), CommitError> {
         if let Some(reason) = &self.poisoned {
             return Err(CommitError::Failed(reason.clone()));
         }
-        if self.batch.is_empty() {
+        if writes.is_empty() {
             return Ok(());
         }
-        let outcome = self.engine.commit(&self.batch, persist);
+        let outcome = self.engine.commit(&self.batch[writes], persist);
         self.note(&outcome);
         outcome
     }
@@ -200,16 +213,17 @@ impl<E: Engine> Worker<E> {
         persist: Persist,
     ) -> Completion {
         if let Err(CommitError::Failed(reason)) = outcome {
-            let (Pending::Written(ticket) | Pending::Read(ticket, ..) | Pending::Scan(ticket, ..)) =
-                pending;
+            let (Pending::Written(ticket, _)
+            | Pending::Read(ticket, ..)
+            | Pending::Scan(ticket, ..)) = pending;
             return Completion::Failed {
                 ticket,
                 reason: reason.clone(),
             };
         }
         match pending {
-            Pending::Written(ticket) if outcome.is_err() => Completion::Full { ticket },
-            Pending::Written(ticket) => Completion::Written {
+            Pending::Written(ticket, _) if outcome.is_err() => Completion::Full { ticket },
+            Pending::Written(ticket, _) => Completion::Written {
                 ticket,
                 durable: persist == Persist::Now,
             },

@@ -28,7 +28,7 @@ use crate::{
     options::Options,
     outbox::{CatalogueWaiter, Outbox, Then},
     replica::Address,
-    storage::Write,
+    storage::{Write, gap::Gap},
     versions::ContextKey,
 };
 
@@ -83,6 +83,8 @@ pub(crate) struct Cluster {
     /// When this process began to shut down.
     pub(crate) stopping: Option<Instant>,
     pub(crate) surroundings: Surroundings,
+    /// Where the store may lack records, because it has dropped damaged blocks.
+    pub(crate) gaps: Vec<Gap>,
 }
 
 impl Cluster {
@@ -128,6 +130,7 @@ impl Cluster {
             drained: None,
             stopping: None,
             surroundings: Surroundings::default(),
+            gaps: Vec::new(),
         })
     }
 

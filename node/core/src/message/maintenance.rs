@@ -1,9 +1,10 @@
-//! Messages that control a node's maintenance: scrub, inspection, drain and quarantine.
+//! Messages that control a node's maintenance: scrub, compaction, inspection, drain and quarantine.
 //!
 //! Requests may be repeated. A repeated request for a scrub counts as a second one, but a single
 //! pass fulfils both if it has not begun yet. All others are idempotent.
 
 use bytes::Bytes;
+use quorate_client::wire::CompactionStatus;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -150,6 +151,15 @@ pub enum MaintenanceMessage {
         /// Number of deleted records.
         count: u64,
     },
+    /// Asks for the progress of the compaction that an operator has requested.
+    #[serde(rename = "310")]
+    Compact {
+        /// True to request one now.
+        begin: bool,
+    },
+    /// The answer to `Compact`.
+    #[serde(rename = "311")]
+    Compacting(Box<CompactionStatus>),
 }
 
 rows!(quarantined {
@@ -169,7 +179,7 @@ impl MaintenanceMessage {
                 let records = records.iter().map(|seen| 36 + seen.place.key.len());
                 records.sum()
             }
-            Self::Scrubbing(_) => 60,
+            Self::Scrubbing(_) | Self::Compacting(_) => 60,
             Self::ListQuarantine { first } => first.len(),
             Self::QuarantinePage { records, .. } => {
                 let records = records.iter();
@@ -179,6 +189,7 @@ impl MaintenanceMessage {
             }
             Self::Discard { keys } => keys.iter().map(|key| 4 + key.len()).sum(),
             Self::Scrub { .. }
+            | Self::Compact { .. }
             | Self::Drain { .. }
             | Self::Drained { .. }
             | Self::Discarded { .. } => 2,

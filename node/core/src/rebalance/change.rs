@@ -9,7 +9,7 @@
 //! - `configuration` stores and adopts it.
 //! - `progress` proposes the next step.
 //! - `pulling` transfers records to their new owners, and `cleanup` removes the old copies.
-//! - `rebuilding` refills a node that has lost its directory.
+//! - `rebuilding` refills a node that has lost its directory, and `refill` one that has lost a block.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,7 +21,7 @@ use crate::{
     context::Origin,
     identity::Identity,
     message::{Message, RpcId, ring::Progress},
-    rebalance::transfers::Rebalance,
+    rebalance::{refill::Refill, transfers::Rebalance},
     stored_ring::StoredRing,
 };
 
@@ -51,6 +51,7 @@ pub(crate) struct RingChange {
     pub(super) rebalance: Rebalance,
     /// The bytes that transfers have received since the start. `rebalance` counts one step only.
     pub(crate) received_bytes: u64,
+    pub(super) refill: Refill,
     pub(super) next_beat: Instant,
     /// Which of the other nodes hears of this one next, while nothing changes.
     pub(super) next_peer: usize,
@@ -91,6 +92,7 @@ impl RingChange {
             refused: Vec::new(),
             rebalance: Rebalance::new(config, me, Some((&stored, identity))),
             received_bytes: 0,
+            refill: Refill::default(),
             next_beat: now,
             next_peer: 0,
             ready_since: None,

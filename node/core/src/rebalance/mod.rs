@@ -9,6 +9,7 @@ pub(crate) mod define;
 mod progress;
 mod pulling;
 mod rebuilding;
+mod refill;
 pub(crate) mod stage;
 mod staging;
 #[cfg(test)]

@@ -76,6 +76,7 @@ impl RingChange {
         self.come_back(cx);
         self.advance(cx, directory);
         self.drive_rebuild(cx, operations, directory);
+        self.refill.drive(cx, operations);
     }
 
     /// This node's progress.

@@ -72,6 +72,9 @@ impl RingChange {
         directory: &mut Directory,
         key: OpKey,
     ) {
+        if self.refill.pulled(key) {
+            return self.refill.drive(cx, operations);
+        }
         if directory.rebuild.pulled(key) {
             return self.drive_rebuild(cx, operations, directory);
         }

@@ -81,6 +81,10 @@ impl Recent {
         }
     }
 
+    pub(super) fn clear(&mut self) {
+        *self = Self::new(self.bytes_max);
+    }
+
     /// Returns the cached record, and marks it as used.
     pub(super) fn find(&mut self, address: &Address) -> Option<Arc<Stored>> {
         let kept = self.kept(address)?;

@@ -95,6 +95,8 @@ struct LocalScan {
     bucket: BucketId,
     prefix: Bytes,
     limit: usize,
+    /// The first and the last token of the range.
+    tokens: (u64, u64),
     end: Bytes,
     items: Vec<ScannedKey>,
     bytes: usize,
@@ -140,6 +142,7 @@ impl LocalScan {
             bucket,
             prefix,
             limit: (limit as usize).clamp(1, ANSWER_ITEMS),
+            tokens: (first, last),
             end,
             items: Vec::new(),
             bytes: 0,
@@ -166,6 +169,12 @@ impl LocalScan {
                 return None;
             }
         };
+        let (first, last) = self.tokens;
+        if cx.cluster.gaps.iter().any(|gap| gap.overlaps(first, last)) {
+            let reason = "this replica has lost records with a damaged block";
+            self.finish(cx, None, Some(reason.to_owned()));
+            return None;
+        }
         self.records = self.records.saturating_sub(page.len());
         for (store_key, value) in page {
             if self.limit <= self.items.len() || ANSWER_BYTES <= self.bytes {

@@ -2,6 +2,7 @@
 //!
 //! Most of them are a [`Survey`]. Silent nodes are reported as silent.
 
+mod compact;
 mod hints;
 mod pairs;
 mod salvage;
@@ -15,7 +16,7 @@ use quorate_client::wire::{
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use self::{hints::AllHints, pairs::RepairStatus, verify::VerifyOp};
+use self::{compact::Compactions, hints::AllHints, pairs::RepairStatus, verify::VerifyOp};
 use crate::{
     context::{Cx, Origin},
     message::{
@@ -31,7 +32,7 @@ use crate::{
 
 pub(super) fn needed_role(request: &MaintenanceRequest) -> Role {
     match request.verb.as_str() {
-        "roots" | "hints" | "scrubs" => Role::Read,
+        "roots" | "hints" | "scrubs" | "compactions" => Role::Read,
         _ => Role::Admin,
     }
 }
@@ -48,6 +49,9 @@ pub(super) fn begin(
     match verb {
         "hints" => operations.run(key, AllHints::survey(cx, key, origin)),
         "scrub" | "scrubs" => operations.run(key, Scrubs::survey(cx, key, origin, verb == "scrub")),
+        "compact" | "compactions" => {
+            operations.run(key, Compactions::survey(cx, key, origin, verb == "compact"));
+        }
         "verify" => {
             let op = VerifyOp::start(cx, key, origin, request.after, deadline);
             operations.run(key, op);

@@ -7,6 +7,7 @@ use bytes::Bytes;
 mod command;
 pub(crate) mod fact;
 pub mod format;
+pub mod gap;
 pub mod quarantine;
 pub(crate) mod trees;
 

@@ -21,7 +21,8 @@ use crate::{
     context::Cx,
     governor::Work,
     notice::News,
-    replica::{Address, Caller, Job},
+    replica::{Address, Caller, Held, Job},
+    versions::Container,
 };
 
 /// Maximum number of records in one step.
@@ -34,15 +35,38 @@ const STEP: Duration = Duration::from_millis(5);
 pub(crate) struct Expiry {
     due: VecDeque<Address>,
     rests: Option<Instant>,
+    /// The first expiry time of the values that were stored or scanned, and are not due yet.
+    next_ms: Option<u64>,
 }
 
 impl Expiry {
     /// A page of the scan has these records with expiring values, each with its first expiry time.
     pub(crate) fn found(&mut self, cx: &Cx<'_>, mortal: Vec<(Address, u64)>) {
-        if let Some(past_ms) = cx.past_ms() {
-            let over = mortal.into_iter().filter(|(_, at_ms)| *at_ms <= past_ms);
-            self.due.extend(over.map(|(address, _)| address));
+        let past_ms = cx.past_ms();
+        for (address, at_ms) in mortal {
+            if past_ms.is_some_and(|past_ms| at_ms <= past_ms) {
+                self.due.push_back(address);
+            } else {
+                self.expect(at_ms);
+            }
         }
+    }
+
+    /// A record has been stored.
+    pub(crate) fn stored(&mut self, held: &Held) {
+        if let Some(at_ms) = held.container().and_then(Container::expires_at_ms) {
+            self.expect(at_ms);
+        }
+    }
+
+    fn expect(&mut self, at_ms: u64) {
+        self.next_ms = Some(self.next_ms.map_or(at_ms, |next_ms| next_ms.min(at_ms)));
+    }
+
+    /// True once if a value has expired that only another scan can find.
+    pub(crate) fn take_expired(&mut self, cx: &Cx<'_>) -> bool {
+        let is_over = |at_ms: &mut u64| cx.past_ms().is_some_and(|past_ms| *at_ms <= past_ms);
+        self.next_ms.take_if(is_over).is_some()
     }
 
     /// Removes the expired values of a few records, if it is time.

@@ -24,7 +24,7 @@ use crate::{
     },
     outbox::Purpose,
     replica::Held,
-    storage::{Command, Found, Table, Ticket, format},
+    storage::{Command, Found, Table, Ticket, format, gap::token_of},
     trie::{LEAVES, leaf_of},
 };
 
@@ -127,7 +127,17 @@ impl Inspections {
             Some((key, _)) if more => successor(key),
             Some(_) | None => Bytes::new(),
         };
-        let until = if page.blind {
+        let end = if next.is_empty() { &page.end } else { &next };
+        let last = if end.is_empty() {
+            u64::MAX
+        } else {
+            token_of(end)
+        };
+        let first = token_of(&page.start);
+        let until = if cx.cluster.gaps.iter().any(|gap| gap.overlaps(first, last)) {
+            page.blind = true;
+            end.clone()
+        } else if page.blind {
             page.start.clone()
         } else {
             Bytes::new()

@@ -25,6 +25,8 @@ use crate::{
 pub(crate) const LOOK_TASK: u64 = 0;
 /// Minimum pause after a page, unless an operator requested the pass.
 const PAGE_STEP: Duration = Duration::from_millis(50);
+/// The pause between two passes if values have expired. Their space comes back only after a pass.
+const EXPIRY_PAUSE: Duration = Duration::from_mins(1);
 /// Maximum number of damaged records that are being read again.
 const LOOKS_MAX: usize = 16;
 /// Pause before the next damaged records are read, while recoveries run.
@@ -37,6 +39,8 @@ struct Pass {
     records: u64,
     bytes: u64,
     damaged: u64,
+    /// True if values have expired since the pass began.
+    has_missed: bool,
     /// True if all pages have been read.
     read: bool,
 }
@@ -83,6 +87,20 @@ impl Scrub {
             return false;
         }
         self.pass.take().is_some()
+    }
+
+    /// True if a complete pass has fulfilled the request with this number.
+    pub(crate) const fn has_fulfilled(&self, wish: u64) -> bool {
+        self.fulfilled >= wish
+    }
+
+    /// Values have expired: shortens the pause before the next pass.
+    pub(crate) fn hasten(&mut self) {
+        if let Some(pass) = &mut self.pass {
+            pass.has_missed = true;
+        } else if let Some(ended) = self.ended() {
+            self.from = self.from.min(ended + EXPIRY_PAUSE);
+        }
     }
 
     fn is_hurried(&self) -> bool {
@@ -186,7 +204,11 @@ impl Scrub {
             bytes: pass.bytes,
             damaged: pass.damaged,
         });
+        let has_missed = pass.has_missed;
         self.last = Some((pass, cx.now.mono));
+        if has_missed {
+            self.hasten();
+        }
         if self.fulfilled < self.wished {
             self.from = cx.now.mono;
         }
@@ -225,6 +247,24 @@ impl Scrub {
 mod tests {
     use super::*;
     use crate::bench::{address, shared};
+
+    #[test]
+    fn values_that_expire_during_or_after_a_pass_shorten_the_pause() {
+        for (during, after) in [(false, false), (true, false), (false, true)] {
+            let mut shared = shared(3);
+            let mut scrub = Scrub::new(Instant::START);
+            scrub.begin();
+            if during {
+                scrub.hasten();
+            }
+            scrub.round(&mut shared.cx());
+            if after {
+                scrub.hasten();
+            }
+            let soon = shared.cluster.now.mono + EXPIRY_PAUSE;
+            assert_eq!(scrub.is_due(soon), during || after);
+        }
+    }
 
     #[test]
     fn a_pass_is_not_over_while_damage_waits_to_be_read_again() {

@@ -20,8 +20,8 @@ use rand::Rng;
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
-use super::*;
-use crate::journal;
+use super::{database::prefixed, *};
+use crate::journal::{self, Keys};
 
 type Acknowledged = BTreeMap<u32, u32>;
 
@@ -62,11 +62,17 @@ fn populated(tables: bool) -> (TempDir, FjallEngine, Acknowledged) {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
     assert_eq!(opened, Opened::default());
+    // The keeper would delete outdated files while a test copies them.
+    engine.reader.orders.change(|state| state.stop = true);
     let mut acknowledged = Acknowledged::new();
     for version in 1..=60 {
         group(&mut engine, &mut acknowledged, version);
         if tables && version % 20 == 0 {
-            engine.reader.keyspace.rotate_memtable_and_wait().unwrap();
+            engine
+                .reader
+                .read(Keyspace::rotate_memtable_and_wait)
+                .unwrap()
+                .unwrap();
         }
     }
     engine.flush().unwrap();

@@ -52,6 +52,15 @@ fn samples() -> Vec<Message> {
             keys: vec![Bytes::from_static(b"k"), Bytes::from_static(b"l")],
         },
         MaintenanceMessage::Discarded { count: 2 },
+        MaintenanceMessage::Compact { begin: true },
+        MaintenanceMessage::Compacting(Box::new(CompactionStatus {
+            wished: 2,
+            fulfilled: 1,
+            percent: 3,
+            disk_bytes: 4,
+            failure: Some("f".to_owned()),
+            ..CompactionStatus::default()
+        })),
     ];
     let id = RpcId(0x0102);
     bodies
@@ -75,6 +84,9 @@ const GOLDEN: &[&str] = &[
     "170000000b010001020100000000000082a1699182a16bc4016ba176c40176a46e657874c4016e",
     "0d0000000c010001020100000000000081a46b65797392c4016bc4016c",
     "080000000d010001020100000000000081a5636f756e7402",
+    "0800000036010001020100000000000081a5626567696ec3",
+    "4c00000037010001020100000000000088a46e6f6465a0a673696c656e74c2a677697368656402a966756c66\
+     696c6c656401a9736372756262696e67c2a770657263656e7403aa6469736b5f627974657304a76661696c757265a166",
 ];
 
 #[test]

@@ -44,7 +44,7 @@ use crate::{
     },
     outbox::{Purpose, Then},
     replica::{Address, Caller, Change, Done, Job, Refusal},
-    storage::{Found, Ticket, Write},
+    storage::{Found, Ticket, Write, gap::Gap},
     trie::{LEAVES, Prefix, leaf_of},
 };
 
@@ -163,6 +163,9 @@ impl AntiEntropy {
         self.refresh(cx);
         self.forest.learn(&cx.cluster.catalogue);
         self.save(cx);
+        if self.expiry.take_expired(cx) {
+            self.scrub.hasten();
+        }
         let started = cx.cluster.started;
         let led = self
             .pairs
@@ -482,6 +485,7 @@ impl AntiEntropy {
 
     /// A stored record has changed; the change is as durable as this node's writes are.
     pub(crate) fn changed(&mut self, cx: &Cx<'_>, change: Change) {
+        self.expiry.stored(&change.new);
         self.forest.changed(&change, &cx.cluster.catalogue);
     }
 
@@ -504,6 +508,13 @@ impl AntiEntropy {
     /// A record with this token is unreadable or suspect.
     pub(crate) fn doubted(&mut self, token: u64) {
         self.forest.doubt(leaf_of(token));
+    }
+
+    /// The store has lost records that the sums of these leaves may still include.
+    pub(crate) fn lost(&mut self, gap: Gap) {
+        for leaf in leaf_of(gap.first)..=leaf_of(gap.last) {
+            self.forest.doubt(leaf);
+        }
     }
 
     /// A question or an answer of a peer.
@@ -693,6 +704,12 @@ impl AntiEntropy {
     /// instant.
     pub(crate) fn behind(&self) -> (u64, Option<(NodeId, Instant)>) {
         self.behind
+    }
+
+    /// True if the request for a scrub with this number is fulfilled, and the expired values that the
+    /// scrub found are removed.
+    pub(crate) fn has_scrubbed(&self, wish: u64) -> bool {
+        self.scrub.has_fulfilled(wish) && self.expiry.wakes(self.next_tick).is_none()
     }
 
     /// When the last pass of the scrub ended.

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     Bounds, Engine, FjallEngine, FjallOptions, MemoryEngine, Persist,
-    fjall::{SEQUENCE_KEY, prefixed},
+    fjall::database::{SEQUENCE_KEY, prefixed},
 };
 
 const LEAF: &[u8] = &[0, 0, 0, 7];
@@ -35,7 +35,7 @@ fn put(key: &[u8], value: &[u8]) -> Write {
 /// A value in the table itself.
 fn without_log(engine: &FjallEngine, key: &[u8]) -> Option<Vec<u8>> {
     let key = prefixed(Table::Trees as u8, key);
-    let value = engine.reader.keyspace.get(key).unwrap();
+    let value = engine.reader.read(|space| space.get(key)).unwrap().unwrap();
     value.map(|value| value.to_vec())
 }
 
@@ -45,9 +45,11 @@ fn with_log(engine: &FjallEngine, key: &[u8]) -> Option<Vec<u8>> {
 
 /// Commits as a release without the log does, and closes the engine.
 fn commit_without_log(engine: FjallEngine, key: &[u8], value: &[u8]) {
-    let (mut batch, keyspace) = (engine.db.batch(), &engine.reader.keyspace);
+    let writer = engine.writer.lock();
+    let (db, keyspace) = writer.open.as_ref().unwrap();
+    let mut batch = db.batch();
     batch.insert(keyspace, prefixed(Table::Trees as u8, key), value);
-    batch.insert(keyspace, SEQUENCE_KEY, (engine.sequence + 1).to_le_bytes());
+    batch.insert(keyspace, SEQUENCE_KEY, (writer.sequence + 1).to_le_bytes());
     batch.commit().unwrap();
 }
 
@@ -121,12 +123,13 @@ fn a_log_with_a_missing_slot_leaves_no_seal() {
     for key in [SEAL_KEY, LEAF, SEAL_KEY] {
         engine.commit(&[put(key, b"v")], Persist::Now).unwrap();
     }
-    let keyspace = &engine.reader.keyspace;
+    let writer = engine.writer.lock();
+    let (_, keyspace) = writer.open.as_ref().unwrap();
     let seals = |log: TreeLog| log.latest(..).contains_key(&[Table::Trees as u8, 0][..]);
-    assert!(seals(TreeLog::read(keyspace, engine.sequence)));
+    assert!(seals(TreeLog::read(keyspace, writer.sequence)));
     // An older item in its place, and then none.
     keyspace.insert(key_of(1), 0_u64.to_le_bytes()).unwrap();
-    assert!(!seals(TreeLog::read(keyspace, engine.sequence)));
+    assert!(!seals(TreeLog::read(keyspace, writer.sequence)));
     keyspace.remove(key_of(1)).unwrap();
-    assert!(!seals(TreeLog::read(keyspace, engine.sequence)));
+    assert!(!seals(TreeLog::read(keyspace, writer.sequence)));
 }

@@ -1,0 +1,108 @@
+//! Fetches what the store has lost with damaged blocks, and decides when its gaps are closed.
+//!
+//! The node pulls the tokens of each gap from every other owner. An absent key in a gap is unreadable,
+//! so each lost record is recovered like any damaged one. After the last transfer, a key that is still
+//! absent is on no other replica either, and the gaps are closed.
+//!
+//! Transfers start only in a stable ring. Ring changes and rebuilds do not wait for a gap: they pull
+//! from every owner too, and this node sends what it has.
+//!
+//! Not decided here: what a gap is (`storage::gap`), and how one record is recovered
+//! (`request::recover`).
+
+use quorate_ring::{NodeId, Phase, RingEpoch};
+
+use crate::{
+    context::Cx,
+    event::Event,
+    lifecycle::rebuild,
+    operation::Operations,
+    outbox::Then,
+    replica::OpKey,
+    storage::gap::Gap,
+    sync::pull::{PullOp, Range},
+};
+
+/// The transfers that fill the gaps of the store. One runs at a time.
+#[derive(Debug, Default)]
+pub(crate) struct Refill {
+    /// The configuration and the gaps for which the transfers were planned.
+    of: Option<(RingEpoch, Vec<Gap>)>,
+    /// The transfers that are not complete.
+    tasks: Vec<Range>,
+    running: Option<(OpKey, Range)>,
+    /// The owner that was last reported as missing.
+    waits_for: Option<NodeId>,
+}
+
+impl Refill {
+    /// Takes the next step, if there is one.
+    pub(crate) fn drive(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
+        if cx.cluster.gaps.is_empty() {
+            *self = Self::default();
+            return;
+        }
+        let is_stable = cx.cluster.config.phase == Phase::Stable;
+        if !is_stable || !cx.cluster.catalogues_compared || cx.replica.is_quarantining() {
+            return;
+        }
+        let of = Some((cx.cluster.config.epoch, cx.cluster.gaps.clone()));
+        if self.of != of {
+            *self = Self {
+                of,
+                tasks: tasks(cx),
+                ..Self::default()
+            };
+        }
+        if self
+            .running
+            .is_some_and(|(key, _)| operations.contains(key))
+        {
+            return;
+        }
+        let Some(first) = self.tasks.first() else {
+            return close(cx);
+        };
+        if let Some(range) = self.tasks.iter().find(|task| cx.cluster.is_up(task.source)) {
+            let key = cx.out.op_key();
+            self.running = Some((key, *range));
+            operations.run(key, PullOp::start(cx, key, *range));
+        } else if self.waits_for.replace(first.source) != Some(first.source) {
+            cx.out.event(Event::RefillWaits { node: first.source });
+        }
+    }
+
+    /// Handles the end of a transfer. False if it fills no gap.
+    pub(crate) fn pulled(&mut self, key: OpKey) -> bool {
+        let Some((_, range)) = self.running.take_if(|(running, _)| *running == key) else {
+            return false;
+        };
+        self.tasks.retain(|task| *task != range);
+        true
+    }
+}
+
+/// The parts of a complete rebuild that lie in a gap.
+fn tasks(cx: &Cx<'_>) -> Vec<Range> {
+    let cluster = &cx.cluster;
+    let mut tasks = Vec::new();
+    for task in rebuild::tasks(&cluster.config, cluster.me, cluster.replicas_in_use()) {
+        let gaps = cluster.gaps.iter();
+        let gaps = gaps.filter(|gap| gap.overlaps(task.first, task.last));
+        tasks.extend(gaps.map(|gap| Range {
+            first: task.first.max(gap.first),
+            last: task.last.min(gap.last),
+            ..task
+        }));
+    }
+    tasks
+}
+
+/// Deletes the notes of all gaps. If the disk refuses that, the next step repeats it.
+fn close(cx: &mut Cx<'_>) {
+    if !cx.out.is_writing(|then| matches!(then, Then::Refilled(_))) {
+        for gap in &cx.cluster.gaps {
+            cx.out.persist(vec![gap.close()], Then::Refilled(*gap));
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Describes the records that a store has lost with a damaged block.
+//!
+//! Nobody knows which keys the block held, only between which keys it lay. The store drops the block,
+//! and notes that range of tokens as a *gap* in the `Meta` table. While a gap exists, every store
+//! reports an absent key in it as unreadable. Records that are there are read as usual, and scans
+//! return them.
+//!
+//! Not decided here: when the node deletes the note (`rebalance::refill`).
+
+use bytes::Bytes;
+
+use super::{Table, Unreadable, Write};
+
+/// Prefix of the keys of gaps in [`Table::Meta`].
+pub const GAP_PREFIX: &[u8] = b"gap/";
+
+/// A range of tokens in which the store may have lost records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Gap {
+    /// The first token.
+    pub first: u64,
+    /// The last token, included.
+    pub last: u64,
+}
+
+impl Gap {
+    /// The gap that a key of the `Meta` table notes, if it notes one.
+    #[must_use]
+    pub fn parse(key: &[u8]) -> Option<Self> {
+        let (first, last) = key.strip_prefix(GAP_PREFIX)?.split_first_chunk()?;
+        Some(Self {
+            first: u64::from_be_bytes(*first),
+            last: u64::from_be_bytes(last.try_into().ok()?),
+        })
+    }
+
+    /// The write that notes the gap.
+    #[must_use]
+    pub fn open(self) -> Write {
+        Write::Put {
+            table: Table::Meta,
+            key: self.key(),
+            value: Bytes::new(),
+        }
+    }
+
+    /// The write after which absent keys in the gap count as absent again.
+    #[must_use]
+    pub fn close(self) -> Write {
+        Write::Delete {
+            table: Table::Meta,
+            key: self.key(),
+        }
+    }
+
+    /// Checks that a key which the `Objects` table lacks is really absent.
+    ///
+    /// # Errors
+    ///
+    /// If the key is in this gap.
+    pub fn check_absent(self, object_key: &[u8]) -> Result<(), Unreadable> {
+        let token = token_of(object_key);
+        if self.overlaps(token, token) {
+            let reason = "the record may have been in a damaged block".to_owned();
+            return Err(Unreadable { reason });
+        }
+        Ok(())
+    }
+
+    /// True if the gap has a token from `first` to `last`, both included.
+    #[must_use]
+    pub const fn overlaps(self, first: u64, last: u64) -> bool {
+        first <= self.last && self.first <= last
+    }
+
+    fn key(self) -> Bytes {
+        let (first, last) = (self.first.to_be_bytes(), self.last.to_be_bytes());
+        [GAP_PREFIX, &first, &last].concat().into()
+    }
+}
+
+/// The token of a key or a bound in the `Objects` table.
+#[must_use]
+pub fn token_of(object_key: &[u8]) -> u64 {
+    let mut token = [0; 8];
+    token
+        .iter_mut()
+        .zip(object_key)
+        .for_each(|(to, from)| *to = *from);
+    u64::from_be_bytes(token)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::format::object_key;
+
+    const GAP: Gap = Gap { first: 2, last: 4 };
+
+    #[test]
+    fn a_gap_has_these_bytes() {
+        let golden = b"gap/\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x04";
+        assert_eq!(&GAP.open().key()[..], golden);
+        assert_eq!(Gap::parse(golden), Some(GAP));
+        assert_eq!(Gap::parse(&golden[..19]), None);
+    }
+
+    #[test]
+    fn both_ends_belong_to_a_gap() {
+        let is_absent = |token| GAP.check_absent(&object_key(token, 1, b"key")).is_ok();
+        assert_eq!([1, 2, 4, 5].map(is_absent), [true, false, false, true]);
+    }
+}

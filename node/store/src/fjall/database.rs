@@ -1,0 +1,127 @@
+//! Opens fjall's database with the settings of a node, and tells damage from other errors.
+
+use std::{
+    io,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
+    sync::Arc,
+};
+
+use fjall::{Database, Keyspace, KeyspaceCreateOptions, compaction::Leveled};
+use quorate_core::storage::{AMNESIA_KEY, Table};
+
+use crate::journal::{self, Audit, Keys};
+
+/// The key that stores the number of the last commit. No table has this prefix.
+pub(super) const SEQUENCE_KEY: [u8; 1] = [0];
+
+pub(super) const MIB: u64 = 1024 * 1024;
+
+/// The engine's threads for flushes and compactions. It starts one for each processor, and with two,
+/// one waits busily while the other compacts. That took half of the time of a machine with two.
+pub(super) const WORKERS: usize = 4;
+
+/// How many memtables are written to disk before they are compacted together. With the engine's
+/// default of four, memtables of this size would rewrite the first level twice as often.
+const MEMTABLES_PER_COMPACTION: u8 = 8;
+/// The size of a compacted table. The first level has room for one for each of these memtables.
+pub(super) const TABLE_BYTES: u64 = 32 * MIB;
+
+/// Settings of the engine.
+#[derive(Clone, Copy, Debug)]
+pub struct FjallOptions {
+    /// The size of the block cache. 48 MiB.
+    pub cache_bytes: u64,
+    /// The size at which a memtable is written to disk. 16 MiB, because about five are in memory at
+    /// once: the engine frees one only when the next is full, and each running compaction keeps
+    /// another. The engine stores this size when it is created, and ignores it later.
+    pub memtable_bytes_max: u64,
+    /// The maximum size of all journals together. It also bounds the time to reopen. 256 MiB.
+    pub journal_bytes_max: u64,
+    /// Below this free disk space, objects and hints may not grow, so that compaction, deletes and
+    /// the node's own metadata still have room. Below half of it, they can only be removed. 512 MiB.
+    pub disk_reserve_bytes: u64,
+    /// Below this free disk space, even little space is worth a compaction. 1 GiB.
+    pub disk_low_bytes: u64,
+    /// A store with at most this much live data is compacted as a whole. Other compactions wait
+    /// meanwhile, so the tables of a larger one are rewritten one by one. 512 MiB.
+    pub whole_compaction_bytes_max: u64,
+    /// The maximum number of table files kept open. 900.
+    pub open_files_max: usize,
+}
+
+impl Default for FjallOptions {
+    fn default() -> Self {
+        Self {
+            cache_bytes: 48 * MIB,
+            memtable_bytes_max: 16 * MIB,
+            journal_bytes_max: 256 * MIB,
+            disk_reserve_bytes: 512 * MIB,
+            disk_low_bytes: 1024 * MIB,
+            whole_compaction_bytes_max: 512 * MIB,
+            open_files_max: 900,
+        }
+    }
+}
+
+/// Opens or creates the database. Without `workers` it neither flushes nor compacts. None if it
+/// panicked.
+pub(super) fn open(
+    engine: &Path,
+    options: FjallOptions,
+    workers: usize,
+) -> Option<fjall::Result<(Database, Keyspace)>> {
+    let open = || {
+        let db = Database::builder(engine)
+            .cache_size(options.cache_bytes)
+            .max_journaling_size(options.journal_bytes_max)
+            .max_cached_files(Some(options.open_files_max))
+            .worker_threads_unchecked(workers)
+            .open()?;
+        let keyspace = db.keyspace("quorate", || {
+            let compaction = Leveled::default()
+                .with_l0_threshold(MEMTABLES_PER_COMPACTION)
+                .with_table_target_size(TABLE_BYTES);
+            KeyspaceCreateOptions::default()
+                .max_memtable_size(options.memtable_bytes_max)
+                .compaction_strategy(Arc::new(compaction))
+        })?;
+        Ok((db, keyspace))
+    };
+    catch_unwind(AssertUnwindSafe(open)).ok()
+}
+
+/// Reads the journals, and changes nothing.
+pub(super) fn audit_journals(engine: &Path) -> io::Result<Audit> {
+    let skip = prefixed(Table::Meta as u8, AMNESIA_KEY);
+    let keys = Keys {
+        sequence: &SEQUENCE_KEY,
+        skip: &skip,
+    };
+    journal::audit(engine, keys)
+}
+
+/// Whether the error means that files are damaged. A lack of file descriptors, permissions or disk
+/// space is no reason to give up a data directory.
+pub(super) fn is_damage(error: &fjall::Error) -> bool {
+    if let fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) = error {
+        return matches!(
+            error.kind(),
+            io::ErrorKind::UnexpectedEof
+                | io::ErrorKind::InvalidData
+                | io::ErrorKind::InvalidInput
+                | io::ErrorKind::NotFound
+                | io::ErrorKind::AlreadyExists
+                | io::ErrorKind::Other
+        );
+    }
+    !matches!(error, fjall::Error::Locked)
+}
+
+/// The key of the keyspace for a key of the table with this prefix.
+pub(super) fn prefixed(prefix: u8, key: &[u8]) -> Vec<u8> {
+    let mut prefixed = Vec::with_capacity(1 + key.len());
+    prefixed.push(prefix);
+    prefixed.extend_from_slice(key);
+    prefixed
+}

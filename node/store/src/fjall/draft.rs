@@ -1,0 +1,75 @@
+//! Writes a copy of one table without some of its entries, and puts the copy in the table's place.
+//!
+//! fjall can only compact tables that it chooses itself, or all of them, and no damaged ones. A draft
+//! has the id of its table and no keys outside of its range, so it fits the same place in the tree.
+//! Renaming it while the database is closed is atomic. After a crash, either file is there.
+#![expect(
+    clippy::disallowed_types,
+    reason = "adapters of the real disk may touch files"
+)]
+
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+};
+
+use lsm_tree::{InternalValue, Table, table::Writer};
+
+/// A finished copy of a table. Dropping it deletes its file.
+#[derive(Debug)]
+pub(super) struct Draft {
+    path: PathBuf,
+    /// The file that it replaces.
+    pub(super) original: PathBuf,
+}
+
+impl Draft {
+    /// Writes these entries of the table, in its order, to a durable file in the folder `drafts`.
+    pub(super) fn write(
+        drafts: &Path,
+        table: &Table,
+        entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
+    ) -> lsm_tree::Result<Self> {
+        fs::create_dir_all(drafts)?;
+        let draft = Self {
+            path: drafts.join(table.id().to_string()),
+            original: table.path.to_path_buf(),
+        };
+        let mut writer = Writer::new(draft.path.clone(), table.id(), 0)?
+            .use_data_block_compression(table.metadata.data_block_compression);
+        if table.regions.index.is_some() {
+            writer = writer.use_partitioned_index().use_partitioned_filter();
+        }
+        let mut entries = entries.peekable();
+        if entries.peek().is_none() {
+            // A table cannot be empty. Its first key has a newer entry, or is reported as damaged,
+            // so a tombstone hides nothing.
+            let first = table.metadata.key_range.min().clone();
+            writer.write(InternalValue::new_tombstone(first, 0))?;
+        }
+        for entry in entries {
+            writer.write(entry?)?;
+        }
+        writer.finish()?;
+        Ok(draft)
+    }
+
+    /// Replaces the table, unless a compaction has removed it since. The database must be closed.
+    pub(super) fn install(&self) -> io::Result<()> {
+        if self.original.try_exists()? {
+            fs::rename(&self.path, &self.original)?;
+            self.original
+                .parent()
+                .map_or(Ok(()), |tables| File::open(tables)?.sync_all())?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        // The file is gone if it was installed. Otherwise the next start removes it.
+        let _ = fs::remove_file(&self.path);
+    }
+}

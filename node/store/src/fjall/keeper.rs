@@ -1,0 +1,205 @@
+//! The thread that looks after the engine's files: it decides when to mend damage, and when to give
+//! space back.
+//!
+//! Damage comes first, because the writer may be waiting. Space is measured after writes, on a sample
+//! of the tables. Nothing here needs a further write to happen, so it also works on a full disk.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the pauses of the keeper need a clock"
+)]
+
+use std::{
+    error::Error,
+    fs, io,
+    sync::Arc,
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use quorate_core::api::Compaction;
+
+use super::{database::MIB, mend::mend, orders::Orders, space::Space, writer::SharedWriter};
+
+const TICK: Duration = Duration::from_millis(250);
+/// The pause after a search for damage that mended nothing. Such a search reads every table.
+const SEARCH_PAUSE: Duration = Duration::from_secs(30);
+/// The least pause between two looks at the space, and the same on a nearly full disk.
+const LOOK_PAUSE: Duration = Duration::from_secs(10);
+const LOW_LOOK_PAUSE: Duration = Duration::from_secs(2);
+/// One look measures at most this many tables.
+const SAMPLE_TABLES: usize = 16;
+/// How many looks follow a write. One sample may miss the tables with dead values.
+const LOOKS: u8 = 4;
+/// On request, a table is rewritten for one part in so many.
+const REQUESTED_PARTS: u64 = 200;
+
+/// Stops the thread when it is dropped.
+#[derive(Debug)]
+pub(super) struct KeeperThread {
+    orders: Arc<Orders>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl KeeperThread {
+    pub(super) fn start(writer: SharedWriter, orders: Arc<Orders>) -> io::Result<Self> {
+        let drafts = writer.lock().directory.drafts();
+        if drafts.exists() {
+            fs::remove_dir_all(drafts)?;
+        }
+        let now = Instant::now();
+        let keeper = Keeper {
+            writer,
+            orders: orders.clone(),
+            search_at: now,
+            look_at: now + LOOK_PAUSE,
+            looks_left: LOOKS,
+            turn: 0,
+            written_bytes: 0,
+        };
+        let thread = thread::Builder::new().name("keeper".to_owned());
+        let thread = Some(thread.spawn(|| keeper.run())?);
+        Ok(Self { orders, thread })
+    }
+}
+
+impl Drop for KeeperThread {
+    fn drop(&mut self) {
+        self.orders.change(|state| state.stop = true);
+        // A panic of the thread has been reported by its hook.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+struct Keeper {
+    writer: SharedWriter,
+    orders: Arc<Orders>,
+    search_at: Instant,
+    look_at: Instant,
+    looks_left: u8,
+    turn: usize,
+    /// What the writer had written at the last look.
+    written_bytes: u64,
+}
+
+impl Keeper {
+    fn run(mut self) {
+        loop {
+            self.orders.rest(TICK);
+            let state = self.orders.state();
+            let (wished, is_awaited) = (state.wished, state.is_awaited);
+            let is_wished = wished > state.compaction.fulfilled;
+            if state.stop {
+                return;
+            }
+            drop(state);
+            self.mend(is_awaited);
+            if is_awaited {
+                self.orders.change(|state| state.is_awaited = false);
+            } else if is_wished {
+                self.compact(wished);
+            } else if Instant::now() >= self.look_at
+                && let Err(error) = self.look()
+            {
+                self.failed(error.as_ref());
+            }
+        }
+    }
+
+    /// Mends a damaged table if a read or a compaction has failed.
+    fn mend(&mut self, is_awaited: bool) {
+        let is_poisoned = is_awaited && self.writer.lock().is_poisoned();
+        if !is_awaited && Instant::now() < self.search_at {
+            return;
+        }
+        let suspect = self.orders.state().suspect.take();
+        if suspect.is_none() && !is_poisoned {
+            return;
+        }
+        let error = match mend(&self.writer, &suspect.unwrap_or_default()) {
+            // Reads that failed meanwhile have probably met the same damage. Others fail again.
+            Ok(true) => return self.orders.state().suspect = None,
+            Ok(false) => "no file is damaged; the log has the engine's error".into(),
+            Err(error) => error,
+        };
+        self.search_at = Instant::now() + SEARCH_PAUSE;
+        if is_poisoned {
+            self.writer.lock().die("a compaction or a flush", &error);
+        } else {
+            tracing::warn!(%error, "a read of the store has failed, and nothing was mended");
+        }
+    }
+
+    /// Fulfils the request of an operator.
+    fn compact(&self, wished: u64) {
+        let failure = self.space().reclaim(REQUESTED_PARTS).err();
+        if self.orders.state().is_urgent() {
+            return;
+        }
+        if let Some(error) = &failure {
+            self.failed(error.as_ref());
+        }
+        self.orders.state().compaction = Compaction {
+            fulfilled: wished,
+            percent: 0,
+            failure: failure.map(|error| error.to_string()),
+        };
+    }
+
+    /// Gives space back if a sample of the tables has enough dead values.
+    fn look(&mut self) -> Result<(), Box<dyn Error>> {
+        let began = Instant::now();
+        self.look_at = began + LOOK_PAUSE;
+        let writer = self.writer.lock();
+        let (options, written) = (writer.options, writer.written_bytes - self.written_bytes);
+        self.written_bytes = writer.written_bytes;
+        drop(writer);
+        self.space().release()?;
+        self.looks_left = if written > 0 {
+            LOOKS
+        } else {
+            self.looks_left.saturating_sub(1)
+        };
+        if self.looks_left == 0 {
+            return Ok(());
+        }
+        self.turn += 1;
+        let usages = self.space().measure(SAMPLE_TABLES, self.turn)?;
+        let took = began.elapsed();
+        // The least dead bytes that are worth a compaction, as a number and as a part of all bytes.
+        let (pause, least, parts) = if self.space().free_bytes()? < options.disk_low_bytes {
+            (LOW_LOOK_PAUSE.max(took * 4), MIB, 50)
+        } else if written < options.memtable_bytes_max {
+            (LOOK_PAUSE.max(took * 100), 4 * MIB, 10)
+        } else {
+            // With this many writes, fjall compacts by itself.
+            (LOOK_PAUSE.max(took * 100), 256 * MIB, 2)
+        };
+        self.look_at = Instant::now() + pause.min(Duration::from_mins(2));
+        let bytes: u64 = usages.iter().map(|usage| usage.bytes).sum();
+        let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
+        if dead >= least && dead >= bytes / parts {
+            self.space().reclaim(parts * 2)?;
+            let mib = self.writer.lock().reader.disk_bytes() / MIB;
+            tracing::info!(mib, "the store is compacted");
+        }
+        Ok(())
+    }
+
+    fn failed(&self, error: &(dyn Error + 'static)) {
+        let mut state = self.orders.state();
+        if error.is::<lsm_tree::Error>() {
+            state.suspect.get_or_insert_default();
+        }
+        if !state.is_urgent() {
+            drop(state);
+            tracing::warn!(%error, "the store cannot give space back");
+        }
+    }
+
+    fn space(&self) -> Space<'_> {
+        Space {
+            writer: &self.writer,
+            orders: &self.orders,
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Replaces a damaged table by a copy of everything in it that can still be read.
+//!
+//! The keys of a damaged block are unknown; they lie between the entries before and after it. Before
+//! the block is dropped, one commit makes sure that its loss is never read as an older state:
+//!
+//! | lost | the commit |
+//! |---|---|
+//! | objects | notes a gap, and overwrites older records in it with an empty, and so damaged, one |
+//! | hints | overwrites older hints likewise; a damaged hint counts as lost |
+//! | the node's own state | writes it again from memory. At a start there is no copy: that is amnesia |
+//! | sums of Merkle trees | deletes their seal |
+//!
+//! The damaged file stays in the data directory, under another name.
+
+use std::{collections::BTreeSet, error::Error, fs, ops::RangeInclusive};
+
+use bytes::Bytes;
+use fjall::{AbstractTree as _, Keyspace, Slice};
+use lsm_tree::{SeqNo, Table as File, table::filter::standard_bloom::Builder};
+use quorate_core::storage::{
+    AMNESIA_KEY, SEAL_KEY, Table, Write,
+    gap::{Gap, token_of},
+    quarantine::QUARANTINE_PREFIX,
+};
+
+use super::{
+    database::{WORKERS, is_damage, prefixed},
+    draft::Draft,
+    writer::{SharedWriter, Writer},
+};
+use crate::engine::Persist;
+
+/// The error number of a sector that the disk cannot read.
+const EIO: i32 = 5;
+
+/// Keys of the keyspace whose entries in one table may be lost.
+type Lost = RangeInclusive<Slice>;
+
+/// Looks for a damaged table, first where the key `suspect` is, and mends it. False if there is none.
+pub(super) fn mend(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dyn Error>> {
+    let (open, drafts) = {
+        let writer = writer.lock();
+        (writer.open.clone(), writer.directory.drafts())
+    };
+    let (db, keyspace) = open.ok_or("the store is closed")?;
+    // Newer tables come first, and compactions read them most often.
+    let mut files: Vec<File> = keyspace
+        .tree
+        .current_version()
+        .iter_tables()
+        .cloned()
+        .collect();
+    files.sort_by_key(|file| !file.metadata.key_range.contains_key(suspect));
+    let Some(file) = files.into_iter().find(|file| is_damaged(file, suspect)) else {
+        return Ok(false);
+    };
+    let (draft, lost) = salvage(&drafts, &file)?;
+    drop((file, keyspace, db));
+
+    let mut writer = writer.lock();
+    // Without threads, no compaction meets the damage and makes the database refuse the commit.
+    writer
+        .reopen(0, || Ok(()))
+        .map_err(|halt| halt.to_string())?;
+    let writes = lost
+        .iter()
+        .flat_map(|lost| make_up_for(&writer, lost))
+        .collect::<Vec<_>>();
+    writer
+        .commit(&writes, Persist::Now)
+        .map_err(|halt| halt.to_string())?;
+    let kept = writer.directory.unused("engine.damaged-");
+    let kept = fs::hard_link(&draft.original, &kept).ok().map(|()| kept);
+    writer
+        .reopen(WORKERS, || draft.install())
+        .map_err(|halt| halt.to_string())?;
+    tracing::error!(
+        file = %draft.original.display(),
+        lost_ranges = lost.len(),
+        ?kept,
+        "a file of the store was damaged, and is replaced by what could be read of it; the node \
+         rebuilds the rest from the other replicas. The disk may be failing"
+    );
+    Ok(true)
+}
+
+fn is_damaged(file: &File, suspect: &[u8]) -> bool {
+    let read = || {
+        file.scan()?.try_for_each(|entry| entry.map(drop))?;
+        // The scan does not use the index and the filter.
+        file.iter().try_for_each(|entry| entry.map(drop))?;
+        file.get(suspect, SeqNo::MAX, Builder::get_hash(suspect))
+    };
+    read().map_err(loss).is_err_and(|loss| loss.is_ok())
+}
+
+/// `Ok` if the error means that bytes are lost. Otherwise another attempt may succeed.
+fn loss(error: lsm_tree::Error) -> fjall::Result<()> {
+    let is_bad_sector = matches!(&error, lsm_tree::Error::Io(io) if io.raw_os_error() == Some(EIO));
+    let error = fjall::Error::Storage(error);
+    if is_bad_sector || is_damage(&error) {
+        Ok(())
+    } else {
+        Err(error)
+    }
+}
+
+/// Copies the readable entries, and returns the ranges between them that could not be read.
+fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), Box<dyn Error>> {
+    // If only the index or the filter is damaged, nothing is lost.
+    if let Ok(draft) = file
+        .scan()
+        .and_then(|entries| Draft::write(drafts, file, entries))
+    {
+        return Ok((draft, Vec::new()));
+    }
+    let keys = &file.metadata.key_range;
+    let (mut lost, mut last, mut errors, mut is_lost) = (Vec::new(), keys.min().clone(), 0, false);
+    let mut failure = None;
+    // The iterator goes on after a damaged block, but repeats the error of a damaged index for ever.
+    let entries = file.iter().map_while(|entry| match entry.map_err(loss) {
+        Ok(entry) => {
+            let key = entry.key.user_key.clone();
+            if std::mem::take(&mut is_lost) {
+                lost.push(last.clone()..=key.clone());
+            }
+            last = key;
+            Some(Some(Ok(entry)))
+        }
+        Err(Ok(())) => {
+            (is_lost, errors) = (true, errors + 1);
+            (errors <= file.metadata.data_block_count).then_some(None)
+        }
+        Err(Err(error)) => {
+            failure = Some(error);
+            None
+        }
+    });
+    let draft = Draft::write(drafts, file, entries.flatten())?;
+    if let Some(error) = failure {
+        return Err(error.into());
+    }
+    if is_lost {
+        lost.push(last..=keys.max().clone());
+    }
+    Ok((draft, lost))
+}
+
+/// The writes that have to be durable before the entries of this range are dropped.
+fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
+    let put = |table, key: &[u8], value| Write::Put {
+        table,
+        key: Bytes::copy_from_slice(key),
+        value,
+    };
+    let delete = |table, key: &[u8]| Write::Delete {
+        table,
+        key: Bytes::copy_from_slice(key),
+    };
+    let (first, last) = (lost.start(), lost.end());
+    let meets = |table: Table| first[0] <= table as u8 && table as u8 <= last[0];
+    let mut writes = Vec::new();
+    for key in writer
+        .open
+        .iter()
+        .flat_map(|(_, keyspace)| hidden(keyspace, lost))
+    {
+        let table = Table::ALL.into_iter().find(|table| *table as u8 == key[0]);
+        match table {
+            Some(table @ (Table::Objects | Table::Hints)) => {
+                writes.push(put(table, &key[1..], Bytes::new()))
+            }
+            Some(Table::Meta) if writer.meta.is_some() => {
+                writes.push(delete(Table::Meta, &key[1..]))
+            }
+            Some(Table::Meta | Table::Trees) | None => {}
+        }
+    }
+    if meets(Table::Objects) {
+        let token = |key: &Slice| (key[0] == Table::Objects as u8).then(|| token_of(&key[1..]));
+        let gap = Gap {
+            first: token(first).unwrap_or(0),
+            last: token(last).unwrap_or(u64::MAX),
+        };
+        writes.push(gap.open());
+    }
+    let quarantine = prefixed(Table::Meta as u8, QUARANTINE_PREFIX);
+    if meets(Table::Meta) && !(first.starts_with(&quarantine) && last.starts_with(&quarantine)) {
+        if let Some(meta) = &writer.meta {
+            writes.extend(
+                meta.iter()
+                    .map(|(key, value)| put(Table::Meta, key, value.clone())),
+            );
+        } else {
+            let reason = Bytes::from_static(b"a block with its own state is damaged");
+            writes.push(put(Table::Meta, AMNESIA_KEY, reason));
+        }
+    }
+    if meets(Table::Trees) {
+        writes.push(delete(Table::Trees, SEAL_KEY));
+    }
+    writes
+}
+
+/// The keys in the range that have an older value, which the damaged block may have replaced.
+fn hidden(keyspace: &Keyspace, lost: &Lost) -> BTreeSet<Slice> {
+    let mut keys = BTreeSet::new();
+    for file in keyspace.tree.current_version().iter_tables() {
+        let steps = file.metadata.item_count + file.metadata.data_block_count;
+        let entries = file
+            .range(lost.clone())
+            .zip(0..steps)
+            .filter_map(|(entry, _)| entry.ok());
+        let values = entries.filter(|entry| !entry.is_tombstone());
+        let older = values.map(|entry| entry.key.user_key);
+        // A read gets as far as the block only if no newer table has the key, and the filter of the
+        // damaged one does.
+        keys.extend(older.filter(|key| keyspace.get(key).is_err()));
+    }
+    keys
+}

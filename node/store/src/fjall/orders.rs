@@ -1,0 +1,62 @@
+//! What readers and the writer ask of the keeper, and what it answers.
+
+use std::{
+    sync::{Condvar, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use quorate_core::api::Compaction;
+
+/// The state that the keeper shares with other threads.
+#[derive(Debug, Default)]
+pub(super) struct Orders {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// True once the engine closes.
+    pub(super) stop: bool,
+    /// A key at or after which a read has failed.
+    pub(super) suspect: Option<Vec<u8>>,
+    /// True while the writer waits for the keeper to look for damage.
+    pub(super) is_awaited: bool,
+    /// The number of the last request for a compaction.
+    pub(super) wished: u64,
+    pub(super) compaction: Compaction,
+}
+
+impl State {
+    /// True if a compaction has to make way.
+    pub(super) const fn is_urgent(&self) -> bool {
+        self.stop || self.is_awaited
+    }
+}
+
+impl Orders {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the state, and wakes the threads that wait for that.
+    pub(super) fn change(&self, change: impl FnOnce(&mut State)) {
+        change(&mut self.state());
+        self.changed.notify_all();
+    }
+
+    /// Waits until the keeper has looked for damage, and has mended what it could.
+    pub(super) fn await_mending(&self) {
+        self.change(|state| state.is_awaited = true);
+        drop(
+            self.changed
+                .wait_while(self.state(), |state| state.is_awaited),
+        );
+    }
+
+    /// Lets the keeper rest for this long, or until another thread waits for it.
+    pub(super) fn rest(&self, time: Duration) {
+        let is_idle = |state: &mut State| !state.is_urgent();
+        drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
+    }
+}

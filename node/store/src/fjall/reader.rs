@@ -1,0 +1,162 @@
+//! Reads the engine from any thread, and reports damage to the keeper.
+
+use std::{
+    fmt,
+    sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+};
+
+use bytes::Bytes;
+use fjall::{AbstractTree as _, Guard, Keyspace};
+use quorate_core::{
+    api::Compaction,
+    storage::{Table, Unreadable, gap::Gap},
+};
+
+use super::{
+    database::prefixed,
+    orders::Orders,
+    tree_log::{self, Item, TreeLog},
+};
+use crate::engine::{Bounds, Page};
+
+/// A handle for reads, also while the writer commits. Clones share everything.
+#[derive(Clone)]
+pub struct FjallReader {
+    /// Every read holds this lock until its end. None if the database did not open again.
+    keyspace: Arc<RwLock<Option<Keyspace>>>,
+    pub(super) tree_log: Arc<RwLock<TreeLog>>,
+    pub(super) gaps: Arc<RwLock<Vec<Gap>>>,
+    pub(super) orders: Arc<Orders>,
+}
+
+impl fmt::Debug for FjallReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FjallReader").finish_non_exhaustive()
+    }
+}
+
+impl FjallReader {
+    pub(super) fn new(keyspace: Keyspace, tree_log: TreeLog) -> Self {
+        Self {
+            keyspace: Arc::new(RwLock::new(Some(keyspace))),
+            tree_log: Arc::new(RwLock::new(tree_log)),
+            gaps: Arc::default(),
+            orders: Arc::default(),
+        }
+    }
+
+    /// As [`Engine::get`](crate::Engine::get).
+    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
+        let full_key = &prefixed(table as u8, key)[..];
+        if table == Table::Trees
+            && let Some(value) = self.tree_log().latest(full_key..=full_key).get(full_key)
+        {
+            return Ok(value.map(Bytes::copy_from_slice));
+        }
+        let value = self.read(|keyspace| keyspace.get(full_key))?;
+        let value = value.map_err(|error| self.suspect(full_key, &error))?;
+        if value.is_none() && table == Table::Objects {
+            let gaps = self.gaps.read().unwrap_or_else(PoisonError::into_inner);
+            gaps.iter().try_for_each(|gap| gap.check_absent(key))?;
+        }
+        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+    }
+
+    /// As [`Engine::scan`](crate::Engine::scan).
+    pub fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
+        if bounds.is_empty() {
+            return Ok(Page::default());
+        }
+        let start = prefixed(table as u8, &bounds.start);
+        let end = if bounds.end.is_empty() {
+            prefixed(table as u8 + 1, &[])
+        } else {
+            prefixed(table as u8, &bounds.end)
+        };
+        let keys = &start[..]..&end[..];
+        // The lock comes first: a checkpoint must not empty the log after the table was looked at.
+        let log = (table == Table::Trees).then(|| self.tree_log());
+        let page = self.read(|keyspace| {
+            let items = keyspace.range(keys.clone()).map(Guard::into_inner);
+            match &log {
+                Some(log) => page(tree_log::apply(log.latest(keys), items), bounds),
+                None => page(items, bounds),
+            }
+        })?;
+        page.map_err(|error| self.suspect(&start, &error))
+    }
+
+    /// As [`Engine::disk_bytes`](crate::Engine::disk_bytes).
+    pub fn disk_bytes(&self) -> u64 {
+        // Without the journals, which reserve more than they use.
+        let bytes = |space: &Keyspace| space.disk_space() + space.tree.active_memtable().size();
+        self.read(bytes).unwrap_or(0)
+    }
+
+    /// Where records may be missing, because damaged blocks were dropped.
+    pub fn gaps(&self) -> Vec<Gap> {
+        let gaps = self.gaps.read().unwrap_or_else(PoisonError::into_inner);
+        gaps.clone()
+    }
+
+    /// Requests a compaction, unless one with this number or a higher one was requested before.
+    pub fn compact(&self, wish: u64) {
+        self.orders
+            .change(|state| state.wished = state.wished.max(wish));
+    }
+
+    /// The progress with the requests of [`compact`](Self::compact).
+    pub fn compaction(&self) -> Compaction {
+        self.orders.state().compaction.clone()
+    }
+
+    pub(super) fn tree_log(&self) -> RwLockReadGuard<'_, TreeLog> {
+        self.tree_log.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for the end of all reads, and keeps new ones waiting.
+    pub(super) fn exclude_reads(&self) -> RwLockWriteGuard<'_, Option<Keyspace>> {
+        self.keyspace
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn read<T>(&self, read: impl FnOnce(&Keyspace) -> T) -> Result<T, Unreadable> {
+        let keyspace = self.keyspace.read().unwrap_or_else(PoisonError::into_inner);
+        keyspace.as_ref().map(read).ok_or_else(|| Unreadable {
+            reason: "the store did not open again".to_owned(),
+        })
+    }
+
+    fn suspect(&self, key: &[u8], error: &fjall::Error) -> Unreadable {
+        self.orders
+            .change(|state| state.suspect = Some(key.to_vec()));
+        Unreadable {
+            reason: error.to_string(),
+        }
+    }
+}
+
+/// The first items, as many as the bounds allow.
+fn page(items: impl Iterator<Item = Item>, bounds: &Bounds) -> fjall::Result<Page> {
+    let (mut page, mut bytes) = (Page::default(), 0);
+    for item in items {
+        if bounds.items_max <= page.items.len() || bounds.bytes_max <= bytes {
+            page.more = true;
+            break;
+        }
+        match item {
+            Ok((key, value)) => {
+                bytes += key.len() - 1 + value.len();
+                let key = Bytes::copy_from_slice(&key[1..]);
+                page.items.push((key, Bytes::copy_from_slice(&value)));
+            }
+            Err(error) if page.items.is_empty() => return Err(error),
+            Err(_) => {
+                page.more = true;
+                break;
+            }
+        }
+    }
+    Ok(page)
+}

@@ -1,0 +1,221 @@
+//! Gives back the space of values that were replaced or deleted.
+//!
+//! fjall compacts only when its levels grow, so a tombstone of a few bytes can keep megabytes on disk
+//! for ever. This module measures the dead values in the tables, and removes them in one of two ways:
+//!
+//! - A small store is compacted as a whole, if the disk has room for its live data.
+//! - Otherwise each table with dead values is replaced by a draft without them. That needs room for
+//!   one table only. The database is reopened for each batch of drafts. Tombstones stay until fjall
+//!   compacts them.
+//!
+//! Not decided here: when that happens (`keeper`).
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a flush that fails is noticed by its time"
+)]
+
+use std::{
+    error::Error,
+    thread,
+    time::{Duration, Instant},
+};
+
+use fjall::{AbstractTree as _, Keyspace};
+use lsm_tree::{InternalValue, SeqNo, Table, TableId};
+
+use super::{
+    database::{MIB, TABLE_BYTES, WORKERS},
+    draft::Draft,
+    orders::Orders,
+    writer::SharedWriter,
+};
+
+/// One entry is looked up for this many bytes of a table.
+const SAMPLE_BYTES: u64 = 8 << 10;
+/// The longest wait for the memtable to be written.
+const FLUSH_WAIT: Duration = Duration::from_secs(10);
+
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+/// The size of one table, and about how much of it is dead values.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Usage {
+    id: TableId,
+    pub(super) bytes: u64,
+    pub(super) dead_bytes: u64,
+}
+
+impl Usage {
+    const fn live_bytes(&self) -> u64 {
+        self.bytes - self.dead_bytes
+    }
+}
+
+/// What the keeper needs to give space back.
+pub(super) struct Space<'a> {
+    pub(super) writer: &'a SharedWriter,
+    pub(super) orders: &'a Orders,
+}
+
+impl Space<'_> {
+    pub(super) fn free_bytes(&self) -> Outcome<u64> {
+        Ok(fs4::available_space(self.writer.lock().directory.path())?)
+    }
+
+    /// Measures at most `tables_max` tables, which are spread over all. Each `turn` takes others.
+    pub(super) fn measure(&self, tables_max: usize, turn: usize) -> Outcome<Vec<Usage>> {
+        let keyspace = self.keyspace()?;
+        let version = keyspace.tree.current_version();
+        let step = version.table_count().div_ceil(tables_max).max(1);
+        let tables: Vec<&Table> = version
+            .iter_tables()
+            .skip(turn % step)
+            .step_by(step)
+            .collect();
+        let mut usages = Vec::new();
+        for table in &tables {
+            self.step(0, usages.len(), tables.len())?;
+            usages.push(usage(&keyspace, table)?);
+        }
+        Ok(usages)
+    }
+
+    /// Removes the dead values. A table is not rewritten for less than one part in `parts` of it.
+    pub(super) fn reclaim(&self, parts: u64) -> Outcome<()> {
+        let mut usages = self.measure(usize::MAX, 0)?;
+        let live: u64 = usages.iter().map(Usage::live_bytes).sum();
+        let options = self.writer.lock().options;
+        // Writes go on meanwhile, and other nodes may use the same disk.
+        let fits = live + options.memtable_bytes_max <= self.free_bytes()? / 4;
+        if fits && live <= options.whole_compaction_bytes_max {
+            return self.compact_whole();
+        }
+        usages.retain(|usage| usage.dead_bytes > usage.bytes / parts);
+        // The tables that need the least room make room for the others.
+        usages.sort_by_key(Usage::live_bytes);
+        let mut done = 0;
+        while done < usages.len() {
+            let drafts = self.draft_some(&usages, &mut done)?;
+            let mut writer = self.writer.lock();
+            // The entries that replace the dead values must not be lost in a power cut.
+            writer.flush().map_err(|halt| halt.to_string())?;
+            let install = || drafts.iter().try_for_each(Draft::install);
+            writer
+                .reopen(WORKERS, install)
+                .map_err(|halt| halt.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the files of tables that compactions have replaced. fjall keeps them for old readers,
+    /// and checks that only when the next memtable is full.
+    pub(super) fn release(&self) -> Outcome<()> {
+        let keyspace = self.keyspace()?;
+        if keyspace.tree.version_free_list_len() > 0 {
+            let oldest = self.oldest_reader()?;
+            let mut versions = keyspace.tree.get_version_history_lock();
+            versions.maintenance(keyspace.path(), oldest)?;
+        }
+        Ok(())
+    }
+
+    fn compact_whole(&self) -> Outcome<()> {
+        let keyspace = self.keyspace()?;
+        keyspace.rotate_memtable()?;
+        let began = Instant::now();
+        while keyspace.sealed_memtable_count() > 0 && began.elapsed() < FLUSH_WAIT {
+            self.step(50, 0, 1)?;
+            thread::sleep(Duration::from_millis(10));
+        }
+        keyspace
+            .tree
+            .major_compact(TABLE_BYTES, self.oldest_reader()?)?;
+        self.release()
+    }
+
+    /// Writes drafts for the tables from `done` on, until they take half of the free space.
+    fn draft_some(&self, usages: &[Usage], done: &mut usize) -> Outcome<Vec<Draft>> {
+        let (keyspace, folder) = (self.keyspace()?, self.writer.lock().directory.drafts());
+        let (mut drafts, floor) = (Vec::new(), self.free_bytes()? / 2);
+        for usage in &usages[*done..] {
+            self.step(50, *done, usages.len())?;
+            let (free, needed) = (self.free_bytes()?, usage.live_bytes() + MIB);
+            if free < floor + needed {
+                if drafts.is_empty() {
+                    let (free, needed) = (free / MIB, 2 * needed.div_ceil(MIB));
+                    return Err(format!(
+                        "it needs {needed} MiB of free disk space, and has {free}"
+                    )
+                    .into());
+                }
+                break;
+            }
+            let version = keyspace.tree.current_version();
+            // Another compaction may have removed the table since.
+            if let Some(table) = version.iter_tables().find(|table| table.id() == usage.id) {
+                let live =
+                    |entry: InternalValue| Ok((!is_dead(&keyspace, &entry)?).then_some(entry));
+                let entries = table
+                    .scan()?
+                    .filter_map(|entry| entry.and_then(live).transpose());
+                drafts.push(Draft::write(&folder, table, entries)?);
+            }
+            *done += 1;
+        }
+        Ok(drafts)
+    }
+
+    /// Reports the progress within the half of the work that begins at `percent`. Fails if the keeper
+    /// has something more urgent to do.
+    fn step(&self, percent: u8, done: usize, all: usize) -> Outcome<()> {
+        let mut state = self.orders.state();
+        state.compaction.percent = percent + u8::try_from(50 * done / all).unwrap_or(50);
+        if state.is_urgent() {
+            return Err("it was interrupted".into());
+        }
+        Ok(())
+    }
+
+    /// A sequence number such that no present or future read sees an earlier state.
+    fn oldest_reader(&self) -> Outcome<SeqNo> {
+        let writer = self.writer.lock();
+        let (db, _) = writer.open.as_ref().ok_or("the store is closed")?;
+        let _no_reads = writer.reader.exclude_reads();
+        Ok(db.visible_seqno())
+    }
+
+    fn keyspace(&self) -> Outcome<Keyspace> {
+        let open = self.writer.lock().open.clone();
+        Ok(open.ok_or("the store is closed")?.1)
+    }
+}
+
+fn usage(keyspace: &Keyspace, table: &Table) -> lsm_tree::Result<Usage> {
+    let (mut read, mut dead) = (0, 0);
+    for entry in table.scan()? {
+        let entry = entry?;
+        let before = read / SAMPLE_BYTES;
+        read += (entry.key.user_key.len() + entry.value.len()) as u64;
+        let samples = read / SAMPLE_BYTES - before;
+        if samples > 0 && is_dead(keyspace, &entry)? {
+            dead += samples;
+        }
+    }
+    let bytes = table.metadata.file_size;
+    Ok(Usage {
+        id: table.id(),
+        bytes,
+        dead_bytes: bytes * dead / (read / SAMPLE_BYTES).max(1),
+    })
+}
+
+/// True for a value that has been replaced or deleted.
+fn is_dead(keyspace: &Keyspace, entry: &InternalValue) -> lsm_tree::Result<bool> {
+    if entry.is_tombstone() {
+        return Ok(false);
+    }
+    let newest = keyspace
+        .tree
+        .get_internal_entry(&entry.key.user_key, SeqNo::MAX)?;
+    Ok(newest.is_none_or(|newest| newest.key.seqno > entry.key.seqno))
+}

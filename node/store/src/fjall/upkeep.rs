@@ -1,0 +1,271 @@
+//! Tests of the keeper with real files: space comes back, and damaged tables are mended.
+#![expect(
+    clippy::disallowed_types,
+    clippy::disallowed_methods,
+    reason = "tests that damage real files, and wait for a thread"
+)]
+
+use std::{
+    fs::{self, OpenOptions},
+    ops::Range,
+    os::unix::fs::FileExt as _,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use fjall::AbstractTree as _;
+use quorate_core::storage::{Command, Completion, Ticket, format::object_key};
+use rand::Rng as _;
+use rand_pcg::Pcg64Mcg;
+use tempfile::TempDir;
+
+use super::*;
+use crate::{Durability, Worker};
+
+const KEYS: u64 = 600;
+const VALUE_BYTES: usize = 10_000;
+
+fn options() -> FjallOptions {
+    FjallOptions {
+        disk_reserve_bytes: 0,
+        // Every read goes to the file.
+        cache_bytes: 0,
+        ..FjallOptions::default()
+    }
+}
+
+fn key(number: u64) -> Bytes {
+    object_key(number, 1, b"key")
+}
+
+/// Bytes that do not compress.
+fn value(number: u64, version: u64) -> Bytes {
+    let mut bytes = vec![0; VALUE_BYTES];
+    Pcg64Mcg::new(u128::from(number << 16 | version << 8)).fill_bytes(&mut bytes);
+    bytes.into()
+}
+
+fn put(number: u64, value: Bytes) -> Write {
+    let (table, key) = (Table::Objects, key(number));
+    Write::Put { table, key, value }
+}
+
+fn delete(number: u64) -> Write {
+    let (table, key) = (Table::Objects, key(number));
+    Write::Delete { table, key }
+}
+
+fn versions(numbers: Range<u64>, version: u64) -> Vec<Write> {
+    numbers
+        .map(|number| put(number, value(number, version)))
+        .collect()
+}
+
+/// Commits the writes, and moves them into a table of their own. Returns its file.
+fn table_of(engine: &mut FjallEngine, writes: &[Write]) -> PathBuf {
+    engine.commit(writes, Persist::Now).unwrap();
+    let keyspace = engine.reader.read(Keyspace::clone).unwrap();
+    keyspace.rotate_memtable_and_wait().unwrap();
+    let version = keyspace.tree.current_version();
+    let newest = version.iter_tables().max_by_key(|table| table.id());
+    newest.unwrap().path.to_path_buf()
+}
+
+fn filled(options: FjallOptions) -> (TempDir, FjallEngine, PathBuf) {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut engine, _) = FjallEngine::open(dir.path(), options).unwrap();
+    let table = table_of(&mut engine, &versions(0..KEYS, 1));
+    (dir, engine, table)
+}
+
+/// The bytes of all files in the folder of this table.
+fn bytes_beside(table: &Path) -> u64 {
+    let files = fs::read_dir(table.parent().unwrap()).unwrap();
+    files
+        .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
+        .sum()
+}
+
+/// Changes a byte of the file where it has these bytes.
+fn damage(file: &Path, at: &[u8]) {
+    let bytes = fs::read(file).unwrap();
+    let at = bytes.windows(at.len()).position(|some| some == at).unwrap();
+    let file = OpenOptions::new().write(true).open(file).unwrap();
+    file.write_all_at(&[!bytes[at]], at as u64).unwrap();
+}
+
+fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let limit = Instant::now() + Duration::from_mins(2);
+    while !is_so() {
+        assert!(Instant::now() < limit, "{what}: never");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn get(engine: &FjallEngine, number: u64) -> Result<Option<Bytes>, Unreadable> {
+    engine.get(Table::Objects, &key(number))
+}
+
+fn reopened(dir: &TempDir, engine: FjallEngine) -> FjallEngine {
+    drop(engine);
+    let (engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
+    assert_eq!((opened.amnesia, opened.refused), (None, None));
+    engine
+}
+
+#[test]
+fn space_comes_back_without_further_writes() {
+    let (_dir, mut engine, table) = filled(options());
+    let deletes: Vec<Write> = (0..KEYS).map(delete).collect();
+    engine.commit(&deletes, Persist::Now).unwrap();
+    until("the files shrink", || bytes_beside(&table) < 100_000);
+}
+
+#[test]
+fn a_compaction_keeps_exactly_the_live_values_as_a_whole_and_table_by_table() {
+    for whole_compaction_bytes_max in [u64::MAX, 0] {
+        let options = FjallOptions {
+            whole_compaction_bytes_max,
+            ..options()
+        };
+        let (dir, mut engine, table) = filled(options);
+        // No value of the second table stays, and only a third of the first.
+        table_of(&mut engine, &versions(0..200, 2));
+        table_of(&mut engine, &versions(0..100, 3));
+        let deletes: Vec<Write> = (100..400).map(delete).collect();
+        engine.commit(&deletes, Persist::Later).unwrap();
+        engine.reader.compact(1);
+        until("the compaction ends", || {
+            engine.reader.compaction().fulfilled == 1
+        });
+        assert_eq!(engine.reader.compaction().failure, None);
+        let bytes = bytes_beside(&table);
+        assert!(bytes < 310 * VALUE_BYTES as u64, "{bytes}");
+        engine.commit(&versions(0..1, 4), Persist::Now).unwrap();
+        for _ in 0..2 {
+            for number in 0..KEYS {
+                let version = match number {
+                    0 => Some(4),
+                    1..100 => Some(3),
+                    100..400 => None,
+                    _ => Some(1),
+                };
+                let expected = version.map(|version| value(number, version));
+                assert!(get(&engine, number) == Ok(expected), "{number}");
+            }
+            engine = reopened(&dir, engine);
+        }
+    }
+}
+
+#[test]
+fn a_full_disk_takes_the_deletes_of_a_group_whose_values_it_refuses() {
+    let (dir, engine, _) = filled(options());
+    engine.writer.lock().options.disk_reserve_bytes =
+        fs4::available_space(dir.path()).unwrap() / 2 * 3;
+    let tombstone = Bytes::from_static(b"tombstone");
+    let writes = [
+        put(KEYS, tombstone.clone()),
+        put(0, tombstone.clone()),
+        delete(1),
+    ];
+    let group = writes.into_iter().map(|write| Command::Write {
+        ticket: Ticket(0),
+        writes: vec![write],
+    });
+    let mut worker = Worker::new(engine, Durability::Sync);
+    let done = worker.execute(group);
+    let is_written = done
+        .iter()
+        .map(|done| matches!(done, Completion::Written { .. }));
+    assert!(is_written.eq([false, true, true]), "{done:?}");
+    let stored = [KEYS, 0, 1].map(|number| get(worker.engine(), number));
+    assert_eq!(stored, [Ok(None), Ok(Some(tombstone)), Ok(None)]);
+}
+
+#[test]
+fn a_damaged_block_costs_its_own_records_only_and_uncovers_no_older_ones() {
+    let (dir, mut engine, _) = filled(options());
+    let mut writes = versions(0..KEYS + 100, 2);
+    writes.push(delete(300));
+    let table = table_of(&mut engine, &writes);
+    // The first block has a tombstone and a value that hide older values. The other has a new key.
+    for number in [301, 650] {
+        damage(&table, &value(number, 2)[..32]);
+    }
+    assert!(get(&engine, 301).is_err());
+    until("the file is replaced", || {
+        dir.path().join("engine.damaged-1").exists()
+    });
+    engine.flush().unwrap();
+    for _ in 0..2 {
+        for number in 0..KEYS + 100 {
+            let read = get(&engine, number);
+            match number {
+                300 | 301 => assert_eq!(read, Ok(Some(Bytes::new())), "a damaged record"),
+                650 => assert!(read.is_err(), "it is not absent"),
+                _ => assert!(read == Ok(Some(value(number, 2))), "{number}"),
+            }
+        }
+        let page = engine.scan(Table::Objects, &Bounds::everything()).unwrap();
+        assert_eq!((page.items.len(), page.more), (699, false));
+        engine = reopened(&dir, engine);
+    }
+    let closes: Vec<Write> = engine.reader.gaps().iter().map(|gap| gap.close()).collect();
+    assert_eq!(closes.len(), 2);
+    engine.commit(&closes, Persist::Now).unwrap();
+    assert_eq!(get(&engine, 650), Ok(None));
+}
+
+#[test]
+fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
+    let (dir, mut engine, table) = filled(options());
+    damage(&table, &value(300, 1)[..32]);
+    // Nothing reads the block, until there are enough tables for a compaction.
+    for version in 2..=10 {
+        engine
+            .commit(&versions(0..1, version), Persist::Now)
+            .unwrap();
+        drop(engine.reader.read(Keyspace::rotate_memtable_and_wait));
+    }
+    until("a commit has waited for the mending", || {
+        engine.commit(&versions(1..2, 2), Persist::Now).unwrap();
+        !engine.reader.gaps().is_empty()
+    });
+    let engine = reopened(&dir, engine);
+    assert!(get(&engine, 300).is_err());
+    for (number, version) in [(0, 10), (1, 2), (299, 1), (301, 1)] {
+        assert!(
+            get(&engine, number) == Ok(Some(value(number, version))),
+            "{number}"
+        );
+    }
+}
+
+#[test]
+fn the_nodes_own_state_is_mended_from_memory_or_reported_as_lost() {
+    for is_running in [true, false] {
+        let (dir, mut engine, _) = filled(options());
+        let (name, state) = (Bytes::from_static(b"state"), value(KEYS, 9));
+        let mut writes = versions(0..10, 2);
+        writes.push(Write::Put {
+            table: Table::Meta,
+            key: name.clone(),
+            value: state.clone(),
+        });
+        let table = table_of(&mut engine, &writes);
+        damage(&table, &state[..32]);
+        if is_running {
+            until("it is read again", || {
+                engine.get(Table::Meta, &name) == Ok(Some(state.clone()))
+            });
+        }
+        drop(engine);
+        let (engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
+        assert_eq!(
+            (opened.amnesia.is_none(), opened.refused),
+            (is_running, None)
+        );
+        assert!(get(&engine, 9) == Ok(Some(value(9, 2))));
+    }
+}

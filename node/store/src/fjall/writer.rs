@@ -1,0 +1,323 @@
+//! Commits batches, and closes and reopens the database for the keeper.
+//!
+//! The writer keeps a copy of the node's own state in memory. No other replica has that state, so the
+//! copy is the only way to mend it.
+
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+use fjall::{Database, Keyspace, PersistMode, Slice};
+use quorate_core::storage::{
+    Table, Unreadable, Write,
+    gap::Gap,
+    quarantine::{QUARANTINE_END, QUARANTINE_PREFIX},
+};
+
+use super::{
+    database::{self, FjallOptions, SEQUENCE_KEY, prefixed},
+    reader::FjallReader,
+};
+use crate::{
+    directory::Directory,
+    engine::{Bounds, CommitError, Persist},
+    mark::Mark,
+};
+
+/// A record may grow by this much on a full disk. A delete adds to its clock, and may replace a
+/// tiny value. The delete of a strong key first adds a vote.
+const GROWTH_BYTES_MAX: usize = 256;
+
+/// The only writer of an engine. The store's thread and the keeper take turns with it.
+pub(super) struct Writer {
+    /// None if the database did not open again.
+    pub(super) open: Option<(Database, Keyspace)>,
+    pub(super) reader: FjallReader,
+    pub(super) mark: Mark,
+    /// The next commit has the number after this one.
+    pub(super) sequence: u64,
+    /// The last commit in the database. It is lower than `sequence` after a loss.
+    pub(super) journaled: u64,
+    /// True if the journals had a hole at the start, which was reported then.
+    pub(super) had_hole: bool,
+    pub(super) unsynced: bool,
+    pub(super) dead: Option<String>,
+    /// The `Meta` table without quarantined records; none until it has been read.
+    pub(super) meta: Option<BTreeMap<Bytes, Bytes>>,
+    /// The bytes of keys and values that were committed since the start, without Merkle trees.
+    pub(super) written_bytes: u64,
+    pub(super) options: FjallOptions,
+    // The last field, so that the lock is released after the engine is closed.
+    pub(super) directory: Directory,
+}
+
+/// Why the writer did not commit or sync.
+#[derive(Debug)]
+pub(super) enum Halt {
+    /// A compaction or a flush has failed, and the database refuses everything until it is reopened.
+    /// Nothing was written.
+    Poisoned,
+    Error(CommitError),
+}
+
+impl fmt::Display for Halt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Poisoned => f.write_str("a compaction or a flush has failed"),
+            Self::Error(error) => error.fmt(f),
+        }
+    }
+}
+
+/// A handle for the writer. Clones share it.
+#[derive(Clone)]
+pub(super) struct SharedWriter(Arc<Mutex<Writer>>);
+
+impl SharedWriter {
+    pub(super) fn new(writer: Writer) -> Self {
+        Self(Arc::new(Mutex::new(writer)))
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Writer> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Writer {
+    /// Applies all writes or none, whatever the free space.
+    pub(super) fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), Halt> {
+        self.check()?;
+        let mode = match persist {
+            Persist::Now => PersistMode::SyncData,
+            // Write to the operating system, so that `kill -9` loses nothing.
+            Persist::Later => PersistMode::Buffer,
+        };
+        self.apply(writes, mode)
+            .map_err(|error| self.halt("commit", &error))?;
+        self.unsynced = persist == Persist::Later;
+        match persist {
+            Persist::Now => self.write_mark(),
+            Persist::Later => Ok(()),
+        }
+    }
+
+    /// Makes every earlier commit durable.
+    pub(super) fn flush(&mut self) -> Result<(), Halt> {
+        self.check()?;
+        if self.unsynced
+            && let Some((db, _)) = &self.open
+        {
+            db.persist(PersistMode::SyncData)
+                .map_err(|error| self.halt("sync", &error))?;
+            self.unsynced = false;
+            self.write_mark()?;
+        }
+        self.mark
+            .sync()
+            .map_err(|error| self.die("sync of the mark", &error))
+    }
+
+    /// Refuses writes that the disk has no room for.
+    pub(super) fn check_space(&self, writes: &[Write]) -> Result<(), Halt> {
+        self.check()?;
+        let puts = writes.iter().filter_map(|write| match write {
+            Write::Put {
+                table: table @ (Table::Objects | Table::Hints),
+                key,
+                value,
+            } => Some((*table, key, value)),
+            Write::Put {
+                table: Table::Meta | Table::Trees,
+                ..
+            }
+            | Write::Delete { .. } => None,
+        });
+        let mut puts = puts.peekable();
+        let reserve = self.options.disk_reserve_bytes;
+        if reserve == 0 || puts.peek().is_none() {
+            return Ok(());
+        }
+        let left = fs4::available_space(self.directory.path()).map_err(|error| {
+            Halt::Error(CommitError::Failed(format!(
+                "cannot ask for disk space: {error}"
+            )))
+        })?;
+        let replaces = |(table, key, value): (Table, &Bytes, &Bytes)| {
+            let key = prefixed(table as u8, key);
+            let size = self
+                .open
+                .as_ref()
+                .and_then(|(_, space)| space.size_of(key).ok()?);
+            size.is_some_and(|size| value.len() <= size as usize + GROWTH_BYTES_MAX)
+        };
+        if left >= reserve || (left >= reserve / 2 && puts.all(replaces)) {
+            Ok(())
+        } else {
+            Err(Halt::Error(CommitError::Full))
+        }
+    }
+
+    /// Reads the node's own state into memory.
+    pub(super) fn load_meta(&mut self) -> Result<(), Unreadable> {
+        let mut meta = BTreeMap::new();
+        for (start, end) in [(&b""[..], QUARANTINE_PREFIX), (QUARANTINE_END, b"")] {
+            let mut bounds = Bounds {
+                start: Bytes::from_static(start),
+                end: Bytes::from_static(end),
+                ..Bounds::everything()
+            };
+            loop {
+                let page = self.reader.scan(Table::Meta, &bounds)?;
+                let next = page.items.last().map(|(key, _)| [key, &[0][..]].concat());
+                meta.extend(page.items);
+                match next {
+                    Some(next) if page.more => bounds.start = next.into(),
+                    Some(_) | None => break,
+                }
+            }
+        }
+        self.meta = Some(meta);
+        self.publish_gaps();
+        Ok(())
+    }
+
+    /// True if a compaction or a flush has failed.
+    pub(super) fn is_poisoned(&self) -> bool {
+        let refuses = |(db, _): &(Database, _)| db.persist(PersistMode::Buffer).is_err();
+        self.open.as_ref().is_some_and(refuses)
+    }
+
+    /// Closes the database, calls `change` while nobody uses its files, and opens it with this many
+    /// threads. Reads wait meanwhile. The caller must hold no handle of the database or its tables.
+    pub(super) fn reopen(
+        &mut self,
+        workers: usize,
+        change: impl FnOnce() -> io::Result<()>,
+    ) -> Result<(), Halt> {
+        self.check()?;
+        self.try_reopen(workers, change)
+            .map_err(|error| self.die("reopening", &error))
+    }
+
+    fn try_reopen(
+        &mut self,
+        workers: usize,
+        change: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        // This waits for running compactions. Reads go on meanwhile.
+        self.open = None;
+        let engine = self.directory.engine();
+        // The database would silently drop what follows damage in a journal. The next start reports it.
+        let audit = database::audit_journals(&engine)?;
+        let is_short = audit.last.is_some_and(|last| last != self.journaled);
+        if is_short || audit.tail.is_some() || (audit.hole.is_some() && !self.had_hole) {
+            return Err(io::Error::other("a journal is damaged"));
+        }
+        let mut readable = self.reader.exclude_reads();
+        *readable = None;
+        change()?;
+        let opened = database::open(&engine, self.options, workers);
+        let opened = opened.ok_or_else(|| io::Error::other("the engine panicked"))?;
+        let (db, keyspace) = opened.map_err(io::Error::other)?;
+        *readable = Some(keyspace.clone());
+        self.open = Some((db, keyspace));
+        Ok(())
+    }
+
+    fn apply(&mut self, writes: &[Write], mode: PersistMode) -> fjall::Result<()> {
+        let (db, keyspace) = self.open.as_ref().ok_or(fjall::Error::Unrecoverable)?;
+        let sequence = self.sequence + 1;
+        let mut batch = fjall::OwnedWriteBatch::with_capacity(db.clone(), writes.len() + 1)
+            .durability(Some(mode));
+        // Sorted writes are faster to insert. If a key is written several times, only its last
+        // write has to be in the journal.
+        let direct = writes.iter().filter(|write| write.table() != Table::Trees);
+        let mut sorted: Vec<_> = direct.map(|w| ((w.table(), w.key()), w)).collect();
+        sorted.sort_by_key(|(place, _)| *place);
+        let mut full_key = Vec::new();
+        for of_key in sorted.chunk_by(|(a, _), (b, _)| a == b) {
+            let (_, write) = of_key[of_key.len() - 1];
+            full_key.clear();
+            full_key.push(write.table() as u8);
+            full_key.extend_from_slice(write.key());
+            let key = Slice::from(&full_key[..]);
+            match write {
+                // Copy the value: it may be a slice of a large frame.
+                Write::Put { value, .. } => batch.insert(keyspace, key, Slice::from(&value[..])),
+                Write::Delete { .. } => batch.remove(keyspace, key),
+            }
+        }
+        let log = self.reader.tree_log();
+        let entry = log.write((&mut batch, keyspace), sequence, writes);
+        drop(log);
+        batch.insert(keyspace, SEQUENCE_KEY, sequence.to_le_bytes());
+        batch.commit()?;
+        let log = self.reader.tree_log.write();
+        log.unwrap_or_else(PoisonError::into_inner).append(entry);
+        (self.sequence, self.journaled) = (sequence, sequence);
+        self.note(writes);
+        Ok(())
+    }
+
+    /// Keeps what is in memory in step with a commit.
+    fn note(&mut self, writes: &[Write]) {
+        let mut has_gap = false;
+        for write in writes.iter().filter(|write| write.table() != Table::Trees) {
+            self.written_bytes += write.bytes() as u64;
+            if write.table() == Table::Meta
+                && !write.key().starts_with(QUARANTINE_PREFIX)
+                && let Some(meta) = &mut self.meta
+            {
+                has_gap |= Gap::parse(write.key()).is_some();
+                match write {
+                    Write::Put { key, value, .. } => {
+                        meta.insert(key.clone(), Bytes::copy_from_slice(value))
+                    }
+                    Write::Delete { key, .. } => meta.remove(key),
+                };
+            }
+        }
+        if has_gap {
+            self.publish_gaps();
+        }
+    }
+
+    fn publish_gaps(&self) {
+        let keys = self.meta.iter().flat_map(BTreeMap::keys);
+        let gaps = keys.filter_map(|key| Gap::parse(key)).collect();
+        *self
+            .reader
+            .gaps
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = gaps;
+    }
+
+    fn write_mark(&mut self) -> Result<(), Halt> {
+        self.mark
+            .write(self.sequence)
+            .map_err(|error| self.die("mark", &error))
+    }
+
+    fn check(&self) -> Result<(), Halt> {
+        let failed = |reason| Err(Halt::Error(CommitError::Failed(reason)));
+        self.dead.clone().map_or(Ok(()), failed)
+    }
+
+    fn halt(&mut self, what: &str, error: &fjall::Error) -> Halt {
+        if matches!(error, fjall::Error::Poisoned) {
+            return Halt::Poisoned;
+        }
+        self.die(what, error)
+    }
+
+    /// Refuses all further commits.
+    pub(super) fn die(&mut self, what: &str, error: &impl fmt::Display) -> Halt {
+        let reason = self
+            .dead
+            .get_or_insert_with(|| format!("{what} failed: {error}"));
+        Halt::Error(CommitError::Failed(reason.clone()))
+    }
+}
