@@ -26,6 +26,8 @@ const SEARCH_PAUSE: Duration = Duration::from_secs(30);
 /// The least pause between two looks at the space, and the same on a nearly full disk.
 const LOOK_PAUSE: Duration = Duration::from_secs(10);
 const LOW_LOOK_PAUSE: Duration = Duration::from_secs(2);
+/// A look takes a hundredth of the time, but the pause is at most this long.
+const LOOK_PAUSE_MAX: Duration = Duration::from_mins(2);
 /// One look measures at most this many tables.
 const SAMPLE_TABLES: usize = 16;
 /// How many looks follow a write. One sample may miss the tables with dead values.
@@ -51,7 +53,8 @@ impl KeeperThread {
             writer,
             orders: orders.clone(),
             search_at: now,
-            look_at: now + LOOK_PAUSE,
+            look_at: now + LOW_LOOK_PAUSE,
+            calm_until: now + LOOK_PAUSE,
             looks_left: LOOKS,
             turn: 0,
             written_bytes: 0,
@@ -74,7 +77,9 @@ struct Keeper {
     writer: SharedWriter,
     orders: Arc<Orders>,
     search_at: Instant,
+    /// The next look at the space on a nearly full disk, and on any other.
     look_at: Instant,
+    calm_until: Instant,
     looks_left: u8,
     turn: usize,
     /// What the writer had written at the last look.
@@ -148,7 +153,12 @@ impl Keeper {
     /// Gives space back if a sample of the tables has enough dead values.
     fn look(&mut self) -> Result<(), Box<dyn Error>> {
         let began = Instant::now();
-        self.look_at = began + LOOK_PAUSE;
+        self.look_at = began + LOW_LOOK_PAUSE;
+        let is_low = self.space().free_bytes()? < self.writer.lock().options.disk_low_bytes;
+        if !is_low && began < self.calm_until {
+            return Ok(());
+        }
+        self.calm_until = began + LOOK_PAUSE;
         let writer = self.writer.lock();
         let (options, written) = (writer.options, writer.written_bytes - self.written_bytes);
         self.written_bytes = writer.written_bytes;
@@ -165,16 +175,17 @@ impl Keeper {
         self.turn += 1;
         let usages = self.space().measure(SAMPLE_TABLES, self.turn)?;
         let took = began.elapsed();
+        self.look_at = Instant::now() + LOW_LOOK_PAUSE.max(took * 4);
+        self.calm_until = began + (took * 100).clamp(LOOK_PAUSE, LOOK_PAUSE_MAX);
         // The least dead bytes that are worth a compaction, as a number and as a part of all bytes.
-        let (pause, least, parts) = if self.space().free_bytes()? < options.disk_low_bytes {
-            (LOW_LOOK_PAUSE.max(took * 4), MIB, 50)
+        let (least, parts) = if is_low {
+            (MIB, 50)
         } else if written < options.memtable_bytes_max {
-            (LOOK_PAUSE.max(took * 100), 4 * MIB, 10)
+            (4 * MIB, 10)
         } else {
             // With this many writes, fjall compacts by itself.
-            (LOOK_PAUSE.max(took * 100), 256 * MIB, 2)
+            (256 * MIB, 2)
         };
-        self.look_at = Instant::now() + pause.min(Duration::from_mins(2));
         let bytes: u64 = usages.iter().map(|usage| usage.bytes).sum();
         let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
         if dead >= least && dead >= bytes / parts {
