@@ -150,3 +150,23 @@ fn a_ring_change_does_not_wait_for_a_damaged_block() {
     });
     assert!(dev.path("node1/data/engine.damaged-1").exists());
 }
+
+#[test]
+fn a_single_node_with_a_full_disk_says_so_and_takes_deletes() {
+    let dev = Dev::idle();
+    let ports = dev.ports();
+    let ports: Vec<&str> = ports.iter().map(String::as_str).collect();
+    let up = [&["dev", "--detach", "--nodes", "1"], &ports[..]].concat();
+    assert_eq!(dev.run(&up).exit, 0);
+    dev.ok(&["bucket", "create", "locks", "--mode", "strong"]);
+    dev.ok(&["put", "locks", "k", "v"]);
+    dev.node("stop", 1);
+    let config = dev.path("node1/node.toml");
+    let text = fs::read_to_string(&config).unwrap();
+    fs::write(&config, format!("disk_free_min = {}\n{text}", i64::MAX)).unwrap();
+    dev.node("start", 1);
+    until("a put is refused for lack of space", || {
+        dev.run(&["put", "locks", "k", "v"]).json["error"]["limit"] == "disk_full"
+    });
+    dev.ok(&["delete", "locks", "k", "--blind"]);
+}

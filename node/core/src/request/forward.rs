@@ -84,7 +84,13 @@ impl ForwardOp {
         if op.next(cx) {
             return Some(op);
         }
-        let error = cx.cluster.unavailable("w", 1, &op.route.replicas);
+        let is_full = cx.cluster.surroundings.disk_low && op.write.value.is_some();
+        let error = if is_full && op.route.replicas == [cx.cluster.me] {
+            let message = "the disk of the only replica is full; nothing was applied";
+            ErrorBody::overloaded("disk_full", message)
+        } else {
+            cx.cluster.unavailable("w", 1, &op.route.replicas)
+        };
         cx.reply(origin, Response::Error(error));
         None
     }
