@@ -61,11 +61,8 @@ fn replicas_of_new(nodes: usize, n: Option<u8>) -> Result<u8, &'static str> {
 
 #[test]
 fn a_bucket_may_have_more_replicas_than_the_ring_has_nodes() {
-    assert_eq!(
-        replicas_of_new(1, None),
-        Ok(1),
-        "its writes need no other node"
-    );
+    assert_eq!(replicas_of_new(1, None), Ok(3));
+    assert_eq!(replicas_of_new(1, Some(1)), Ok(1));
     assert_eq!(replicas_of_new(1, Some(3)), Ok(3));
     assert_eq!(replicas_of_new(1, Some(4)), Err("invalid_argument"));
 }
