@@ -12,6 +12,7 @@
 //! | 43, 46, 50 | `clients` |
 //! | readers behind | `sessions` |
 //! | who answers when some do not | `availability` |
+//! | both sides of a cut | `cuts` |
 //! | large values | `reads` |
 //! | strong keys while members join, leave, and are lost | `strong` |
 //! | 8, 30 | no story: oracles W4 and W5 in every run, planted bug `merge_by_overwrite` |
@@ -40,6 +41,8 @@ mod buckets;
 mod clients;
 #[path = "scenarios/clocks.rs"]
 mod clocks;
+#[path = "scenarios/cuts.rs"]
+mod cuts;
 #[path = "scenarios/gc.rs"]
 mod gc;
 #[path = "scenarios/hints.rs"]

@@ -166,6 +166,18 @@ impl Network {
         self.links[from * self.nodes + to].cut = cut;
     }
 
+    /// Whether the link from one node to another is cut.
+    #[must_use]
+    pub fn is_cut(&self, from: usize, to: usize) -> bool {
+        self.links[from * self.nodes + to].cut
+    }
+
+    /// Whether some links are slower than usual.
+    #[must_use]
+    pub fn has_slow_links(&self) -> bool {
+        self.links.iter().any(|link| link.burden > 1)
+    }
+
     /// Holds back messages from one node to another until the given time.
     pub fn clog(&mut self, from: usize, to: usize, until: u64) {
         let link = &mut self.links[from * self.nodes + to];

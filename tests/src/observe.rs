@@ -27,8 +27,9 @@ use crate::{
     history::{OpIndex, Outcome, Reuse, Seen, place},
     options::Extras,
     oracle::{
-        Broken, Listing, Ruling, bounds, causality, conditional, contexts, durability, excuse,
-        excuse_if, idempotence, identity, merkle, outcome, phantom, session::Read, sizes,
+        Broken, Listing, Ruling, availability, bounds, causality, conditional, contexts,
+        durability, excuse, excuse_if, idempotence, identity, merkle, outcome, phantom,
+        session::Read, sizes,
     },
     process::{CLUSTER, CONTEXT_SECRET},
     workload::{Attempt, Call, versions},
@@ -63,7 +64,7 @@ impl World {
                 ..
             } => {
                 if let (Some(stamp), Some(index)) = (stamp, self.history.find_number(op.id)) {
-                    self.check_stamp(node, index, *stamp);
+                    self.check_stamp(index, *stamp);
                 }
                 self.check_minted(node, key, *dot, *op);
                 false
@@ -121,6 +122,8 @@ impl World {
             | NodeEvent::ManySiblings { .. }
             | NodeEvent::Compared { .. }
             | NodeEvent::Membership(_)
+            | NodeEvent::OutOfReach { .. }
+            | NodeEvent::WithinReach { .. }
             | NodeEvent::MemberMoved { .. }
             | NodeEvent::MemberForgotten { .. }
             | NodeEvent::Ready => false,
@@ -175,7 +178,7 @@ impl World {
             return;
         };
         self.message_oracle.minted(node, index);
-        self.time_value(node, index);
+        self.time_value(index);
         let number = self.history.op(index).key;
         let is_owner = self.layout.owners[place(number)].contains(&node);
         self.kept.coordinated += u64::from(!is_owner);
@@ -292,13 +295,14 @@ impl World {
             }
             (Call::Read(read), Response::Got(reply)) => {
                 self.check_cover(attempt, reply)?;
+                availability::found(read.key, reply, self.now)?;
                 let listing = self.listing(read.key, response)?;
                 let seen = self.seen(&listing, reply.context.as_ref());
                 let primaries = reply.answered - reply.fallbacks;
                 self.kept.read += u64::from(0 < reply.fallbacks);
                 let counted = (primaries, reply.fallbacks);
-                self.check_expiry(node, read.started, &listing, seen.as_ref())?;
-                self.check_read(node, read, counted, &listing, seen.as_ref())?;
+                self.check_expiry(read.started, &listing, seen.as_ref())?;
+                self.check_read(read, counted, &listing, seen.as_ref())?;
                 Ok(seen)
             }
             (Call::Read(_) | Call::List(_) | Call::Write(_) | Call::Reuse(_), _) => {
@@ -327,31 +331,8 @@ impl World {
         Ok(listing)
     }
 
-    /// The values that a context covers, and whose expiry a wrong clock has set. Such a value may have
-    /// been dropped before its time, and what it had replaced stays replaced.
-    fn expired_early(&self, key: u32, seen: Option<&Seen>) -> Vec<OpIndex> {
-        let name = &self.workload.keys()[place(key)];
-        let secret = ContextKey::new(CONTEXT_SECRET);
-        let open = |seen: &Seen| {
-            secret
-                .open(CLUSTER, self.layout.bucket.0, name, &seen.context)
-                .ok()
-        };
-        let applies = self.options.classes.clock && self.session.latest.is_none();
-        let Some(context) = seen.filter(|_| applies).and_then(open) else {
-            return Vec::new();
-        };
-        let dots = self.history.dots[place(key)].iter();
-        let covered = dots.filter(|(dot, _)| context.clock.covers(**dot));
-        covered
-            .map(|(_, index)| *index)
-            .filter(|index| matches!(self.history.op(*index).expires, Some((0, _))))
-            .collect()
-    }
-
     fn check_read(
         &mut self,
-        node: usize,
         read: &Read,
         (primaries, fallbacks): (u8, u8),
         listing: &Listing,
@@ -359,7 +340,7 @@ impl World {
     ) -> Ruling {
         let shown = seen.map_or(&listing.ops[..], |seen| &seen.ops);
         // Only replicas promise to hold what was acknowledged; fallbacks do not.
-        let mut read = Read {
+        let read = &Read {
             r: if self.is_whole_ring(primaries) {
                 read.r
             } else {
@@ -367,18 +348,8 @@ impl World {
             },
             ..read.clone()
         };
-        // With a wrong clock, a node may treat any value with a ttl as expired, or set its expiry to any
-        // time.
-        let (history, knows_time) = (&self.history, self.processes[node].knows_time);
-        let lasts = |op: OpIndex| {
-            let op = history.op(op);
-            op.ttl_ms == 0 || (knows_time && op.expires.is_none_or(|(earliest, _)| earliest != 0))
-        };
-        read.front.retain(|known| lasts(known.op));
-        let read = &read;
-        let with_expired = [shown, &self.expired_early(read.key, seen)].concat();
         self.session
-            .answered(&mut self.history, read, listing, &with_expired)?;
+            .answered(&mut self.history, read, listing, shown)?;
         // While data moves, or with fallbacks, a read may show versions that a later read does not.
         // Only acknowledged writes must stay visible then.
         let lasts = self.rings.is_stable() && fallbacks == 0 && !self.session.is_moot(read);

@@ -93,8 +93,6 @@ pub struct Process {
     pub machine: Option<Box<Node>>,
     /// Whether less space is left on its disk than its operator wants to keep.
     pub is_low: bool,
-    /// Whether its node knows the cluster's time.
-    pub knows_time: bool,
     /// Whether it is paused.
     pub paused: bool,
     /// Inputs that arrived during the pause.
@@ -125,7 +123,6 @@ impl Process {
             life: 0,
             machine: None,
             is_low: false,
-            knows_time: false,
             paused: false,
             backlog: VecDeque::new(),
             timer: None,

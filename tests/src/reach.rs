@@ -11,8 +11,10 @@ use quorate_ring::Phase;
 use crate::{
     history::place,
     oracle::{
-        availability::{Count, is_refusal, refused, unreadable},
+        availability::{Count, is_refusal, refused, stalled, unreadable},
+        excuse,
         idempotence::WINDOW,
+        session::Read,
     },
     process::Waiting,
     workload::Call,
@@ -23,6 +25,9 @@ use crate::{
 const SETTLED: u64 = 8_000_000_000;
 /// A request with less time may be refused: it takes a while to notice who is silent.
 const BUDGET_MIN: u64 = 2_500_000_000;
+
+/// After so long every node has learnt whom it cannot reach.
+const NOTICED: u64 = 3_000_000_000;
 
 /// What the bucket allows.
 const SIBLINGS_MAX: usize = 100;
@@ -48,6 +53,8 @@ pub struct Reach {
     links: Vec<Vec<Option<u64>>>,
     /// When each node last met one of its limits.
     refused_at: Vec<Option<u64>>,
+    /// When a node or a link last became well, or ceased to be.
+    changed: u64,
     /// When the ring last changed.
     ring_changed: u64,
     /// Requests that their clients took back.
@@ -82,6 +89,7 @@ impl Reach {
             nodes: vec![Wellness::default(); nodes],
             links: vec![vec![None; nodes]; nodes],
             refused_at: vec![None; nodes],
+            changed: 0,
             ring_changed: 0,
             taken_back: BTreeSet::new(),
             owed: 0,
@@ -125,12 +133,19 @@ impl World {
                 (stores, &mut known.stores),
                 (has_room, &mut known.has_room),
             ] {
+                if well != since.is_some() {
+                    self.reach.changed = now;
+                }
                 *since = well.then(|| since.unwrap_or(now));
             }
             for other in 0..count {
                 let open = self.network.open_from(node, other);
                 let since = &mut self.reach.links[node][other];
+                let before = *since;
                 *since = open.map(|from| since.unwrap_or(now).max(from));
+                if *since != before {
+                    self.reach.changed = self.reach.changed.max(since.unwrap_or(now));
+                }
             }
         }
     }
@@ -192,16 +207,80 @@ impl World {
             None
         };
         let Some((key, healthy, needed)) = self.promised(node, waiting) else {
+            let is_plain = is_read || matches!(waiting.attempt.call, Call::Write(_));
+            if error.is_some() && is_plain {
+                excuse(
+                    "availability",
+                    "refused in a lossy network, under load, or just after a change",
+                );
+            }
             return;
         };
         match error {
-            Some(error) if self.is_lost_in_a_crowd(&waiting.attempt.call, error) => {}
+            Some(error) if self.is_lost_in_a_crowd(&waiting.attempt.call, error) => {
+                excuse("availability", "the key has too many siblings or writes");
+            }
             Some(error) => {
                 let name = &self.processes[node].name;
                 let ruling = refused((name, key), healthy, needed, error, self.now);
                 self.rule(ruling);
             }
-            None => self.reach.owed += u64::from(healthy.suffices(needed)),
+            None if healthy.suffices(needed) => {
+                self.reach.owed += 1;
+                self.check_stall(node, key, waiting);
+            }
+            None => {}
+        }
+    }
+
+    /// A request was answered. If nothing has changed for a while, it has not waited for nodes that
+    /// are dead or cut off.
+    fn check_stall(&mut self, node: usize, key: u32, waiting: &Waiting) {
+        let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
+        let ails = |well: &Wellness| began < well.ails_until;
+        if self.reach.changed + NOTICED <= began
+            && !self.reach.nodes.iter().any(ails)
+            && !self.network.has_slow_links()
+        {
+            let name = &self.processes[node].name;
+            self.rule(stalled((name, key), began, self.now));
+        }
+    }
+
+    /// Whether a replica cannot answer a node, because it is dead or cut off in
+    /// either direction.
+    fn is_away(&self, node: usize, replica: usize) -> bool {
+        let is_cut = |from, to| self.network.is_cut(from, to);
+        !self.processes[replica].is_up() || is_cut(node, replica) || is_cut(replica, node)
+    }
+
+    /// The nodes that a read can count on: replicas that this node hears, whether or not they hear
+    /// each other, and in a sloppy bucket one other member for each replica that is away.
+    fn readers(&self, node: usize, read: &Read, began: u64) -> Count {
+        let since = began - SETTLED;
+        // A read of a majority brings replicas up to date before it answers.
+        let owners = &self.layout.owners[place(read.key)];
+        let degree = if owners.len() < 2 * usize::from(read.r) {
+            Degree::Stores
+        } else {
+            Degree::Runs
+        };
+        let answers = |other: usize| {
+            self.hear_each_other(node, other, since) && self.is_well(other, degree, since)
+        };
+        let is_sound =
+            |owner: &&usize| answers(**owner) && !self.rotted.contains(&(**owner, read.key));
+        let replicas = owners.iter().filter(is_sound).count();
+        let ring = &self.rings.newest().ring;
+        let fallbacks = (0..self.processes.len()).filter(|other| {
+            let is_member = ring.member(self.processes[*other].id).is_some();
+            self.options.sloppy && is_member && !owners.contains(other) && answers(*other)
+        });
+        let away = owners.iter().filter(|owner| self.is_away(node, **owner));
+        let away = away.count() * usize::from(self.reach.changed <= began);
+        Count {
+            nodes: replicas + fallbacks.count().min(away),
+            replicas,
         }
     }
 
@@ -294,8 +373,17 @@ impl World {
         let all = self.healthy_around(node, key, since);
         // Overload is no fault: one that met a limit meanwhile may have been needed.
         let busy = |node: &usize| self.reach.refused_at[*node].is_some_and(|at| began <= at);
-        if !all.contains(&node) || all.iter().any(busy) {
+        let mut heard =
+            (0..self.processes.len()).filter(|at| self.hear_each_other(node, *at, since));
+        if !all.contains(&node) || heard.any(|node| busy(&node)) {
             return None;
+        }
+        if let Call::Read(read) = &attempt.call {
+            let needed = Count {
+                nodes: usize::from(read.r).min(self.layout.owners[place(key)].len()),
+                replicas: 1,
+            };
+            return Some((key, self.readers(node, read, began), needed));
         }
         let members = newest.ring.members();
         let is_member = |node: usize| {
@@ -311,22 +399,6 @@ impl World {
             };
             all.iter().filter(sound).count()
         };
-        if let Call::Read(read) = &attempt.call {
-            let r = usize::from(read.r).min(owners.len());
-            // A read of a majority brings replicas up to date before it answers.
-            let majority = owners.len() < 2 * r;
-            let degree = if majority {
-                Degree::Stores
-            } else {
-                Degree::Runs
-            };
-            let healthy = replicas(degree);
-            let count = |replicas| Count {
-                nodes: replicas,
-                replicas,
-            };
-            return Some((key, count(healthy), count(r)));
-        }
         let Call::Write(index) = attempt.call else {
             return None;
         };

@@ -146,7 +146,7 @@ impl World {
         let Some(machine) = &process.machine else {
             return;
         };
-        self.fronts.env.now_ms = machine.view().time_ms(process.clock.moment(self.now));
+        self.fronts.env.time_ms = machine.view().time_ms(process.clock.moment(self.now));
         let Fronts { queues, env, .. } = &mut self.fronts;
         let Some(queue) = queues.get_mut(&(node, key)) else {
             return;

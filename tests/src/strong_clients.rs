@@ -40,6 +40,9 @@ const LAST_KEYS: usize = 3;
 /// An impatient client waits so long, in nanoseconds.
 const IMPATIENCE: (u64, u64) = (2_000_000, 80_000_000);
 const TTL_MAX_MS: u64 = 300;
+/// The ttl of a lease: longer than any run, and shorter than the error of some wrong clocks. So a
+/// lease that ends is a write that was lost.
+const LEASE_MS: u64 = 240_000;
 /// How long the same nodes hear of votes late, in nanoseconds.
 const DEAF_MAX: u64 = 400_000_000;
 /// First half of every operation id.
@@ -250,6 +253,7 @@ fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32) -> Request {
         }
         Deed::Set(value, wanted) => {
             write.value.clone_from(value);
+            write.ttl_ms = op.is_multiple_of(3).then_some(LEASE_MS);
             match wanted {
                 Wanted::Any => {}
                 Wanted::Absent => write.condition = Condition::IfAbsent,

@@ -107,6 +107,8 @@ pub fn fingerprint(message: &Message) -> u64 {
         }
         Message::Announced { id, mark, .. } => name(28, *id, &mark.to_le_bytes()),
         Message::Gossip(_) => 15,
+        Message::Heartbeat { id } => name(32, *id, &[]),
+        Message::HeartbeatAnswer { id, .. } => name(33, *id, &[]),
         Message::Ring { id, .. } => name(16, *id, &[]),
     }
 }

@@ -604,7 +604,6 @@ impl World {
         let Some(mut machine) = self.processes[node].machine.take() else {
             return;
         };
-        self.processes[node].knows_time = self.knows_the_time(node, &machine);
         let mut stops = false;
         let mut outputs = 0_u32;
         while let Some(output) = machine.poll_output() {

@@ -342,6 +342,7 @@ impl Bench {
     /// A peer stops, and another one says that it is down.
     pub(crate) fn stop(&mut self, peer: NodeId) {
         self.down.insert(peer);
+        self.node.shared.cluster.heartbeats.lose(peer);
         let witness = node(if peer == node(2) { 3 } else { 2 });
         let row = self.row(peer);
         // A report about a member that was heard just now would only make it suspect.
@@ -368,6 +369,8 @@ impl Bench {
                 updates: Vec::new(),
             };
             self.answer(from, Message::Gossip(message));
+            let (id, wall_ms) = (RpcId(0), self.now.wall_ms);
+            self.answer(from, Message::HeartbeatAnswer { id, wall_ms });
         }
     }
 
@@ -400,7 +403,12 @@ impl Bench {
     fn deliver(&mut self, to: NodeId, message: Message) {
         let is_down = self.down.contains(&to);
         let answer = match &message {
-            Message::Announce { .. } | Message::Status { .. } | Message::Gossip(_) if is_down => {
+            Message::Announce { .. }
+            | Message::Status { .. }
+            | Message::Heartbeat { .. }
+            | Message::Gossip(_)
+                if is_down =>
+            {
                 return;
             }
             Message::Announce { who, .. } => {
@@ -425,6 +433,9 @@ impl Bench {
                 id: *id,
                 status: Box::<NodeStatus>::default(),
                 catalogue: None,
+            },
+            Message::Heartbeat { id } => Message::HeartbeatAnswer {
+                id: *id,
                 wall_ms: self.now.wall_ms,
             },
             Message::Gossip(message) => {

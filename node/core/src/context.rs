@@ -29,7 +29,7 @@ use crate::{
     outbox::Outbox,
     read_repair::Repairs,
     replica::{Address, Caller, Held, Job, OpKey, Refusal, Replica, naming::DirectoryState},
-    versions::{Stamp, strong::Round},
+    versions::{Container, Stamp, strong::Round},
 };
 
 pub(crate) use self::lent::{Lent, Owned};
@@ -106,7 +106,7 @@ impl Shared {
         let (identity, durable) = (options.identity, options.durable_writes);
         let mut replica = Replica::new(identity, durable, &options.limits, generations);
         DirectoryState::from(&mut replica).mint_apart(NodeUuid::new(rng.random()));
-        Ok(Self {
+        let mut shared = Self {
             cluster,
             replica,
             repairs: Repairs::default(),
@@ -116,7 +116,9 @@ impl Shared {
             load: Load::default(),
             out: Outbox::new(options.me, rng.random::<u64>() >> 9),
             rng,
-        })
+        };
+        shared.cx().expect_clocks();
+        Ok(shared)
     }
 
     pub(crate) fn cx(&mut self) -> Cx<'_> {
@@ -293,12 +295,12 @@ impl Cx<'_> {
         }
     }
 
-    /// The replicas that are up, in the order to ask them: this node first, slow nodes last.
+    /// The replicas within reach, in the order to ask them: this node first, slow nodes last.
     pub(crate) fn by_speed(&self, replicas: &[NodeId]) -> Nodes {
         let mut order: Nodes = replicas
             .iter()
             .copied()
-            .filter(|node| self.cluster.is_up(*node))
+            .filter(|node| self.cluster.reaches(*node))
             .collect();
         order.sort_by_key(|node| {
             let own = *node != self.cluster.me;
@@ -319,27 +321,33 @@ impl Cx<'_> {
         Duration::from_nanos(self.rng.random_range(0..nanos))
     }
 
-    /// The time in Unix milliseconds that decides expiry.
-    pub(crate) fn time_ms(&self) -> u64 {
-        self.clock.time_ms(self.now)
-    }
-
-    /// The same, if the clocks of a majority of the members are known.
+    /// The cluster's time in unix milliseconds. None until a majority of the clocks has confirmed
+    /// it. Only this time may set or end the life of a value.
     pub(crate) fn cluster_time_ms(&self) -> Option<u64> {
-        let members = self.cluster.ring.members().len();
-        self.clock.agreed_ms(self.now, members)
+        self.clock.confirmed_ms(self.now)
     }
 
-    /// A time that is certainly past by every trusted clock. None if too few clocks are known.
+    /// The time that decides which values of a record have expired. None if some value can expire,
+    /// and the cluster's time is unknown.
+    pub(crate) fn time_for(&self, record: &Container) -> Option<u64> {
+        let is_timeless = || (!record.can_expire()).then_some(0);
+        self.cluster_time_ms().or_else(is_timeless)
+    }
+
+    /// The cluster's time, or else a guess that may be hours off. For labels and pacing only.
+    pub(crate) fn guessed_time_ms(&self) -> u64 {
+        self.clock.guess_ms(self.now)
+    }
+
+    /// A time that is certainly past by every trusted clock. None if the cluster's time is unknown.
     pub(crate) fn past_ms(&self) -> Option<u64> {
-        let members = self.cluster.ring.members().len();
-        self.clock.certainly_past_ms(self.now, members)
+        self.clock.certainly_past_ms(self.now)
     }
 
-    /// A stamp for a last-write-wins write, or the limit that refuses it.
+    /// Returns the next timestamp for a last-write-wins write. `Err` names the limit that prevents
+    /// one.
     pub(crate) fn stamp(&mut self) -> Result<Stamp, &'static str> {
-        let members = self.cluster.ring.members().len();
-        self.clock.take(self.now, members)
+        self.clock.take(self.now)
     }
 
     pub(crate) fn send_ring(&mut self, to: NodeId, id: RpcId, message: RingMessage) {

@@ -108,6 +108,16 @@ pub enum Event {
     },
     /// Gossip changed its view of a member.
     Membership(MembershipEvent),
+    /// A peer has stopped answering this node. Requests no longer wait for it.
+    OutOfReach {
+        /// The peer.
+        node: NodeId,
+    },
+    /// A peer that was out of reach answers again.
+    WithinReach {
+        /// The peer.
+        node: NodeId,
+    },
     /// A comparison of replicas with a peer has ended.
     Compared {
         /// The peer.

@@ -234,9 +234,6 @@ pub enum Message {
         /// The node's catalogue, if the hashes differed.
         #[serde(skip_serializing_if = "Option::is_none")]
         catalogue: Option<Bytes>,
-        /// The node's wall clock in unix milliseconds; zero if unknown.
-        #[serde(default, skip_serializing_if = "is_default")]
-        wall_ms: u64,
     },
     /// Compares replicas by their Merkle trees.
     #[serde(skip)]
@@ -331,6 +328,22 @@ pub enum Message {
         #[serde(default, skip_serializing_if = "is_default")]
         counts: bool,
     },
+    /// Asks for an answer, to find out whether the sender reaches the receiver.
+    #[serde(rename = "236")]
+    Heartbeat {
+        /// Carried back in [`Message::HeartbeatAnswer`].
+        #[serde(skip, default = "RpcId::received")]
+        id: RpcId,
+    },
+    /// The answer to a `Heartbeat`.
+    #[serde(rename = "237")]
+    HeartbeatAnswer {
+        /// From [`Message::Heartbeat`].
+        #[serde(skip, default = "RpcId::received")]
+        id: RpcId,
+        /// The node's wall clock in unix milliseconds.
+        wall_ms: u64,
+    },
     /// A SWIM membership message.
     #[serde(rename = "230", with = "gossip")]
     Gossip(quorate_gossip::Message),
@@ -361,7 +374,9 @@ impl Message {
             | Self::Ring { id, .. }
             | Self::Members { id, .. }
             | Self::Announce { id, .. }
-            | Self::Announced { id, .. } => *id,
+            | Self::Announced { id, .. }
+            | Self::Heartbeat { id }
+            | Self::HeartbeatAnswer { id, .. } => *id,
             Self::Gossip(_) => RpcId(0),
         }
     }

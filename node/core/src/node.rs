@@ -141,8 +141,11 @@ impl Node {
             return;
         }
         self.shared.cluster.addresses.reached(from);
-        if !matches!(message, Message::Gossip(_)) {
-            self.shared.cluster.gossip.note_alive(now.mono, from);
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.heartbeats.hear(out, now.mono, from, &message);
+        // A node that receives nothing still sends heartbeats, and gossip has to call it down.
+        if !matches!(message, Message::Gossip(_) | Message::Heartbeat { .. }) {
+            cluster.gossip.note_alive(now.mono, from);
         }
         self.parts.receive(&mut self.shared, from, message);
         self.pump();
@@ -207,6 +210,9 @@ impl Node {
     pub fn handle_timeout(&mut self, now: Moment) {
         self.shared.cluster.now = now;
         let now = now.mono;
+        if self.shared.cluster.heartbeats.wakes() <= now {
+            self.shared.cluster.beat(&mut self.shared.out);
+        }
         self.parts.operations.timeout(&mut self.shared.cx());
         if self.shared.cluster.gossip.poll_timeout() <= now {
             self.shared.cluster.gossip.handle_timeout(now);
@@ -268,6 +274,7 @@ impl Node {
         }
         let own = [
             self.parts.next_compare,
+            self.shared.cluster.heartbeats.wakes(),
             self.shared.cluster.gossip.poll_timeout(),
             self.ring_wakes(),
         ];

@@ -52,6 +52,8 @@ pub(crate) enum News {
     Hint(OpKey, Outcome),
     /// The reachable peers have compared their bucket catalogues with this node.
     CataloguesCompared,
+    /// A peer that was out of reach answers again.
+    Reached(NodeId),
     /// This node's directory must not continue under its uuid. It may lack pulled records.
     DirectoryRefused,
     /// All work that relies on the records of this node has to stop.

@@ -37,7 +37,7 @@ use crate::{
         recover::DamageTotals,
         replicas::ask_again,
         serve,
-        status::{catalogue_stored, reported},
+        status::catalogue_stored,
         strong,
     },
     storage::{Ticket, Unreadable, gap::Gap},
@@ -152,12 +152,14 @@ impl Parts {
                 cluster.take_catalogue(out, &catalogue, CatalogueWaiter::Peer(from, id));
             }
             Message::Status { id, catalogue_hash } => self.report(shared, from, id, catalogue_hash),
-            Message::StatusReport { ref catalogue, .. } => {
+            Message::StatusReport {
+                id, ref catalogue, ..
+            } => {
                 if let Some(catalogue) = catalogue {
                     let Shared { cluster, out, .. } = shared;
                     cluster.take_catalogue(out, catalogue, CatalogueWaiter::Nobody);
                 }
-                reported(&mut shared.cx(), operations, from, message);
+                operations.answer(&mut shared.cx(), from, id, Answer::Other(Box::new(message)));
             }
             Message::Scanned { id, .. } | Message::CatalogueStored { id, .. } => {
                 operations.answer(cx, from, id, Answer::Other(Box::new(message)));
@@ -192,6 +194,8 @@ impl Parts {
             Message::Announced { .. } => {
                 self.directory.announcement_answered(cx, from, &message);
             }
+            Message::Heartbeat { id } => cx.tell_clock(from, id),
+            Message::HeartbeatAnswer { id, wall_ms } => cx.hear_clock(from, id, wall_ms),
             Message::Gossip(message) => shared.cluster.hear_gossip(from, message),
         }
     }
@@ -362,6 +366,7 @@ impl Parts {
             return;
         }
         let before = shared.cluster.adopt(config);
+        shared.cx().expect_clocks();
         self.rebalance.adopted(&mut shared.cx(), &before);
         if let Ok(agreed) = Catalogue::from_bytes(&config.buckets) {
             shared.cluster.catalogue.merge(&agreed);
@@ -415,6 +420,10 @@ impl Parts {
             News::Hint(key, outcome) => self.hints.delivered(&mut shared.cx(), key, outcome),
             News::Unsettled(key) => strong::begin::settle(&mut shared.cx(), operations, &key),
             News::CataloguesCompared => shared.cluster.catalogues_compared = true,
+            News::Reached(node) => {
+                self.sync.peer_up(&mut shared.cx(), node);
+                self.hints.peer_up(&mut shared.cx(), node);
+            }
             News::DirectoryRefused => self.rebalance.begin_anew(),
             News::QuarantineBegan => {
                 self.listings = LocalScans::default();

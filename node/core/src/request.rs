@@ -15,7 +15,8 @@ pub(crate) mod status;
 pub(crate) mod strong;
 #[cfg(test)]
 mod tests;
-pub(crate) mod version;
+pub(crate) mod timing;
+mod version;
 pub(crate) mod write;
 
 /// Maximum length of a key in bytes.

@@ -3,7 +3,7 @@
 //!
 //! Decides nothing.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_client::wire::{BucketInfo, NodeStatus, RingReply, UnderReplicated};
@@ -175,10 +175,16 @@ impl<'a> View<'a> {
         self.shared.cluster.catalogue.list()
     }
 
-    /// The nodes whose clocks this node has compared with its own since its start.
+    /// The members of the ring that have stopped answering this node.
     #[must_use]
-    pub fn clocks_heard(self) -> BTreeSet<NodeId> {
-        self.shared.clock.peers().collect()
+    pub fn out_of_reach(self) -> Vec<NodeId> {
+        self.shared.cluster.out_of_reach().collect()
+    }
+
+    /// How many members the ring has that reads ask.
+    #[must_use]
+    pub fn ring_size(self) -> usize {
+        self.shared.cluster.ring.members().len()
     }
 
     /// Damaged records that were written anew since the start.
@@ -292,14 +298,7 @@ impl<'a> View<'a> {
         RingReply {
             ring: self.shared.cluster.routing_ring().to_bytes().into(),
             state: self.shared.cluster.ring_state().to_owned(),
-            time_ms: self
-                .shared
-                .clock
-                .agreed_ms(
-                    self.shared.cluster.now,
-                    self.shared.cluster.ring.members().len(),
-                )
-                .unwrap_or(0),
+            time_ms: self.time_ms(self.shared.cluster.now).unwrap_or(0),
         }
     }
 
@@ -312,14 +311,14 @@ impl<'a> View<'a> {
             id,
             status: Box::new(self.status()),
             catalogue: differs.then(|| catalogue.to_bytes()),
-            wall_ms: self.shared.cluster.now.wall_ms,
         }
     }
 
-    /// The cluster's time in unix milliseconds, as far as this node knows it.
+    /// The cluster's time in unix milliseconds. None until a majority of the clocks has confirmed
+    /// it to this process.
     #[must_use]
-    pub fn time_ms(self, now: Moment) -> u64 {
-        self.shared.clock.time_ms(now)
+    pub fn time_ms(self, now: Moment) -> Option<u64> {
+        self.shared.clock.confirmed_ms(now)
     }
 
     /// Sizes of everything that is bounded.

@@ -187,7 +187,7 @@ impl<W> Queue<W> {
             bucket: self.bucket.clone(),
             key: self.key.clone(),
             op_id: env.op_id(),
-            issued_ms: env.now_ms,
+            issued_ms: env.time_ms.unwrap_or(0),
             timeout_ms: TIMEOUT_MS,
             ..WriteRequest::default()
         }
@@ -216,7 +216,8 @@ impl<W> Queue<W> {
         entry.changed = false;
         // A read has shown what the owners agree on. If this node hid it by its own clock, another node
         // could show it again. Otherwise, the condition of the write checks the guess.
-        if !was_read && entry.expires_at_ms.is_some_and(|at| at <= env.now_ms) {
+        let is_over = |at| env.time_ms.is_some_and(|now_ms| at <= now_ms);
+        if !was_read && entry.expires_at_ms.is_some_and(is_over) {
             entry = Entry::default();
         }
         let mut answers = Vec::with_capacity(jobs.len());

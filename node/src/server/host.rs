@@ -652,14 +652,27 @@ impl Host {
         self.drain(&mut inner);
     }
 
-    /// The cluster's time in unix milliseconds.
-    pub(super) fn time_ms(&self) -> u64 {
+    /// The cluster's time in unix milliseconds. None until a majority has confirmed it.
+    pub(super) fn time_ms(&self) -> Option<u64> {
         let inner = self.inner();
         inner.node.view().time_ms(self.clock.now())
     }
 
     pub(super) fn is_ready(&self) -> bool {
         self.inner().node.view().is_ready()
+    }
+
+    /// The number of members of the ring, and the names of those that this node does not reach.
+    pub(super) fn reach(&self) -> (usize, Vec<String>) {
+        let inner = self.inner();
+        let view = inner.node.view();
+        let mut names: Vec<_> = view
+            .out_of_reach()
+            .into_iter()
+            .map(|id| view.name_of(id))
+            .collect();
+        names.sort_unstable();
+        (view.ring_size(), names)
     }
 
     pub(super) fn is_rebuilding(&self) -> bool {
@@ -750,6 +763,7 @@ impl Host {
                 in_flight: inner.node.view().in_flight(),
                 epoch: inner.node.view().config().epoch.get(),
                 members,
+                out_of_reach: inner.node.view().out_of_reach().len(),
                 uptime: self.clock.mono().since(Instant::START),
                 disk_bytes: inner.store.reader().disk_bytes(),
                 disk_free: self.disk.free().unwrap_or(0),

@@ -162,6 +162,7 @@ pub(super) struct Metrics {
     in_flight: Gauge,
     epoch: Gauge,
     members: Family<Label, Gauge>,
+    out_of_reach: Gauge,
     uptime: Gauge<f64, AtomicU64>,
     disk: Gauge,
     disk_free: Gauge,
@@ -174,6 +175,8 @@ pub(super) struct Snapshot {
     pub(super) epoch: u64,
     /// The number of members that are up, suspect and down.
     pub(super) members: [usize; 3],
+    /// The number of members that have stopped answering this node.
+    pub(super) out_of_reach: usize,
     pub(super) uptime: Duration,
     pub(super) disk_bytes: u64,
     pub(super) disk_free: u64,
@@ -286,6 +289,11 @@ impl Metrics {
                 "Requests without an answer yet",
             ),
             members: family(&mut registry, "members", "Members by state, as seen here"),
+            out_of_reach: single(
+                &mut registry,
+                "members_out_of_reach",
+                "Not answering this node",
+            ),
             uptime: single(&mut registry, "uptime_seconds", "Time since the start"),
             background: Background::new(&mut registry),
             hints: Hints::new(&mut registry),
@@ -351,6 +359,7 @@ impl Metrics {
                 .get_or_create(&[("state", state)])
                 .set(gauge(count));
         }
+        self.out_of_reach.set(gauge(now.out_of_reach));
         self.background.show_share(now.share);
         self.background.show_mended(now.mended);
         self.background.show_spent(&now.spent);
@@ -412,6 +421,7 @@ mod tests {
             in_flight: 3,
             epoch: 4,
             members: [2, 0, 1],
+            out_of_reach: 1,
             uptime: Duration::from_secs(7),
             disk_bytes: 1,
             disk_free: 2,

@@ -75,6 +75,8 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
                 State::Down => tracing::warn!(node, "down"),
             }
         }
+        Event::OutOfReach { node } => tracing::warn!(node = name(*node), "out of reach"),
+        Event::WithinReach { node } => tracing::info!(node = name(*node), "within reach"),
         Event::Compared { .. }
         | Event::TreeCorrected { .. }
         | Event::Scrubbed { .. }

@@ -31,7 +31,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let parsed = parse(bytes, usize::MAX);
     assert_eq!(parsed, parse(bytes, 7));
     let (mut entry, mut env) = (Entry::default(), Env::new(1));
-    env.now_ms = 1_700_000_000_000;
+    env.time_ms = Some(1_700_000_000_000);
     for words in parsed.0 {
         let Ok(command) = find(&words) else { continue };
         let (Scope::Key(apply) | Scope::Each(apply, ..)) = command.scope else {

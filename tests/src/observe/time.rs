@@ -1,7 +1,7 @@
 //! Shows the oracles how nodes treat time: when values expire, and which count as expired.
 
 use quorate_client::wire::Condition;
-use quorate_core::{node::Node, versions::Stamp};
+use quorate_core::versions::Stamp;
 
 use crate::{
     clock::unix_ms,
@@ -13,20 +13,8 @@ use crate::{
 const MS: u64 = 1_000_000;
 
 impl World {
-    /// Whether a node has heard from so many right clocks that a wrong one cannot mislead it.
-    pub(crate) fn knows_the_time(&self, node: usize, machine: &Node) -> bool {
-        if self.clocks_were_wrong || !self.options.classes.clock {
-            return !self.clocks_were_wrong;
-        }
-        let heard = machine.view().clocks_heard();
-        let right = self.processes.iter().enumerate().filter(|(at, process)| {
-            !self.options.may_be_wrong(*at) && (*at == node || heard.contains(&process.id))
-        });
-        self.rings.newest().concerned().len() < 2 * right.count()
-    }
-
     /// A write has got a stamp.
-    pub(super) fn check_stamp(&mut self, node: usize, index: OpIndex, stamp: Stamp) {
+    pub(super) fn check_stamp(&mut self, index: OpIndex, stamp: Stamp) {
         let time_ms = unix_ms(self.now).saturating_add_signed(self.workload.time_offset_ms);
         let op = self.history.op(index);
         let is_strict = !(self.options.sloppy && op.sloppy) && self.options.replicas / 2 < op.w;
@@ -34,7 +22,7 @@ impl World {
             asks_first: (is_strict || op.condition != Condition::None) && op.stamps.is_empty(),
             op: index,
             stamp,
-            time_ms: self.processes[node].knows_time.then_some(time_ms),
+            time_ms: (!self.clocks_were_wrong).then_some(time_ms),
         };
         let ruling = self.stamps.minted(&self.history, &minted, self.now);
         self.rule(ruling);
@@ -42,18 +30,13 @@ impl World {
     }
 
     /// A value was minted: notes the earliest and the latest time at which it may expire.
-    pub(crate) fn time_value(&mut self, node: usize, index: OpIndex) {
+    pub(crate) fn time_value(&mut self, index: OpIndex) {
         let lasts = self.history.op(index).ttl_ms * MS;
         if lasts == 0 {
             return;
         }
-        let known = self.processes[node].knows_time;
         let op = &mut self.history.ops[index.at()];
-        let (earliest, latest) = if known {
-            (op.started + lasts, self.now + lasts)
-        } else {
-            (0, u64::MAX)
-        };
+        let (earliest, latest) = (op.started + lasts, self.now + lasts);
         let before = op.expires.unwrap_or((earliest, latest));
         op.expires = Some((before.0.min(earliest), before.1.max(latest)));
     }
@@ -61,14 +44,10 @@ impl World {
     /// Checks that an answer shows no value after its time, and hides none before.
     pub(crate) fn check_expiry(
         &self,
-        node: usize,
         started: u64,
         listing: &Listing,
         seen: Option<&Seen>,
     ) -> Ruling {
-        if !self.processes[node].knows_time {
-            return Ok(());
-        }
         let shown = seen.map_or(&listing.ops[..], |seen| &seen.ops);
         expiry::answered(&self.history, started, listing, shown)
     }

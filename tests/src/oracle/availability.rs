@@ -1,5 +1,7 @@
 //! Availability: a read is answered whenever R healthy replicas of its key are reachable from the
-//! node that was asked, and a write whenever W nodes are (sloppy) or W replicas are (strict).
+//! node that was asked, and a write whenever W are. In a sloppy bucket, other nodes stand in for
+//! replicas that are dead or cut off; a read needs one replica. Three seconds after a fault, no
+//! request waits for such a replica any more. Only a replica may say that a key has no value.
 //!
 //! A node is *healthy* if its process runs, and its disk works and has room. It is *reachable* if
 //! messages arrive in both directions. `reach` determines both. A refusal that names a limit counts
@@ -7,11 +9,13 @@
 //!
 //! After all faults have ended, every key must be readable, however large its values are.
 
-use quorate_client::wire::{ErrorBody, ErrorCode};
+use quorate_client::wire::{ErrorBody, ErrorCode, GetReply};
 
 use super::{Broken, Ruling};
 
 const PROMISE: &str = "availability";
+/// A request that takes longer than this has waited for a node that does not answer.
+const STALL: u64 = 1_000_000_000;
 
 /// How many there are, or how many have to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +50,24 @@ pub fn unreadable(node: &str, key: u32, error: &ErrorBody, at: u64) -> Broken {
     let (code, message) = (error.code.as_str(), &error.message);
     let detail = format!("{node} cannot read key {key} after all faults: {code}: {message}");
     Broken::new(PROMISE, at, detail)
+}
+
+/// A request that had enough healthy nodes, and no slow one, was answered at this time.
+pub fn stalled((node, key): (&str, u32), began: u64, at: u64) -> Ruling {
+    if at - began <= STALL {
+        return Ok(());
+    }
+    let detail = format!("{node} took {} ns for a request for key {key}", at - began);
+    Err(Broken::new(PROMISE, at, detail))
+}
+
+/// A read was answered.
+pub fn found(key: u32, reply: &GetReply, at: u64) -> Ruling {
+    if !reply.siblings.is_empty() || reply.answered > reply.fallbacks {
+        return Ok(());
+    }
+    let detail = format!("key {key} is said to have no value, and no replica has answered");
+    Err(Broken::new(PROMISE, at, detail))
 }
 
 /// A request about a key was refused though so many were healthy.

@@ -4,6 +4,12 @@
 //! wall clock and the last known wall clocks of its peers, advanced by the monotonic clock. With an
 //! even number of clocks, the lower of the two middle ones counts.
 //!
+//! The median of a few clocks may still be a wrong one. So it counts only when it is *confirmed*: a
+//! majority of all clocks shows at least some time, a majority shows at most some time, and these
+//! two times are close. Every majority includes a correct clock, so the true time is between them
+//! (after Marzullo, 1984). When clocks disagree later, the last confirmed time runs on. A process
+//! that has never had a confirmed time refuses whatever depends on it.
+//!
 //! A new stamp is above every stamp that was taken or merged before. It is also below a durable
 //! bound, and a restarted node continues above that bound, whatever its clock shows. A stamp too
 //! far ahead of the time is not merged, because it would win against every write of the coming
@@ -17,6 +23,7 @@
 use std::{cmp::Ordering, collections::BTreeMap};
 
 use bytes::{Bytes, BytesMut};
+use quorate_client::wire::ErrorBody;
 use quorate_ring::NodeId;
 
 use crate::{
@@ -28,7 +35,12 @@ use crate::{
 /// Key of the bound in [`Table::Meta`].
 pub(crate) const META_BOUND_KEY: &[u8] = b"stamps";
 
-/// Clocks that differ by more than this from the time count as wrong.
+/// The limit that refuses requests while the cluster's time is unknown.
+pub(crate) const NO_TIME: &str = "clocks_compared";
+
+/// The time is confirmed if a majority of the clocks fixes it to within this range.
+const UNCERTAINTY_MAX_MS: u64 = 1_000;
+/// How far the times of two nodes are assumed to differ at most.
 const SKEW_MAX_MS: u64 = 10_000;
 /// A reading that is earlier than the one before by less than this was delayed on its way.
 const DELAY_MAX_MS: i64 = 500;
@@ -58,13 +70,21 @@ struct Writing {
     ms: u64,
 }
 
+const WHY_NO_TIME: &str = "this request depends on the time, and no majority of the nodes has \
+    confirmed this node's clock since it started: they are out of reach, or their clocks differ by \
+    more than a second";
+
+/// The error for a request that needs the cluster's time while that is unknown.
+pub(crate) fn no_time() -> ErrorBody {
+    let message =
+        format!("{WHY_NO_TIME}; nothing was applied. Ask another node, or correct the clocks");
+    ErrorBody::overloaded(NO_TIME, message)
+}
+
 /// Explains to people why no stamp can be taken, if the limit is one of [`HybridClock::take`].
 pub(crate) fn explain(limit: &str) -> Option<&'static str> {
     match limit {
-        "clocks_compared" => Some(
-            "this node has not compared its clock with a majority since it started, and the last \
-             write wins in this bucket",
-        ),
+        NO_TIME => Some(WHY_NO_TIME),
         "clock_skew" => Some(
             "the clocks of a majority of nodes do not agree on the time, and the last write wins \
              in this bucket",
@@ -81,6 +101,12 @@ pub(crate) struct HybridClock {
     heard: BTreeMap<NodeId, i64>,
     /// The values of `heard` in ascending order. Kept sorted, because every request needs the time.
     offsets: Vec<i64>,
+    /// The other members of the ring.
+    members: Vec<NodeId>,
+    /// How many of them have not been heard.
+    unheard: usize,
+    /// The last confirmed time, minus this node's monotonic clock.
+    confirmed: Option<i64>,
     last: Stamp,
     bound: Bound,
 }
@@ -96,11 +122,18 @@ fn offset(wall_ms: u64, now: Moment) -> i64 {
         .saturating_sub(mono_ms(now))
 }
 
+fn wall_ms(offset: i64, now: Moment) -> u64 {
+    u64::try_from(offset.saturating_add(mono_ms(now))).unwrap_or(0)
+}
+
 impl HybridClock {
     pub(crate) fn new() -> Self {
         Self {
             heard: BTreeMap::new(),
             offsets: Vec::new(),
+            members: Vec::new(),
+            unheard: 0,
+            confirmed: None,
             last: Stamp::at_ms(0),
             bound: Bound::Unread(None),
         }
@@ -117,17 +150,21 @@ impl HybridClock {
         let delayed = read < *known && *known - read < DELAY_MAX_MS;
         *known = if delayed { *known - 1 } else { read };
         self.sort();
+        self.confirmed = self.agreed(now).or(self.confirmed);
     }
 
     fn sort(&mut self) {
         self.offsets.clear();
         self.offsets.extend(self.heard.values());
         self.offsets.sort_unstable();
+        let is_unheard = |member: &&NodeId| !self.heard.contains_key(member);
+        self.unheard = self.members.iter().filter(is_unheard).count();
     }
 
-    /// The peers whose clocks are known.
-    pub(crate) fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.heard.keys().copied()
+    /// Sets the other members of the ring. Their clocks count, whether they were heard or not.
+    pub(crate) fn expect(&mut self, members: Vec<NodeId>) {
+        self.members = members;
+        self.sort();
     }
 
     /// Forgets the clocks of nodes that are no longer peers.
@@ -136,53 +173,54 @@ impl HybridClock {
         self.sort();
     }
 
-    /// The current time in unix milliseconds.
-    pub(crate) fn time_ms(&self, now: Moment) -> u64 {
+    /// The offset at this place among all known clocks in ascending order, our own included.
+    fn nth(&self, place: usize, now: Moment) -> i64 {
         let own = offset(now.wall_ms, now);
-        // Find our own clock's place among the others, and the median of all.
-        let place = self.offsets.partition_point(|offset| *offset < own);
-        let middle = self.offsets.len() / 2;
-        let median = match middle.cmp(&place) {
-            Ordering::Less => self.offsets[middle],
+        match place.cmp(&self.offsets.partition_point(|offset| *offset < own)) {
+            Ordering::Less => self.offsets[place],
             Ordering::Equal => own,
-            Ordering::Greater => self.offsets[middle - 1],
-        };
-        u64::try_from(median.saturating_add(mono_ms(now))).unwrap_or(0)
+            Ordering::Greater => self.offsets[place - 1],
+        }
     }
 
-    /// A time that has passed on every clock that counts as correct. None until the clocks of a
-    /// majority of `members` are known.
-    pub(crate) fn certainly_past_ms(&self, now: Moment, members: usize) -> Option<u64> {
-        let certain = self.is_certain(members);
-        certain.then(|| self.time_ms(now).saturating_sub(SKEW_MAX_MS))
+    fn median(&self, now: Moment) -> i64 {
+        self.nth(self.offsets.len() / 2, now)
     }
 
-    /// The time, if the clocks of a majority of the members are known.
-    pub(crate) fn agreed_ms(&self, now: Moment, members: usize) -> Option<u64> {
-        self.is_certain(members).then(|| self.time_ms(now))
+    /// True if the clocks of a majority are known, our own included.
+    pub(crate) const fn has_majority(&self) -> bool {
+        self.offsets.len() >= self.unheard
     }
 
-    /// True if the clocks of a majority of `members` are known.
-    pub(crate) fn is_certain(&self, members: usize) -> bool {
-        members < 2 * (self.heard.len() + 1)
+    /// The median, if a majority confirms it now.
+    fn agreed(&self, now: Moment) -> Option<i64> {
+        let known = self.offsets.len() + 1;
+        let majority = usize::midpoint(known, self.unheard) + 1;
+        let earliest = self.nth(known.checked_sub(majority)?, now);
+        let latest = self.nth(majority - 1, now);
+        (latest.abs_diff(earliest) <= UNCERTAINTY_MAX_MS).then(|| self.median(now))
     }
 
-    /// True if the clocks of a majority of `members` agree on the time.
-    fn is_agreed(&self, now: Moment, members: usize) -> bool {
-        let time = self.time_ms(now);
-        let mono = mono_ms(now);
-        let heard = self
-            .offsets
-            .iter()
-            .map(|offset| offset.saturating_add(mono));
-        let clocks = heard.map(|ms| u64::try_from(ms).unwrap_or(0));
-        let near = |ms: &u64| ms.abs_diff(time) <= SKEW_MAX_MS;
-        members < 2 * clocks.chain([now.wall_ms]).filter(near).count()
+    /// The time in unix milliseconds. None if no majority has confirmed it since the start.
+    pub(crate) fn confirmed_ms(&self, now: Moment) -> Option<u64> {
+        let offset = self.agreed(now).or(self.confirmed)?;
+        Some(wall_ms(offset, now))
+    }
+
+    /// The confirmed time, or else the median of the few known clocks.
+    pub(crate) fn guess_ms(&self, now: Moment) -> u64 {
+        let median = || wall_ms(self.median(now), now);
+        self.confirmed_ms(now).unwrap_or_else(median)
+    }
+
+    /// A time that has passed for every node. None while the time is not confirmed.
+    pub(crate) fn certainly_past_ms(&self, now: Moment) -> Option<u64> {
+        Some(self.confirmed_ms(now)?.saturating_sub(SKEW_MAX_MS))
     }
 
     /// True if the stamp is so far ahead that a wrong clock must have taken it.
     fn is_ahead(&self, stamp: Stamp, now: Moment) -> bool {
-        self.time_ms(now).saturating_add(STAMP_AHEAD_MAX_MS) < stamp.ms()
+        self.guess_ms(now).saturating_add(STAMP_AHEAD_MAX_MS) < stamp.ms()
     }
 
     /// Records a stamp that is being merged. False if it is too far ahead of the time and must be
@@ -195,19 +233,19 @@ impl HybridClock {
         follows
     }
 
-    /// Discards stamps from a period in which most clocks were ahead, once a majority of `members`
+    /// Discards stamps from a period in which most clocks were ahead, once a majority
     /// agrees on the time again. Returns by how many milliseconds the stamps were ahead. None if
     /// there is nothing to correct, or if the clocks do not agree yet.
-    pub(crate) fn correct(&mut self, now: Moment, members: usize) -> Option<u64> {
+    pub(crate) fn correct(&mut self, now: Moment) -> Option<u64> {
         let bound_ms = match self.bound {
             Bound::Unread(_) => 0,
             Bound::Known { ms, .. } => ms,
         };
         let latest_ms = self.last.ms().max(bound_ms.saturating_sub(BOUND_AHEAD_MS));
-        if !self.is_ahead(Stamp::at_ms(latest_ms), now) || !self.is_agreed(now, members) {
+        if !self.is_ahead(Stamp::at_ms(latest_ms), now) || self.agreed(now).is_none() {
             return None;
         }
-        let time_ms = self.time_ms(now);
+        let time_ms = self.guess_ms(now);
         // Stamps taken earlier, by correct clocks, are at most this far ahead.
         self.last = Stamp::at_ms(time_ms.saturating_add(SKEW_MAX_MS));
         if let Bound::Known { ms, .. } = &mut self.bound {
@@ -217,13 +255,10 @@ impl HybridClock {
         Some(latest_ms - time_ms)
     }
 
-    /// A stamp for a new write, above all earlier ones, in a cluster of `members` nodes. Otherwise
-    /// the name of the limit that prevents it.
-    pub(crate) fn take(&mut self, now: Moment, members: usize) -> Result<Stamp, &'static str> {
-        if !self.is_certain(members) {
-            return Err("clocks_compared");
-        }
-        let stamp = Stamp::at_ms(self.time_ms(now)).max(self.last.next());
+    /// A stamp for a new write, above all earlier ones. `Err` names the limit that prevents it.
+    pub(crate) fn take(&mut self, now: Moment) -> Result<Stamp, &'static str> {
+        let time_ms = self.confirmed_ms(now).ok_or(NO_TIME)?;
+        let stamp = Stamp::at_ms(time_ms).max(self.last.next());
         if self.is_ahead(stamp, now) {
             return Err("clock_skew");
         }
@@ -260,8 +295,8 @@ impl HybridClock {
         }
         let ms = match value {
             Ok(None) => 0,
-            Ok(Some(bytes)) => decode(bytes).unwrap_or_else(|| self.time_ms(now) + BOUND_AHEAD_MS),
-            Err(_) => self.time_ms(now) + BOUND_AHEAD_MS,
+            Ok(Some(bytes)) => decode(bytes).unwrap_or_else(|| self.guess_ms(now) + BOUND_AHEAD_MS),
+            Err(_) => self.guess_ms(now) + BOUND_AHEAD_MS,
         };
         self.last = self.last.max(Stamp::at_ms(ms));
         self.bound = Bound::Known { ms, writing: None };
@@ -270,7 +305,7 @@ impl HybridClock {
 
     /// The write that extends the bound, if an extension is due.
     pub(crate) fn extend(&mut self, now: Moment, ticket: Ticket) -> Option<Write> {
-        let (time, taken) = (self.time_ms(now), self.last.ms());
+        let (time, taken) = (self.guess_ms(now), self.last.ms());
         let Bound::Known { ms, writing } = &mut self.bound else {
             return None;
         };
@@ -354,7 +389,7 @@ mod tests {
     fn a_clock_that_is_hours_off_is_outvoted() {
         let mut clock = clock();
         for wall in [START_MS + HOUR_MS, START_MS - HOUR_MS] {
-            let stamp = clock.take(at(100, wall), 3).unwrap();
+            let stamp = clock.take(at(100, wall)).unwrap();
             assert_eq!(stamp.ms(), START_MS + 100);
         }
         let ahead = Stamp::at_ms(START_MS + HOUR_MS);
@@ -362,11 +397,11 @@ mod tests {
     }
 
     #[test]
-    fn of_two_clocks_the_earlier_is_believed() {
+    fn of_two_clocks_the_earlier_is_the_guess() {
         let mut clock = HybridClock::new();
         let now = at(0, START_MS + HOUR_MS);
         clock.heard(peer(2), START_MS, now);
-        assert_eq!(clock.time_ms(now), START_MS);
+        assert_eq!(clock.guess_ms(now), START_MS);
     }
 
     #[test]
@@ -376,29 +411,83 @@ mod tests {
             let now = at(mono_ms, START_MS + mono_ms - 5_000);
             clock.heard(peer(2), START_MS + mono_ms - 30, now);
             clock.heard(peer(3), START_MS + mono_ms - 20, now);
-            assert!(START_MS + mono_ms - 2 <= clock.time_ms(now));
+            assert!(START_MS + mono_ms - 2 <= clock.guess_ms(now));
         }
         let now = at(3_000, START_MS - 2_000);
         clock.heard(peer(2), START_MS + 1_000, now);
         clock.heard(peer(3), START_MS + 1_000, now);
-        assert_eq!(clock.time_ms(now), START_MS + 1_000, "clocks were put back");
+        assert_eq!(
+            clock.guess_ms(now),
+            START_MS + 1_000,
+            "clocks were put back"
+        );
     }
 
     #[test]
     fn without_a_majority_of_clocks_no_stamp_is_taken() {
         let mut clock = clock();
-        assert_eq!(clock.take(at(1, START_MS), 6), Err("clocks_compared"));
-        assert!(clock.take(at(1, START_MS), 5).is_ok());
+        clock.confirmed = None;
+        clock.expect((2..=6).map(peer).collect());
+        assert_eq!(clock.take(at(1, START_MS)), Err(NO_TIME));
+        clock.expect((2..=5).map(peer).collect());
+        assert!(clock.take(at(1, START_MS)).is_ok());
+    }
+
+    #[test]
+    fn a_wrong_clock_and_a_right_one_confirm_nothing() {
+        for wrong in [START_MS - 120_000, START_MS - 2_000, START_MS + 2_000] {
+            let (mut clock, now) = (HybridClock::new(), at(0, wrong));
+            clock.expect(vec![peer(2), peer(3)]);
+            assert_eq!(clock.confirmed_ms(now), None);
+            clock.heard(peer(2), START_MS, now);
+            assert!(clock.has_majority());
+            assert_eq!(clock.confirmed_ms(now), None);
+            clock.heard(peer(3), START_MS, now);
+            assert_eq!(clock.confirmed_ms(now), Some(START_MS));
+        }
+    }
+
+    #[test]
+    fn a_confirmed_time_runs_on_when_one_of_two_clocks_jumps() {
+        let mut clock = HybridClock::new();
+        clock.expect(vec![peer(2)]);
+        clock.heard(peer(2), START_MS, at(0, START_MS));
+        let now = at(5_000, START_MS - HOUR_MS);
+        clock.heard(peer(2), START_MS + 5_000, now);
+        assert_eq!(clock.confirmed_ms(now), Some(START_MS + 5_000));
+    }
+
+    proptest::proptest! {
+        /// Whatever a minority of the clocks shows, and whichever clocks were heard so far.
+        #[test]
+        fn a_confirmed_time_is_the_right_one(
+            errors in proptest::collection::vec(-5_000_i64..5_000, 0..4),
+            more in 1_usize..3,
+            order in proptest::collection::vec(0_u32..100, 9),
+        ) {
+            let right = vec![0; errors.len() + more];
+            let mut clocks: Vec<_> = order.iter().zip([errors, right].concat()).collect();
+            clocks.sort_by_key(|(place, _)| **place);
+            let wall = |at: usize| START_MS.saturating_add_signed(clocks[at].1);
+            let (mut clock, now) = (HybridClock::new(), at(0, wall(0)));
+            clock.expect((1..clocks.len() as u64).map(peer).collect());
+            for other in 1..clocks.len() {
+                clock.heard(peer(other as u64), wall(other), now);
+                let error = clock.confirmed_ms(now).map_or(0, |ms| ms.abs_diff(START_MS));
+                assert!(error <= UNCERTAINTY_MAX_MS);
+            }
+            assert_eq!(clock.confirmed_ms(now), Some(START_MS));
+        }
     }
 
     #[test]
     fn stamps_rise_though_clocks_go_back() {
         let mut clock = clock();
-        let mut before = clock.take(at(500, START_MS + 500), 3).unwrap();
+        let mut before = clock.take(at(500, START_MS + 500)).unwrap();
         for wall in [START_MS + 500, START_MS, START_MS - 5_000] {
             let now = at(500, wall);
             clock.heard(peer(2), wall, now);
-            let stamp = clock.take(now, 3).unwrap();
+            let stamp = clock.take(now).unwrap();
             assert!(before < stamp);
             before = stamp;
         }
@@ -407,7 +496,7 @@ mod tests {
     #[test]
     fn a_process_goes_on_above_the_stamps_of_the_one_before() {
         let mut first = clock();
-        let stamp = first.take(at(900, START_MS + 900), 1).unwrap();
+        let stamp = first.take(at(900, START_MS + 900)).unwrap();
         let write = first
             .extend(at(3_000, START_MS + 3_000), Ticket(4))
             .unwrap();
@@ -416,27 +505,23 @@ mod tests {
         };
         let mut second = HybridClock::new();
         let now = at(0, START_MS - 19_000);
-        assert_eq!(
-            second.take(now, 1),
-            Err("stamp_lease"),
-            "nothing is known yet"
-        );
+        assert_eq!(second.take(now), Err("stamp_lease"), "nothing is known yet");
         second.reading(Ticket(1));
         second.read(Ticket(1), &Ok(Some(value)), now);
         assert_eq!(
-            second.take(now, 1),
+            second.take(now),
             Err("clock_skew"),
             "the clock is too far behind"
         );
         let now = at(0, START_MS);
         assert_eq!(
-            second.take(now, 1),
+            second.take(now),
             Err("stamp_lease"),
             "all of them may be used"
         );
         second.extend(now, Ticket(2)).unwrap();
         assert!(second.written(Ticket(2), true));
-        assert!(stamp < second.take(now, 1).unwrap());
+        assert!(stamp < second.take(now).unwrap());
     }
 
     /// All clocks are an hour ahead for a moment. `clock` takes a stamp, and its bound follows.
@@ -447,26 +532,26 @@ mod tests {
         }
         let write = clock.extend(now, Ticket(7)).unwrap();
         assert!(clock.written(Ticket(7), true));
-        assert!(START_MS + HOUR_MS <= clock.take(now, 3).unwrap().ms());
+        assert!(START_MS + HOUR_MS <= clock.take(now).unwrap().ms());
         write
     }
 
     #[test]
     fn stamps_come_back_when_most_clocks_were_ahead_and_are_right_again() {
         let mut clock = clock();
-        let before = clock.take(at(900, START_MS + 900), 3).unwrap();
+        let before = clock.take(at(900, START_MS + 900)).unwrap();
         excursion(&mut clock);
         let now = at(5_000, START_MS + 5_000);
-        assert_eq!(clock.correct(now, 3), None, "the others were not heard yet");
+        assert_eq!(clock.correct(now), None, "the others were not heard yet");
         clock.heard(peer(2), now.wall_ms, now);
-        assert_eq!(clock.take(now, 3), Err("clock_skew"));
-        assert_eq!(clock.correct(now, 3), Some(HOUR_MS - 5_000));
-        assert_eq!(clock.correct(now, 3), None, "once");
-        let stamp = clock.take(now, 3).unwrap();
+        assert_eq!(clock.take(now), Err("clock_skew"));
+        assert_eq!(clock.correct(now), Some(HOUR_MS - 5_000));
+        assert_eq!(clock.correct(now), None, "once");
+        let stamp = clock.take(now).unwrap();
         assert!(before < stamp && stamp.ms() <= now.wall_ms + SKEW_MAX_MS);
         let of_then = Stamp::at_ms(START_MS + HOUR_MS);
         assert!(!clock.observe(of_then, now));
-        assert!(clock.take(now, 3).unwrap() < of_then);
+        assert!(clock.take(now).unwrap() < of_then);
     }
 
     #[test]
@@ -479,10 +564,10 @@ mod tests {
         second.reading(Ticket(1));
         second.read(Ticket(1), &Ok(Some(value)), now);
         second.heard(peer(2), START_MS - HOUR_MS, now);
-        assert_eq!(second.correct(now, 3), None, "two clocks that differ");
+        assert_eq!(second.correct(now), None, "two clocks that differ");
         second.heard(peer(3), now.wall_ms, now);
-        assert!(second.correct(now, 3).is_some());
-        assert!(second.take(now, 3).unwrap().ms() <= now.wall_ms + SKEW_MAX_MS);
+        assert!(second.correct(now).is_some());
+        assert!(second.take(now).unwrap().ms() <= now.wall_ms + SKEW_MAX_MS);
     }
 
     #[test]
@@ -497,7 +582,7 @@ mod tests {
                 unreachable!("all stamps up to the bound may have been taken")
             };
             assert!(clock.written(Ticket(2), true));
-            let stamp = clock.take(now, 1).unwrap();
+            let stamp = clock.take(now).unwrap();
             assert!(stamp.ms() <= now.wall_ms + BOUND_AHEAD_MS);
             stored = Some(value);
         }
@@ -507,13 +592,13 @@ mod tests {
     fn no_stamp_is_taken_beyond_what_is_durable() {
         let mut clock = clock();
         let late = at(BOUND_AHEAD_MS, START_MS + BOUND_AHEAD_MS);
-        assert_eq!(clock.take(late, 3), Err("stamp_lease"));
+        assert_eq!(clock.take(late), Err("stamp_lease"));
         clock.extend(late, Ticket(5)).unwrap();
         assert!(clock.written(Ticket(5), false), "refused by the disk");
-        assert_eq!(clock.take(late, 3), Err("stamp_lease"));
+        assert_eq!(clock.take(late), Err("stamp_lease"));
         clock.extend(late, Ticket(6)).unwrap();
         assert!(clock.written(Ticket(6), true));
-        assert!(clock.take(late, 3).is_ok());
+        assert!(clock.take(late).is_ok());
     }
 
     #[test]

@@ -19,6 +19,7 @@ use crate::{
     cluster::{
         addresses::AddressBook,
         buckets::{BadCatalogue, Bucket, Catalogue},
+        heartbeats::Heartbeats,
         pending::PendingMember,
     },
     event::Event,
@@ -34,6 +35,7 @@ use crate::{
 
 pub(crate) mod addresses;
 pub mod buckets;
+pub(crate) mod heartbeats;
 pub mod hedging;
 pub(crate) mod hybrid_clock;
 pub(crate) mod members;
@@ -74,6 +76,7 @@ pub(crate) struct Cluster {
     /// Addresses of members that have moved, and nodes that were forgotten.
     pub(crate) addresses: AddressBook,
     pub(crate) gossip: Gossip,
+    pub(crate) heartbeats: Heartbeats,
     /// Nodes that are draining: they are asked last.
     pub(crate) draining: BTreeSet<NodeId>,
     /// True once this node has reported that it is ready.
@@ -117,6 +120,7 @@ impl Cluster {
             name: options.cluster_name.clone(),
             context_key: options.context_key.clone(),
             gossip: Gossip::new(gossip, options.me, life, config.concerned(), seed, now.mono),
+            heartbeats: Heartbeats::new(seed, now.mono),
             founding,
             config,
             ring,
@@ -239,7 +243,39 @@ impl Cluster {
         self.now.mono + wanted.min(self.limits.timeout_max)
     }
 
-    /// True unless gossip thinks the node is down.
+    /// True unless the node has stopped answering this one. Decides whom requests ask.
+    pub(crate) fn reaches(&self, node: NodeId) -> bool {
+        self.heartbeats.reaches(node)
+    }
+
+    /// The members of the ring that this node does not reach.
+    pub(crate) fn out_of_reach(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let members = self.ring.members().iter().map(|member| member.id);
+        members.filter(|node| !self.reaches(*node))
+    }
+
+    /// True if this node reaches more than half of the ring's members. It reaches itself.
+    pub(crate) fn reaches_majority(&self) -> bool {
+        2 * self.out_of_reach().count() < self.ring.members().len()
+    }
+
+    /// The sentence that says what to do when nodes are out of reach.
+    pub(crate) fn advice(&self) -> &'static str {
+        let mut others = self.ring.members().iter().filter(|m| m.id != self.me);
+        if others.any(|member| self.reaches(member.id)) {
+            "They are down or cut off: start them, or ask another node"
+        } else {
+            "This node is alone: it is cut off, or all others are down. Ask another node"
+        }
+    }
+
+    /// Sends the heartbeats that are due.
+    pub(crate) fn beat(&mut self, out: &mut Outbox) {
+        let peers = self.everybody_else();
+        self.heartbeats.timeout(out, self.now.mono, &peers);
+    }
+
+    /// True unless gossip thinks the node is down. It may be up and still out of this node's reach.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
         node == self.me || self.gossip.state(node) != Some(State::Down)
     }
@@ -312,10 +348,10 @@ impl Cluster {
         found
     }
 
-    /// The fallbacks that are up.
-    pub(crate) fn fallbacks_up(&self, address: &Address, n: u8) -> Vec<NodeId> {
+    /// The fallbacks that this node reaches.
+    pub(crate) fn fallbacks_in_reach(&self, address: &Address, n: u8) -> Vec<NodeId> {
         let mut all = self.fallbacks(address, n);
-        all.retain(|node| self.is_up(*node));
+        all.retain(|node| self.reaches(*node));
         all
     }
 
@@ -389,7 +425,7 @@ impl Cluster {
     }
 
     pub(crate) fn unavailable(&self, what: &str, needed: u8, replicas: &[NodeId]) -> ErrorBody {
-        let down = self.names(replicas.iter().copied().filter(|n| !self.is_up(*n)));
+        let down = self.names(replicas.iter().copied().filter(|n| !self.reaches(*n)));
         let up = replicas.len() - down.len();
         let outcome = match what {
             "r" => "",
@@ -398,9 +434,11 @@ impl Cluster {
         let all = replicas.len();
         let needed = quorum::needed(needed, all);
         let message = format!(
-            "{up} of {all} replicas are up, {what}={needed} needed (down: {}){outcome}. Start \
-             them, or ask for fewer with --{what}",
+            "{} reaches {up} of {all} replicas, {what}={needed} needed (out of reach: \
+             {}){outcome}. {}, or ask for fewer with --{what}",
+            self.name(self.me),
             down.join(", "),
+            self.advice(),
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }

@@ -1,8 +1,8 @@
-//! Keeps the clock of last-write-wins buckets close to the cluster's time.
+//! Keeps this node's time close to the cluster's.
 //!
-//! Peers report their clocks whenever bucket catalogues are compared. While there is a
-//! last-write-wins bucket, the node also stores an upper bound for its stamps. It checks that bound
-//! at every comparison, early enough that the time never reaches it.
+//! Peers report their clocks when they answer heartbeats. While there is a last-write-wins bucket,
+//! the node also stores an upper bound for its stamps. It checks that bound whenever bucket
+//! catalogues are compared, early enough that the time never reaches it.
 
 use quorate_ring::NodeId;
 
@@ -11,14 +11,22 @@ use crate::{
     cluster::hybrid_clock::META_BOUND_KEY,
     context::Cx,
     event::Event,
+    message::{Class, Message, RpcId},
     outbox::Then,
     storage::{Command, Table},
 };
 
 impl Cx<'_> {
-    /// Handles a peer's clock reading, which must be the answer to an open question.
-    pub(crate) fn hear_clock(&mut self, from: NodeId, wall_ms: u64) {
-        if from == self.cluster.me || wall_ms == 0 {
+    /// Answers a heartbeat.
+    pub(crate) fn tell_clock(&mut self, to: NodeId, id: RpcId) {
+        let wall_ms = self.now.wall_ms;
+        let answer = Message::HeartbeatAnswer { id, wall_ms };
+        self.out.send(to, Class::Gossip, answer);
+    }
+
+    /// Takes a peer's clock from its answer to a heartbeat, unless the answer was delayed.
+    pub(crate) fn hear_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
+        if !self.cluster.heartbeats.is_fresh(id, self.now.mono) {
             return;
         }
         self.clock.heard(from, wall_ms, self.now);
@@ -28,10 +36,21 @@ impl Cx<'_> {
         self.correct_stamps();
     }
 
+    /// Tells the clock which members the ring has now.
+    pub(crate) fn expect_clocks(&mut self) {
+        let members = self.cluster.ring.members().iter().map(|member| member.id);
+        let others = members.filter(|node| *node != self.cluster.me);
+        self.clock.expect(others.collect());
+    }
+
+    /// True if this process has heard the clocks of a majority of the ring, its own included.
+    pub(crate) const fn has_compared_clocks(&self) -> bool {
+        self.clock.has_majority()
+    }
+
     /// Releases the clock from stamps that this node issued while most clocks were wrong.
     fn correct_stamps(&mut self) {
-        let members = self.cluster.ring.members().len();
-        if let Some(ahead_ms) = self.clock.correct(self.now, members) {
+        if let Some(ahead_ms) = self.clock.correct(self.now) {
             self.out.event(Event::ClocksCorrected { ahead_ms });
         }
     }

@@ -12,7 +12,7 @@ pub(crate) fn holds_hint(cx: &Cx<'_>, slot: u8) -> bool {
 /// True if the tombstone age is over, by the cluster's time.
 pub(crate) fn is_old(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
     let age = u64::try_from(cx.limits.tombstone_age.as_millis()).unwrap_or(u64::MAX);
-    touched_at_ms.saturating_add(age) <= cx.time_ms()
+    touched_at_ms.saturating_add(age) <= cx.guessed_time_ms()
 }
 
 /// True if this node should propose the candidate now. Only the first owner of a key does.

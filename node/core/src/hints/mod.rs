@@ -290,7 +290,7 @@ impl Hints {
     fn row(&self, cluster: &Cluster, sum: Sum) -> HintTotals {
         let lane = self.lanes.get(&sum.owner);
         let known = sum.oldest_ms.filter(|since| *since != 0);
-        let down = cluster.config.member(sum.owner).is_some() && !cluster.is_up(sum.owner);
+        let down = cluster.config.member(sum.owner).is_some() && !cluster.reaches(sum.owner);
         let trouble = match lane {
             _ if down => format!("{} is down", cluster.name(sum.owner)),
             Some(lane) => lane.trouble.clone(),
@@ -320,7 +320,7 @@ impl Lane {
             share.looked_at -= 1;
             match targets(cx, owner, address) {
                 None => "its bucket is not known here yet".clone_into(&mut self.trouble),
-                Some(to) => match to.iter().find(|node| !cx.cluster.is_up(**node)) {
+                Some(to) => match to.iter().find(|node| !cx.cluster.reaches(**node)) {
                     Some(down) => blocked = Some(*down),
                     None => {
                         share.keys -= 1;

@@ -121,6 +121,8 @@ impl RingChange {
             | Message::Members { .. }
             | Message::Announce { .. }
             | Message::Announced { .. }
+            | Message::Heartbeat { .. }
+            | Message::HeartbeatAnswer { .. }
             | Message::Gc { .. }
             | Message::Strong { .. }
             | Message::Tree { .. }

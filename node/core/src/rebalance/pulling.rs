@@ -46,7 +46,7 @@ impl RingChange {
             let busy = rebalance.running.values().map(|at| tokens(*at));
             let busy: BTreeSet<(u64, u64)> = busy.collect();
             let open = |at: &usize| !rebalance.done.contains(at) && !busy.contains(&tokens(*at));
-            let up = |at: &usize| cx.cluster.is_up(rebalance.tasks[*at].source);
+            let up = |at: &usize| cx.cluster.reaches(rebalance.tasks[*at].source);
             let Some(at) = (0..rebalance.tasks.len()).find(|at| open(at) && up(at)) else {
                 return;
             };

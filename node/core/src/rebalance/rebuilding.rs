@@ -154,7 +154,7 @@ impl RingChange {
             let rebuild = &directory.rebuild;
             let busy: BTreeSet<usize> = rebuild.running.values().copied().collect();
             let open = |at: &usize| !rebuild.done.contains(at) && !busy.contains(at);
-            let up = |at: &usize| cx.cluster.is_up(rebuild.tasks[*at].source);
+            let up = |at: &usize| cx.cluster.reaches(rebuild.tasks[*at].source);
             let Some(at) = (0..rebuild.tasks.len()).find(|at| open(at) && up(at)) else {
                 return;
             };

@@ -63,7 +63,11 @@ impl Refill {
         let Some(first) = self.tasks.first() else {
             return close(cx);
         };
-        if let Some(range) = self.tasks.iter().find(|task| cx.cluster.is_up(task.source)) {
+        if let Some(range) = self
+            .tasks
+            .iter()
+            .find(|task| cx.cluster.reaches(task.source))
+        {
             let key = cx.out.op_key();
             self.running = Some((key, *range));
             operations.run(key, PullOp::start(cx, key, *range));

@@ -186,6 +186,12 @@ impl Replica {
                 return Ok((Done::Strong(Agreed::Unprepared { above, known }), Waits::No));
             }
         };
+        // The time decides whether the value has expired, and whether a forgotten operation is old.
+        let has_forgotten = base.strong().is_some_and(|strong| strong.forgot_ms > 0);
+        let is_repeated = proposal.commands.iter().any(|command| command.is_elsewhere);
+        if !proposal.is_time_confirmed && (base.can_expire() || has_forgotten && is_repeated) {
+            return Err(Refusal::Limit("clocks_compared"));
+        }
         let ballot = Ballot { round, n: n + 1 };
         let version_min = self.generations.of(slot_of(address.token));
         let floor = apply::VersionFloor {

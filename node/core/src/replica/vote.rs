@@ -27,6 +27,8 @@ pub(crate) struct Proposal {
     /// The bucket's setting.
     pub(crate) version_floor: u64,
     pub(crate) now_ms: u64,
+    /// False if `now_ms` is only a guess. A proposal that depends on it is refused.
+    pub(crate) is_time_confirmed: bool,
 }
 
 /// A replica's answer to a proposer.

@@ -27,17 +27,15 @@ use crate::{
         forward::{ForwardOp, Route},
         forward_dedup::ForwardDedup,
         maintenance,
-        read::{Fallbacks, Quorum, ReadOp, Wanted},
+        read::{Quorum, ReadOp, Wanted},
         scan::{self, ScanOp, parse_cursor},
         status::{self, AllStatus},
-        strong::{self, LATE_MS},
+        strong,
+        timing::Timing,
         write::{Plan, WriteOp},
     },
-    versions::{Clock, Context, OpId, RECENT_WINDOW_MS},
+    versions::{Clock, Context, OpId},
 };
-
-/// How far a sender's clock may be ahead of this node's.
-const AHEAD_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
 
 /// The bytes that a request counts as, or the limit that refuses it.
 pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usize, &'static str> {
@@ -218,11 +216,8 @@ fn begin_get(
     let quorum = Quorum {
         all: r,
         primaries: pr,
-        fallbacks: if info.sloppy {
-            Fallbacks::ForTheDown
-        } else {
-            Fallbacks::Never
-        },
+        sloppy: info.sloppy,
+        trusts_absence: true,
     };
     let wanted = Wanted {
         bucket,
@@ -306,10 +301,10 @@ pub(crate) fn begin_forwarded(
     }
 }
 
-/// True if another possible coordinator is up. If this disk is nearly full, that node may have room.
-fn is_another_up(cx: &Cx<'_>, plan: &Plan) -> bool {
+/// True if this node reaches another possible coordinator.
+fn reaches_another(cx: &Cx<'_>, plan: &Plan) -> bool {
     let me = cx.cluster.me;
-    let is_up = |node: &NodeId| *node != me && cx.cluster.is_up(*node);
+    let is_up = |node: &NodeId| *node != me && cx.cluster.reaches(*node);
     let n = plan.bucket.info.n;
     plan.replicas.iter().any(is_up)
         || (plan.sloppy && cx.cluster.fallbacks(&plan.address, n).iter().any(is_up))
@@ -335,16 +330,19 @@ fn begin_write(
     if cx.cluster_time_ms().is_some() {
         // Keep the time of the first attempt: for every coordinator, this is one operation.
         write.issued_ms = plan.issued_ms;
+        write.expires_at_ms = plan.expires_at_ms;
+        write.retry = plan.retry;
     }
     let key = cx.out.op_key();
     let is_owner = plan.replicas.contains(&cx.cluster.me);
     if is_fallback && !is_owner {
         plan.fallback_for = plan.absent(cx);
     }
-    let hands_on = cx.cluster.surroundings.disk_low
-        && write.value.is_some()
+    // Another node may have room on its disk, or know the time.
+    let lacks_room = cx.cluster.surroundings.disk_low && write.value.is_some();
+    let hands_on = (lacks_room || plan.lacks_time)
         && matches!(origin, Origin::Client { .. })
-        && is_another_up(cx, &plan);
+        && reaches_another(cx, &plan);
     if (is_owner && !hands_on) || plan.fallback_for.is_some() {
         let mut spawned = Vec::new();
         let is_client = matches!(origin, Origin::Client { .. });
@@ -412,27 +410,7 @@ fn plan(
         Condition::IfMatch => Precondition::Match,
         Condition::IfAbsent => Precondition::Absent,
     };
-    let ttl_ms = write.ttl_ms.unwrap_or(info.ttl_ms);
-    let time_ms = cx.time_ms();
-    // The id of a manual retry contains the time of the first attempt. Trust only a recent time,
-    // because the id may be a hash.
-    let in_id = Some(strong::begin::time_in_id(u128::from_be_bytes(id)))
-        .filter(|in_id| (time_ms.saturating_sub(RECENT_WINDOW_MS)..=time_ms).contains(in_id));
-    // Ignore a time that no clock can have shown.
-    let issued_ms = match write.issued_ms {
-        0 => in_id.unwrap_or(time_ms),
-        issued_ms if time_ms + AHEAD_MAX_MS < issued_ms => time_ms,
-        issued_ms => issued_ms,
-    };
-    let retry = write.retry || issued_ms + LATE_MS < time_ms;
-    // A retry must not extend the lifetime of the value. And a node that has just started may only know
-    // its own clock, while clients know the time of the cluster from earlier answers.
-    let is_sure = !retry && cx.cluster_time_ms().is_some();
-    let begins_ms = if is_sure { time_ms } else { issued_ms + 1 };
-    let expires = write
-        .expires_at_ms
-        .or_else(|| (ttl_ms != 0).then(|| begins_ms.saturating_add(ttl_ms)))
-        .filter(|_| write.value.is_some());
+    let timing = Timing::of(cx, &bucket, write, u128::from_be_bytes(id));
     Ok(Plan {
         others: cx.cluster.others(&address, info.n),
         address,
@@ -444,10 +422,11 @@ fn plan(
         request_hash: request_hash(write),
         context,
         value: write.value.clone(),
-        expires_at_ms: expires,
+        expires_at_ms: timing.expires_at_ms,
+        lacks_time: timing.lacks_time,
         precondition,
-        retry,
-        issued_ms,
+        retry: timing.retry,
+        issued_ms: timing.issued_ms,
         w,
         pw,
         sloppy: write.sloppy.unwrap_or(info.sloppy),

@@ -114,7 +114,7 @@ impl ExplainOp {
     }
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let silent = |node: &NodeId| cx.cluster.is_up(*node) && !self.hints.contains_key(node);
+        let silent = |node: &NodeId| cx.cluster.reaches(*node) && !self.hints.contains_key(node);
         if self.reports.len() < self.replicas.len() || self.others.iter().any(silent) {
             return self.wait();
         }

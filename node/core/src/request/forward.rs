@@ -136,7 +136,10 @@ impl ForwardOp {
             && order.iter().all(|node| 0 < self.times(*node))
             && replicas.iter().any(is_away)
         {
-            order.extend(cx.cluster.fallbacks_up(&self.route.address, self.route.n));
+            order.extend(
+                cx.cluster
+                    .fallbacks_in_reach(&self.route.address, self.route.n),
+            );
             order.retain(|node| may(node));
         }
         order.into_iter().min_by_key(|node| self.times(*node))

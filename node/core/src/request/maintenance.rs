@@ -67,6 +67,9 @@ pub(super) fn begin(
         "salvage" | "salvage-discard" => {
             let node = known_node(cx, &request.node)?;
             let body = if verb == "salvage" {
+                // The rows say how long each value has left to live.
+                cx.cluster_time_ms()
+                    .ok_or_else(crate::cluster::hybrid_clock::no_time)?;
                 MaintenanceMessage::ListQuarantine {
                     first: request.after,
                 }

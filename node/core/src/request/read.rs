@@ -2,7 +2,8 @@
 //!
 //! The coordinator asks as many replicas as the quorum needs: itself first, slow ones last. It asks
 //! another replica when one is slow (`hedge`), has a damaged record, or may have forgotten the key.
-//! Then it merges the records. Only one replica sends large values in full (`digest`).
+//! Then it merges the records. Only one replica sends large values in full (`digest`). In a sloppy
+//! bucket, other nodes stand in for replicas that do not answer (`fallback`).
 //!
 //! If the answers differ, the replicas that are behind are repaired. A majority read repairs enough
 //! of them *before* it answers, so that no later majority read returns older data. Other reads
@@ -10,6 +11,7 @@
 
 mod answers;
 mod digest;
+mod fallback;
 mod hedge;
 mod known;
 mod repair;
@@ -23,7 +25,7 @@ use quorate_ring::NodeId;
 use self::known::Known;
 use super::{replicas::OWNER, version::version};
 use crate::{
-    cluster::{buckets::Bucket, quorum, show_key},
+    cluster::{buckets::Bucket, hybrid_clock::no_time, quorum, show_key},
     context::{Cx, Origin},
     event::Event,
     generations::slot_of,
@@ -60,23 +62,16 @@ enum Reader {
     Recovery,
 }
 
-/// When fallbacks are asked for their hints.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fallbacks {
-    Never,
-    /// If too few replicas are up.
-    ForTheDown,
-    /// If too few replicas are up, or one is silent.
-    ForTheSilent,
-}
-
 /// How many nodes have to answer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Quorum {
     pub(crate) all: u8,
     /// How many of them have to be replicas.
     pub(crate) primaries: u8,
-    pub(crate) fallbacks: Fallbacks,
+    /// Fallbacks may stand in for replicas that do not answer.
+    pub(crate) sloppy: bool,
+    /// The reader relies on it if the key has no value. Fallbacks alone cannot tell it so.
+    pub(crate) trusts_absence: bool,
 }
 
 #[derive(Debug)]
@@ -124,7 +119,7 @@ pub(crate) struct ReadOp {
     replicas: Vec<NodeId>,
     wanted: Quorum,
     quorum: u8,
-    /// Fallbacks, which are asked for their hints.
+    /// The fallbacks that were asked for their hints, and replicas that count only like them.
     fallbacks: Vec<NodeId>,
     asked: BTreeMap<NodeId, Asked>,
     phase: Phase,
@@ -132,6 +127,8 @@ pub(crate) struct ReadOp {
     late: Instant,
     /// The next time to check for silent nodes; answers do not postpone it.
     wake: Instant,
+    /// From then on, fallbacks stand in for replicas that are within reach but silent.
+    overdue: Instant,
     deadline: Instant,
     own_suspect: bool,
     /// Damage of the local record that was known before the other replicas were asked.
@@ -146,7 +143,7 @@ pub(crate) struct ReadOp {
 }
 
 impl ReadOp {
-    /// Starts a client's read. If too few replicas are up, replies with an error and returns None.
+    /// Starts a client's read. If too few nodes are within reach, replies with an error and returns None.
     pub(crate) fn client(
         cx: &mut Cx<'_>,
         key: OpKey,
@@ -175,7 +172,7 @@ impl ReadOp {
         .ok()
     }
 
-    /// Starts a read for another operation. If too few replicas are up, notifies it and returns
+    /// Starts a read for another operation. If too few nodes are within reach, notifies it and returns
     /// None.
     pub(crate) fn inner(
         cx: &mut Cx<'_>,
@@ -190,7 +187,8 @@ impl ReadOp {
         op.map_err(|_| {
             let error = ErrorBody::new(
                 ErrorCode::Unavailable,
-                "too few replicas are up to find out whether this write was applied before",
+                "too few replicas are within reach for the read that this write begins with; \
+                 nothing was applied",
             );
             let failed = Notice::Read(ReadOutcome::Failed(error));
             cx.out.notify(parent, failed);
@@ -199,7 +197,7 @@ impl ReadOp {
     }
 
     /// Starts to recover the local damaged record from all other replicas. None if there are no
-    /// others, or not all of them are up.
+    /// others, or not all of them are within reach.
     pub(crate) fn recovery(
         cx: &mut Cx<'_>,
         key: OpKey,
@@ -213,7 +211,8 @@ impl ReadOp {
         let quorum = Quorum {
             all,
             primaries: all,
-            fallbacks: Fallbacks::Never,
+            sloppy: false,
+            trusts_absence: true,
         };
         Self::begin(cx, key, Reader::Recovery, place, quorum, deadline).ok()
     }
@@ -240,6 +239,7 @@ impl ReadOp {
             phase: Phase::Gathering,
             late: deadline,
             wake: deadline,
+            overdue: deadline,
             deadline,
             own_suspect: false,
             damage: None,
@@ -258,24 +258,29 @@ impl ReadOp {
         }
     }
 
-    /// Asks as many nodes as the quorum needs; false if too few are up.
+    /// Asks as many nodes as the quorum needs; false if too few are within reach.
     fn ask_first(&mut self, cx: &mut Cx<'_>) -> bool {
         let mut order = cx.by_speed(&self.replicas);
         self.fallbacks.clear();
-        let all = quorum::needed(self.wanted.all, self.replicas.len());
-        let primaries = quorum::needed(self.wanted.primaries, self.replicas.len());
-        self.quorum = all.max(primaries);
-        if order.len() < usize::from(self.quorum) {
-            if order.len() < usize::from(primaries) {
+        let Quorum { all, primaries, .. } = self.wanted;
+        self.quorum = quorum::needed(all.max(primaries), self.replicas.len());
+        let lacking = usize::from(self.quorum).saturating_sub(order.len());
+        if lacking > 0 {
+            if !self.wanted.sloppy || order.len() < usize::from(primaries) {
                 return false;
             }
-            self.quorum = all;
-            self.fallbacks = self.may_be_fallbacks(cx, Fallbacks::ForTheDown);
-            order.extend(self.fallbacks.iter().copied());
-            if order.len() < usize::from(self.quorum) {
+            let mut fallbacks = self.fallbacks_in_reach(cx);
+            fallbacks.truncate(lacking);
+            if fallbacks.len() < lacking {
                 return false;
             }
+            order.extend_from_slice(&fallbacks);
+            self.fallbacks = fallbacks;
         }
+        // Leave most of the time to the fallbacks, which may be silent too.
+        let share = self.deadline.since(cx.now.mono) / 4;
+        self.overdue = cx.now.mono + share.min(cx.limits.replica_limit_max);
+        self.wake = self.overdue;
         let mut full = true;
         for node in order.into_iter().take(usize::from(self.quorum)) {
             if node != cx.cluster.me || !self.is_recovery() {
@@ -292,28 +297,11 @@ impl ReadOp {
     /// Asks the fallbacks for their hints. If this node and a fallback were the only nodes to
     /// acknowledge a write, no other replica has it, so recovery needs the hints as well.
     fn ask_for_hints(&mut self, cx: &mut Cx<'_>) {
-        let n = u8::try_from(self.replicas.len()).unwrap_or(u8::MAX);
-        self.fallbacks = cx.cluster.fallbacks_up(&self.address, n);
+        self.fallbacks = self.fallbacks_in_reach(cx);
         self.fallbacks.retain(|node| *node != cx.cluster.me);
         for node in self.fallbacks.clone() {
             self.ask(cx, node, true);
         }
-    }
-
-    /// The fallbacks that may be asked for hints, at most one for each replica.
-    fn may_be_fallbacks(&self, cx: &Cx<'_>, why: Fallbacks) -> Vec<NodeId> {
-        let asks = match self.wanted.fallbacks {
-            Fallbacks::Never => false,
-            Fallbacks::ForTheDown => why == Fallbacks::ForTheDown,
-            Fallbacks::ForTheSilent => true,
-        };
-        if !asks {
-            return Vec::new();
-        }
-        let n = u8::try_from(self.replicas.len()).unwrap_or(u8::MAX);
-        let mut up = cx.cluster.fallbacks_up(&self.address, n);
-        up.truncate(self.replicas.len());
-        up
     }
 
     const fn is_recovery(&self) -> bool {
@@ -356,6 +344,7 @@ impl ReadOp {
     }
 
     fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: Known, counts: bool) -> Flow {
+        let counts = counts || self.take_as_fallback(cx, node);
         self.asked.insert(node, Asked::Answered { known, counts });
         match self.phase {
             Phase::Gathering => self.check(cx),
@@ -387,6 +376,16 @@ impl ReadOp {
         self.asked.iter().filter(counts).count()
     }
 
+    /// Number of answers from replicas that count.
+    fn replicas_answered(&self) -> usize {
+        self.counted() - self.fallbacks_answered()
+    }
+
+    fn is_waiting(&self) -> bool {
+        let waiting = |asked: &Asked| matches!(asked, Asked::Waiting { .. });
+        self.asked.values().any(waiting)
+    }
+
     /// Number of answers needed. In a recovery, the local record never counts.
     fn needed(&self) -> usize {
         match self.reader {
@@ -396,11 +395,13 @@ impl ReadOp {
     }
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let (counted, needed) = (self.counted(), self.needed());
-        if counted < needed {
-            let waiting = |asked: &&Asked| matches!(asked, Asked::Waiting { .. });
-            let open = self.asked.values().filter(waiting).count();
-            if counted + open < needed && !self.ask_another(cx) && open == 0 {
+        let lacking = self.lacking(cx);
+        if lacking > 0 {
+            let is_expected = |(node, asked): &(&NodeId, &Asked)| {
+                matches!(asked, Asked::Waiting { .. }) && !self.is_away(cx, **node)
+            };
+            let expected = self.asked.iter().filter(is_expected).count();
+            if expected < lacking && !self.ask_another(cx) && !self.is_waiting() {
                 return self.short(cx);
             }
             return self.wait();
@@ -451,14 +452,13 @@ impl ReadOp {
             return None;
         }
         while self.ask_another(cx) {}
-        let waiting = |asked: &Asked| matches!(asked, Asked::Waiting { .. });
-        if self.asked.values().any(waiting) {
+        if self.is_waiting() {
             return Some(self.wait());
         }
         let later = |(actor, n): (Actor, u64)| {
             n <= found.get(actor) || actor.epoch < found.highest(actor.uuid).0
         };
-        let all = self.counted() - self.fallbacks_answered() == self.replicas.len();
+        let all = self.replicas_answered() == self.replicas.len();
         if all && (found.is_empty() || seen.iter().all(later)) {
             return None;
         }
@@ -507,9 +507,12 @@ impl ReadOp {
             let error = self.not_spread(cx, refusals);
             return self.end(cx, Err(error));
         }
-        if self.needed() <= self.counted() {
+        if self.lacking(cx) == 0 {
             // A quorum has answered, but lacks versions that the client has seen.
             return self.stale(cx);
+        }
+        if self.fallbacks_answered() > 0 && self.knows_nothing() {
+            return self.end(cx, Err(self.cannot_know(cx)));
         }
         let good: Vec<NodeId> = self
             .asked
@@ -517,13 +520,13 @@ impl ReadOp {
             .filter(|(_, asked)| matches!(asked, Asked::Answered { counts: true, .. }))
             .map(|(node, _)| *node)
             .collect();
-        let failed = |node: &NodeId| self.asked.contains_key(node) || !cx.cluster.is_up(*node);
+        let failed = |node: &NodeId| self.asked.contains_key(node) || !cx.cluster.reaches(*node);
         let others = self.replicas.iter().copied();
         let others = others.filter(|node| !good.contains(node) && failed(node));
         let message = format!(
             "{} of {} replicas of key {} answered in time, r={} needed (no usable answer from {}). \
              Try again, or ask for fewer with --r",
-            good.len(),
+            self.replicas_answered(),
             self.replicas.len(),
             show_key(&self.address.key),
             self.quorum,
@@ -532,7 +535,13 @@ impl ReadOp {
         self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)))
     }
 
-    fn end(&self, cx: &mut Cx<'_>, result: Result<&Container, ErrorBody>) -> Flow {
+    fn end(&self, cx: &mut Cx<'_>, mut result: Result<&Container, ErrorBody>) -> Flow {
+        // The values in hints may be deleted by other hints, or expired.
+        let now_ms = cx.cluster_time_ms().unwrap_or(0);
+        let is_empty = |merged: &&Container| merged.live_values(now_ms).next().is_none();
+        if self.needs_a_value() && result.as_ref().is_ok_and(is_empty) {
+            result = Err(self.cannot_know(cx));
+        }
         match &self.reader {
             Reader::Recovery => {}
             Reader::Inner(parent) => {
@@ -543,25 +552,27 @@ impl ReadOp {
                 cx.out.notify(*parent, Notice::Read(outcome));
             }
             Reader::Client { origin, bucket, .. } => {
-                let response = match result {
-                    Ok(container) => Response::Got(self.reply(cx, bucket, container)),
-                    Err(error) => Response::Error(error),
-                };
-                cx.reply(*origin, response);
+                let reply = result.and_then(|merged| self.reply(cx, bucket, merged));
+                cx.reply(*origin, reply.map_or_else(Response::Error, Response::Got));
             }
         }
         Flow::Over
     }
 
-    fn reply(&self, cx: &Cx<'_>, bucket: &Bucket, merged: &Container) -> GetReply {
-        let live = merged.live_values(cx.time_ms());
+    fn reply(
+        &self,
+        cx: &Cx<'_>,
+        bucket: &Bucket,
+        merged: &Container,
+    ) -> Result<GetReply, ErrorBody> {
+        let live = merged.live_values(cx.time_for(merged).ok_or_else(no_time)?);
         let key = &self.address.key;
         let seal = || {
             cx.cluster
                 .context_key
                 .seal(cx.cluster.id, bucket.id.0, key, &merged.context())
         };
-        GetReply {
+        Ok(GetReply {
             siblings: live
                 .map(|(dot, sibling)| version(dot, sibling, true))
                 .collect(),
@@ -571,7 +582,7 @@ impl ReadOp {
             fallbacks: u8::try_from(self.fallbacks_answered()).unwrap_or(u8::MAX),
             version: None,
             share: None,
-        }
+        })
     }
 }
 

@@ -50,10 +50,10 @@ impl Cx<'_> {
     }
 
     /// Reads from a replica that gets no other reads, to measure its latency again. Skips nodes
-    /// that are down.
+    /// that are out of reach.
     pub(super) fn try_others(&mut self, address: &Address, replicas: &[NodeId]) {
         let now = self.now.mono;
-        let up = |node: &NodeId| *node != self.cluster.me && self.cluster.is_up(*node);
+        let up = |node: &NodeId| *node != self.cluster.me && self.cluster.reaches(*node);
         let up: Nodes = replicas.iter().copied().filter(up).collect();
         let Some(node) = self.peers.due(&up, now) else {
             return;

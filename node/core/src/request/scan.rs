@@ -260,8 +260,10 @@ impl ScanOp {
         let answered = replicas
             .iter()
             .filter(|node| self.answers.contains_key(node));
-        let is_sure = self.needed(replicas) + merged.damaged <= answered.count();
-        let mut live = merged.container.live_values(cx.time_ms()).peekable();
+        let now_ms = cx.time_for(&merged.container);
+        let is_sure =
+            self.needed(replicas) + merged.damaged <= answered.count() && now_ms.is_some();
+        let mut live = merged.container.live_values(now_ms.unwrap_or(0)).peekable();
         (live.peek().is_some() || !is_sure).then(|| KeyItem {
             key: key.clone(),
             digest: is_sure.then(|| listed_digest(live.map(|(dot, _)| dot.to_string()))),
@@ -312,7 +314,8 @@ impl Operation for ScanOp {
     }
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let may_answer = |node: &NodeId| self.answers.contains_key(node) || cx.cluster.is_up(*node);
+        let may_answer =
+            |node: &NodeId| self.answers.contains_key(node) || cx.cluster.reaches(*node);
         if self.deadline <= cx.now.mono || !self.are_enough(may_answer) {
             let silent = self
                 .asked

@@ -17,7 +17,7 @@ use crate::{
     context::{Cx, Origin},
     message::{Class, Message, RpcId},
     notice::News,
-    operation::{Answer, Operations},
+    operation::Operations,
     outbox::CatalogueWaiter,
     replica::OpKey,
 };
@@ -54,23 +54,6 @@ pub(crate) fn catalogue_stored(cx: &mut Cx<'_>, waiter: CatalogueWaiter) {
         let message = Message::CatalogueStored { id, hash };
         cx.out.send(node, Class::Control, message);
     }
-}
-
-/// Passes on what another node reports about itself.
-pub(crate) fn reported(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    from: NodeId,
-    message: Message,
-) {
-    let Message::StatusReport { id, wall_ms, .. } = message else {
-        return;
-    };
-    // Only the answer to an open question is fresh.
-    if operations.contains(OpKey(id.0)) {
-        cx.hear_clock(from, wall_ms);
-    }
-    operations.answer(cx, from, id, Answer::Other(Box::new(message)));
 }
 
 /// What each member reports about itself.

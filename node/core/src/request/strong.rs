@@ -29,7 +29,7 @@ pub(crate) const LATE_MS: u64 = 250;
 /// The bucket, the address and the owners of a key.
 pub(crate) type Place = (Bucket, (Address, Vec<NodeId>));
 
-/// The error if too few owners of a key are up to agree on anything, in either ring of a change.
+/// The error if this node reaches too few owners of a key to agree on anything, in either ring of a change.
 fn out_of_reach(cx: &Cx<'_>, (bucket, (address, owners)): &Place) -> Option<ErrorBody> {
     let others = cx.cluster.others(address, bucket.info.n);
     let mut sets = [owners, &others].into_iter().filter(|set| !set.is_empty());
@@ -38,14 +38,16 @@ fn out_of_reach(cx: &Cx<'_>, (bucket, (address, owners)): &Place) -> Option<Erro
 
 fn too_few(cx: &Cx<'_>, address: &Address, owners: &[NodeId]) -> Option<ErrorBody> {
     let (up, down): (Vec<NodeId>, Vec<NodeId>) =
-        owners.iter().partition(|node| cx.cluster.is_up(**node));
+        owners.iter().partition(|node| cx.cluster.reaches(**node));
     (up.len() < majority(owners.len())).then(|| {
         let (count, key) = (owners.len(), show_key(&address.key));
         let message = format!(
-            "{} of {count} replicas of key {key} are up, and a majority has to agree (down: \
-             {}); nothing was applied",
+            "{} reaches {} of {count} replicas of key {key}, and a majority has to agree (out of \
+             reach: {}); nothing was applied. {}",
+            cx.cluster.name(cx.cluster.me),
             up.len(),
-            cx.cluster.names(down).join(", ")
+            cx.cluster.names(down).join(", "),
+            cx.cluster.advice(),
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
     })

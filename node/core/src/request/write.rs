@@ -30,12 +30,12 @@ use quorate_ring::NodeId;
 
 use super::{
     forward::{ForwardOp, Route},
-    read::{Fallbacks, Quorum, ReadOp},
+    read::{Quorum, ReadOp},
     replicas::OWNER,
     version::version,
 };
 use crate::{
-    cluster::{Nodes, buckets::Bucket},
+    cluster::{Nodes, buckets::Bucket, hybrid_clock::NO_TIME},
     context::{Cx, Origin},
     event::Event,
     generations::slot_of,
@@ -59,6 +59,8 @@ pub(crate) struct Plan {
     pub(crate) context: Context,
     pub(crate) value: Option<Bytes>,
     pub(crate) expires_at_ms: Option<u64>,
+    /// The write needs the cluster's time, which this node does not know. It cannot coordinate.
+    pub(crate) lacks_time: bool,
     pub(crate) precondition: Precondition,
     /// The write may have been applied before.
     pub(crate) retry: bool,
@@ -91,7 +93,7 @@ impl Plan {
                 .fallbacks(&self.address, n)
                 .contains(&cx.cluster.me);
         let mut owners = self.replicas.iter().copied();
-        let down = owners.clone().find(|node| !cx.cluster.is_up(*node));
+        let down = owners.clone().find(|node| !cx.cluster.reaches(*node));
         down.or_else(|| owners.next()).filter(|_| may)
     }
 }
@@ -215,11 +217,8 @@ impl WriteOp {
             Quorum {
                 all: quorum,
                 primaries: 0,
-                fallbacks: if self.plan.sloppy {
-                    Fallbacks::ForTheSilent
-                } else {
-                    Fallbacks::Never
-                },
+                sloppy: self.plan.sloppy,
+                trusts_absence: !self.may_go_on(),
             },
             now + time,
         )?;
@@ -234,7 +233,17 @@ impl WriteOp {
     fn mint(&mut self, cx: &mut Cx<'_>, base: Option<Container>, generation: u64) {
         self.phase = Phase::Minting;
         let lww = self.plan.bucket.is_lww();
-        let stamp = match lww.then(|| cx.stamp()).transpose() {
+        // Whether a key is absent depends on the time, if its values can expire.
+        let is_undecided = self.plan.precondition == Precondition::Absent
+            && base
+                .as_ref()
+                .is_some_and(|base| cx.time_for(base).is_none());
+        let stamp = if self.plan.lacks_time || is_undecided {
+            Err(NO_TIME)
+        } else {
+            lww.then(|| cx.stamp()).transpose()
+        };
+        let stamp = match stamp {
             // All coordinators use the same stamp, so a version that replaces one copy replaces
             // all.
             Ok(stamp) => stamp.map(|stamp| stamp.min(Stamp::at_ms(self.plan.issued_ms))),
@@ -253,7 +262,8 @@ impl WriteOp {
             expires_at_ms: plan.expires_at_ms,
             stamp,
             repeated: plan.retry,
-            now_ms: cx.time_ms(),
+            // Without the cluster's time, no value expires and no operation id is old.
+            now_ms: cx.cluster_time_ms().unwrap_or(0),
         };
         let intent = Intent {
             write,
@@ -326,7 +336,7 @@ impl WriteOp {
     }
 
     fn warn(&self, cx: &mut Cx<'_>, container: &Container) {
-        let count = container.live_values(cx.time_ms()).count();
+        let count = container.live_values(cx.guessed_time_ms()).count();
         let level = self.plan.bucket.info.siblings_warn as usize;
         // Each write of a neglected key would fill the log.
         if 0 < count && count.is_multiple_of(level.max(1)) {
@@ -343,10 +353,10 @@ impl WriteOp {
             if node == cx.cluster.me || self.stored.contains(&node) {
                 continue;
             }
-            // Send to replicas that are marked down too: that may be wrong, and the write does not
+            // Send to replicas that are out of reach too: that may be wrong, and the write does not
             // wait.
             self.dispatch(cx, node);
-            if self.plan.sloppy && !cx.cluster.is_up(node) {
+            if self.plan.sloppy && !cx.cluster.reaches(node) {
                 self.is_away(cx, node);
             }
         }
@@ -430,7 +440,7 @@ impl WriteOp {
             &container.context(),
         );
         let own = *dot;
-        let now_ms = cx.time_ms();
+        let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let siblings = container.siblings().filter(|(dot, sibling)| {
             // Expired values are hidden from writers as well.
             Some(*dot) == own || sibling.value.is_none() || sibling.is_live_value(now_ms)
@@ -445,7 +455,7 @@ impl WriteOp {
             primaries: u8::try_from(primaries.min(self.stored.len())).unwrap_or(u8::MAX),
             hinted: u8::try_from(self.hinted.len()).unwrap_or(u8::MAX),
             op_id: Bytes::copy_from_slice(&self.plan.op.id.to_be_bytes()),
-            time_ms: cx.cluster_time_ms().unwrap_or(0),
+            time_ms: now_ms,
             version: None,
             number: None,
         };

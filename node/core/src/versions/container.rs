@@ -214,6 +214,13 @@ impl Container {
         !self.siblings.is_empty() && self.live_values(now_ms).next().is_none()
     }
 
+    /// True if some value has a time to live.
+    #[must_use]
+    pub fn can_expire(&self) -> bool {
+        let mut values = self.live_values(0);
+        values.any(|(_, sibling)| sibling.expires_at_ms.is_some())
+    }
+
     /// Covers everything this state has seen: live and superseded versions.
     #[must_use]
     pub const fn clock(&self) -> &Clock {

@@ -35,19 +35,20 @@ impl Expiry {
         option: &Bytes,
         rest: &mut Iter<'_, Bytes>,
         command: &str,
-        now_ms: u64,
+        env: &Env,
     ) -> Result<bool, Reply> {
         let units = [
-            ("ex", 1_000, now_ms),
-            ("px", 1, now_ms),
-            ("exat", 1_000, 0),
-            ("pxat", 1, 0),
+            ("ex", 1_000, true),
+            ("px", 1, true),
+            ("exat", 1_000, false),
+            ("pxat", 1, false),
         ];
         let unit = units.into_iter().find(|(name, ..)| is(option, name));
-        let Some((_, factor, base)) = unit.filter(|_| !self.is_given()) else {
+        let Some((_, factor, is_relative)) = unit.filter(|_| !self.is_given()) else {
             return Ok(false);
         };
         let time = integer(rest.next().ok_or_else(syntax)?)?;
+        let base = if is_relative { env.now_ms()? } else { 0 };
         let at = (0 < time).then(|| point(time, factor, base)).flatten();
         let invalid = || Reply::error(&format!("invalid expire time in '{command}' command"));
         self.0 = Some(at.ok_or_else(invalid)?);
@@ -83,7 +84,8 @@ fn expire_at(
     (name, factor, is_relative): (&str, i64, bool),
 ) -> Outcome {
     let time = integer_of(rest, 0)?;
-    let base = if is_relative { env.now_ms } else { 0 };
+    let now_ms = env.now_ms()?;
+    let base = if is_relative { now_ms } else { 0 };
     let invalid = || Reply::error(&format!("invalid expire time in '{name}' command"));
     let at = point(time, factor, base).ok_or_else(invalid)?;
     let (mut if_none, mut if_some, mut if_later, mut if_sooner) = (false, false, false, false);
@@ -117,7 +119,7 @@ fn expire_at(
     if refused {
         return Ok(Reply::flag(false));
     }
-    if at <= env.now_ms {
+    if at <= now_ms {
         entry.delete();
     } else {
         entry.changed = true;
@@ -153,11 +155,13 @@ fn time_of(entry: &Entry, time: impl Fn(u64) -> u64) -> Outcome {
 }
 
 pub(crate) fn ttl(entry: &mut Entry, _: Rest<'_>, env: &mut Env) -> Outcome {
-    time_of(entry, |at| (at.saturating_sub(env.now_ms) + 500) / 1_000)
+    let now_ms = env.now_ms()?;
+    time_of(entry, |at| (at.saturating_sub(now_ms) + 500) / 1_000)
 }
 
 pub(crate) fn pttl(entry: &mut Entry, _: Rest<'_>, env: &mut Env) -> Outcome {
-    time_of(entry, |at| at.saturating_sub(env.now_ms))
+    let now_ms = env.now_ms()?;
+    time_of(entry, |at| at.saturating_sub(now_ms))
 }
 
 pub(crate) fn expiretime(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {

@@ -66,7 +66,7 @@ pub(crate) fn set(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
             gets = true;
         } else if is(option, "keepttl") && !expiry.is_given() {
             keeps = true;
-        } else if keeps || !expiry.take(option, &mut options, "set", env.now_ms)? {
+        } else if keeps || !expiry.take(option, &mut options, "set", env)? {
             return Err(syntax());
         }
     }
@@ -108,7 +108,7 @@ fn expiring(
 ) -> Outcome {
     let mut expiry = Expiry::default();
     let unit = Bytes::from_static(unit.as_bytes());
-    expiry.take(&unit, &mut rest[..1].iter(), name, env.now_ms)?;
+    expiry.take(&unit, &mut rest[..1].iter(), name, env)?;
     replace(entry, &rest[1]);
     entry.expires_at_ms = expiry.at_ms();
     Ok(Reply::OK)
@@ -133,7 +133,7 @@ pub(crate) fn getex(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome
     while let Some(option) = options.next() {
         if is(option, "persist") && !expiry.is_given() {
             persists = true;
-        } else if persists || !expiry.take(option, &mut options, "getex", env.now_ms)? {
+        } else if persists || !expiry.take(option, &mut options, "getex", env)? {
             return Err(syntax());
         }
     }

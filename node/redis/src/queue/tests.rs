@@ -96,7 +96,7 @@ fn job(waiter: usize, text: &str) -> Job<usize> {
 /// Runs commands one after the other.
 fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
     let mut env = Env::new(1);
-    env.now_ms = 1_000;
+    env.time_ms = Some(1_000);
     let mut replies = Vec::new();
     for command in commands {
         let mut queue = Queue::new("redis".to_owned(), "k".into(), true);
@@ -120,6 +120,7 @@ fn together(register: &mut Register, commands: &[&str]) -> (Vec<Answers>, usize)
         queue.push(job(0, command));
     }
     let (mut env, mut answers, mut requests, mut response) = (Env::new(1), Vec::new(), 0, None);
+    env.time_ms = Some(1_000);
     loop {
         let turn = queue.advance(response, &mut env);
         answers.extend(turn.done.into_iter().map(|(_, answers)| answers));
@@ -192,6 +193,7 @@ fn conflicting_and_damaged_values_can_only_be_deleted() {
     let both = [value(b"a"), value(b"b")];
     let damaged = [value(b"\xc1Rh")];
     let mut env = Env::new(1);
+    env.time_ms = Some(1_000);
     let mut run = |command: &str, siblings: &[Version]| {
         let mut queue = Queue::new("redis-2".to_owned(), "k".into(), false);
         queue.push(job(0, command));
@@ -363,4 +365,17 @@ proptest! {
         acknowledged.sort_unstable();
         prop_assert_eq!(held, acknowledged);
     }
+}
+
+#[test]
+fn without_the_time_no_expiry_is_computed() {
+    let mut queue = Queue::new("b".to_owned(), Bytes::from_static(b"k"), true);
+    let (mut register, mut env) = (Register::default(), Env::new(1));
+    queue.push(job(0, "set k a EX 10"));
+    let mut turn = queue.advance(None, &mut env);
+    while let Some(request) = turn.ask {
+        turn = queue.advance(Some(register.answer(&request)), &mut env);
+    }
+    assert_eq!(turn.done, [(0, Ok(Some(vec![crate::env::no_time()])))]);
+    assert_eq!(register.value, None);
 }

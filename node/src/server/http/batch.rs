@@ -216,7 +216,7 @@ fn begin(web: &Arc<Web>, principal: &Principal, operation: Operation, timeout_ms
     );
     let request = key.clone().and_then(|key| {
         let key = key.ok_or_else(|| invalid("an operation needs a key"))?;
-        request(operation, key, timeout_ms)
+        request(operation, key, timeout_ms, web.host.time_ms())
     });
     let op_id = match &request {
         Ok(wire::Request::Put(write) | wire::Request::Delete(write)) => Some(write.op_id.clone()),
@@ -253,7 +253,12 @@ fn context(text: &str) -> Result<Bytes, ErrorBody> {
     context.map_err(|error| ErrorBody::new(ErrorCode::BadContext, error.to_string()))
 }
 
-fn request(operation: Operation, key: Bytes, timeout_ms: u32) -> Result<wire::Request, ErrorBody> {
+fn request(
+    operation: Operation,
+    key: Bytes,
+    timeout_ms: u32,
+    time_ms: Option<u64>,
+) -> Result<wire::Request, ErrorBody> {
     let (text, base64) = (
         operation.value.as_deref(),
         operation.value_base64.as_deref(),
@@ -296,7 +301,7 @@ fn request(operation: Operation, key: Bytes, timeout_ms: u32) -> Result<wire::Re
     if deletes && conditions == 0 && !operation.blind {
         return Err(invalid("a delete in a batch needs a context, or blind"));
     }
-    let write = write(operation, key, value, conditions, timeout_ms)?;
+    let write = write(operation, key, value, conditions, timeout_ms, time_ms)?;
     Ok(if deletes {
         wire::Request::Delete(write)
     } else {
@@ -310,6 +315,7 @@ fn write(
     value: Option<Bytes>,
     conditions: usize,
     timeout_ms: u32,
+    time_ms: Option<u64>,
 ) -> Result<WriteRequest, ErrorBody> {
     if 1 < conditions {
         return Err(invalid(
@@ -325,9 +331,8 @@ fn write(
         Some(text) => text
             .parse::<OpId>()
             .map_err(|error| invalid(error.to_string()))?,
-        None => {
-            new_op_id().map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?
-        }
+        None => new_op_id(time_ms)
+            .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?,
     };
     let ttl = operation.ttl.as_deref().map(parse_duration);
     let ttl = ttl.transpose().map_err(invalid)?;
@@ -363,7 +368,7 @@ mod tests {
     fn parse(json: &str) -> Result<wire::Request, ErrorCode> {
         let operation: Operation = serde_json::from_str(json).unwrap();
         let key = Bytes::from_static(b"k");
-        request(operation, key, 7).map_err(|error| error.code)
+        request(operation, key, 7, None).map_err(|error| error.code)
     }
 
     #[test]

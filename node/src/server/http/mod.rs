@@ -57,6 +57,7 @@ fn router(web: Arc<Web>) -> Router {
     let open = Router::new()
         .route("/health/live", get(|| async { "live\n" }))
         .route("/health/ready", get(ready))
+        .route("/health/quorum", get(quorum))
         .route("/metrics", get(metrics));
     page::routes(Router::new())
         .route("/kv/_batch", post(batch::run).fallback(kv))
@@ -106,6 +107,27 @@ async fn ready(State(web): Shared) -> (StatusCode, &'static str) {
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
     }
+}
+
+/// Tells a load balancer whether this node is ready and reaches a majority of the ring.
+async fn quorum(State(web): Shared) -> (StatusCode, String) {
+    if !web.host.is_ready() {
+        return (StatusCode::SERVICE_UNAVAILABLE, "not ready\n".to_owned());
+    }
+    let (members, lost) = web.host.reach();
+    let reached = members - lost.len();
+    let (status, verdict) = if reached > members / 2 {
+        (StatusCode::OK, "quorum")
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "no quorum")
+    };
+    let lost = if lost.is_empty() {
+        String::new()
+    } else {
+        format!(" (out of reach: {})", lost.join(", "))
+    };
+    let said = format!("{verdict}: reaches {reached} of {members} members{lost}\n");
+    (status, said)
 }
 
 async fn metrics(State(web): Shared) -> impl IntoResponse {

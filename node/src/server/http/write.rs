@@ -4,7 +4,7 @@
 //! condition. A client may set the id of its operation, and can then safely repeat it. Otherwise
 //! the answer contains the id that was assigned, even if the outcome is unknown.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use axum::{
     body::Body,
@@ -82,7 +82,7 @@ pub(super) async fn put(
     if query.by.is_some() && !matches!(query.op, Some(UpdateName::Increment)) {
         return Err(Refusal::bad("by is what op=increment adds"));
     }
-    let mut write = prepare(&target, &query, request.headers())?;
+    let mut write = prepare(web, &target, &query, request.headers())?;
     // Keep the memory reserved until the node has answered.
     let (body, _held) = receive(web, request).await?;
     (write.update, write.value) = match query.op {
@@ -106,7 +106,7 @@ pub(super) async fn delete(
     if query.ttl.is_some() || query.op.is_some() || query.by.is_some() {
         return Err(Refusal::bad("a delete has no ttl, op or by"));
     }
-    let mut write = prepare(&target, &query, request.headers())?;
+    let mut write = prepare(web, &target, &query, request.headers())?;
     if write.context.is_none()
         && !query.blind
         && write.condition == Condition::None
@@ -128,6 +128,7 @@ pub(super) async fn delete(
 }
 
 fn prepare(
+    web: &Web,
     target: &Target,
     query: &WriteQuery,
     headers: &HeaderMap,
@@ -138,7 +139,7 @@ fn prepare(
         Some(text) => text
             .parse::<OpId>()
             .map_err(|error| Refusal::bad(error.to_string()))?,
-        None => new_op_id().map_err(|error| internal(&error))?,
+        None => new_op_id(web.host.time_ms()).map_err(|error| internal(&error))?,
     };
     let ttl = query.ttl.as_deref().map(parse_duration);
     let ttl = ttl.transpose().map_err(Refusal::bad)?;
@@ -160,11 +161,9 @@ fn prepare(
     })
 }
 
-/// An id that contains the time, so that a repetition is recognised also on busy strong keys.
-pub(super) fn new_op_id() -> Result<OpId, ServeError> {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    let time_ms = since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0));
-    Ok(OpId::from_parts(time_ms, random()?))
+/// An id that contains the cluster's time, so that a repetition is recognised also on busy strong keys.
+pub(super) fn new_op_id(time_ms: Option<u64>) -> Result<OpId, ServeError> {
+    Ok(OpId::from_parts(time_ms.unwrap_or(0), random()?))
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Refusal> {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use quorate_redis::{
     command::{COMMANDS, Command, Scope},
+    env::no_time,
     glob,
     resp::Reply,
 };
@@ -56,12 +57,11 @@ pub(super) fn answer(
             _ => Err(Reply::wrong_number("ping")),
         },
         "echo" => Ok(Reply::Bulk(rest[0].clone())),
-        "time" => {
-            let now_ms = host.time_ms();
+        "time" => host.time_ms().ok_or_else(no_time).map(|now_ms| {
             let (seconds, micros) = (now_ms / 1_000, now_ms % 1_000 * 1_000);
             let parts = [seconds, micros].map(|part| Reply::text(part.to_string()));
-            Ok(Reply::Array(parts.into()))
-        }
+            Reply::Array(parts.into())
+        }),
         "client" => client(who, rest),
         "command" => commands(rest),
         "config" => config(rest),

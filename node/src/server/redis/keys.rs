@@ -155,7 +155,7 @@ impl Keys {
             }
             let (is_light, keys) = (queue.is_light(answer.as_ref()), self.clone());
             let advance = move || {
-                env.now_ms = keys.host.time_ms();
+                env.time_ms = keys.host.time_ms();
                 (queue.advance(answer, &mut env), queue, env)
             };
             let turn;
@@ -248,9 +248,9 @@ impl Keys {
 
     /// A new operation id.
     pub(super) fn op_id(&self) -> Bytes {
-        let now_ms = self.host.time_ms();
+        let time_ms = self.host.time_ms();
         let mut inner = self.inner();
-        inner.env.now_ms = now_ms;
+        inner.env.time_ms = time_ms;
         inner.env.op_id()
     }
 

@@ -61,6 +61,11 @@ pub(super) fn samples() -> Vec<Message> {
     all.extend(gossip());
     all.extend(greetings());
     all.extend(digest());
+    let (id, wall_ms) = (RpcId(0x0102), 7);
+    all.extend([
+        Message::Heartbeat { id },
+        Message::HeartbeatAnswer { id, wall_ms },
+    ]);
     all
 }
 
@@ -137,7 +142,6 @@ fn rare() -> Vec<Message> {
             ..NodeStatus::default()
         }),
         catalogue,
-        wall_ms: 0,
     };
     vec![
         Message::Forward {

@@ -135,23 +135,20 @@ fn a_retry_does_not_make_a_value_live_longer() {
 }
 
 #[test]
-fn a_node_that_knows_no_other_clock_relies_on_that_of_the_client() {
+fn a_node_that_knows_no_other_clock_takes_only_values_that_do_not_expire() {
     let mut bench = Bench::new(3);
-    let key = bench.key(true);
     for peer in [2, 3] {
         bench.stop(node(peer));
     }
     bench.restart();
-    // This node's clock is late, and the value would be over at once.
-    let sent_ms = bench.now.wall_ms + 300_000;
-    bench.put(&key, |write| {
-        write.issued_ms = sent_ms;
-        write.ttl_ms = Some(60_000);
-    });
     bench.pass(2_000);
-    let record = bench.stored(&key).expect("it is stored");
-    let expires = record.container.expires_at_ms().expect("it expires");
-    assert_eq!(expires, sent_ms + 60_001);
+    let mortal = bench.put("a", |write| {
+        (write.w, write.ttl_ms) = (Some(1), Some(60_000))
+    });
+    assert_eq!(bench.code(mortal), "overloaded");
+    assert!(bench.stored("a").is_none());
+    let lasting = bench.put("b", |write| write.w = Some(1));
+    assert_eq!(bench.written(lasting).durable_on, ["n1"]);
 }
 
 #[test]
@@ -232,4 +229,32 @@ fn a_write_from_before_a_collection_is_sent_back() {
     });
     assert_eq!(told.len(), 1, "its sender learns the generation");
     assert_eq!(told[0].1, 5);
+}
+
+/// A UUID of version 7 that was made at this time.
+fn id_of(time_ms: u64) -> Bytes {
+    let id = u128::from(time_ms) << 80 | 7 << 76 | 0b10 << 62;
+    Bytes::copy_from_slice(&id.to_be_bytes())
+}
+
+#[test]
+fn a_named_write_asks_the_replicas_first_unless_its_id_is_new() {
+    for (age_ms, copies) in [(0, 2), (200, 2), (300, 0), (60_000, 0)] {
+        let mut bench = Bench::new(3);
+        let op_id = id_of(bench.now.wall_ms - age_ms);
+        bench.put("k", |write| (write.op_id, write.retry) = (op_id, true));
+        assert_eq!(bench.copies().len(), copies, "{age_ms} ms");
+    }
+}
+
+#[test]
+fn the_clock_of_a_client_does_not_shorten_the_life_of_its_value() {
+    let mut bench = Bench::new(1);
+    let op_id = id_of(bench.now.wall_ms - 120_000);
+    let put = bench.put("k", |write| {
+        (write.op_id, write.retry) = (op_id, true);
+        (write.ttl_ms, write.w) = (Some(60_000), Some(1));
+    });
+    let expires = bench.written(put).siblings[0].expires_at_ms;
+    assert_eq!(expires, Some(bench.now.wall_ms + 60_000));
 }

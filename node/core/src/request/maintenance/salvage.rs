@@ -58,7 +58,7 @@ fn row(cx: &Cx<'_>, (store_key, value): &(Bytes, Bytes)) -> Option<QuarantineRow
     if let Some((why, record)) = quarantine::unwrap(value) {
         why.as_str().clone_into(&mut row.why);
         if let Ok(record) = format::decode(quarantined.bucket, &quarantined.key, &record) {
-            let now = cx.time_ms();
+            let now = cx.cluster_time_ms()?;
             for (dot, sibling) in record.container.siblings() {
                 // An expired value does not count as live.
                 let live = sibling.expires_at_ms.is_none_or(|at| now < at);

@@ -75,7 +75,7 @@ impl ReadOp {
         if missing.is_empty() {
             return Ok(Some(merged));
         }
-        missing.sort_by_key(|(node, _)| (!cx.cluster.is_up(*node), cx.peers.expected(*node)));
+        missing.sort_by_key(|(node, _)| (!cx.cluster.reaches(*node), cx.peers.expected(*node)));
         for node in enough(&missing) {
             self.ask(cx, node, true);
         }

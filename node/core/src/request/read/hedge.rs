@@ -7,12 +7,12 @@
 //! it nearly always does, another one is asked as well, within a budget.
 //!
 //! If a replica is silent for much longer, a message may be lost, or the replica may be dead. Then
-//! others are asked regardless of the budget, fallbacks included.
+//! others are asked regardless of the budget.
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use super::{Asked, Fallbacks, Phase, ReadOp};
+use super::{Asked, Phase, ReadOp};
 use crate::{
     context::Cx,
     operation::{Flow, Operation as _},
@@ -25,12 +25,13 @@ impl ReadOp {
     }
 
     /// The next time at which a silent node needs attention.
-    fn next_wake(&self) -> Instant {
+    fn next_wake(&self, now: Instant) -> Instant {
         let hedges = self.asked.values().filter_map(|asked| match asked {
             Asked::Waiting { hedge, .. } => *hedge,
             Asked::Answered { .. } | Asked::Failed => None,
         });
-        hedges.fold(self.late, Instant::min)
+        let overdue = Some(self.overdue).filter(|at| now < *at);
+        hedges.chain(overdue).fold(self.late, Instant::min)
     }
 
     pub(super) fn time_passed(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -45,7 +46,9 @@ impl ReadOp {
                 if self.late <= now {
                     self.is_late(cx);
                 }
-                self.wake = self.next_wake();
+                self.wake = self.next_wake(now);
+                // A replica may be away by now, so that the answer of a fallback counts.
+                return self.check(cx);
             }
             Phase::Repairing { .. } => {
                 if self.late <= now && !self.ask_another_replica(cx) {
@@ -105,11 +108,8 @@ impl ReadOp {
     pub(super) fn ask_another(&mut self, cx: &mut Cx<'_>) -> bool {
         let mut next = self.next(cx);
         if next.is_none() {
-            if self.fallbacks.is_empty() {
-                self.fallbacks = self.may_be_fallbacks(cx, Fallbacks::ForTheSilent);
-            }
-            let mut others = self.fallbacks.iter().copied();
-            next = others.find(|node| !self.asked.contains_key(node));
+            next = self.next_fallback(cx);
+            self.fallbacks.extend(next);
         }
         if let Some(node) = next {
             self.ask(cx, node, !self.has_full());

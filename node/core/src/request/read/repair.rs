@@ -55,7 +55,7 @@ impl ReadOp {
         }
         // An answer that needs fallbacks makes no promise about later reads. It does not matter if
         // fallbacks were asked, but enough replicas answered before them.
-        let replicas = self.counted() - self.fallbacks_answered();
+        let replicas = self.replicas_answered();
         let quorum = usize::from(self.quorum);
         let majority = self.replicas.len() < 2 * quorum && quorum <= replicas;
         let blocking = majority && holders.len() < self.holders_needed();
@@ -122,7 +122,7 @@ impl ReadOp {
             matches!(
                 self.asked.get(node),
                 Some(Asked::Answered { counts: true, .. })
-            )
+            ) && !self.fallbacks.contains(node)
         };
         self.replicas.iter().filter(|node| **node != me).all(counts)
     }
@@ -231,8 +231,8 @@ impl ReadOp {
         let down = self
             .replicas
             .iter()
-            .filter(|node| !cx.cluster.is_up(**node));
-        troubles.extend(down.map(|node| format!("{}: down", cx.cluster.name(*node))));
+            .filter(|node| !cx.cluster.reaches(**node));
+        troubles.extend(down.map(|node| format!("{}: out of reach", cx.cluster.name(*node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Try again, or ask for fewer with --r",

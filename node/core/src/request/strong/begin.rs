@@ -20,7 +20,7 @@ use super::{
     read::{self, StrongReadOp},
 };
 use crate::{
-    cluster::buckets::Bucket,
+    cluster::{buckets::Bucket, hybrid_clock::no_time},
     context::{Cx, Origin},
     message::{Principal, RpcId},
     operation::Operations,
@@ -81,14 +81,12 @@ pub(crate) fn begin_write(
     (write, context): (WriteRequest, Context),
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    let (bucket, (address, owners)) = place;
-    let command = command(cx, principal, &bucket, &write, &context)?;
+    let mut command = command(cx, principal, &place.0, &write, &context)?;
     if let Origin::Client { .. } = origin {
         let internal = matches!(write.update, Kind::Read | Kind::Expire);
         if internal {
             return Err(invalid("clients read with a get"));
         }
-        let place = (bucket, (address, owners));
         if let Some(error) = out_of_reach(cx, &place) {
             return Err(error);
         }
@@ -98,10 +96,17 @@ pub(crate) fn begin_write(
     let Origin::Peer { node, rpc } = origin else {
         return Ok(());
     };
+    // In a partial cut, the forwarding node may know another owner that reaches a majority.
+    let is_cut_off = out_of_reach(cx, &place);
+    let (bucket, (address, owners)) = place;
     if !owners.contains(&cx.cluster.me) {
         cx.refuse_stale(node, rpc);
         return Ok(());
     }
+    if let Some(error) = is_cut_off {
+        return Err(error);
+    }
+    command.expires_at_ms = expiry(cx, &bucket, &write)?;
     if !cx.may_vote(&address) {
         let message = "this node does not vote yet, since it was started or rebuilt just now";
         return Err(ErrorBody::new(ErrorCode::Unavailable, message));
@@ -209,13 +214,12 @@ fn command(
         | (Wanted::None, None, Some(version)) => Condition::Version(version),
         _ => return Err(invalid("a write has only one condition")),
     };
-    let time_ms = cx.time_ms();
+    let time_ms = cx.guessed_time_ms();
     let op = u128::from_be_bytes(id);
     let sent_ms = sent_ms(write, op, time_ms);
     // The time in an id may come from a wrong clock. A first attempt does not depend on it.
     let late = write.issued_ms != 0 && write.issued_ms + LATE_MS < time_ms;
     let is_elsewhere = write.retry || late;
-    let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
     Ok(Command {
         op: OpId {
             principal: xxh3_64(principal.name.as_bytes()),
@@ -225,9 +229,7 @@ fn command(
         keeps_expiry: write.ttl_ms.is_none() && !matches!(update, Update::Set(_)),
         update,
         condition,
-        expires_at_ms: write
-            .expires_at_ms
-            .or_else(|| (ttl_ms != 0).then(|| time_ms.saturating_add(ttl_ms))),
+        expires_at_ms: None,
         value_bytes_max: bucket.info.value_bytes_max as usize,
         is_elsewhere,
         anchor: if is_elsewhere {
@@ -237,6 +239,16 @@ fn command(
         },
         sent_ms,
     })
+}
+
+/// When the value of a write expires. Only its proposer decides that.
+fn expiry(cx: &Cx<'_>, bucket: &Bucket, write: &WriteRequest) -> Result<Option<u64>, ErrorBody> {
+    let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
+    if write.expires_at_ms.is_some() || write.value.is_none() || ttl_ms == 0 {
+        return Ok(write.expires_at_ms);
+    }
+    let now_ms = cx.cluster_time_ms().ok_or_else(no_time)?;
+    Ok(Some(now_ms.saturating_add(ttl_ms)))
 }
 
 /// When an operation was first sent, in unix milliseconds; zero if unknown.

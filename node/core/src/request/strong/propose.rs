@@ -17,7 +17,7 @@ use quorate_ring::{NodeId, Token};
 
 use super::{got, is_quorum, note, seal};
 use crate::{
-    cluster::{buckets::Bucket, show_key},
+    cluster::{buckets::Bucket, hybrid_clock, show_key},
     context::{Cx, Origin},
     event::AgreementStep,
     generations::slot_of,
@@ -166,7 +166,8 @@ impl ProposeOp {
             epoch_min: cx.cluster.config.oldest(Token::new(self.address.token)),
             above: self.above,
             version_floor: cx.cluster.catalogue.version_floor(self.address.bucket),
-            now_ms: cx.time_ms(),
+            now_ms: cx.guessed_time_ms(),
+            is_time_confirmed: cx.cluster_time_ms().is_some(),
         };
         self.generation = cx.replica.generation(self.address.token);
         self.phase = Phase::Applying(asks);
@@ -195,7 +196,8 @@ impl ProposeOp {
     fn next_phase(&mut self, cx: &Cx<'_>) {
         self.refused.clear();
         self.round = self.round.wrapping_add(1);
-        let patience = self.all().map(|node| cx.patience(node)).max();
+        let reached = self.all().filter(|node| cx.cluster.reaches(*node));
+        let patience = reached.map(|node| cx.patience(node)).max();
         self.wait = patience.unwrap_or(cx.limits.replica_limit_max) * 2;
         self.again = cx.now.mono + self.wait;
     }
@@ -666,7 +668,8 @@ impl ProposeOp {
     /// The local replica cannot take part now.
     fn refused(&mut self, cx: &mut Cx<'_>, refusal: &Refusal) -> Flow {
         self.take_back();
-        self.give_back(cx, &refusal.name())
+        let name = refusal.name();
+        self.give_back(cx, hybrid_clock::explain(&name).unwrap_or(&name))
     }
 
     /// Lets the forwarding nodes ask another owner.

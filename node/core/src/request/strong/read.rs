@@ -133,6 +133,7 @@ impl StrongReadOp {
             first.truncate(majority(self.owners.len()));
         } else {
             first = self.all().into();
+            first.retain(|node| cx.cluster.reaches(*node));
         }
         let usual = first.iter().map(|node| cx.peers.usual(*node, cx.limits));
         self.wait = usual.max().unwrap_or(cx.limits.hedge_min);
@@ -169,10 +170,10 @@ impl StrongReadOp {
         cx.out.send(node, Class::Data, message);
     }
 
-    /// Asks the owners that have not been asked. False if there are none.
+    /// Asks the owners within reach that have not been asked. False if there are none.
     fn ask_all(&mut self, cx: &mut Cx<'_>) -> bool {
         let mut rest = self.all();
-        rest.retain(|node| !self.asked.contains(node));
+        rest.retain(|node| !self.asked.contains(node) && cx.cluster.reaches(*node));
         for node in &rest {
             self.ask(cx, *node, false);
         }
@@ -238,8 +239,11 @@ impl StrongReadOp {
             Some(stored) => &stored.record.container,
             None => return self.want_values(cx, ballot),
         };
-        let expires = state.expires_at_ms();
-        if expires.is_some_and(|at| at <= cx.time_ms()) {
+        let Some(now_ms) = cx.time_for(state) else {
+            // An owner that knows the time can decide whether the value has expired.
+            return self.propose(cx, Update::Read, None);
+        };
+        if state.expires_at_ms().is_some_and(|at| at <= now_ms) {
             // It is over for all readers once that is written down.
             let version = state.strong().map(|strong| strong.version);
             return self.propose(cx, Update::Expire, version);

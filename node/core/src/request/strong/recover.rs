@@ -46,7 +46,7 @@ impl RecoveryOp {
         let mut others = cx.cluster.owners(&address);
         others.retain(|node| *node != cx.cluster.me);
         let ready = cx.cluster.config.phase == Phase::Stable && cx.may_vote(&address);
-        if others.is_empty() || !ready || !others.iter().all(|node| cx.cluster.is_up(*node)) {
+        if others.is_empty() || !ready || !others.iter().all(|node| cx.cluster.reaches(*node)) {
             return None;
         }
         let damage = cx.replica.damage(&address)?;

@@ -1,6 +1,6 @@
 //! Sloppy quorums: decides which nodes store hints in place of replicas that are down or silent.
 //!
-//! A replica that gossip considers down gets a fallback at once. A silent replica gets one after
+//! A replica that is out of this node's reach gets a fallback at once. A silent replica gets one after
 //! its time limit, if the quorum still needs it. A replica that answers never gets one, even if it
 //! answers that it is overloaded. Each fallback replaces only one replica at a time, and counts
 //! when it has the hint on disk. Towards W, each replica counts once, whether it has the write
@@ -19,11 +19,11 @@ use crate::{
     replica::Address,
 };
 
-/// The error if too few nodes are up for this write; None if there are enough.
+/// The error if too few nodes are within reach for this write; None if there are enough.
 pub(super) fn out_of_reach(cx: &Cx<'_>, plan: &Plan) -> Option<ErrorBody> {
     let sets = [&plan.replicas, &plan.others];
     for set in sets.into_iter().filter(|set| !set.is_empty()) {
-        let up = set.iter().filter(|node| cx.cluster.is_up(**node)).count();
+        let up = set.iter().filter(|node| cx.cluster.reaches(**node)).count();
         let [w, pw] = [plan.w, plan.pw].map(|wanted| quorum::needed(wanted, set.len()));
         if up < usize::from(pw) {
             return Some(cx.cluster.unavailable("pw", pw, set));
@@ -33,7 +33,9 @@ pub(super) fn out_of_reach(cx: &Cx<'_>, plan: &Plan) -> Option<ErrorBody> {
         }
         let mut reached = up;
         if plan.sloppy {
-            let fallbacks = cx.cluster.fallbacks_up(&plan.address, plan.bucket.info.n);
+            let fallbacks = cx
+                .cluster
+                .fallbacks_in_reach(&plan.address, plan.bucket.info.n);
             reached += fallbacks.len().min(set.len() - up);
         }
         if reached < usize::from(w) {
@@ -74,7 +76,7 @@ impl WriteOp {
     fn use_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         let fallbacks = cx
             .cluster
-            .fallbacks_up(&self.plan.address, self.plan.bucket.info.n);
+            .fallbacks_in_reach(&self.plan.address, self.plan.bucket.info.n);
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
         if let Some(holder) = fallbacks.into_iter().find(free) {
             self.ask_fallback(cx, holder, owner);

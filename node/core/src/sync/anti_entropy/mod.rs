@@ -183,7 +183,7 @@ impl AntiEntropy {
             let running = |s: &Session| s.peer == *peer && s.n == *n;
             cx.cluster.me < *peer
                 && pair.next <= now
-                && cx.cluster.is_up(*peer)
+                && cx.cluster.reaches(*peer)
                 && !self.sessions.values().any(running)
         });
         let mut due: Vec<(Instant, PairKey)> = due.map(|(key, pair)| (pair.next, *key)).collect();

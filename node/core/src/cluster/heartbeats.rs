@@ -1,0 +1,240 @@
+//! Decides which peers this node reaches now. Requests are routed by that.
+//!
+//! Gossip says whether a node is alive, and asks third nodes to find out. In a partial cut, a peer
+//! is alive and still of no use to this node. So each node sends every peer a heartbeat once a
+//! second, and repeats it until the peer answers. Only an answer counts, because a cut may be in
+//! one direction. A peer is out of reach at most 2.25 s after its last answer.
+//!
+//! Silence is counted in heartbeats, not in time. So a process that was paused does not take its
+//! own pause for a cut.
+//!
+//! Each answer carries the peer's wall clock, for `hybrid_clock`.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+
+use crate::{
+    event::Event,
+    message::{Class, Message, RpcId},
+    notice::News,
+    outbox::Outbox,
+};
+
+/// Time between two heartbeats to a peer that answers, or that is out of reach.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which an unanswered heartbeat is repeated.
+const REPEAT: Duration = Duration::from_millis(125);
+/// A peer is out of reach after this many unanswered heartbeats in a row. If 30 % of all packets
+/// are lost, that happens by chance to one series in a thousand.
+const UNANSWERED_MAX: u32 = 10;
+/// An answer that took longer than this says too little about the peer's clock.
+const FRESH_MS: u64 = 1_000;
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Peer {
+    /// Heartbeats since the peer's last answer.
+    unanswered: u32,
+    /// When the last heartbeat was sent because of a message from the peer.
+    prompted: Option<Instant>,
+    /// The boot number of the peer's process, once it has announced itself.
+    boot: Option<u64>,
+}
+
+impl Peer {
+    const fn is_lost(self) -> bool {
+        self.unanswered > UNANSWERED_MAX
+    }
+
+    const fn is_awaited(self) -> bool {
+        self.unanswered > 0 && !self.is_lost()
+    }
+}
+
+/// The heartbeats to all peers.
+#[derive(Debug)]
+pub(crate) struct Heartbeats {
+    peers: BTreeMap<NodeId, Peer>,
+    /// The id of a heartbeat is this random number plus the monotonic time in milliseconds. So an
+    /// answer shows its age, and an answer to an earlier process is never fresh.
+    first_id: u64,
+    next_round: Instant,
+    wakes: Instant,
+}
+
+impl Heartbeats {
+    /// Begins with all peers within reach. `first_id` must differ in every process.
+    pub(crate) const fn new(first_id: u64, now: Instant) -> Self {
+        Self {
+            peers: BTreeMap::new(),
+            first_id,
+            next_round: now,
+            wakes: now,
+        }
+    }
+
+    /// False if the peer has stopped answering this node.
+    pub(crate) fn reaches(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_none_or(|peer| !peer.is_lost())
+    }
+
+    /// When [`timeout`](Self::timeout) wants to be called.
+    pub(crate) const fn wakes(&self) -> Instant {
+        self.wakes
+    }
+
+    /// Sends the heartbeats that are due. `peers` are all other nodes.
+    pub(crate) fn timeout(&mut self, out: &mut Outbox, now: Instant, peers: &[NodeId]) {
+        let is_round = self.next_round <= now;
+        if is_round {
+            self.next_round = now + INTERVAL;
+            let known = |node: &NodeId| (*node, self.peers.get(node).copied().unwrap_or_default());
+            self.peers = peers.iter().map(known).collect();
+        }
+        let id = self.id(now);
+        for (&node, peer) in &mut self.peers {
+            if is_round || peer.is_awaited() {
+                out.send(node, Class::Gossip, Message::Heartbeat { id });
+                if peer.unanswered == UNANSWERED_MAX {
+                    out.event(Event::OutOfReach { node });
+                }
+                peer.unanswered = peer.unanswered.saturating_add(1);
+            }
+        }
+        let awaits = self.peers.values().any(|peer| peer.is_awaited());
+        // A round that falls between two repetitions waits for the next one. Otherwise it would
+        // count a heartbeat as unanswered that was only just sent.
+        self.wakes = if awaits {
+            now + REPEAT
+        } else {
+            self.next_round
+        };
+    }
+
+    /// Learns from a message of a peer whether this node reaches it.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other messages show only that the peer can send"
+    )]
+    pub(crate) fn hear(&mut self, out: &mut Outbox, now: Instant, from: NodeId, what: &Message) {
+        let id = self.id(now);
+        let Some(peer) = self.peers.get_mut(&from) else {
+            return;
+        };
+        let is_reached = match what {
+            // Answers to requests count too: a busy link may drop datagrams, and still carry them.
+            Message::HeartbeatAnswer { .. }
+            | Message::Fetched { .. }
+            | Message::Replicated { .. }
+            | Message::Forwarded { .. } => true,
+            // A new process has not missed any heartbeat. It may say that it is ready before it
+            // has received the first one.
+            Message::Announce { who, .. } => {
+                peer.boot.replace(who.boot) != Some(who.boot) && peer.is_lost()
+            }
+            _ => false,
+        };
+        if is_reached {
+            if peer.is_lost() {
+                out.event(Event::WithinReach { node: from });
+                out.tell(News::Reached(from));
+            }
+            peer.unanswered = 0;
+        } else if peer.is_lost() && peer.prompted.is_none_or(|at| at + REPEAT <= now) {
+            // The cut may have ended: do not wait for the next round.
+            peer.prompted = Some(now);
+            out.send(from, Class::Gossip, Message::Heartbeat { id });
+        }
+    }
+
+    /// True if this process has sent the heartbeat with this id just now.
+    pub(crate) const fn is_fresh(&self, id: RpcId, now: Instant) -> bool {
+        self.id(now).0.wrapping_sub(id.0) <= FRESH_MS
+    }
+
+    const fn id(&self, now: Instant) -> RpcId {
+        RpcId(self.first_id.wrapping_add(now.as_nanos() / 1_000_000))
+    }
+
+    /// Makes a peer one that has missed all its heartbeats.
+    #[cfg(test)]
+    pub(crate) fn lose(&mut self, node: NodeId) {
+        self.peers.entry(node).or_default().unanswered = UNANSWERED_MAX + 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bench::{node, sent};
+
+    struct Test {
+        heartbeats: Heartbeats,
+        out: Outbox,
+        now: Instant,
+    }
+
+    impl Test {
+        fn new() -> Self {
+            Self {
+                heartbeats: Heartbeats::new(7 << 40, Instant::START),
+                out: Outbox::new(node(1), 1),
+                now: Instant::START,
+            }
+        }
+
+        /// Runs the next timeout, `late_ms` too late. Returns the heartbeat to n2, if there is one.
+        fn wake(&mut self, late_ms: u64) -> Option<RpcId> {
+            self.now = self.heartbeats.wakes() + Duration::from_millis(late_ms);
+            self.heartbeats.timeout(&mut self.out, self.now, &[node(2)]);
+            sent(&mut self.out).pop().map(|(_, message)| message.id())
+        }
+
+        fn hear(&mut self, message: &Message) {
+            self.heartbeats
+                .hear(&mut self.out, self.now, node(2), message);
+        }
+
+        fn reaches(&self) -> bool {
+            self.heartbeats.reaches(node(2))
+        }
+    }
+
+    const fn answer(id: RpcId) -> Message {
+        Message::HeartbeatAnswer { id, wall_ms: 1 }
+    }
+
+    #[test]
+    fn a_peer_that_sends_but_does_not_answer_is_out_of_reach_until_it_answers() {
+        let mut test = Test::new();
+        let first = test.wake(0).unwrap();
+        test.hear(&answer(first));
+        while test.reaches() {
+            let id = test.wake(0).unwrap_or(first);
+            test.hear(&Message::Heartbeat { id });
+        }
+        assert_eq!(test.now.since(Instant::START).as_millis(), 2_250);
+        let prompted = sent(&mut test.out);
+        assert_eq!(prompted.len(), 1, "its message prompts a heartbeat");
+        test.hear(&answer(prompted[0].1.id()));
+        assert!(test.reaches());
+    }
+
+    #[test]
+    fn a_pause_of_this_process_is_no_cut() {
+        let mut test = Test::new();
+        let before = test.wake(0).unwrap();
+        let after = test.wake(60_000).unwrap();
+        assert!(test.reaches());
+        assert!(!test.heartbeats.is_fresh(before, test.now));
+        assert!(test.heartbeats.is_fresh(after, test.now));
+    }
+
+    #[test]
+    fn an_answer_to_another_process_is_not_fresh() {
+        let id = Test::new().wake(0).unwrap();
+        let other = Heartbeats::new(9 << 40, Instant::START);
+        assert!(!other.is_fresh(id, Instant::START));
+    }
+}

@@ -1,0 +1,113 @@
+//! Sloppy reads: decides when the answer of a fallback counts in place of a replica's.
+//!
+//! A fallback stands in for a replica that is *away*: out of this node's reach, or silent for long.
+//! It never stands in for a replica that answers, and never towards PR.
+//!
+//! A fallback has only the writes that replicas have missed. So fallbacks alone can show a value,
+//! but they cannot know that a key has none. Such a read is `unavailable`, never "not found".
+
+use quorate_client::wire::{ErrorBody, ErrorCode};
+use quorate_ring::NodeId;
+
+use super::{Asked, ReadOp, known::Known};
+use crate::{cluster::show_key, context::Cx, versions::Container};
+
+impl ReadOp {
+    /// True if no answer is to be expected from a node.
+    pub(super) fn is_away(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+        match self.asked.get(&node) {
+            Some(Asked::Answered { .. } | Asked::Failed) => false,
+            Some(Asked::Waiting { .. }) if self.overdue <= cx.now.mono => true,
+            Some(Asked::Waiting { .. }) | None => !cx.cluster.reaches(node),
+        }
+    }
+
+    /// How many answers of fallbacks may count: one for each replica that is away, as far as the
+    /// other replicas cannot make up the quorum.
+    fn stand_ins(&self, cx: &Cx<'_>) -> usize {
+        if !self.wanted.sloppy {
+            return 0;
+        }
+        let (mut away, mut usable) = (0, 0);
+        for node in &self.replicas {
+            match self.asked.get(node) {
+                Some(Asked::Answered { counts: false, .. } | Asked::Failed) => {}
+                _ if self.fallbacks.contains(node) => {}
+                _ if self.is_away(cx, *node) => away += 1,
+                _ => usable += 1,
+            }
+        }
+        let of_replicas = usize::from(self.wanted.primaries).max(usable);
+        usize::from(self.quorum)
+            .saturating_sub(of_replicas)
+            .min(away)
+    }
+
+    /// Handles a replica whose answer does not count. On the small side of a cut, it counts like a
+    /// fallback's: a replica that restarts there is not registered until the cut ends. True if so.
+    pub(super) fn take_as_fallback(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
+        let is_taken =
+            self.wanted.sloppy && !self.fallbacks.contains(&node) && !cx.cluster.reaches_majority();
+        if is_taken {
+            self.fallbacks.push(node);
+        }
+        is_taken
+    }
+
+    /// How many more answers the read needs.
+    pub(super) fn lacking(&self, cx: &Cx<'_>) -> usize {
+        if self.fallbacks.is_empty() || self.is_recovery() {
+            return self.needed().saturating_sub(self.counted());
+        }
+        let fallbacks = self.fallbacks_answered().min(self.stand_ins(cx));
+        let counted = self.replicas_answered() + fallbacks;
+        let lacking = self.needed().saturating_sub(counted);
+        lacking.max(usize::from(self.knows_nothing()))
+    }
+
+    /// True if the read can only succeed with a value, because no replica has answered.
+    pub(super) fn needs_a_value(&self) -> bool {
+        self.wanted.trusts_absence && self.replicas_answered() == 0
+    }
+
+    /// True if the read needs a value, and no node has sent one.
+    pub(super) fn knows_nothing(&self) -> bool {
+        let has_value = |outline: &Container| outline.live_values(0).next().is_some();
+        let known = self.asked.values().filter_map(Asked::known);
+        self.needs_a_value() && !known.filter_map(Known::outline).any(has_value)
+    }
+
+    /// The next fallback to ask, if its answer can help.
+    pub(super) fn next_fallback(&self, cx: &Cx<'_>) -> Option<NodeId> {
+        let wanted = match self.stand_ins(cx) {
+            0 => 0,
+            // Writes have used one fallback for each replica, and any of these may have a value.
+            _ if self.knows_nothing() => self.replicas.len(),
+            stand_ins => stand_ins,
+        };
+        if self.fallbacks_answered() >= wanted {
+            return None;
+        }
+        let mut fallbacks = self.fallbacks_in_reach(cx).into_iter();
+        fallbacks.find(|node| !self.asked.contains_key(node))
+    }
+
+    /// The fallbacks that this node reaches, in the order in which writes use them.
+    pub(super) fn fallbacks_in_reach(&self, cx: &Cx<'_>) -> Vec<NodeId> {
+        let n = u8::try_from(self.replicas.len()).unwrap_or(u8::MAX);
+        cx.cluster.fallbacks_in_reach(&self.address, n)
+    }
+
+    /// The error if only fallbacks have answered, and they have no value.
+    pub(super) fn cannot_know(&self, cx: &Cx<'_>) -> ErrorBody {
+        let message = format!(
+            "no replica of key {} answered {} (replicas: {}), so it is unknown whether the key \
+             exists. Try again later, or ask another node. A blind write, without a context, is \
+             still possible",
+            show_key(&self.address.key),
+            cx.cluster.name(cx.cluster.me),
+            cx.cluster.names(self.replicas.iter().copied()).join(", "),
+        );
+        ErrorBody::new(ErrorCode::Unavailable, message)
+    }
+}

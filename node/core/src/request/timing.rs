@@ -1,0 +1,67 @@
+//! Decides when a write was first sent, whether it may be a retry, and when its value expires.
+//!
+//! Three clocks are involved. `issued_ms` of a request is the cluster's time as its client has
+//! learnt it. The time in an operation id comes from any clock, so it never decides an expiry. And
+//! this node may not know the cluster's time yet.
+
+use quorate_client::wire::{Condition, WriteRequest};
+
+use super::strong::{LATE_MS, begin::time_in_id};
+use crate::{cluster::buckets::Bucket, context::Cx, versions::RECENT_WINDOW_MS};
+
+/// How far a sender's clock may be ahead of this node's.
+const AHEAD_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
+
+/// The times of a write to a key that is not strong.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timing {
+    /// When the write was first sent, in unix milliseconds.
+    pub(super) issued_ms: u64,
+    /// The write may have been applied before.
+    pub(super) retry: bool,
+    pub(super) expires_at_ms: Option<u64>,
+    /// The write needs the cluster's time, which this node does not know.
+    pub(super) lacks_time: bool,
+}
+
+impl Timing {
+    pub(super) fn of(cx: &Cx<'_>, bucket: &Bucket, write: &WriteRequest, op_id: u128) -> Self {
+        let time_ms = cx.guessed_time_ms();
+        let in_id = time_in_id(op_id);
+        let issued_ms = match write.issued_ms {
+            // The id of a manual retry contains the time of the first attempt. Trust only a recent
+            // time, because the id may be a hash.
+            0 if (time_ms.saturating_sub(RECENT_WINDOW_MS)..=time_ms).contains(&in_id) => in_id,
+            // Ignore a time that no clock can have shown.
+            issued_ms if issued_ms == 0 || issued_ms > time_ms + AHEAD_MAX_MS => time_ms,
+            issued_ms => issued_ms,
+        };
+        // A client that names its operation does not say whether it repeats it. An id that was made
+        // just now is taken for a first attempt, which saves a read. If it is a quick retry after
+        // all, merging reduces the two copies to one. That does not hold for stamps and conditions.
+        let is_first = write.issued_ms == 0
+            && in_id.abs_diff(time_ms) <= LATE_MS
+            && !bucket.is_lww()
+            && write.condition == Condition::None;
+        let retry = (write.retry && !is_first) || issued_ms + LATE_MS < time_ms;
+
+        // A retry must not extend the lifetime of the value.
+        let begins_ms = cx.cluster_time_ms().map(|now_ms| match write.issued_ms {
+            first_ms @ 1.. if retry => now_ms.min(first_ms.saturating_add(1)),
+            _ => now_ms,
+        });
+        let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
+        let has_ttl = write.value.is_some() && write.expires_at_ms.is_none() && ttl_ms != 0;
+        let expires_at_ms = if has_ttl {
+            begins_ms.map(|begins_ms| begins_ms.saturating_add(ttl_ms))
+        } else {
+            write.expires_at_ms.filter(|_| write.value.is_some())
+        };
+        Self {
+            issued_ms,
+            retry,
+            expires_at_ms,
+            lacks_time: begins_ms.is_none() && (has_ttl || bucket.is_lww()),
+        }
+    }
+}

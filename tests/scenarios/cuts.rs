@@ -1,0 +1,245 @@
+//! Both sides of a cut: whole, partial and one-way cuts of six nodes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::wire::{Condition, ErrorCode, Request, Response, WriteRequest};
+use quorate_sim::{Options, history::OpIndex, nemesis::Fault, story::Story};
+
+const MS: u64 = 1_000_000;
+const KEYS: u32 = 24;
+const NODES: usize = 6;
+const LOCKS: &str = "locks";
+
+type Links = Vec<(usize, usize)>;
+
+/// A cluster in which every key has a value on all its replicas.
+fn begin(seed: u64) -> (Story, Vec<OpIndex>) {
+    let mut options = Options::calm(seed);
+    options.nodes = NODES;
+    options.sloppy = true;
+    options.workload.keys = KEYS as usize;
+    options.workload.timeout = Duration::from_secs(5);
+    let mut story = Story::with(options);
+    let old = (0..KEYS).map(|key| story.put(0, key, None).0).collect();
+    story.wait(1_000);
+    (story, old)
+}
+
+fn one_way(from: &[usize], to: &[usize]) -> Links {
+    let pairs = from.iter().flat_map(|a| to.iter().map(move |b| (*a, *b)));
+    pairs.collect()
+}
+
+fn between(one: &[usize], other: &[usize]) -> Links {
+    [one_way(one, other), one_way(other, one)].concat()
+}
+
+fn cut(story: &mut Story, links: &Links) {
+    story.world.inject(Fault::Cut(links.clone(), 60_000 * MS));
+}
+
+fn owners(story: &Story, key: u32) -> [usize; 3] {
+    [0, 1, 2].map(|place| story.owner(key, place))
+}
+
+/// Every node reaches a second one. So it takes every write, and answers every read of a key of
+/// which it reaches a replica. It says of no other key that it has no value.
+#[test]
+fn three_seconds_after_a_cut_no_sloppy_request_fails_or_waits() {
+    let cuts = [
+        between(&[0, 1], &[2, 3, 4, 5]),
+        between(&[0, 2, 4], &[1, 3, 5]),
+        one_way(&[4, 5], &[0, 1, 2, 3]),
+        between(&[0, 1], &[3, 4, 5]),
+        between(&[0], &[2]),
+    ];
+    let mut unknown = 0;
+    for (seed, links) in (600..).zip(cuts) {
+        let (mut story, old) = begin(seed);
+        cut(&mut story, &links);
+        story.wait(3_000);
+        for (key, old) in (0..KEYS).zip(old) {
+            for node in 0..NODES {
+                let is_cut = |owner: &usize| {
+                    links.contains(&(node, *owner)) || links.contains(&(*owner, node))
+                };
+                let began = story.world.now;
+                let answer = story.get(node, key, 2);
+                if owners(&story, key).iter().all(is_cut) {
+                    assert_eq!(answer.code(), Some(ErrorCode::Unavailable));
+                    unknown += 1;
+                } else {
+                    assert_eq!(answer.ops(), [old], "seed {seed}, key {key}, node {node}");
+                }
+                assert!(story.world.now - began < 100 * MS);
+            }
+            let (node, began) = (key as usize % NODES, story.world.now);
+            let (new, answer) = story.put(node, key, None);
+            assert!(answer.ops().contains(&new));
+            assert!(story.get(node, key, 2).ops().contains(&new));
+            assert!(story.world.now - began < 200 * MS);
+        }
+        story.end();
+    }
+    assert!(unknown > 0, "some side had no replica of some key");
+}
+
+#[test]
+fn a_read_that_begins_with_the_cut_is_answered() {
+    let (mut story, old) = begin(610);
+    let [a, b, c] = owners(&story, 0);
+    cut(&mut story, &between(&[a], &[b, c]));
+    assert_eq!(story.get(a, 0, 2).ops(), [old[0]]);
+    story.end();
+}
+
+/// A delete removes only what its author has seen, so its hint does not prove that the key is gone.
+#[test]
+fn fallbacks_with_only_a_tombstone_do_not_know_that_a_key_is_gone() {
+    let (mut story, old) = begin(611);
+    let owners = owners(&story, 0);
+    let others: Vec<usize> = (0..NODES).filter(|node| !owners.contains(node)).collect();
+    cut(&mut story, &between(&owners, &others));
+    story.wait(3_000);
+    let (_, answer) = story.put(others[0], 0, None);
+    story.delete(others[1], 0, answer.seen());
+    for node in others.iter().copied() {
+        assert_eq!(story.get(node, 0, 2).code(), Some(ErrorCode::Unavailable));
+    }
+    let (_, answer) = story.put_if(others[0], 0, None, Condition::IfAbsent);
+    assert_eq!(answer.code(), Some(ErrorCode::Unavailable));
+    assert_eq!(story.get(owners[0], 0, 2).ops(), [old[0]]);
+    story.end();
+}
+
+#[test]
+fn a_replica_that_restarts_on_the_small_side_still_shows_its_values() {
+    let (mut story, old) = begin(617);
+    let owners = owners(&story, 0);
+    let (mut others, replica): (Vec<usize>, _) = ((0..NODES).collect(), owners[0]);
+    let fallback = (0..NODES).find(|node| !owners.contains(node)).unwrap();
+    others.retain(|node| ![replica, fallback].contains(node));
+    cut(&mut story, &between(&[replica, fallback], &others));
+    story.world.crash(replica, None);
+    story.world.start(replica);
+    story.wait(3_000);
+    for node in [replica, fallback] {
+        assert_eq!(story.get(node, 0, 2).ops(), [old[0]]);
+    }
+    let (new, _) = story.put(fallback, 0, None);
+    assert_eq!(story.get(replica, 0, 2).ops(), [old[0], new]);
+    story.end();
+}
+
+#[test]
+fn a_node_that_is_alone_refuses_at_once() {
+    let (mut story, old) = begin(612);
+    let alone = story.owner(0, 0);
+    let others: Vec<usize> = (0..NODES).filter(|node| *node != alone).collect();
+    cut(&mut story, &one_way(&others, &[alone]));
+    story.wait(3_000);
+    let began = story.world.now;
+    assert_eq!(story.get(alone, 0, 2).code(), Some(ErrorCode::Unavailable));
+    let (_, answer) = story.put(alone, 0, None);
+    assert_eq!(answer.code(), Some(ErrorCode::Unavailable));
+    assert_eq!(story.get(alone, 0, 1).ops(), [old[0]]);
+    assert!(story.world.now - began < 20 * MS);
+    story.end();
+}
+
+/// The node starts with a clock that is two minutes late, and hears only one right clock.
+#[test]
+fn a_node_whose_clock_is_not_confirmed_lets_another_one_set_the_expiry() {
+    let (mut story, _) = begin(613);
+    let [late, friend, _] = owners(&story, 0);
+    let others: Vec<usize> = (0..NODES)
+        .filter(|node| ![late, friend].contains(node))
+        .collect();
+    story.world.crash(late, None);
+    story.world.processes[late].clock.set_offset(-120_000);
+    cut(&mut story, &between(&[late], &others));
+    story.world.start(late);
+    story.wait(5_000);
+    let seen = story.get(friend, 0, 2).seen();
+    let lease = story.prepare(0, false, Some(seen), Condition::None);
+    story.world.history.ops[lease.at()].ttl_ms = 60_000;
+    assert_eq!(story.send(late, lease).ops(), [lease]);
+    assert_eq!(story.get(friend, 0, 2).ops(), [lease]);
+    assert_eq!(story.get(late, 0, 1).code(), Some(ErrorCode::Overloaded));
+    assert_eq!(
+        story.get(late, 1, 1).code(),
+        None,
+        "this value cannot expire"
+    );
+    story.end();
+}
+
+fn lock(key: &str, id: u128) -> Request {
+    Request::Put(WriteRequest {
+        bucket: LOCKS.to_owned(),
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        value: Some(Bytes::from_static(b"mine")),
+        condition: Condition::IfAbsent,
+        ttl_ms: Some(60_000),
+        op_id: Bytes::copy_from_slice(&(1 << 100 | id).to_be_bytes()),
+        timeout_ms: 5_000,
+        ..WriteRequest::default()
+    })
+}
+
+/// Node 2 reaches everybody, so all its requests succeed, although some owners that it reaches have
+/// no majority. The other nodes answer or refuse, and none of them waits.
+#[test]
+fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
+    let (mut story, _) = begin(614);
+    story.fill_bucket(0, LOCKS, 3, 1);
+    cut(&mut story, &between(&[0, 1], &[3, 4, 5]));
+    story.wait(3_000);
+    for number in 0..120_u8 {
+        let (node, began) = (usize::from(number) % NODES, story.world.now);
+        let answer = story.ask(node, lock(&format!("l{number}"), number.into()), 5_000);
+        match answer {
+            Some(Response::Written(_)) => {}
+            Some(Response::Error(error)) if node != 2 => {
+                assert_eq!(error.code, ErrorCode::Unavailable);
+            }
+            other => panic!("node {node}: {other:?}"),
+        }
+        assert!(story.world.now - began < 100 * MS);
+    }
+}
+
+/// A node starts with a wrong clock while it is cut off. It hears the others one by one, and is
+/// asked for locks all the while: new ones if it is late, and held ones if it is ahead.
+#[test]
+fn a_wrong_clock_gives_no_lock_to_two_holders() {
+    for (seed, wrong_ms) in [(615, -120_000), (616, 120_000)] {
+        let mut story = Story::with(Options {
+            nodes: 3,
+            ..Options::calm(seed)
+        });
+        story.fill_bucket(0, LOCKS, 3, 1);
+        story.world.crash(0, None);
+        story.world.processes[0].clock.set_offset(wrong_ms);
+        for (other, ms) in [(1, 4_000), (2, 8_000)] {
+            let links = between(&[0], &[other]);
+            story.world.inject(Fault::Cut(links, ms * MS));
+        }
+        story.world.start(0);
+        story.wait(4_000);
+        let order = if wrong_ms < 0 { [0, 1] } else { [1, 0] };
+        let mut taken = 0;
+        for number in 0..80_u128 {
+            let holders = order.into_iter().filter(|node| {
+                let request = lock(&format!("l{number}"), 2 * number + *node as u128);
+                matches!(story.ask(*node, request, 5_000), Some(Response::Written(_)))
+            });
+            let holders = holders.count();
+            assert!(holders <= 1, "lock {number} has two holders");
+            taken += holders;
+            story.wait(100);
+        }
+        assert_eq!(taken, 80);
+    }
+}
