@@ -19,7 +19,11 @@ use quorate_sim::{
     replay::Plan,
     search, shrink,
     soak::{Soak, Summary, hashes, soak},
-    strength::{Strength, Verdict, strength, table},
+    strength::{
+        Strength, Verdict,
+        mechanical::{Kind, Mechanical, mechanical},
+        strength, table,
+    },
 };
 
 #[global_allocator]
@@ -119,6 +123,24 @@ enum Verb {
         #[arg(long, value_name = "FILE")]
         table: Option<PathBuf>,
     },
+    /// Flip comparisons and drop conditions in a copy of the core, and check that each change is found.
+    Mechanical {
+        /// Chooses the changes.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// How many changes.
+        #[arg(long, default_value_t = 100)]
+        changes: usize,
+        /// Seeds of the simulator before a change survives.
+        #[arg(long, default_value_t = 12)]
+        seeds: u64,
+        /// Directory for the copy and its build.
+        #[arg(long)]
+        scratch: Option<PathBuf>,
+        /// The workspace.
+        #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/.."))]
+        source: PathBuf,
+    },
 }
 
 #[derive(clap::Args)]
@@ -205,6 +227,19 @@ fn main() -> ExitCode {
             };
             plant_bugs(&options, table.as_deref())
         }
+        Verb::Mechanical {
+            seed,
+            changes,
+            seeds,
+            scratch,
+            source,
+        } => change_mechanically(&Mechanical {
+            source,
+            scratch: scratch.unwrap_or_else(|| env::temp_dir().join("quorate-mechanical")),
+            seed,
+            changes,
+            seeds,
+        }),
     }
 }
 
@@ -314,6 +349,31 @@ fn plant_bugs(options: &Strength, table: Option<&Path>) -> ExitCode {
     } else {
         ExitCode::from(1)
     }
+}
+
+fn change_mechanically(options: &Mechanical) -> ExitCode {
+    let fates = match mechanical(options, say) {
+        Ok(fates) => fates,
+        Err(error) => {
+            say_error(&error.to_string());
+            return ExitCode::from(1);
+        }
+    };
+    let count = |kind: Option<Kind>| {
+        let kinds = fates
+            .iter()
+            .map(|fate| fate.found_by.as_ref().map(|by| by.0));
+        kinds.filter(|found| *found == kind).count()
+    };
+    let [tests, scenarios, seeds] = [Kind::UnitTest, Kind::Scenario, Kind::Seed]
+        .map(Some)
+        .map(count);
+    let survivors = count(None);
+    say(&format!(
+        "of {} changes, unit tests found {tests}, scenarios {scenarios}, seeds {seeds}; {survivors} survive",
+        fates.len()
+    ));
+    ExitCode::from(u8::from(survivors > 0))
 }
 
 fn search_models(depth: usize) -> ExitCode {

@@ -3,7 +3,11 @@
 //!
 //! A planted bug is a file under `tests/mutants/` (see [`mutant`] for its form). The copy, the
 //! build and the runs are in [`scratch`]. The product has no switches for this.
+//!
+//! People plant what they have thought of. In [`mechanical`], a program chooses the bugs.
 
+pub mod change;
+pub mod mechanical;
 pub mod mutant;
 pub mod scratch;
 pub mod table;
@@ -74,8 +78,9 @@ pub fn strength(
             return Err(StrengthError::Unknown(name.clone()));
         }
     }
-    let scratch = Scratch::new(&options.source, &options.scratch, &mutants)?;
-    scratch.build()?;
+    let planted = mutant::plant(&mutants, &options.source)?;
+    let scratch = Scratch::new(&options.source, &options.scratch, planted)?;
+    scratch.build("build --release -p quorate-sim --bin quorate-sim")?;
     mutants.retain(|mutant| options.only.is_empty() || options.only.contains(&mutant.name));
     if options.only.is_empty() {
         let ran = scratch.run(None, options.seeds, options.jobs, TIME_MAX)?;

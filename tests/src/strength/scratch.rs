@@ -48,14 +48,14 @@ pub struct Ran {
 }
 
 impl Scratch {
-    /// Makes the copy, or updates an old one, and plants the bugs in it.
+    /// Makes the copy, or updates an old one, with the `planted` texts instead of their files.
     ///
     /// # Errors
     ///
-    /// If files cannot be read or written, or the lines to replace are no longer there.
-    pub fn new(source: &Path, root: &Path, mutants: &[Mutant]) -> Result<Self, StrengthError> {
-        let planted = mutant::plant(mutants, source)?.into_iter();
+    /// If files cannot be read or written.
+    pub fn new(source: &Path, root: &Path, planted: BTreeMap<String, String>) -> io::Result<Self> {
         let planted = planted
+            .into_iter()
             .map(|(file, text)| (source.join(file), text))
             .collect();
         for part in PARTS {
@@ -83,23 +83,26 @@ impl Scratch {
         command
     }
 
-    /// Builds the simulator.
+    /// Runs a command of cargo that builds one program. Returns the path of that program.
     ///
     /// # Errors
     ///
     /// If it does not compile.
-    pub fn build(&self) -> Result<(), StrengthError> {
-        let build = [
-            "build",
-            "--release",
-            "-p",
-            "quorate-sim",
-            "--bin",
-            "quorate-sim",
-        ];
-        let output = self.cargo(&build).output()?;
-        if output.status.success() {
-            return Ok(());
+    pub fn build(&self, command: &str) -> Result<PathBuf, StrengthError> {
+        let mut cargo = self.cargo(&command.split(' ').collect::<Vec<_>>());
+        let output = cargo
+            .arg("--message-format=json-render-diagnostics")
+            .output()?;
+        // A test of a package comes with the package's programs, and is the one that is meant.
+        let is_test = command.starts_with("test");
+        let built = String::from_utf8_lossy(&output.stdout);
+        let program = built.lines().find_map(|line| {
+            let artifact: serde_json::Value = serde_json::from_str(line).ok()?;
+            let program = artifact["executable"].as_str().map(PathBuf::from);
+            program.filter(|_| artifact["profile"]["test"] == is_test)
+        });
+        if let Some(program) = program.filter(|_| output.status.success()) {
+            return Ok(program);
         }
         let said = String::from_utf8_lossy(&output.stderr);
         let errors: Vec<&str> = said

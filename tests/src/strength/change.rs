@@ -1,0 +1,280 @@
+//! Mechanical changes of the core: finds all of them, lets a seed choose some, and plants those.
+//!
+//! A change flips one comparison, or drops one condition. Tests, macros and constant expressions are
+//! left alone. The name of a change is a hash of the seed and of its code, and the lowest names are
+//! chosen. So a seed keeps choosing the same changes while the code around them is edited.
+
+use std::{collections::BTreeMap, fmt, fs, io, ops::Range, path::Path};
+
+use syn::{
+    BinOp, Expr, Stmt,
+    spanned::Spanned as _,
+    visit::{self, Visit},
+};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::mutant::SWITCH;
+
+const CORE: &str = "node/core/src";
+/// The modules of the core that are changed.
+const MODULES: [&str; 3] = ["versions", "request", "gc"];
+
+/// If no change is switched on, a process writes this and the name of a change to stderr when that
+/// change would first have made a difference.
+pub(super) const REACHED: &str = "would differ: ";
+
+/// One change of a boolean expression.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// What switches it on.
+    pub name: String,
+    /// Path from the root of the workspace.
+    file: String,
+    line: usize,
+    bytes: Range<usize>,
+    /// The expression, on one line.
+    code: String,
+    /// The value that the expression always has if it is dropped; none if it is flipped.
+    forced: Option<bool>,
+}
+
+/// The `count` changes that a seed chooses, in the order of the sources, and how many there are in
+/// all.
+///
+/// # Errors
+///
+/// If the sources cannot be read or parsed.
+pub fn choose(root: &Path, seed: u64, count: usize) -> io::Result<(Vec<Change>, usize)> {
+    let mut changes = Vec::new();
+    let mut paths: Vec<String> = MODULES.map(|module| format!("{CORE}/{module}")).into();
+    while let Some(path) = paths.pop() {
+        if root.join(&path).is_dir() {
+            for entry in fs::read_dir(root.join(&path))? {
+                let name = entry?.file_name();
+                if name != "tests" && name != "tests.rs" {
+                    paths.push(format!("{path}/{}", name.display()));
+                }
+            }
+        } else {
+            let text = fs::read_to_string(root.join(&path))?;
+            changes.extend(find(&path, &text, seed).map_err(io::Error::other)?);
+        }
+    }
+    let all = changes.len();
+    changes.sort_by(|a, b| a.name.cmp(&b.name));
+    changes.truncate(count);
+    changes.sort_by(|a, b| (&a.file, a.line).cmp(&(&b.file, b.line)));
+    Ok((changes, all))
+}
+
+/// Plants all changes at once, each behind its switch. Returns the new text of each file under `root`
+/// that they change.
+///
+/// # Errors
+///
+/// If the sources cannot be read.
+pub fn plant(changes: &[Change], root: &Path) -> io::Result<BTreeMap<String, String>> {
+    let mut files = BTreeMap::new();
+    for Change { file, .. } in changes {
+        if !files.contains_key(file) {
+            let text = fs::read_to_string(root.join(file))?;
+            let own = changes.iter().filter(|change| change.file == *file);
+            files.insert(file.clone(), planted(own, text));
+        }
+    }
+    let lib = format!("{CORE}/lib.rs");
+    let text = fs::read_to_string(root.join(&lib))?;
+    files.insert(lib, text + &switch());
+    Ok(files)
+}
+
+/// The function through which every changed expression passes its value.
+fn switch() -> String {
+    format!(
+        r#"
+#[inline(never)]
+fn changed(name: &'static str, forced: Option<bool>, value: bool) -> bool {{
+    use std::{{collections::BTreeSet, io::Write as _, sync::{{LazyLock, Mutex}}}};
+    static ON: LazyLock<String> = LazyLock::new(|| std::env::var({SWITCH:?}).unwrap_or_default());
+    static REACHED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+    let other = forced.unwrap_or(!value);
+    if other != value && ON.is_empty() && REACHED.lock().unwrap().insert(name) {{
+        writeln!(std::io::stderr(), "{REACHED}{{name}}").unwrap();
+    }}
+    if *ON == name {{ other }} else {{ value }}
+}}
+"#
+    )
+}
+
+/// Wraps each expression in a call of the switch. Lines keep their numbers.
+fn planted<'a>(changes: impl Iterator<Item = &'a Change>, mut text: String) -> String {
+    let mut insertions = Vec::new();
+    for change in changes {
+        let call = format!("crate::changed({:?}, {:?}, ", change.name, change.forced);
+        insertions.push((change.bytes.start, change.bytes.len(), call));
+        insertions.push((change.bytes.end, 0, ")".to_owned()));
+    }
+    // Later places come first, so that earlier ones stay where they are. At one place, the inner
+    // expression comes first, and the call of the outer one is inserted before it.
+    insertions.sort_by(|a, b| b.0.cmp(&a.0).then(a.1.cmp(&b.1)));
+    for (at, _, insertion) in insertions {
+        text.insert_str(at, &insertion);
+    }
+    text
+}
+
+/// All changes of one file.
+fn find(file: &str, text: &str, seed: u64) -> syn::Result<Vec<Change>> {
+    let mut finder = Finder(Vec::new());
+    finder.visit_file(&syn::parse_file(text)?);
+    let mut equals: BTreeMap<String, u32> = BTreeMap::new();
+    let changes = finder.0.into_iter().map(|(span, forced)| {
+        let words: Vec<&str> = text[span.byte_range()].split_whitespace().collect();
+        let code = words.join(" ");
+        let what = format!("{file} {code} {forced:?}");
+        let number = equals.entry(what.clone()).or_default();
+        *number += 1;
+        let hash = xxh3_64_with_seed(format!("{what} {number}").as_bytes(), seed);
+        Change {
+            name: format!("{:08x}", hash >> 32),
+            file: file.to_owned(),
+            line: span.start().line,
+            bytes: span.byte_range(),
+            code,
+            forced,
+        }
+    });
+    Ok(changes.collect())
+}
+
+/// Collects expressions, each with the value that is forced on it.
+struct Finder(Vec<(proc_macro2::Span, Option<bool>)>);
+
+impl Finder {
+    /// Drops a condition, unless it binds names, or its parts are dropped one by one.
+    fn drop_condition(&mut self, condition: &Expr, forced: bool) {
+        let has_parts = matches!(condition, Expr::Binary(it) if neutral(&it.op).is_some());
+        if !has_parts && !matches!(condition, Expr::Let(_)) {
+            self.0.push((condition.span(), Some(forced)));
+        }
+    }
+}
+
+/// The value with which an operand of `&&` or `||` has no effect.
+const fn neutral(op: &BinOp) -> Option<bool> {
+    if matches!(op, BinOp::And(_) | BinOp::Or(_)) {
+        Some(matches!(op, BinOp::And(_)))
+    } else {
+        None
+    }
+}
+
+impl<'ast> Visit<'ast> for Finder {
+    fn visit_expr_binary(&mut self, it: &'ast syn::ExprBinary) {
+        use BinOp::{Eq, Ge, Gt, Le, Lt, Ne};
+        if let Some(neutral) = neutral(&it.op) {
+            self.drop_condition(&it.left, neutral);
+            self.drop_condition(&it.right, neutral);
+        } else if matches!(it.op, Eq(_) | Ne(_) | Lt(_) | Le(_) | Gt(_) | Ge(_)) {
+            self.0.push((it.span(), None));
+        }
+        visit::visit_expr_binary(self, it);
+    }
+
+    /// An `if` that leaves early is dropped as a whole. Any other one always runs its block.
+    fn visit_expr_if(&mut self, it: &'ast syn::ExprIf) {
+        let leaves = matches!(
+            it.then_branch.stmts.last(),
+            Some(Stmt::Expr(
+                Expr::Return(_) | Expr::Continue(_) | Expr::Break(_),
+                _
+            ))
+        );
+        self.drop_condition(&it.cond, !leaves);
+        visit::visit_expr_if(self, it);
+    }
+
+    fn visit_pat_guard(&mut self, it: &'ast syn::PatGuard) {
+        self.drop_condition(&it.guard, true);
+        visit::visit_pat_guard(self, it);
+    }
+
+    fn visit_item_fn(&mut self, it: &'ast syn::ItemFn) {
+        if it.sig.constness.is_none() {
+            visit::visit_item_fn(self, it);
+        }
+    }
+
+    fn visit_impl_item_fn(&mut self, it: &'ast syn::ImplItemFn) {
+        if it.sig.constness.is_none() {
+            visit::visit_impl_item_fn(self, it);
+        }
+    }
+
+    fn visit_item_const(&mut self, _: &'ast syn::ItemConst) {}
+
+    fn visit_item_mod(&mut self, it: &'ast syn::ItemMod) {
+        if it.ident != "tests" {
+            visit::visit_item_mod(self, it);
+        }
+    }
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (name, file, line, code) = (&self.name, &self.file, self.line, &self.code);
+        match self.forced {
+            None => write!(f, "{name} {file}:{line} `{code}` flipped"),
+            Some(forced) => write!(f, "{name} {file}:{line} `{code}` always {forced}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn found(text: &str) -> Vec<Change> {
+        find("a.rs", text, 1).expect("it is Rust")
+    }
+
+    #[test]
+    fn comparisons_are_flipped_and_conditions_dropped_outside_of_tests_and_constants() {
+        let changes = found(
+            "fn f() { if a { return; } if let B = b && (c || d < 1) {} match e { E if g => {} } }
+             const fn g() -> bool { 1 < 2 }
+             mod tests { fn h() { if i {} } }",
+        );
+        let changes: Vec<_> = changes.iter().map(|it| (&it.code[..], it.forced)).collect();
+        let expected = [
+            ("a", Some(false)),
+            ("(c || d < 1)", Some(true)),
+            ("c", Some(false)),
+            ("d < 1", Some(false)),
+            ("d < 1", None),
+            ("g", Some(true)),
+        ];
+        assert_eq!(changes, expected);
+    }
+
+    #[test]
+    fn changes_are_planted_inside_each_other() {
+        let text = "fn f() -> bool { /* é */ (a < 1) == b }";
+        let mut changes = found(text);
+        (changes[0].name, changes[1].name) = ("outer".into(), "inner".into());
+        assert_eq!(
+            planted(changes.iter(), text.to_owned()),
+            "fn f() -> bool { /* é */ crate::changed(\"outer\", None, \
+             (crate::changed(\"inner\", None, a < 1)) == b) }"
+        );
+    }
+
+    #[test]
+    fn a_change_keeps_its_name_when_other_code_is_edited() {
+        let before = found("fn f() { a < 1; a < 1; }");
+        let after = found("fn g() { b < 2; }\nfn f() { a < 1; a < 1; }");
+        assert_ne!(before[0].name, before[1].name);
+        assert_eq!(before[1].name, after[2].name);
+    }
+}
