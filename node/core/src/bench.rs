@@ -72,6 +72,8 @@ pub(crate) struct Bench {
     held: Option<VecDeque<Completion>>,
     /// True while the disk has no room for a write.
     pub(crate) is_disk_full: bool,
+    /// True if a disk that is held keeps reads back as well.
+    pub(crate) holds_reads: bool,
     /// Peers that are down, and answer nothing.
     down: BTreeSet<NodeId>,
     /// How often the peers have come back.
@@ -181,6 +183,7 @@ impl Bench {
             disk: BTreeMap::new(),
             held: None,
             is_disk_full: false,
+            holds_reads: false,
             down: BTreeSet::new(),
             returns: 0,
             events: Vec::new(),
@@ -460,7 +463,11 @@ impl Bench {
         let completion = match command {
             Command::Read { ticket, table, key } => {
                 let value = Ok(self.disk.get(&(table, key)).cloned());
-                Completion::Read { ticket, value }
+                let done = Completion::Read { ticket, value };
+                if let Some(held) = self.held.as_mut().filter(|_| self.holds_reads) {
+                    return held.push_back(done);
+                }
+                done
             }
             Command::Write { ticket, .. } if self.is_disk_full => Completion::Full { ticket },
             Command::Write { ticket, writes } => {

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, NodeUuid, Voter};
 
 use crate::{
     bench::{Bench, member, node},
@@ -236,6 +236,8 @@ fn a_member_that_keeps_a_hint_of_the_slot_does_not_agree_to_a_fence() {
         ask(&mut bench, 2, question),
         Some(fenced(GcReadiness::Hints))
     );
+    let generation = bench.node.shared.replica.generation(place.token);
+    assert_eq!(generation, 0, "the hint would be too old to be delivered");
 }
 
 #[test]
@@ -276,6 +278,55 @@ fn without_the_fence_a_commit_deletes_nothing() {
     ask(&mut bench, 2, question);
     let done = ask(&mut bench, 2, order);
     assert_eq!(done, Some(GcMessage::Committed { done: 1 }));
+}
+
+#[test]
+fn questions_under_an_earlier_configuration_neither_fence_nor_delete() {
+    let (mut bench, key) = deleted();
+    let (question, order) = (fence(&bench, &key), commit(&bench, &key));
+    ask(&mut bench, 2, question.clone());
+    bench.adopt(&bench.config().naming(&[], String::new()));
+    let answer = ask(&mut bench, 2, question);
+    assert_eq!(answer, Some(fenced(GcReadiness::Moving)));
+    let done = ask(&mut bench, 2, order);
+    assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
+}
+
+#[test]
+fn a_member_whose_directory_is_not_named_yet_takes_part() {
+    let (mut bench, key) = deleted();
+    let unnamed = Voter {
+        node: node(1),
+        uuid: NodeUuid::ANY,
+    };
+    bench.adopt(&bench.config().naming(&[unnamed], String::new()));
+    let question = fence(&bench, &key);
+    let answer = ask(&mut bench, 2, question);
+    assert_eq!(answer, Some(fenced(GcReadiness::Good)));
+}
+
+#[test]
+fn a_member_prepares_only_so_many_answers_at_a_time() {
+    let (mut bench, key) = deleted();
+    let question = fence(&bench, &key);
+    ask(&mut bench, 2, question);
+    let (_, most) = bench.node.parts.gc.voter.load();
+    let keys: Vec<String> = (0..=most).map(|number| number.to_string()).collect();
+    for key in &keys {
+        bench.delete(key, None);
+    }
+    bench.hold_disk();
+    let GcMessage::Commit { slot, .. } = commit(&bench, &key) else {
+        unreachable!("it is one");
+    };
+    for key in &keys {
+        let mut order = commit(&bench, key);
+        if let GcMessage::Commit { slot: fenced, .. } = &mut order {
+            *fenced = slot;
+        }
+        ask(&mut bench, 2, order);
+    }
+    assert_eq!(bench.node.parts.gc.voter.load(), (most, most));
 }
 
 #[test]

@@ -5,13 +5,19 @@
     reason = "a test looks for one kind of message"
 )]
 
+mod operators;
+mod reads;
+mod strong;
+mod writes;
+
 use bytes::Bytes;
-use quorate_client::wire::{Condition, GetRequest, Request, Response, WriteRequest};
+use quorate_client::wire::{BucketOptions, Condition, GetRequest, Request, Response, WriteRequest};
 use quorate_ring::NodeId;
 
 use crate::{
-    bench::{Bench, node, record, settled},
-    message::{Message, ReplicaState, RpcId, Verdict, hint::HintMessage},
+    bench::{Bench, address, node, record, settled},
+    generations::{Generations, slot_of},
+    message::{Message, ReplicaState, RpcId, Verdict, gc::GcMessage, hint::HintMessage},
     versions::tests::sample::{minter, put},
 };
 
@@ -41,6 +47,37 @@ fn hints(bench: &mut Bench) -> Vec<(NodeId, (RpcId, NodeId))> {
         } => Some((*id, *owner)),
         _ => None,
     })
+}
+
+/// A node in a ring of three, with a bucket that has the name of its mode.
+fn with_bucket(mode: &str) -> Bench {
+    let mut bench = Bench::new(3);
+    let mut catalogue = bench.node.shared.cluster.catalogue.clone();
+    let options = BucketOptions {
+        mode: Some(mode.to_owned()),
+        ..BucketOptions::default()
+    };
+    catalogue.create(node(2), mode, &options, 3).unwrap();
+    let buckets = catalogue.to_bytes().into();
+    bench.adopt(&bench.config().defining(buckets, String::new()));
+    bench
+}
+
+/// The node learns that the slot of a key was collected, or the one that is so many `further`.
+fn fence(bench: &mut Bench, key: &str, further: u8) {
+    let body = GcMessage::Behind {
+        slot: slot_of(bench.place(key).token).wrapping_add(further),
+        generation: Generations::next(0, bench.config().epoch),
+    };
+    bench.hear(2, Message::Gc { id: RpcId(0), body });
+}
+
+fn stop_other_owners(bench: &mut Bench, key: &str) {
+    let cluster = &bench.node.shared.cluster;
+    let owners = cluster.owners(&address(cluster, key));
+    for owner in owners.into_iter().filter(|owner| *owner != node(1)) {
+        bench.stop(owner);
+    }
 }
 
 fn fetched(id: RpcId, state: ReplicaState) -> Message {

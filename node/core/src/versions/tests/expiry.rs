@@ -107,3 +107,10 @@ proptest! {
         prop_assert_eq!(later, all);
     }
 }
+
+#[test]
+fn two_values_under_one_id_stay_although_their_requests_have_one_hash() {
+    let one = sample::put(None, &mut sample::minter(1), 1, &[], Some("milk"));
+    let other = sample::put(None, &mut sample::minter(2), 1, &[], Some("eggs"));
+    assert_eq!(synced(&one, &other).siblings().len(), 2);
+}

@@ -139,3 +139,14 @@ fn of_expired_values_those_stay_that_expire_last() {
     assert_eq!(ids(&rest), [5]);
     assert!(rest.without_spent(NOW_MS, few).is_none());
 }
+
+#[test]
+fn a_dropped_tombstone_is_remembered_unless_a_live_version_has_its_id() {
+    let value = put(None, &mut minter(1), 1, &[], Some("milk"));
+    for (id, remembered) in [(1, 0), (2, 1)] {
+        let mut both = put(None, &mut minter(2), id, &[], None);
+        both.sync(&value).unwrap();
+        let rest = both.without_spent(NOW_MS, KEPT).unwrap();
+        assert_eq!(rest.recent().len(), remembered);
+    }
+}
