@@ -95,12 +95,12 @@ impl ReadOp {
         }
     }
 
-    /// The best replica that has not been asked yet.
+    /// The best replica that has not been asked yet. A recovery has asked all others at once.
     pub(super) fn next(&self, cx: &Cx<'_>) -> Option<NodeId> {
         cx.by_speed(&self.replicas)
             .into_iter()
             .find(|node| !self.asked.contains_key(node))
-            .filter(|node| *node != cx.cluster.me || !self.is_recovery())
+            .filter(|_| !self.is_recovery())
     }
 
     /// Asks the best replica that has not been asked yet, or else a fallback. False if there is

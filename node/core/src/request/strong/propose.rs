@@ -307,7 +307,7 @@ impl ProposeOp {
                 if is_quorum(sets, |node| accepted.contains(node)) {
                     return self.agreed(cx);
                 }
-                if !left(&me) || !is_quorum(sets, left) {
+                if !is_quorum(sets, left) {
                     return self.rest(cx);
                 }
             }

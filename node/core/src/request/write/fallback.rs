@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_client::wire::ErrorBody;
 use quorate_ring::NodeId;
 
-use super::{Phase, Plan, WriteOp};
+use super::{Plan, WriteOp};
 use crate::{
     cluster::{quorum, takes_part},
     context::Cx,
@@ -109,7 +109,7 @@ impl WriteOp {
             }
         }
         let (held, _) = self.counted();
-        if !matches!(self.phase, Phase::Replicating { .. }) || usize::from(self.plan.w) <= held {
+        if usize::from(self.plan.w) <= held {
             return;
         }
         for node in silent {
