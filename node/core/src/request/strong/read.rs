@@ -472,7 +472,7 @@ impl Operation for StrongReadOp {
 }
 
 impl StrongReadOp {
-    /// An owner has accepted the newest state, or has promised a higher round.
+    /// An owner has accepted the newest state or a later one, or has promised a higher round.
     fn repaired(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) -> Flow {
         let (Message::Strong { body, .. }, Some((stored, accepted))) =
             (message, &mut self.repairing)
@@ -485,9 +485,11 @@ impl StrongReadOp {
                     round: round.0,
                     n: *n,
                 };
-                if stored.record.container.ballot() == Some(theirs) {
-                    accepted.insert(from);
+                if stored.record.container.ballot() != Some(theirs) {
+                    // A later write has reached this owner, so it will never accept the state.
+                    return self.propose(cx, Update::Read, None);
                 }
+                accepted.insert(from);
                 self.check(cx)
             }
             StrongMessage::Refused { .. } => self.propose(cx, Update::Read, None),

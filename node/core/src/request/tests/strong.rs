@@ -152,6 +152,23 @@ fn a_read_asks_all_owners_before_it_has_the_newest_state_accepted() {
 }
 
 #[test]
+fn a_read_that_a_later_write_overtakes_does_not_wait_for_its_timer() {
+    let (mut bench, key) = first_owner();
+    let record = write(&mut bench, &key, None);
+    let get = get(&mut bench, &key);
+    for _ in 0..2 {
+        show(&mut bench, ReplicaState::Absent, (false, false));
+    }
+    let (from, (id, _)) = questions(&mut bench).remove(0);
+    let mut later = decode(&bench, &key, &record).ballot().unwrap();
+    later.n += 1;
+    let body = StrongMessage::accepted(later);
+    bench.answer(from, Message::Strong { id, body });
+    agree(&mut bench, &key);
+    assert_eq!(bench.got(get).version, Some(1));
+}
+
+#[test]
 fn a_read_fetches_the_value_from_an_owner_that_has_the_agreed_state() {
     let (mut writer, key) = first_owner();
     let whole = write(&mut writer, &key, None);
