@@ -210,6 +210,30 @@ fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
     }
 }
 
+/// One owner is cut off, and the other two propose at the same moment. The one that is refused
+/// begins a higher round, and does not wait for the vote of the third.
+#[test]
+fn a_refused_proposer_does_not_wait_for_an_owner_that_is_out_of_reach() {
+    let mut story = Story::with(Options {
+        nodes: 3,
+        ..Options::calm(618)
+    });
+    story.fill_bucket(0, LOCKS, 3, 1);
+    cut(&mut story, &between(&[0, 1], &[2]));
+    story.wait(3_000);
+    for number in 0..20_u128 {
+        let began = story.world.now;
+        let serials = [0, 1].map(|node| {
+            let request = lock(&format!("l{number}"), 2 * number + node as u128);
+            story.send_operator(node, request, 5_000)
+        });
+        let mut codes = serials.map(|serial| story.hear(serial).code());
+        codes.sort_by_key(Option::is_some);
+        assert_eq!(codes, [None, Some(ErrorCode::Conflict)]);
+        assert!(story.world.now - began < 200 * MS);
+    }
+}
+
 /// A node starts with a wrong clock while it is cut off. It hears the others one by one, and is
 /// asked for locks all the while: new ones if it is late, and held ones if it is ahead.
 #[test]

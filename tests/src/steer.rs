@@ -100,7 +100,8 @@ impl Story {
         self.hear_operator(serial)
     }
 
-    fn send_operator(&mut self, node: usize, request: Request, timeout_ms: u32) -> u64 {
+    /// As [`ask`](Self::ask), without waiting. Pass the returned number to [`hear`](Self::hear).
+    pub fn send_operator(&mut self, node: usize, request: Request, timeout_ms: u32) -> u64 {
         let world = &mut self.world;
         let client = world.options.workload.clients;
         // Leaves time for the error that a node sends at its deadline.

@@ -285,7 +285,10 @@ impl ProposeOp {
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let me = cx.cluster.me;
-        let left = |node: &NodeId| !self.refused.contains(node);
+        // After a refusal, a higher round is a better hope than an owner that is out of reach.
+        let left = |node: &NodeId| {
+            self.refused.is_empty() || (!self.refused.contains(node) && cx.cluster.reaches(*node))
+        };
         match &mut self.phase {
             Phase::Preparing {
                 promised,
@@ -620,6 +623,10 @@ impl Operation for ProposeOp {
         if self.again <= cx.now.mono {
             if let Phase::Resting = self.phase {
                 return self.proceed(cx);
+            }
+            if !self.refused.is_empty() && !matches!(self.phase, Phase::Applying(_)) {
+                // The owners that might still make up a quorum are silent.
+                return self.rest(cx);
             }
             self.wait *= 2;
             self.again = cx.now.mono + self.wait;
