@@ -1,7 +1,8 @@
 //! Nodes in separate network namespaces, on a network that can be split in two.
 //!
 //! Each node has a namespace with one address. One more namespace, the switch, has two bridges. To
-//! split the network, the cables of some nodes move to the other bridge. Everything is created
+//! split the network, the cables of some nodes move to the other bridge. To cut single links, a
+//! node sends its packets for another to a hardware address that nobody has. Everything is created
 //! inside these namespaces, so only they have to be removed. If a test is killed, the next one
 //! removes what it left. This needs root and `ip`; without them, the tests print that and are
 //! skipped.
@@ -25,6 +26,8 @@ use super::dev::binary;
 
 /// The directory in which `ip netns` keeps the names of namespaces.
 const NAMESPACES: &str = "/run/netns";
+/// A hardware address that no device has.
+const NOWHERE: &str = "02:00:00:00:00:01";
 const PREFIX: &str = "quorate-test-";
 /// Longer than any step takes on any machine. It only makes a test that hangs say where.
 pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
@@ -79,10 +82,35 @@ impl Lan {
         }
     }
 
+    /// Stops all packets between these two groups, without any error for the sender. Other nodes
+    /// still reach both.
+    pub(crate) fn cut(&self, some: &[usize], others: &[usize]) {
+        for (senders, receivers) in [(some, others), (others, some)] {
+            for (from, to) in senders
+                .iter()
+                .flat_map(|from| receivers.iter().map(move |to| (from, to)))
+            {
+                let (home, host) = (self.namespace(*from), format!("10.77.0.{to}"));
+                let entry = [
+                    "neighbour",
+                    "replace",
+                    &host,
+                    "lladdr",
+                    NOWHERE,
+                    "dev",
+                    "eth0",
+                ];
+                ip(&[&["-n", &home][..], &entry].concat()).expect("the entry is valid");
+            }
+        }
+    }
+
     /// Connects all nodes again.
     pub(crate) fn heal(&self) {
         for number in 1..=self.nodes.len() {
             self.plug(number, "near");
+            let flush = ["neighbour", "flush", "dev", "eth0", "nud", "all"];
+            ip(&[&["-n", &self.namespace(number)][..], &flush].concat()).expect("the node exists");
         }
     }
 

@@ -1,5 +1,5 @@
 //! A network that is split in two and joined again, with real processes in network namespaces. Both
-//! sides write, and both try to change the ring.
+//! sides write and read, and both try to change the ring.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -105,6 +105,98 @@ fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards()
             let blind = shell.ask(&format!("get default blind{number} --r 1"));
             assert_eq!(values(&blind), set(["near", "far"]), "{blind}");
         }
+    }
+}
+
+/// Keys that exist before a cut, each with the nodes that hold it.
+type Old = BTreeMap<String, Vec<usize>>;
+
+/// Reads all old keys through a node, and writes new ones. Returns the new keys, each of which has its
+/// own name as its value.
+fn serve(lan: &Lan, (node, reached): (usize, &[usize]), old: &Old, cut: &str) -> Vec<String> {
+    let mut shell = lan.shell(node);
+    let mut written = Vec::new();
+    for (key, replicas) in old {
+        let is_in_reach = replicas.iter().any(|replica| reached.contains(replica));
+        let limit = Instant::now() + PATIENCE;
+        loop {
+            let got = shell.ask(&format!("get default {key} --timeout 1s"));
+            let context = format!("n{node} reads {key} of {replicas:?} in the {cut} cut: {got}");
+            if got["exit"] == 0 {
+                assert_eq!(values(&got), ["before".to_owned()].into(), "{context}");
+                break;
+            }
+            assert_ne!(got["exit"], 3, "{context}");
+            if !is_in_reach {
+                break;
+            }
+            assert!(Instant::now() < limit, "{context}");
+        }
+        let new = format!("{cut}-{node}-{key}");
+        put(&mut shell, &new, &new, None);
+        written.push(new);
+    }
+    written
+}
+
+/// Lets these nodes serve at the same time. Each comes with the nodes that it reaches.
+fn serve_all(lan: &Lan, nodes: [(usize, &[usize]); 3], old: &Old, cut: &str) -> Vec<String> {
+    std::thread::scope(|scope| {
+        let clients = nodes.map(|node| scope.spawn(move || serve(lan, node, old, cut)));
+        let written = clients.map(|client| client.join().expect("all was served"));
+        written.concat()
+    })
+}
+
+/// In a partial cut, one node reaches both sides, so gossip takes all for up. In it and in a whole cut,
+/// a node reads every key of which it reaches a replica, calls no key missing that exists, and takes
+/// writes. None of them is lost.
+#[test]
+fn both_sides_of_a_cut_network_read_and_write() {
+    let Some(lan) = Lan::of(5) else { return };
+    let mut shell = lan.shell(1);
+    let mut old = Old::new();
+    for number in 0..KEYS {
+        let key = format!("old{number}");
+        let put = shell.ask(&format!(
+            "put default {key} before --w 3 --pw 3 --timeout 60s"
+        ));
+        let names = put["durable_on"]
+            .as_array()
+            .unwrap_or_else(|| panic!("{put}"));
+        let numbers = names
+            .iter()
+            .filter_map(|name| name.as_str()?[1..].parse().ok());
+        let replicas: Vec<usize> = numbers.collect();
+        // One key for each set of replicas is enough.
+        if !old.values().any(|known| *known == replicas) {
+            old.insert(key, replicas);
+        }
+    }
+    // The small side has no replica of the first key.
+    let far = &old["old0"][..];
+    let near: Vec<usize> = (1..=5).filter(|node| !far.contains(node)).collect();
+
+    lan.cut(&near, &far[..2]);
+    let with_bridge = [&near[..], &far[2..]].concat();
+    let reach = [
+        (near[0], &with_bridge[..]),
+        (far[0], far),
+        (far[2], &[1, 2, 3, 4, 5]),
+    ];
+    let mut written = serve_all(&lan, reach, &old, "partial");
+    lan.split(far);
+    let reach = [(near[0], &near[..]), (near[1], &near[..]), (far[1], far)];
+    written.extend(serve_all(&lan, reach, &old, "whole"));
+
+    lan.heal();
+    for number in 1..=5 {
+        lan.wait_until_up(number, &[1, 2, 3, 4, 5]);
+    }
+    lan.ok(1, &["cluster", "wait-converged", "--timeout", "120s"]);
+    for key in written {
+        let got = shell.ask(&format!("get default {key} --r 3 --pr 3 --timeout 60s"));
+        assert_eq!(values(&got), [key].into(), "{got}");
     }
 }
 
