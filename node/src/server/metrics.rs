@@ -196,14 +196,18 @@ fn latency() -> Histogram {
     Histogram::new(exponential_buckets(0.000_1, 2.0, 18))
 }
 
+fn register_build(registry: &mut Registry, name: &str) {
+    let info = vec![
+        ("version", env!("CARGO_PKG_VERSION").to_owned()),
+        ("node", name.to_owned()),
+    ];
+    registry.register("build", "The release and the node's name", Info::new(info));
+}
+
 impl Metrics {
     pub(super) fn new(name: &str) -> Self {
         let mut registry = Registry::with_prefix("quorate");
-        let info = vec![
-            ("version", env!("CARGO_PKG_VERSION").to_owned()),
-            ("node", name.to_owned()),
-        ];
-        registry.register("build", "The release and the node's name", Info::new(info));
+        register_build(&mut registry, name);
         let served = requests(&mut registry);
         let syncs = latency();
         registry.register_with_unit(
@@ -264,8 +268,7 @@ impl Metrics {
             dropped: family(
                 &mut registry,
                 "peer_messages_dropped",
-                "Messages to peers not sent, \
-                by lane",
+                "Messages to peers not sent, by lane",
             ),
             agreement: family(
                 &mut registry,

@@ -1,8 +1,8 @@
 //! Decides when a node reports that it is ready after its start.
 //!
 //! A ready node knows the buckets, and reads of a quorum succeed: its own copies count, and so do
-//! those of a majority of the ring, whose clocks it has heard. The node does not wait for members that are down. If there is
-//! no majority after `ready_wait`, it serves what it can.
+//! those of a majority of the ring, whose clocks it has heard. The node does not wait for members
+//! that are down. If there is no majority after `ready_wait`, it serves what it can.
 //!
 //! Not decided here: whether a process is registered (`registration`).
 

@@ -62,12 +62,12 @@ pub(super) fn mend(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dy
     writer
         .reopen(0, || Ok(()))
         .map_err(|halt| halt.to_string())?;
-    let writes = lost
+    let commit = lost
         .iter()
         .flat_map(|lost| make_up_for(&writer, lost))
         .collect::<Vec<_>>();
     writer
-        .commit(&writes, Persist::Now)
+        .commit(&commit, Persist::Now)
         .map_err(|halt| halt.to_string())?;
     let kept = writer.directory.unused("engine.damaged-");
     let kept = fs::hard_link(&draft.original, &kept).ok().map(|()| kept);
@@ -115,16 +115,17 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
         return Ok((draft, Vec::new()));
     }
     let keys = &file.metadata.key_range;
-    let (mut lost, mut last, mut errors, mut is_lost) = (Vec::new(), keys.min().clone(), 0, false);
+    let (mut lost, mut previous, mut errors, mut is_lost) =
+        (Vec::new(), keys.min().clone(), 0, false);
     let mut failure = None;
     // The iterator goes on after a damaged block, but repeats the error of a damaged index for ever.
     let entries = file.iter().map_while(|entry| match entry.map_err(loss) {
         Ok(entry) => {
             let key = entry.key.user_key.clone();
             if std::mem::take(&mut is_lost) {
-                lost.push(last.clone()..=key.clone());
+                lost.push(previous.clone()..=key.clone());
             }
-            last = key;
+            previous = key;
             Some(Some(Ok(entry)))
         }
         Err(Ok(())) => {
@@ -141,7 +142,7 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
         return Err(error.into());
     }
     if is_lost {
-        lost.push(last..=keys.max().clone());
+        lost.push(previous..=keys.max().clone());
     }
     Ok((draft, lost))
 }
@@ -157,9 +158,9 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
         table,
         key: Bytes::copy_from_slice(key),
     };
-    let (first, last) = (lost.start(), lost.end());
-    let meets = |table: Table| first[0] <= table as u8 && table as u8 <= last[0];
-    let mut writes = Vec::new();
+    let (first, end) = (lost.start(), lost.end());
+    let meets = |table: Table| first[0] <= table as u8 && table as u8 <= end[0];
+    let mut batch = Vec::new();
     for key in writer
         .open
         .iter()
@@ -168,10 +169,10 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
         let table = Table::ALL.into_iter().find(|table| *table as u8 == key[0]);
         match table {
             Some(table @ (Table::Objects | Table::Hints)) => {
-                writes.push(put(table, &key[1..], Bytes::new()))
+                batch.push(put(table, &key[1..], Bytes::new()));
             }
             Some(Table::Meta) if writer.meta.is_some() => {
-                writes.push(delete(Table::Meta, &key[1..]))
+                batch.push(delete(Table::Meta, &key[1..]));
             }
             Some(Table::Meta | Table::Trees) | None => {}
         }
@@ -180,26 +181,26 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
         let token = |key: &Slice| (key[0] == Table::Objects as u8).then(|| token_of(&key[1..]));
         let gap = Gap {
             first: token(first).unwrap_or(0),
-            last: token(last).unwrap_or(u64::MAX),
+            last: token(end).unwrap_or(u64::MAX),
         };
-        writes.push(gap.open());
+        batch.push(gap.open());
     }
     let quarantine = prefixed(Table::Meta as u8, QUARANTINE_PREFIX);
-    if meets(Table::Meta) && !(first.starts_with(&quarantine) && last.starts_with(&quarantine)) {
+    if meets(Table::Meta) && !(first.starts_with(&quarantine) && end.starts_with(&quarantine)) {
         if let Some(meta) = &writer.meta {
-            writes.extend(
+            batch.extend(
                 meta.iter()
                     .map(|(key, value)| put(Table::Meta, key, value.clone())),
             );
         } else {
             let reason = Bytes::from_static(b"a block with its own state is damaged");
-            writes.push(put(Table::Meta, AMNESIA_KEY, reason));
+            batch.push(put(Table::Meta, AMNESIA_KEY, reason));
         }
     }
     if meets(Table::Trees) {
-        writes.push(delete(Table::Trees, SEAL_KEY));
+        batch.push(delete(Table::Trees, SEAL_KEY));
     }
-    writes
+    batch
 }
 
 /// The keys in the range that have an older value, which the damaged block may have replaced.

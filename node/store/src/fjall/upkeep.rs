@@ -1,6 +1,5 @@
 //! Tests of the keeper with real files: space comes back, and damaged tables are mended.
 #![expect(
-    clippy::disallowed_types,
     clippy::disallowed_methods,
     reason = "tests that damage real files, and wait for a thread"
 )]

@@ -143,7 +143,7 @@ fn a_node_that_knows_no_other_clock_takes_only_values_that_do_not_expire() {
     bench.restart();
     bench.pass(2_000);
     let mortal = bench.put("a", |write| {
-        (write.w, write.ttl_ms) = (Some(1), Some(60_000))
+        (write.w, write.ttl_ms) = (Some(1), Some(60_000));
     });
     assert_eq!(bench.code(mortal), "overloaded");
     assert!(bench.stored("a").is_none());

@@ -68,7 +68,7 @@ fn agree(bench: &mut Bench, key: &str) -> Vec<Bytes> {
 /// Writes a key, and returns its record.
 fn write(bench: &mut Bench, key: &str, ttl_ms: Option<u64>) -> Bytes {
     let put = bench.put(key, |write| {
-        (write.bucket, write.ttl_ms) = ("strong".to_owned(), ttl_ms)
+        (write.bucket, write.ttl_ms) = ("strong".to_owned(), ttl_ms);
     });
     let record = agree(bench, key).remove(0);
     bench.written(put);

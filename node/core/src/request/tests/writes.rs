@@ -112,7 +112,7 @@ fn a_strict_write_names_the_full_disk_if_no_other_replica_is_up() {
         ..Surroundings::default()
     });
     let put = bench.put(&key, |write| {
-        (write.w, write.sloppy) = (Some(1), Some(false))
+        (write.w, write.sloppy) = (Some(1), Some(false));
     });
     assert_eq!(bench.code(put), "overloaded");
 }
@@ -136,7 +136,7 @@ fn a_new_version_is_reported_with_its_own_stamp() {
     let mut bench = with_bucket("lww");
     for _ in 0..2 {
         bench.put("cart", |write| {
-            (write.bucket, write.w) = ("lww".to_owned(), Some(1))
+            (write.bucket, write.w) = ("lww".to_owned(), Some(1));
         });
     }
     let stamps = bench.events.iter().filter_map(|event| match event {
