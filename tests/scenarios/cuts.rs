@@ -1,6 +1,6 @@
 //! Both sides of a cut: whole, partial and one-way cuts of six nodes.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use quorate_client::wire::{Condition, ErrorCode, Request, Response, WriteRequest};
@@ -113,22 +113,31 @@ fn fallbacks_with_only_a_tombstone_do_not_know_that_a_key_is_gone() {
     story.end();
 }
 
+/// Without a majority, restarted nodes are not registered. One or both of them are replicas.
 #[test]
-fn a_replica_that_restarts_on_the_small_side_still_shows_its_values() {
+fn replicas_that_restart_on_the_small_side_still_show_their_values() {
     let (mut story, old) = begin(617);
-    let owners = owners(&story, 0);
-    let (mut others, replica): (Vec<usize>, _) = ((0..NODES).collect(), owners[0]);
-    let fallback = (0..NODES).find(|node| !owners.contains(node)).unwrap();
-    others.retain(|node| ![replica, fallback].contains(node));
-    cut(&mut story, &between(&[replica, fallback], &others));
-    story.world.crash(replica, None);
-    story.world.start(replica);
-    story.wait(3_000);
-    for node in [replica, fallback] {
-        assert_eq!(story.get(node, 0, 2).ops(), [old[0]]);
+    let side = [4, 5];
+    cut(&mut story, &between(&side, &[0, 1, 2, 3]));
+    for node in side {
+        story.world.crash(node, None);
+        story.world.start(node);
     }
-    let (new, _) = story.put(fallback, 0, None);
-    assert_eq!(story.get(replica, 0, 2).ops(), [old[0], new]);
+    story.wait(3_000);
+    let mut kinds = BTreeSet::new();
+    for (key, old) in (0..KEYS).zip(old) {
+        let replicas = owners(&story, key)
+            .iter()
+            .filter(|node| side.contains(node))
+            .count();
+        kinds.insert(replicas);
+        if replicas > 0 {
+            assert_eq!(story.get(4, key, 2).ops(), [old]);
+            let (new, _) = story.put(5, key, None);
+            assert_eq!(story.get(4, key, 2).ops(), [old, new]);
+        }
+    }
+    assert!(kinds.contains(&1) && kinds.contains(&2));
     story.end();
 }
 

@@ -88,3 +88,16 @@ fn a_plan_that_needs_force_says_to_stop_the_others_first() {
     let plan = through_n1(&dev, &["ring", "plan"]);
     assert!(plan.contains("Stop n2, n3 first"), "{plan}");
 }
+
+#[test]
+fn ring_wait_does_not_wait_for_a_node_that_has_left_and_is_off() {
+    let dev = Dev::start();
+    dev.ok(&["ring", "stage", "leave", "n3"]);
+    commit(&dev);
+    let n1 = dev.address(1);
+    let wait = ["ring", "wait", "--timeout", "60s", "--pin", "--node", &n1];
+    dev.ok(&wait);
+    dev.node("stop", 3);
+    dev.ok(&["bucket", "create", "later"]);
+    dev.ok(&wait);
+}

@@ -257,6 +257,11 @@ impl RingChange {
         }
     }
 
+    /// True if the node is outside the ring, and has reported that it is empty.
+    pub(crate) fn has_left_empty(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+        !takes_part(&cx.cluster.config, node) && self.empty_outside.contains(&node)
+    }
+
     /// A node outside the ring that may still have records to deliver.
     pub(crate) fn unclean_pending(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let config = &cx.cluster.config;

@@ -341,7 +341,11 @@ impl RingChange {
     pub(crate) fn ring_answer(&self, cx: &Cx<'_>) -> RingAnswer {
         let config = &cx.cluster.config;
         let reports = self.progresses(cx);
-        let rows = config.concerned().into_iter().map(|node| {
+        let mut nodes = config.concerned();
+        // A node that has left and has reported that it is empty may be switched off. Later epochs
+        // do not wait for it.
+        nodes.retain(|node| reports.contains_key(node) || !self.has_left_empty(cx, *node));
+        let rows = nodes.into_iter().map(|node| {
             let report = reports.get(&node).copied().unwrap_or_default();
             TransferRow {
                 node: cx.cluster.name(node),

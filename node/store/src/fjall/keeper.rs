@@ -136,7 +136,16 @@ impl Keeper {
 
     /// Fulfils the request of an operator.
     fn compact(&self, wished: u64) {
-        let failure = self.space().reclaim(REQUESTED_PARTS).err();
+        let failure = loop {
+            let failure = self.space().reclaim(REQUESTED_PARTS).err();
+            // The compaction reads every table, so it may be the first to meet a damaged one.
+            let is_damage = failure
+                .as_ref()
+                .is_some_and(|error| error.is::<lsm_tree::Error>());
+            if !is_damage || !mend(&self.writer, &[]).unwrap_or(false) {
+                break failure;
+            }
+        };
         if self.orders.state().is_urgent() {
             return;
         }

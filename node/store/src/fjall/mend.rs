@@ -87,9 +87,12 @@ pub(super) fn mend(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dy
 fn is_damaged(file: &File, suspect: &[u8]) -> bool {
     let read = || {
         file.scan()?.try_for_each(|entry| entry.map(drop))?;
-        // The scan does not use the index and the filter.
-        file.iter().try_for_each(|entry| entry.map(drop))?;
-        file.get(suspect, SeqNo::MAX, Builder::get_hash(suspect))
+        // The scan does not use the index and the filter. A large filter has many blocks, and each
+        // key reads only one of them.
+        let get = |key: &[u8]| file.get(key, SeqNo::MAX, Builder::get_hash(key)).map(drop);
+        file.iter()
+            .try_for_each(|entry| get(&entry?.key.user_key))?;
+        get(suspect)
     };
     read().map_err(loss).is_err_and(|loss| loss.is_ok())
 }

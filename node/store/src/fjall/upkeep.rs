@@ -217,6 +217,39 @@ fn a_damaged_block_costs_its_own_records_only_and_uncovers_no_older_ones() {
 }
 
 #[test]
+fn a_requested_compaction_mends_the_last_block_of_a_large_filter() {
+    let (dir, mut engine, _) = filled(options());
+    let small = (KEYS..20_000).map(|number| put(number, Bytes::from_static(&[7; 50])));
+    table_of(&mut engine, &small.collect::<Vec<_>>());
+    let compact = |engine: &FjallEngine, wish| {
+        engine.reader.compact(wish);
+        until("the compaction ends", || {
+            engine.reader.compaction().fulfilled == wish
+        });
+        assert_eq!(engine.reader.compaction().failure, None);
+    };
+    compact(&engine, 1);
+    let version = engine
+        .reader
+        .read(|keyspace| keyspace.tree.current_version())
+        .unwrap();
+    let table = version.iter_tables().next().unwrap();
+    assert!(
+        table.regions.filter_tli.is_some(),
+        "the filter has several blocks"
+    );
+    let filter = table.regions.filter.unwrap();
+    let file = OpenOptions::new().write(true).open(&*table.path).unwrap();
+    let end = *filter.offset() + u64::from(filter.size());
+    file.write_all_at(b"damage", end - 10).unwrap();
+    drop(version);
+    compact(&engine, 2);
+    assert!(dir.path().join("engine.damaged-1").exists());
+    assert_eq!(get(&engine, 19_999), Ok(Some(Bytes::from_static(&[7; 50]))));
+    assert!(engine.reader.gaps().is_empty(), "no record was lost");
+}
+
+#[test]
 fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
     let (dir, mut engine, table) = filled(options());
     damage(&table, &value(300, 1)[..32]);

@@ -32,8 +32,8 @@ impl ReadOp {
         for node in &self.replicas {
             match self.asked.get(node) {
                 Some(Asked::Answered { counts: false, .. } | Asked::Failed) => {}
-                _ if self.fallbacks.contains(node) => {}
-                _ if self.is_away(cx, *node) => away += 1,
+                // A replica that counts only like a fallback stands in for itself.
+                _ if self.fallbacks.contains(node) || self.is_away(cx, *node) => away += 1,
                 _ => usable += 1,
             }
         }
