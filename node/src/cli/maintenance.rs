@@ -146,7 +146,9 @@ impl Sum {
             ));
         }
         for node in &self.silent {
-            lines.push(format!("{node} is down, or cut off from a node that did the checking: not all its records are checked"));
+            lines.push(format!(
+                "{node} is down or cut off: not all its records are checked"
+            ));
         }
         for node in &self.unlisted {
             lines.push(format!(

@@ -16,7 +16,7 @@ use crate::{
     context::Cx,
     event::Event,
     lifecycle::rebuild,
-    operation::Operations,
+    operation::{Flow, Operations},
     outbox::Then,
     replica::OpKey,
     storage::gap::Gap,
@@ -54,11 +54,12 @@ impl Refill {
                 ..Self::default()
             };
         }
-        if self
-            .running
-            .is_some_and(|(key, _)| operations.contains(key))
-        {
-            return;
+        if let Some((key, range)) = self.running.filter(|(key, _)| operations.contains(*key)) {
+            if cx.cluster.reaches(range.source) {
+                return;
+            }
+            // The other owners need not wait for this one. Its transfer is repeated later.
+            operations.settle(key, Flow::Over);
         }
         let Some(first) = self.tasks.first() else {
             return close(cx);

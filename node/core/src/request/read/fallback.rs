@@ -1,7 +1,7 @@
 //! Sloppy reads: decides when the answer of a fallback counts in place of a replica's.
 //!
-//! A fallback stands in for a replica that is *away*: out of this node's reach, or silent for long.
-//! It never stands in for a replica that answers, and never towards PR.
+//! A fallback stands in for a replica that is *away*: out of this node's reach, silent for long, or
+//! back but not complete yet. It never stands in for a damaged record, and never towards PR.
 //!
 //! A fallback has only the writes that replicas have missed. So fallbacks alone can show a value,
 //! but they cannot know that a key has none. Such a read is `unavailable`, never "not found".
@@ -13,10 +13,11 @@ use super::{Asked, ReadOp, known::Known};
 use crate::{cluster::show_key, context::Cx, versions::Container};
 
 impl ReadOp {
-    /// True if no answer is to be expected from a node.
+    /// True if no answer that counts is to be expected from a node.
     pub(super) fn is_away(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         match self.asked.get(&node) {
-            Some(Asked::Answered { .. } | Asked::Failed) => false,
+            Some(Asked::Answered { counts, .. }) => !counts,
+            Some(Asked::Failed) => false,
             Some(Asked::Waiting { .. }) if self.overdue <= cx.now.mono => true,
             Some(Asked::Waiting { .. }) | None => !cx.cluster.reaches(node),
         }
@@ -31,7 +32,7 @@ impl ReadOp {
         let (mut away, mut usable) = (0, 0);
         for node in &self.replicas {
             match self.asked.get(node) {
-                Some(Asked::Answered { counts: false, .. } | Asked::Failed) => {}
+                Some(Asked::Failed) => {}
                 // A replica that counts only like a fallback stands in for itself.
                 _ if self.fallbacks.contains(node) || self.is_away(cx, *node) => away += 1,
                 _ => usable += 1,
