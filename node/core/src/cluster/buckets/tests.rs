@@ -1,0 +1,191 @@
+//! Settings of buckets, and how catalogues merge and are stored.
+
+use super::*;
+
+const A: NodeId = NodeId::new(1);
+const B: NodeId = NodeId::new(2);
+
+#[test]
+fn the_default_bucket_exists_from_the_start_and_stays() {
+    let mut catalogue = Catalogue::founding(5);
+    assert!(catalogue.find(DEFAULT_BUCKET).is_ok());
+    assert!(catalogue.drop_bucket(DEFAULT_BUCKET).is_err());
+}
+
+#[test]
+fn the_mode_is_chosen_at_creation_and_stays() {
+    let mut catalogue = Catalogue::founding(5);
+    assert!(!catalogue.has_lww());
+    let mode = |mode: &str| BucketOptions {
+        mode: Some(mode.to_owned()),
+        ..BucketOptions::default()
+    };
+    assert!(catalogue.create(A, "b", &mode("newest"), 5).is_err());
+    catalogue.create(A, "b", &mode("lww"), 5).unwrap();
+    assert!(catalogue.find("b").unwrap().is_lww() && catalogue.has_lww());
+    assert!(catalogue.set(A, "b", &mode("siblings"), 5).is_err());
+    assert!(!catalogue.find(DEFAULT_BUCKET).unwrap().is_lww());
+}
+
+#[test]
+fn a_name_created_again_means_other_keys() {
+    let mut catalogue = Catalogue::founding(5);
+    let options = BucketOptions::default();
+    catalogue.create(A, "b", &options, 5).unwrap();
+    let first = catalogue.find("b").unwrap().id;
+    catalogue.drop_bucket("b").unwrap();
+    assert!(catalogue.find("b").is_err());
+    catalogue.create(A, "b", &options, 5).unwrap();
+    let second = catalogue.find("b").unwrap().id;
+    assert_ne!(second, first);
+    assert!(catalogue.is_dropped(first) && !catalogue.is_dropped(second));
+    assert_eq!(catalogue.replicas(first), None);
+    let read = Catalogue::from_bytes(&catalogue.to_bytes()).unwrap();
+    assert!(read.is_dropped(first) && !read.is_dropped(second));
+}
+
+#[test]
+fn what_was_dropped_is_not_brought_back_by_a_setting_made_meanwhile() {
+    let options = BucketOptions::default();
+    let mut left = Catalogue::founding(5);
+    left.create(A, "b", &options, 5).unwrap();
+    let mut right = left.clone();
+    left.drop_bucket("b").unwrap();
+    for _ in 0..3 {
+        right.set(B, "b", &options, 5).unwrap();
+    }
+    let mut both = right.clone();
+    both.merge(&left);
+    left.merge(&right);
+    assert_eq!(left, both);
+    assert!(left.find("b").is_err());
+}
+
+#[test]
+fn merging_does_not_depend_on_the_order() {
+    let options = BucketOptions::default();
+    let mut left = Catalogue::founding(5);
+    left.create(A, "b", &options, 5).unwrap();
+    let mut right = Catalogue::founding(5);
+    right.create(B, "b", &options, 5).unwrap();
+    right.create(B, "c", &options, 5).unwrap();
+    let (mut one, mut two) = (left.clone(), right.clone());
+    one.merge(&right);
+    two.merge(&left);
+    assert_eq!(one, two);
+    assert!(one.find("b").is_ok() && one.find("c").is_ok());
+    assert!(!one.merge(&two));
+}
+
+#[test]
+fn buckets_that_are_made_and_dropped_leave_nothing() {
+    let mut catalogue = Catalogue::founding(5);
+    let options = BucketOptions::default();
+    let mut away = None;
+    let mut ids = Vec::new();
+    for day in 0..3 * BUCKETS_MAX {
+        let (author, name) = ([A, B][day % 2], format!("day-{day}"));
+        catalogue.create(author, &name, &options, 5).unwrap();
+        ids.push(catalogue.find(&name).unwrap().id);
+        if day == 9 {
+            away = Some(catalogue.clone());
+        }
+        catalogue.drop_bucket(&name).unwrap();
+    }
+    assert!(catalogue.to_bytes().len() < 300);
+    assert!(ids.iter().all(|id| catalogue.is_dropped(*id)));
+    let mut away = away.unwrap();
+    assert!(!away.is_dropped(ids[9]) && !away.is_dropped(ids[10]));
+    assert!(!catalogue.merge(&away), "nothing comes back");
+    assert!(away.merge(&catalogue));
+    assert_eq!(away, catalogue);
+}
+
+#[test]
+fn a_catalogue_of_format_1_is_read_and_its_buckets_keep_their_ids() {
+    #[derive(Serialize)]
+    struct Old {
+        g: u64,
+        s: u64,
+        a: u64,
+        d: bool,
+        i: BucketInfo,
+    }
+    #[derive(Serialize)]
+    struct OldCatalogue {
+        format: u16,
+        entries: Vec<Old>,
+    }
+    let entry = |name, g, d| Old {
+        g,
+        s: 1,
+        a: 1,
+        d,
+        i: default_info(name),
+    };
+    let old = OldCatalogue {
+        format: 1,
+        entries: vec![
+            entry(DEFAULT_BUCKET, 0, false),
+            entry("kept", 2, false),
+            entry("gone", 1, true),
+        ],
+    };
+    let bytes = rmp_serde::to_vec_named(&old).unwrap();
+    let mut catalogue = Catalogue::from_bytes(&bytes).unwrap();
+    let away = catalogue.clone();
+    let kept = BucketId(hashed_id("kept", 2));
+    assert_eq!(catalogue.find("kept").unwrap().id, kept);
+    assert!(catalogue.find("gone").is_err());
+    catalogue.drop_bucket("kept").unwrap();
+    assert!(catalogue.is_dropped(kept) && !catalogue.merge(&away));
+    assert!(catalogue.find(DEFAULT_BUCKET).is_ok());
+}
+
+#[test]
+fn as_many_buckets_as_may_be_fit_into_a_configuration() {
+    let mut catalogue = Catalogue::founding(5);
+    for at in 1..BUCKETS_MAX {
+        let name = format!("{at:0>64}");
+        let options = BucketOptions {
+            ttl_ms: Some(1 << 40),
+            ..BucketOptions::default()
+        };
+        catalogue.create(A, &name, &options, 5).unwrap();
+    }
+    assert!(catalogue.to_bytes().len() <= quorate_ring::BUCKETS_BYTES_MAX);
+    let bytes = catalogue.to_bytes();
+    assert_eq!(Catalogue::from_bytes(&bytes), Ok(catalogue));
+}
+
+#[test]
+fn bytes_come_back_and_damage_is_refused() {
+    let mut catalogue = Catalogue::founding(5);
+    catalogue
+        .create(A, "b", &BucketOptions::default(), 5)
+        .unwrap();
+    let bytes = catalogue.to_bytes();
+    assert_eq!(Catalogue::from_bytes(&bytes), Ok(catalogue));
+    assert!(Catalogue::from_bytes(&bytes[..bytes.len() - 1]).is_err());
+    assert!(Catalogue::from_bytes(b"").is_err());
+}
+
+#[test]
+fn quorums_out_of_range_are_refused() {
+    let mut catalogue = Catalogue::founding(5);
+    let options = BucketOptions {
+        r: Some(4),
+        ..BucketOptions::default()
+    };
+    assert!(catalogue.create(A, "b", &options, 5).is_err());
+    let options = BucketOptions {
+        n: Some(6),
+        ..BucketOptions::default()
+    };
+    assert!(catalogue.create(A, "b", &options, 5).is_err());
+    let options = BucketOptions {
+        pw: Some(3),
+        ..BucketOptions::default()
+    };
+    assert!(catalogue.create(A, "b", &options, 5).is_ok());
+}
