@@ -4,7 +4,7 @@
 use quorate_sim::{Options, options::Generation, replay::Plan, soak::Summary};
 
 /// Seeds that once broke a promise, each with the generation of its options and the cause.
-const FAILED: [(Generation, u64, &str); 55] = [
+const FAILED: [(Generation, u64, &str); 57] = [
     (
         Generation::First,
         1000,
@@ -279,6 +279,16 @@ const FAILED: [(Generation, u64, &str); 55] = [
         Generation::Fourteenth,
         71_003_933,
         "a joining node that stored two configurations at once took itself for one that had left",
+    ),
+    (
+        Generation::Newest,
+        51_000_503,
+        "a sloppy read failed because a replica had just started, and succeeded while it was dead",
+    ),
+    (
+        Generation::Newest,
+        53_000_231,
+        "a node that rejoined stored a postponed write, and then quarantined it",
     ),
 ];
 

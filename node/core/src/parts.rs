@@ -389,6 +389,8 @@ impl Parts {
         for (from, id) in self.rebalance.take_refused() {
             ask_again(&mut shared.cx(), operations, from, id);
         }
+        // Before the postponed messages: their records would be stored only to be quarantined.
+        self.directory.quarantine_on_rejoin(&mut shared.cx());
         for (from, message) in self.rebalance.take_stash() {
             self.receive(shared, from, message);
         }
