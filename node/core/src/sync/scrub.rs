@@ -161,6 +161,9 @@ impl Scrub {
     pub(crate) fn round(&mut self, cx: &mut Cx<'_>) {
         if let Some(pass) = &mut self.pass {
             pass.read = true;
+        } else if self.fulfilled < self.wished {
+            // The scan has only built the tree. The requested pass is still due.
+            return;
         }
         self.from = cx.now.mono + cx.limits.audit_pause;
         self.close(cx);
@@ -247,6 +250,14 @@ impl Scrub {
 mod tests {
     use super::*;
     use crate::bench::{address, shared};
+
+    #[test]
+    fn a_scan_that_builds_the_tree_does_not_postpone_a_requested_pass() {
+        let mut scrub = Scrub::new(Instant::START);
+        scrub.wish(Instant::START);
+        scrub.round(&mut shared(3).cx());
+        assert!(scrub.is_due(Instant::START));
+    }
 
     #[test]
     fn values_that_expire_during_or_after_a_pass_shorten_the_pause() {
