@@ -135,7 +135,7 @@ fn what_requests_pay_for_a_join() {
     let (mut quiet, mut busy) = (Windows::default(), Windows::default());
     Windows::default().look(&cluster, WINDOW, "warm-up");
     for round in 0..given("QUORATE_MOVE_ROUNDS", 2) {
-        if 0 < round {
+        if round > 0 {
             change(&cluster, "leave");
             cluster.ok("ring wait --timeout 30m");
         }
@@ -183,9 +183,9 @@ fn what_requests_pay_for_hints_that_are_handed_over() {
         let before = held();
         cluster.ok("dev node start 5");
         let began = Instant::now();
-        while 1_000 < held() {
+        while held() > 1_000 {
             let figures = load(&cluster, SHORT);
-            if 1_000 < held() {
+            if held() > 1_000 {
                 busy.add(&figures, "handing");
             }
         }

@@ -112,7 +112,7 @@ fn the_transport_alone_is_measured_with_the_certificates_of_a_cluster() {
             let (name, figures) = line.split_once(": ").unwrap();
             assert_eq!(name, format!("echo of a {shape}"));
             let rate: u64 = figures.split(' ').next().unwrap().parse().unwrap();
-            assert!(0 < rate, "{line}");
+            assert!(rate > 0, "{line}");
         }
         assert_eq!(text.lines().count(), 2);
     }

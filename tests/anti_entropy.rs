@@ -61,7 +61,7 @@ fn one_side_of_a_partition_wrote_a_thousand_keys() {
         let owners = (0..3).map(|place| story.owner(key, place));
         missed += u64::from(owners.into_iter().any(|owner| owner == away));
     }
-    assert!(100 < missed);
+    assert!(missed > 100);
     story.world.network.mend();
     wait_until_equal(&mut story, 0..1_000);
     let moved = moved(&story);
@@ -107,7 +107,7 @@ fn silently_lost_records_come_back() {
     let before = moved(&story);
     let victim = story.owner(KEY, 1);
     let lost = (0..50).filter(|key| story.world.lose(victim, *key)).count() as u64;
-    assert!(10 < lost);
+    assert!(lost > 10);
     wait_until_equal(&mut story, 0..50);
     // Each record returns at least once. The copies that hold more versions may move too.
     let moved = moved(&story) - before;

@@ -83,7 +83,7 @@ impl Writer {
         }
         match put.send().await {
             Ok(written) => {
-                assert!(2 <= written.durable_on.len(), "{written:?}");
+                assert!(written.durable_on.len() >= 2, "{written:?}");
                 Some(written.context)
             }
             Err(error) => {

@@ -166,7 +166,7 @@ fn a_process_that_stood_still_for_long_takes_nobody_down() {
     let others: BTreeMap<usize, usize> = (0..20)
         .filter(|about| *about != 4)
         .map(|about| (about, world.accusations(about, State::Suspect)))
-        .filter(|(_, suspicions)| 0 < *suspicions)
+        .filter(|(_, suspicions)| *suspicions > 0)
         .collect();
     assert!(others.is_empty(), "suspected: {others:?}");
     assert_eq!(world.seen_down(4), 0, "it is back");

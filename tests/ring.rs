@@ -31,13 +31,13 @@ fn changes(seed: u64, calm: bool) -> u64 {
 #[test]
 fn nodes_join_leave_and_replace_each_other_under_load() {
     let changed: u64 = (0..8).map(|seed| changes(seed, true)).sum();
-    assert!(20 < changed, "only {changed} changes came to their end");
+    assert!(changed > 20, "only {changed} changes came to their end");
 }
 
 #[test]
 fn rings_change_while_everything_else_fails() {
     let changed: u64 = (100..130).map(|seed| changes(seed, false)).sum();
-    assert!(10 < changed, "only {changed} changes came to their end");
+    assert!(changed > 10, "only {changed} changes came to their end");
 }
 
 #[test]

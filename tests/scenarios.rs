@@ -30,8 +30,8 @@
 //! other half of row 27): its node then mints after a dot that it does not know. For such runs, use
 //! `--extras lying_disk`.
 
-use quorate_client::wire::{Condition, ErrorCode};
 use quorate_sim::{Options, story::Story};
+use quorate_wire::{Condition, ErrorCode};
 
 #[path = "scenarios/availability.rs"]
 mod availability;

@@ -10,7 +10,7 @@ use quorate_sim::strength::mutant;
 fn every_planted_bug_still_has_its_place() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mutants = mutant::all(&root).expect("the bugs can be read");
-    assert!(20 <= mutants.len(), "there are {}", mutants.len());
+    assert!(mutants.len() >= 20, "there are {}", mutants.len());
     let lost: Vec<String> = mutants
         .iter()
         .filter_map(|mutant| mutant::plant(std::slice::from_ref(mutant), &root).err())

@@ -40,11 +40,13 @@ const PURE: [&str; 5] = [
     "gossip/src/",
     "node/core/src/",
     "node/redis/src/",
-    "client/src/wire/",
+    "client/wire/src/",
 ];
 
 /// The crates in which no file may import another one in a circle.
-const STRAIGHT: [&str; 8] = [
+const STRAIGHT: [&str; 10] = [
+    "client/wire/src",
+    "node/server/src",
     "benches/src",
     "ring/src",
     "gossip/src",
@@ -56,27 +58,36 @@ const STRAIGHT: [&str; 8] = [
 ];
 
 /// The modules of the core, from the bottom to the top. Each imports only from lower layers.
+/// A file belongs to the longest path that is listed for it.
 const LAYERS: &[&[&str]] = &[
-    &["governor", "limits", "trie", "versions"],
+    &[
+        "runtime/governor",
+        "runtime/limits",
+        "storage/trie",
+        "versions",
+    ],
     &["storage"],
-    &["agreement", "generations"],
-    &["identity", "stored_ring"],
-    &["message", "options"],
-    &["event", "replica"],
-    &["api", "notice"],
-    &["outbox"],
+    &["rebalance/paxos", "storage/generations"],
+    &["identity", "storage/ring"],
+    &["message", "node/options"],
+    &["replica", "runtime/event"],
+    &["runtime/api", "runtime/notice"],
+    &["runtime/outbox"],
+    &["quorum"],
     &["cluster"],
-    &["read_repair"],
-    &["context"],
-    &["operation"],
+    &["request/read_repair"],
+    &["runtime/context"],
+    &["runtime"],
     &["gc", "hints", "request"],
+    &["strong"],
+    &["request/begin", "request/recover"],
     &["sync"],
     &["lifecycle"],
     &["rebalance"],
-    &["prefetch", "view"],
-    &["parts"],
+    &["node/prefetch", "node/view"],
+    &["node/parts"],
     &["node"],
-    &["bench"],
+    &["node/fixture"],
 ];
 
 struct Source {
@@ -129,12 +140,12 @@ fn files_and_lines_are_short() {
     let mut complaints = Vec::new();
     for Source { path, text } in sources() {
         let lines = text.lines().count();
-        if FILE_LINES_MAX < lines {
+        if lines > FILE_LINES_MAX {
             complaints.push(format!("{path} has {lines} lines"));
         }
         for (number, line) in (1..).zip(text.lines()) {
             let chars = line.chars().count();
-            if LINE_CHARS_MAX < chars {
+            if chars > LINE_CHARS_MAX {
                 complaints.push(format!("{path}:{number} has {chars} characters"));
             }
         }
@@ -226,7 +237,7 @@ fn the_core_imports_downwards() {
     check(&imports::upwards(&core, LAYERS));
     let upside_down: Vec<_> = LAYERS.iter().rev().copied().collect();
     let found = imports::upwards(&core, &upside_down);
-    assert!(found.contains(&"node imports parts".to_owned()));
+    assert!(found.contains(&"node imports node/parts".to_owned()));
 }
 
 #[test]

@@ -10,7 +10,7 @@
 
 use std::{fmt::Write as _, fs, io::Write as _, path::PathBuf};
 
-use quorate_client::wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use serde_json::{Value, json};
@@ -49,8 +49,8 @@ impl Metric {
     fn verdict(&self) -> &'static str {
         match self.ratio.interval {
             None => "too few samples",
-            Some((low, high)) if low <= 1.0 && 1.0 <= high => "no difference seen",
-            Some((low, _)) if (1.0 < low) == self.more_is_better => "better",
+            Some((low, high)) if low <= 1.0 && high >= 1.0 => "no difference seen",
+            Some((low, _)) if (low > 1.0) == self.more_is_better => "better",
             Some(_) => "worse",
         }
     }
@@ -102,7 +102,7 @@ pub(crate) fn run(options: &Compare) -> Result<(), ErrorBody> {
 
 /// Compares the runs of `a` with those of `b`.
 pub(crate) fn compare(a: &[Value], b: &[Value]) -> Comparison {
-    let by_runs = SAMPLES_MIN <= a.len() && SAMPLES_MIN <= b.len();
+    let by_runs = a.len() >= SAMPLES_MIN && b.len() >= SAMPLES_MIN;
     let mut metrics = Vec::new();
     for (name, more_is_better) in [
         ("ops/s", true),
@@ -127,7 +127,7 @@ pub(crate) fn compare(a: &[Value], b: &[Value]) -> Comparison {
             }
         };
         let (of_a, of_b) = (samples(a), samples(b));
-        if !of_a.is_empty() && !of_b.is_empty() && 0.0 < mean(&of_a) {
+        if !of_a.is_empty() && !of_b.is_empty() && mean(&of_a) > 0.0 {
             metrics.push(Metric {
                 name: name.to_owned(),
                 a: mean(&of_a),
@@ -161,7 +161,7 @@ fn samples(run: &Value, name: &str) -> Vec<f64> {
                 .sum();
             let rate = second["ops_per_second"]
                 .as_f64()
-                .filter(|rate| 0.0 < *rate)?;
+                .filter(|rate| *rate > 0.0)?;
             Some(cores * 1e6 / rate)
         }
         Some((kind, percentile)) => second["latency_us"][kind][percentile].as_f64(),
@@ -298,7 +298,7 @@ mod tests {
             bootstrap(&noise(1, 100.0, 60), &noise(2, 120.0, 60), false);
         let (low, high) = interval.unwrap();
         assert!(
-            1.0 < low && low < 1.2 && 1.2 < high && high < 1.3,
+            low > 1.0 && low < 1.2 && high > 1.2 && high < 1.3,
             "{low} {high}"
         );
         assert!(low < ratio && ratio < high);
@@ -309,7 +309,7 @@ mod tests {
         let differ = (0..100).filter(|seed| {
             let (a, b) = (noise(2 * seed, 100.0, 40), noise(2 * seed + 1, 100.0, 40));
             let (low, high) = bootstrap(&a, &b, true).interval.unwrap();
-            high < 1.0 || 1.0 < low
+            high < 1.0 || low > 1.0
         });
         // Five of a hundred are expected.
         assert!(differ.count() <= 12);

@@ -14,7 +14,7 @@ pub(crate) mod redis;
 use std::{fmt::Debug, future::Future, str::FromStr};
 
 use bytes::Bytes;
-use quorate_client::wire::ErrorBody;
+use quorate_wire::ErrorBody;
 
 /// A store under load. As many tasks call it at the same time as there are clients.
 pub(crate) trait Driver: Debug + Send + Sync + 'static {

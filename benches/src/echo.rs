@@ -22,9 +22,10 @@ use std::{
 use quinn::{Endpoint, TokioRuntime};
 use quorate_client::{
     tls::{Alpn, Credentials},
-    transport::{self, EndpointKeys},
-    wire::{ErrorBody, ErrorCode},
+    transport,
+    transport::EndpointKeys,
 };
+use quorate_wire::{ErrorBody, ErrorCode};
 use tokio::{
     task::{LocalSet, spawn_local},
     time::{interval, sleep},

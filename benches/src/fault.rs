@@ -68,7 +68,7 @@ impl FromStr for Fault {
         let number = node
             .strip_prefix('n')
             .and_then(|number| number.parse().ok());
-        let Some(node) = number.filter(|number| 0 < *number) else {
+        let Some(node) = number.filter(|number| *number > 0) else {
             return wrong("no node like n2");
         };
         let Some(Ok(at)) = at.strip_prefix('@').map(duration) else {

@@ -48,7 +48,7 @@ impl Live {
 
     /// Shows the figures of one more second.
     pub(crate) fn show(&mut self, second: &Second, event: Option<&str>) {
-        if SPARKS_MAX <= self.rates.len() {
+        if self.rates.len() >= SPARKS_MAX {
             self.rates.remove(0);
         }
         self.rates.push(second.rate());
@@ -68,7 +68,7 @@ impl Live {
 
     /// Removes the display, so that other output can be printed.
     pub(crate) fn clear(&mut self) {
-        if self.is_terminal && 0 < self.drawn {
+        if self.is_terminal && self.drawn > 0 {
             write_all(&format!("\x1b[{}A\r\x1b[J", self.drawn));
             self.drawn = 0;
         }
@@ -113,7 +113,7 @@ fn line(second: &Second) -> String {
         );
     }
     let _ = write!(text, "   errors {}", second.tally.errors());
-    if 0 < second.behind {
+    if second.behind > 0 {
         let _ = write!(text, "   behind {}", second.behind);
     }
     text

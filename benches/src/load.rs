@@ -8,10 +8,8 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_client::{
-    Routing,
-    wire::{ErrorBody, ErrorCode},
-};
+use quorate_client::Routing;
+use quorate_wire::{ErrorBody, ErrorCode};
 use rand::SeedableRng as _;
 use rand_pcg::Pcg64Mcg;
 use tokio::{
@@ -396,7 +394,7 @@ async fn verify<D: Driver>(shared: &Arc<Shared<D>>) -> Result<u64, ErrorBody> {
             let mut lost = 0;
             for record in (number..count).step_by(clients) {
                 let known = shared.ledger.acknowledged(record);
-                if 0 < known && look(&shared, record).await?.0 < known {
+                if known > 0 && look(&shared, record).await?.0 < known {
                     lost += 1;
                     terminal::note(&format!("lost: {}", shared.names.key(record)));
                 }

@@ -26,7 +26,7 @@ mod worker;
 use std::{process::ExitCode, time::Duration};
 
 use clap::Parser as _;
-use quorate_client::wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode};
 
 use options::{Cli, Run, Verb};
 

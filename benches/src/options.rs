@@ -3,7 +3,7 @@
 use std::{path::PathBuf, str::FromStr, time::Duration};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use quorate_client::wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode};
 
 use crate::{
     driver::Target,

@@ -138,7 +138,7 @@ mod tests {
             "what is due is not begun after the end"
         );
         driver.join().unwrap();
-        assert!(5 <= pace.behind());
+        assert!(pace.behind() >= 5);
     }
 
     #[tokio::test]

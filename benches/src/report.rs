@@ -128,7 +128,7 @@ impl Report {
 
     /// Adds one second. The warm-up appears in the chart only.
     pub(crate) fn push(&mut self, second: Second) {
-        if 0.0 < second.at {
+        if second.at > 0.0 {
             self.total.add(&second.tally);
             self.used.resize(second.usage.len(), Usage::default());
             for (used, more) in self.used.iter_mut().zip(&second.usage) {
@@ -137,7 +137,7 @@ impl Report {
                 used.resident = more.resident;
             }
         }
-        if 0.1 < second.seconds {
+        if second.seconds > 0.1 {
             self.series.push(second.json());
         }
     }

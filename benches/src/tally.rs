@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use hdrhistogram::Histogram;
-use quorate_client::wire::ErrorBody;
+use quorate_wire::ErrorBody;
 use serde_json::{Map, Value, json};
 
 use crate::ledger::Verdict;

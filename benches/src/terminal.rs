@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 
-use quorate_client::wire::ErrorBody;
+use quorate_wire::ErrorBody;
 use serde_json::json;
 
 pub(crate) fn write_all(text: &str) {

@@ -10,7 +10,7 @@ use std::{
     time::Instant,
 };
 
-use quorate_client::wire::ErrorBody;
+use quorate_wire::ErrorBody;
 use rand::RngExt as _;
 use rand_pcg::Pcg64Mcg;
 

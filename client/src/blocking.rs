@@ -26,8 +26,9 @@ use tokio::{
 
 use crate::{
     ConnectError, Context, Got, Options, Profile, PutItem, PutOutcome, ReadError, UpdateError,
-    WriteError, Written, wire::Version,
+    WriteError, Written,
 };
+use quorate_wire::Version;
 
 /// A blocking connection to a cluster. Clones are cheap; dropping the last one closes the
 /// connections.

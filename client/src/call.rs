@@ -24,8 +24,8 @@ use crate::{
     retry::{Backoff, Verdict},
     routing::Preference,
     table::Route,
-    wire::{ErrorBody, ErrorCode, Frame, Request, Response},
 };
+use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response};
 
 /// Most attempts after errors that may affect a single node only.
 const FEW: u32 = 3;

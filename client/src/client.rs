@@ -11,16 +11,16 @@ use tokio::time::Instant;
 use tracing::{Instrument as _, field};
 
 use crate::{
-    OpId,
-    call::{self, Effect, Operation, unexpected},
+    OpId, call,
+    call::{Effect, Operation, unexpected},
     error::{ConnectError, ReadError, WriteError},
     options::Options,
     pool::Pool,
     profile::Profile,
-    wire::{
-        BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, MaintenanceReply,
-        MaintenanceRequest, Request, Response, RingAnswer, RingRequest, StatusReply,
-    },
+};
+use quorate_wire::{
+    BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, MaintenanceReply,
+    MaintenanceRequest, Request, Response, RingAnswer, RingRequest, StatusReply,
 };
 
 /// The ring, as a node reports it.
@@ -123,7 +123,7 @@ impl Client {
     /// ```no_run
     /// # use quorate_client::*;
     /// # async fn example(client: Client) -> Result<(), WriteError> {
-    /// use quorate_client::wire::BucketOptions;
+    /// use quorate_wire::BucketOptions;
     ///
     /// let options = BucketOptions { n: Some(3), w: Some(3), ..BucketOptions::default() };
     /// let bucket = client.create_bucket("carts", options).await?;
@@ -147,7 +147,7 @@ impl Client {
     /// ```no_run
     /// # use quorate_client::*;
     /// # async fn example(client: Client) -> Result<(), WriteError> {
-    /// use quorate_client::wire::BucketOptions;
+    /// use quorate_wire::BucketOptions;
     ///
     /// let options = BucketOptions { sloppy: Some(false), ..BucketOptions::default() };
     /// client.set_bucket("carts", options).await?;

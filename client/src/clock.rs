@@ -32,7 +32,7 @@ impl ClusterClock {
             return 0;
         };
         let since = now.saturating_duration_since(at);
-        if FORGOTTEN_AFTER < since {
+        if since > FORGOTTEN_AFTER {
             return 0;
         }
         time_ms + u64::try_from(since.as_millis()).unwrap_or(0)

@@ -8,12 +8,12 @@ use quinn_proto::TransportErrorCode;
 
 use crate::{
     link::{DialError, Link},
-    tls::{self, Alpn, Credentials},
+    tls,
+    tls::{Alpn, Credentials},
     transport::{ConnectFailure, close, connect},
-    wire::{
-        ErrorBody, Frame, FrameReader, Hello, HelloReply, decode_body,
-        frame::{self, kind},
-    },
+};
+use quorate_wire::{
+    ErrorBody, Frame, FrameReader, Hello, HelloReply, decode_body, frame, frame::kind,
 };
 
 /// A connection after the exchange of Hello.

@@ -3,11 +3,8 @@
 //! The client itself has already retried where that could help, until the deadline. For a write,
 //! check [`Outcome`]: unless it is *unknown*, the write was certainly not applied.
 
-use crate::{
-    profile::ProfileError,
-    tls::TlsError,
-    wire::{ErrorBody, ErrorCode},
-};
+use crate::{profile::ProfileError, tls::TlsError};
+use quorate_wire::{ErrorBody, ErrorCode};
 
 /// What is known about a failed write.
 ///

@@ -24,13 +24,10 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 
-use crate::{
-    pending::Pending,
-    transport::close,
-    wire::{
-        EncodeError, Frame, FrameReader, Request,
-        frame::{append_cancel, kind},
-    },
+use crate::{pending::Pending, transport::close};
+use quorate_wire::{
+    EncodeError, Frame, FrameReader, Request,
+    frame::{append_cancel, kind},
 };
 
 /// Most bytes waiting to be written. A request is accepted if fewer are waiting, however large it
@@ -152,10 +149,10 @@ impl Lane {
             if shared.closed {
                 return Err(SendError::Closed);
             }
-            if WAITING_BYTES_MAX < shared.out.len() {
+            if shared.out.len() > WAITING_BYTES_MAX {
                 return Err(SendError::Full("lane_bytes"));
             }
-            if REQUESTS_MAX <= shared.pending.len() {
+            if shared.pending.len() >= REQUESTS_MAX {
                 return Err(SendError::Full("lane_requests"));
             }
             let first = shared.out.is_empty();

@@ -100,7 +100,7 @@ impl Hedging {
         self.saved = (self.saved + 1).min(HEDGES_MAX * HEDGE);
         self.counts[range(took)] += 1;
         self.samples += 1;
-        if SAMPLES_MAX <= self.samples {
+        if self.samples >= SAMPLES_MAX {
             self.samples = 0;
             for count in &mut self.counts {
                 *count /= 2;
@@ -207,7 +207,7 @@ mod tests {
     fn the_emptier_the_budget_the_longer_the_delay() {
         let mut hedging = Hedging::new();
         for count in 0..1000 {
-            let slow = 985 <= count;
+            let slow = count >= 985;
             hedging.record(Duration::from_millis(if slow { 300 } else { 5 }));
         }
         let full = hedging.delay().unwrap();

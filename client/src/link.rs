@@ -58,7 +58,7 @@ impl Record {
     /// True if requests are unanswered, and the last answer is much longer ago than usual.
     fn is_silent(&self, now: Instant) -> bool {
         let silence = self.heard.map(|heard| now.duration_since(heard));
-        0 < self.in_flight && silence.is_some_and(|silence| 2 * self.latency.limit() < silence)
+        self.in_flight > 0 && silence.is_some_and(|silence| 2 * self.latency.limit() < silence)
     }
 }
 

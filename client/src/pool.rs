@@ -37,10 +37,11 @@ use crate::{
     routing::{Preference, scatter},
     table::{Dice, Route, Table},
     tls::Credentials,
-    transport::{self, close},
+    transport,
+    transport::close,
     value::OpId,
-    wire::{Request, Response, RingReply, decode_body},
 };
+use quorate_wire::{Request, Response, RingReply, decode_body};
 
 /// Memory for unfinished operations, in KiB: enough for 32,768 small ones.
 const OPERATIONS_KIB: usize = 128 << 10;

@@ -11,7 +11,7 @@ use std::{
 
 use rand_pcg::{Pcg32, rand_core::Rng};
 
-use crate::wire::ErrorCode;
+use quorate_wire::ErrorCode;
 
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);

@@ -253,7 +253,7 @@ mod tests {
         };
         let counts = picks(&[busy(3), busy(0), busy(9)], Preference::Soonest);
         assert_eq!(counts[2], 0);
-        assert!(800 < counts[0] && 1800 < counts[1], "{counts:?}");
+        assert!(counts[0] > 800 && counts[1] > 1800, "{counts:?}");
     }
 
     #[test]

@@ -19,8 +19,8 @@ use crate::{
     error::ReadError,
     ops::{Delete, Get, Got, Put, Written},
     value::TextError,
-    wire::{ErrorBody, ErrorCode, SessionToken},
 };
+use quorate_wire::{ErrorBody, ErrorCode, SessionToken};
 
 /// Default number of keys that a session remembers.
 const KEYS_MAX: usize = 10_000;

@@ -19,11 +19,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{
-    Client, ConnectError, Context, Options, Outcome, ReadError, WriteError,
-    wire::{
-        BucketInfo, BucketOptions, ErrorCode, KeyItem, KeysReply, Request, Response, WriteReply,
-    },
+use quorate_client::{Client, ConnectError, Context, Options, Outcome, ReadError, WriteError};
+use quorate_wire::{
+    BucketInfo, BucketOptions, ErrorCode, KeyItem, KeysReply, Request, Response, WriteReply,
 };
 use support::server::{Cluster, Handler, Reaction, Store, error};
 use tokio::time::Instant;
@@ -301,7 +299,7 @@ async fn an_update_that_was_overtaken_begins_again() {
         let client = client.clone();
         writers.spawn(async move {
             for _ in 0..5 {
-                let longer = |siblings: &[quorate_client::wire::Version]| {
+                let longer = |siblings: &[quorate_wire::Version]| {
                     let old = siblings.first().and_then(|s| s.value.clone());
                     [&old.unwrap_or_default()[..], b"x"].concat()
                 };

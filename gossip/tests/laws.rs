@@ -135,7 +135,7 @@ proptest! {
             }
         }
         let bits = u64::BITS - members.leading_zeros();
-        prop_assert!(members == 2 || 0 < rides);
+        prop_assert!(members == 2 || rides > 0);
         prop_assert!(rides <= 3 * bits + 3);
     }
 }
@@ -184,7 +184,7 @@ fn pages_carry_what_no_news_did() {
             }
         }
     }
-    assert!(0 < most && most <= PAGE_MAX);
+    assert!(most > 0 && most <= PAGE_MAX);
     for node in (3..=MEMBERS).map(NodeId::new) {
         let seen = |detector: &Gossip| detector.row(node).unwrap().0.incarnation;
         assert_eq!(seen(&a), seen(&b), "{node}");

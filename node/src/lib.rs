@@ -1,11 +1,6 @@
-//! The server and the command line of Quorate: sockets, files, threads and time.
+//! The `quorate` command, and the chapters of the documentation.
 //!
-//! `quorate-core` decides what a node does, `quorate-store` keeps its data; [`server`] connects
-//! both with the network. [`cli`] is the `quorate` command. Both print the same JSON, made in `view`.
+//! `quorate serve` runs `quorate-server`. Every other command is a client.
 
 pub mod cli;
-pub mod config;
 pub mod docs;
-pub mod server;
-mod text;
-mod view;

@@ -14,17 +14,16 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use quorate_client::wire::{
-    Frame, FrameReader, Hello, HelloReply, Request, Response, decode_body,
-    frame::{self, kind},
-};
 use quorate_core::message::wire;
 use quorate_ring::{Member, NodeId, Partition, Partitions, Ring, Token};
+use quorate_wire::{
+    Frame, FrameReader, Hello, HelloReply, Request, Response, decode_body, frame, frame::kind,
+};
 
 const PROTOCOL: &str = include_str!("../docs/protocol.md");
 const OPERATIONS: &str = include_str!("../docs/operations.md");
 const GOLDEN: [&str; 3] = [
-    include_str!("../../client/tests/wire.rs"),
+    include_str!("../../client/wire/tests/wire.rs"),
     include_str!("../core/src/message/wire/golden.rs"),
     include_str!("../core/src/message/hint/tests.rs"),
 ];
@@ -120,7 +119,7 @@ fn every_frame_in_the_protocol_is_what_the_code_writes() {
     }
     kinds.sort_unstable();
     kinds.dedup();
-    assert!(20 <= kinds.len(), "{kinds:?}");
+    assert!(kinds.len() >= 20, "{kinds:?}");
 }
 
 /// The rows of the table under a heading.
@@ -135,7 +134,7 @@ fn rows(heading: &str) -> Vec<Vec<String>> {
         cells.map(|cell| cell.trim().replace('`', "")).collect()
     };
     let rows: Vec<Vec<String>> = rows.map(cells).collect();
-    assert!(3 <= rows.len(), "{heading}");
+    assert!(rows.len() >= 3, "{heading}");
     rows
 }
 
@@ -201,7 +200,7 @@ fn every_metric_in_the_chapters_exists() {
         .collect();
     metrics.sort_unstable();
     metrics.dedup();
-    assert!(20 <= metrics.len(), "{metrics:?}");
+    assert!(metrics.len() >= 20, "{metrics:?}");
     for metric in metrics {
         let series = metric.strip_suffix("_bucket").unwrap_or(metric);
         let known = ["", "_total", "_seconds", "_info"].iter().any(|end| {

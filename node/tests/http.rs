@@ -369,7 +369,7 @@ fn a_kill_is_seen_in_events_status_health_and_metrics() {
     assert!(put.header("retry-after").is_some());
     let samples = web.metrics();
     assert!(1.0 <= samples["quorate_members{state=\"down\"}"]);
-    assert!(1_000_000.0 < samples["process_resident_memory_bytes"]);
+    assert!(samples["process_resident_memory_bytes"] > 1_000_000.0);
     // The first configuration, or perhaps the second one, which names the data directories.
     assert!(1.0 <= samples["quorate_ring_version"]);
     let puts = "quorate_requests_total{op=\"put\",outcome=";

@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeMap, path::Path, process::Command};
 
-use quorate_node::config::NodeConfig;
+use quorate_server::config::NodeConfig;
 
 const UNIT: &str = include_str!("../packaging/quorate.service");
 const CONTAINER: &str = include_str!("../packaging/Containerfile");

@@ -23,15 +23,13 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use quorate_client::{
-    tls::{Alpn, Role},
-    wire::{
-        ErrorCode, GetReply, GetRequest, Request, Response, RingRequest, WriteReply, WriteRequest,
-        frame::{HEADER_BYTES, Header, kind},
-    },
+use quorate_client::tls::{Alpn, Role};
+use quorate_core::node::prefetch::GROUP;
+use quorate_server::{ExitReason, ServeError, serve};
+use quorate_wire::{
+    ErrorCode, GetReply, GetRequest, Request, Response, RingRequest, WriteReply, WriteRequest,
+    frame::{HEADER_BYTES, Header, kind},
 };
-use quorate_core::prefetch::GROUP;
-use quorate_node::server::{ExitReason, ServeError, serve};
 use support::{CLUSTER, Client, Cluster, Running};
 
 const TIMEOUT_MS: u32 = 10_000;
@@ -104,7 +102,7 @@ async fn three_nodes_store_a_value_and_any_of_them_returns_it() {
         clients.push(cluster.client(node, Role::Write).await);
     }
     let reply = written(&mut clients[0], put(b"key", b"value", 1)).await;
-    assert!(2 <= reply.durable_on.len(), "{reply:?}");
+    assert!(reply.durable_on.len() >= 2, "{reply:?}");
     for client in &mut clients {
         let reply = got(client, get(b"key")).await;
         assert_eq!(reply.siblings.len(), 1);
@@ -346,7 +344,7 @@ fn node_process() {
     let Ok(path) = std::env::var(CONFIG) else {
         return;
     };
-    let config = quorate_node::server::load_config(path.as_ref()).unwrap();
+    let config = quorate_server::load_config(path.as_ref()).unwrap();
     let code = match serve(&config, false) {
         Ok(_) => 0,
         Err(error) => error.exit_code(),

@@ -87,7 +87,7 @@ impl Ring {
             return Err(BadRing::Damaged);
         }
         let format = u16::from_le_bytes(take(&mut rest)?);
-        if FORMAT < format {
+        if format > FORMAT {
             return Err(BadRing::NewerFormat(format));
         }
         let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
@@ -136,7 +136,7 @@ pub(crate) fn take_text<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, BadRing> {
 
 fn take_members(rest: &mut &[u8]) -> Result<Vec<Member>, BadRing> {
     let count = usize::from(u16::from_le_bytes(take(rest)?));
-    if MEMBERS_MAX < count {
+    if count > MEMBERS_MAX {
         return Err(BadRing::Damaged);
     }
     let mut members: Vec<Member> = Vec::with_capacity(count);

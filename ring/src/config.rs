@@ -236,7 +236,7 @@ impl ClusterConfig {
     }
 
     fn next(&self, phase: Phase, mut note: String) -> Self {
-        while NOTE_BYTES_MAX < note.len() {
+        while note.len() > NOTE_BYTES_MAX {
             note.pop();
         }
         let mut next = Self {
@@ -383,7 +383,7 @@ impl ClusterConfig {
             return Err(BadRing::Damaged);
         }
         let format = u16::from_le_bytes(take(&mut rest)?);
-        if CONFIG_FORMAT < format {
+        if format > CONFIG_FORMAT {
             return Err(BadRing::NewerFormat(format));
         }
         let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
@@ -417,7 +417,7 @@ impl ClusterConfig {
         };
         let lacks = phase != Phase::Stable && old.is_none();
         let foreign = old.as_ref().is_some_and(|old| old.seed() != ring.seed());
-        let long = NOTE_BYTES_MAX < text.len() || BUCKETS_BYTES_MAX < buckets.len();
+        let long = text.len() > NOTE_BYTES_MAX || buckets.len() > BUCKETS_BYTES_MAX;
         if !rest.is_empty() || lacks || foreign || long {
             return Err(BadRing::Damaged);
         }

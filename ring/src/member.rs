@@ -47,7 +47,7 @@ impl Member {
     pub fn new(name: &str, address: &str, zone: &str, weight: u32) -> Result<Self, MemberError> {
         for text in [name, zone] {
             let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-            if text.is_empty() || NAME_BYTES_MAX < text.len() || !text.bytes().all(good) {
+            if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.bytes().all(good) {
                 return Err(MemberError::Name(
                     text.chars().take(NAME_BYTES_MAX).collect(),
                 ));
@@ -56,10 +56,10 @@ impl Member {
         let port = address
             .rsplit_once(':')
             .map(|(_, port)| port.parse::<u16>());
-        if ADDRESS_BYTES_MAX < address.len() || !matches!(port, Some(Ok(_))) {
+        if address.len() > ADDRESS_BYTES_MAX || !matches!(port, Some(Ok(_))) {
             return Err(MemberError::Address(address.chars().take(80).collect()));
         }
-        if weight == 0 || WEIGHT_MAX < weight {
+        if weight == 0 || weight > WEIGHT_MAX {
             return Err(MemberError::Weight(weight));
         }
         Ok(Self {

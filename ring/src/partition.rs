@@ -23,7 +23,7 @@ impl Partitions {
     /// A ring with `count` partitions; `None` unless that is a power of two from 8 to 65,536.
     #[must_use]
     pub const fn new(count: u32) -> Option<Self> {
-        if count.is_power_of_two() && PARTITIONS_MIN <= count && count <= PARTITIONS_MAX {
+        if count.is_power_of_two() && count >= PARTITIONS_MIN && count <= PARTITIONS_MAX {
             Some(Self {
                 bits: count.trailing_zeros(),
             })

@@ -341,7 +341,7 @@ fn warnings(config: &ClusterConfig, ring: &Ring, dead: &[NodeId], n: usize) -> V
         ));
     }
     let zones = zones(ring);
-    if 1 < zones.len() && zones.len() < n.min(count) {
+    if zones.len() > 1 && zones.len() < n.min(count) {
         warnings.push(format!(
             "{} zones are fewer than {n} replicas: some zone holds two of a key",
             zones.len()

@@ -283,7 +283,7 @@ fn sorted(mut members: Vec<Member>) -> Result<Vec<Member>, RingError> {
     if members.is_empty() {
         return Err(RingError::Empty);
     }
-    if MEMBERS_MAX < members.len() {
+    if members.len() > MEMBERS_MAX {
         return Err(RingError::TooMany(members.len()));
     }
     members.sort_by(|a, b| (a.id, &a.name).cmp(&(b.id, &b.name)));

@@ -114,7 +114,7 @@ impl Staged {
     /// Adds a change, or replaces the one for the same node. Returns false if there are too many.
     pub fn stage(&mut self, by: NodeId, change: Change) -> bool {
         let subject = change.subject();
-        if MEMBERS_MAX <= self.entries.len() && !self.entries.contains_key(&subject) {
+        if self.entries.len() >= MEMBERS_MAX && !self.entries.contains_key(&subject) {
             return false;
         }
         let stamp = (self.latest() + 1, by);
@@ -191,12 +191,12 @@ impl Staged {
             return Err(BadRing::Damaged);
         }
         let format = u16::from_le_bytes(take(&mut rest)?);
-        if FORMAT < format {
+        if format > FORMAT {
             return Err(BadRing::NewerFormat(format));
         }
         let mut staged = Self::new(RingEpoch::new(u64::from_le_bytes(take(&mut rest)?)));
         let count = usize::from(u16::from_le_bytes(take(&mut rest)?));
-        if MEMBERS_MAX < count {
+        if count > MEMBERS_MAX {
             return Err(BadRing::Damaged);
         }
         for _ in 0..count {

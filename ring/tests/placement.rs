@@ -183,7 +183,7 @@ proptest! {
         let ring = found(members(count, zones, |_| 1), 1 << bits);
         check_distinct(&ring);
         let mut after = members(count + joiners, zones, |_| 1);
-        if leaver < count && 1 < after.len() {
+        if leaver < count && after.len() > 1 {
             after.remove(leaver);
         }
         let next = ring.successor(after.clone()).unwrap();

@@ -83,11 +83,11 @@ fn hints_survive_the_killing_of_who_keeps_them_and_are_handed_over_without_traff
     }
     let written = runtime.block_on(dev.put(owners[0], "cart", "milk"));
     assert!(
-        1 <= written.hinted && 2 <= written.durable_on.len(),
+        written.hinted >= 1 && written.durable_on.len() >= 2,
         "{written:?}"
     );
     let held = dev.hints();
-    assert!(1 <= held, "{held}");
+    assert!(held >= 1, "{held}");
     for number in &fallbacks {
         dev.node("kill", *number);
         dev.node("start", *number);

@@ -60,7 +60,7 @@ async fn what_was_deleted_stays_deleted_when_a_node_wakes_up_that_was_to_write_i
         checked += deleted.len();
     }
     assert!(
-        0 < checked,
+        checked > 0,
         "no write was acknowledged beside a node that stood still"
     );
 }

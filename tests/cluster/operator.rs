@@ -81,7 +81,7 @@ fn a_change_outlives_the_node_that_was_asked_for_it() {
             thread::sleep(Duration::from_millis(10 + wait_ms));
             dev.node("kill", 1);
             progress(50);
-            if 2 < round {
+            if round > 2 {
                 // If there is nothing to abort, or it is too late, the abort is refused.
                 let taken_back = asked(&dev, 3, &["ring", "abort"]).is_some();
                 assert!(!taken_back || before < agreed(&dev, &others));

@@ -61,7 +61,7 @@ fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
     stop.store(true, Ordering::Relaxed);
     let (written, read, stale) = runtime.block_on(task).expect("it does not panic");
     eprintln!("{written} written, {read} read, {stale} stale");
-    assert!(100 < read, "{read}");
+    assert!(read > 100, "{read}");
 }
 
 /// The library's example, in a program without async code.

@@ -164,7 +164,7 @@ fn what_redis_clients_are_told_has_happened_once() {
         );
     }
     assert!(held.is_empty(), "nobody pushed {held:?}");
-    assert!(100 < answered, "only {answered} increments were answered");
+    assert!(answered > 100, "only {answered} increments were answered");
 }
 
 #[test]

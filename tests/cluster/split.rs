@@ -30,7 +30,7 @@ fn put(shell: &mut Shell, key: &str, value: &str, context: Option<&str>) -> (Str
         if answer["exit"] == 0 {
             let context = answer["context"].as_str().expect("a put leaves one");
             let hinted = answer["hinted"].as_u64().expect("a number");
-            return (context.to_owned(), 0 < hinted);
+            return (context.to_owned(), hinted > 0);
         }
         // The write was certainly not applied, or must be retried under its operation id.
         if answer["exit"] == 4 {
@@ -83,7 +83,7 @@ fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards()
         (joined(near), joined(far))
     });
     eprintln!("with fallbacks: {near} writes on the near side, {far} on the far side");
-    assert!(0 < near && 0 < far, "a side had all replicas of every key");
+    assert!(near > 0 && far > 0, "a side had all replicas of every key");
     // Neither side has seen writes of the other.
     lan.wait_until_up(1, &NEAR);
     lan.wait_until_up(3, &FAR);

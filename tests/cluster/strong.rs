@@ -162,5 +162,5 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
             "{word}, with version {version:?}, is there {times} times"
         );
     }
-    assert!(50 < answered, "only {answered} increments were answered");
+    assert!(answered > 50, "only {answered} increments were answered");
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_client::wire::Condition;
 use quorate_sim::{Options, history::Seen, nemesis::Fault, story::Story};
+use quorate_wire::Condition;
 
 const KEY: u32 = 0;
 const MS: u64 = 1_000_000;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use quorate_client::wire::{BucketInfo, ErrorBody, ErrorCode};
 use quorate_ring::Phase;
 use quorate_sim::{Options, disk::Disk, steer::commit, story::Story};
+use quorate_wire::{BucketInfo, ErrorBody, ErrorCode};
 
 type Told = Result<Vec<BucketInfo>, Option<ErrorBody>>;
 

@@ -1,8 +1,8 @@
 //! What clients do: forge contexts, create siblings, overload nodes, and set short deadlines.
 
 use bytes::Bytes;
-use quorate_client::wire::{Condition, ErrorCode};
 use quorate_sim::{Options, history::OpIndex, story::Story};
+use quorate_wire::{Condition, ErrorCode};
 
 const KEY: u32 = 0;
 

@@ -1,7 +1,7 @@
 //! Wrong clocks with last-write-wins, and values that expire.
 
-use quorate_client::wire::{Condition, ErrorCode};
 use quorate_sim::{Options, story::Story};
+use quorate_wire::{Condition, ErrorCode};
 
 const KEY: u32 = 0;
 const HOUR_MS: i64 = 3_600_000;

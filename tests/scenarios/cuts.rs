@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::wire::{Condition, ErrorCode, Request, Response, WriteRequest};
 use quorate_sim::{Options, history::OpIndex, nemesis::Fault, story::Story};
+use quorate_wire::{Condition, ErrorCode, Request, Response, WriteRequest};
 
 const MS: u64 = 1_000_000;
 const KEYS: u32 = 24;

@@ -3,10 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::wire::{
-    BucketOptions, BucketRequest, Condition, GetRequest, Request, Response, RingRequest,
-    WriteRequest,
-};
 use quorate_core::{
     message::{BucketId, Message, RpcId},
     storage::format,
@@ -17,6 +13,10 @@ use quorate_sim::{
     steer::{commit, say},
     story::Story,
     world::{Event, Payload},
+};
+use quorate_wire::{
+    BucketOptions, BucketRequest, Condition, GetRequest, Request, Response, RingRequest,
+    WriteRequest,
 };
 
 const KEY: u32 = 0;
@@ -168,7 +168,7 @@ fn a_write_that_meets_its_keys_gc_stays() {
             story.world.processes.iter().any(|process| {
                 let levels = process.levels().into_iter();
                 let mut levels = levels.filter(|level| level.name == "gc_waiting");
-                levels.any(|level| 0 < level.value)
+                levels.any(|level| level.value > 0)
             })
         };
         while !asked(&story) {

@@ -1,8 +1,8 @@
 //! Hints for replicas that are down: they count only when they are on disk, and are deleted only
 //! when they have been delivered. Fallbacks never mint a dot twice.
 
-use quorate_client::wire::Condition;
 use quorate_sim::{Options, history::Seen, story::Story};
+use quorate_wire::Condition;
 
 const KEY: u32 = 0;
 
@@ -55,7 +55,7 @@ fn fallback_mints_after_handoff() {
     kill(&mut story, &[a, b, c]);
     let (first, answer) = story.put(f, KEY, None);
     assert_eq!(answer.ops(), [first]);
-    assert!(0 < hints_of_all(&story));
+    assert!(hints_of_all(&story) > 0);
     start(&mut story, &[a, b]);
     assert_eq!(hints_of_all(&story), 0, "all of it is delivered");
     kill(&mut story, &[a, b]);

@@ -1,6 +1,5 @@
 //! Directories that are lost, restored or copied: which identity their node gets.
 
-use quorate_client::wire::ErrorCode;
 use quorate_core::{
     identity::{Identity, META_IDENTITY_KEY},
     storage::Table,
@@ -8,6 +7,7 @@ use quorate_core::{
 use quorate_ring::NodeUuid;
 use quorate_sim::{story::Story, world::World};
 use quorate_store::memory::Image;
+use quorate_wire::ErrorCode;
 
 const KEY: u32 = 0;
 

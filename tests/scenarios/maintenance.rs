@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::wire::Difference;
 use quorate_sim::{Options, story::Story};
+use quorate_wire::Difference;
 
 const KEY: u32 = 0;
 const HOUR: Duration = Duration::from_hours(1);

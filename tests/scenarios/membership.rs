@@ -143,7 +143,7 @@ fn a_slow_replica_is_asked_last_and_recovers_its_place() {
     };
     story.world.network.slow(Some(b), 400);
     let worst = slowest(&mut story, 3);
-    assert!(100 < worst, "who asks all waits for b: {worst} ms");
+    assert!(worst > 100, "who asks all waits for b: {worst} ms");
     assert_ne!(state(&story, a, b), Some(State::Down), "slow is not dead");
     let worst = slowest(&mut story, 2);
     assert!(worst < 5, "b is asked last: {worst} ms");

@@ -1,7 +1,7 @@
 //! Faults of networks and schedulers: one-way links, duplicated messages, paused nodes.
 
-use quorate_client::wire::{Condition, ErrorCode};
 use quorate_sim::{Options, story::Story};
+use quorate_wire::{Condition, ErrorCode};
 
 const KEY: u32 = 0;
 

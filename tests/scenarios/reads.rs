@@ -69,7 +69,7 @@ fn a_version_that_the_whole_record_lacks_is_asked_for() {
         story.world.network.mend();
         let (answer, answers) = during(&mut story, |story| story.get(c, KEY, 2));
         assert_eq!(answer.ops(), [first, second]);
-        assert!(0 < answers.digest && 0 < answers.whole, "{answers:?}");
+        assert!(answers.digest > 0 && answers.whole > 0, "{answers:?}");
         story.end();
     }
 }

@@ -1,13 +1,13 @@
 //! Ring changes, step by step: joining and leaving members that die, an operator whose node dies,
 //! and two operators who do not know of each other.
 
-use quorate_client::wire::{ErrorCode, RingRequest};
 use quorate_ring::Phase;
 use quorate_sim::{
     Options,
     steer::{commit, say},
     story::Story,
 };
+use quorate_wire::{ErrorCode, RingRequest};
 
 const KEYS: u32 = 6;
 
@@ -353,7 +353,7 @@ fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
         assert_eq!(weight(&story, 2), 2, "cut off after {pause} steps");
         story.end();
     }
-    assert!(0 < alone, "nobody was ever alone with it");
+    assert!(alone > 0, "nobody was ever alone with it");
 }
 
 /// Row 11: three owners are replaced, one after the other, at each place of the preference list.

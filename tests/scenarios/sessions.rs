@@ -1,7 +1,7 @@
 //! Reads that carry a context, and requests that are cancelled.
 
-use quorate_client::wire::{Condition, ErrorCode};
 use quorate_sim::story::Story;
+use quorate_wire::{Condition, ErrorCode};
 
 use super::KEY;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_client::wire::ErrorCode;
 use quorate_sim::{Options, story::Story};
+use quorate_wire::ErrorCode;
 
 const KEY: u32 = 0;
 

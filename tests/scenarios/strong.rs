@@ -3,9 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::wire::{
-    ErrorCode, GetRequest, Request, Response, RingRequest, Update, WriteRequest,
-};
 use quorate_ring::{ClusterConfig, NodeId, Phase, Token};
 use quorate_sim::{
     Options,
@@ -14,6 +11,7 @@ use quorate_sim::{
     story::Story,
 };
 use quorate_store::memory::Image;
+use quorate_wire::{ErrorCode, GetRequest, Request, Response, RingRequest, Update, WriteRequest};
 
 const BUCKET: &str = "logs";
 const KEYS: u8 = 24;

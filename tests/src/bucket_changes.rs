@@ -1,7 +1,7 @@
 //! Decides which buckets clients create, change and drop during a run. Sometimes two changes are
 //! sent at once, to different nodes.
 
-use quorate_client::wire::{BucketOptions, BucketRequest, Request, Response};
+use quorate_wire::{BucketOptions, BucketRequest, Request, Response};
 
 use crate::{
     options::Options,

@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_client::wire::{GetReply, Request};
 use quorate_core::{
-    api::RequestId,
+    runtime::api::RequestId,
     versions::{Clock, ContextKey},
 };
+use quorate_wire::{GetReply, Request};
 
 use crate::{
     oracle::{Ruling, covers},

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_client::wire::{KeysRequest, Request};
+use quorate_wire::{KeysRequest, Request};
 
 use crate::{
     history::{OpIndex, place},

@@ -4,13 +4,15 @@
 //! left.
 
 use bytes::Bytes;
-use quorate_core::storage::gap::{Gap, token_of};
 use quorate_core::{
     identity::{
         META_IDENTITY_KEY,
         table::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_better},
     },
-    storage::Table,
+    storage::{
+        Table,
+        gap::{Gap, token_of},
+    },
 };
 use quorate_ring::{NodeUuid, Phase, Voter};
 use quorate_store::memory::Image;
@@ -269,7 +271,7 @@ impl World {
             self.backups.insert(node, image);
             return;
         };
-        let may = 1 < self.options.workload.w_min || self.holds_nothing_alone(node);
+        let may = self.options.workload.w_min > 1 || self.holds_nothing_alone(node);
         if may && self.is_recognised(node, &image) && self.directories_may_go() {
             self.weaken(node, Session::put_back);
             self.replace_directory(node, Some(lasts), image);
@@ -335,7 +337,7 @@ impl World {
         let old = newest.old.as_ref();
         let old = old.filter(|_| newest.phase != Phase::Stable);
         let mut rings = old.into_iter().chain([&newest.ring]);
-        rings.all(|ring| 1 < ring.members().len())
+        rings.all(|ring| ring.members().len() > 1)
     }
 
     /// Tells the session oracle that a node may have lost its copies.
@@ -363,7 +365,7 @@ impl World {
         self.distrust(node);
         self.displaced.insert(node);
         self.processes[node].directories += 1;
-        let is_forgotten = DIRECTORIES_MAX < self.processes[node].directories;
+        let is_forgotten = self.processes[node].directories > DIRECTORIES_MAX;
         if is_forgotten || image.meta(META_IDENTITY_KEY).is_some() {
             self.touched.insert(node);
         }

@@ -12,8 +12,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::wire::Condition;
 use quorate_core::versions::{Dot, RECENT_BURST_MS, RECENT_MIN, SEEN_MAX, Stamp};
+use quorate_wire::Condition;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::oracle::session::Established;
@@ -135,13 +135,13 @@ impl Op {
     /// Whether answers may leave out its version although nothing has replaced it.
     #[must_use]
     pub const fn may_hide(&self) -> bool {
-        self.delete || 0 < self.ttl_ms
+        self.delete || self.ttl_ms > 0
     }
 
     /// Whether it is a delete or its value has expired, so that a coordinator may drop it.
     #[must_use]
     pub const fn is_over(&self, now: u64) -> bool {
-        self.delete || (0 < self.ttl_ms && self.started + self.ttl_ms * 1_000_000 <= now)
+        self.delete || (self.ttl_ms > 0 && self.started + self.ttl_ms * 1_000_000 <= now)
     }
 }
 
@@ -223,7 +223,7 @@ impl History {
         let since = self.ids[place(op.key)] - op.ids_before;
         let old = self.clocks_differ || op.started + RECENT_BURST_MS * 1_000_000 < now;
         let collected = op.started < self.collected[place(op.key)];
-        1 < op.dots.len() && (collected || (RECENT_MIN < since && old))
+        op.dots.len() > 1 && (collected || (since > RECENT_MIN && old))
     }
 
     /// The operation that a wire id names, if it is one of ours.

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_core::{
-    event::Event,
     message::{Message, RpcId, Verdict, hint::HintMessage},
+    runtime::event::Event,
     storage::{
-        Table,
-        format::{self, hint_key, parse_hint_key},
+        Table, format,
+        format::{hint_key, parse_hint_key},
     },
 };
 use quorate_ring::NodeId;

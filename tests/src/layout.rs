@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_client::wire::BucketOptions;
 use quorate_core::{
     cluster::buckets::{Catalogue, DEFAULT_BUCKET},
     message::BucketId,
     storage::format,
 };
 use quorate_ring::{Member, NodeId, Partitions, Ring, Token};
+use quorate_wire::BucketOptions;
 
 use crate::options::{LWW_BUCKET, Options, STRONG_BUCKET};
 
@@ -158,7 +158,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     catalogue
         .set(author, DEFAULT_BUCKET, &options, most)
         .expect("the first bucket may be changed");
-    if 0 < run.strong.clients {
+    if run.strong.clients > 0 {
         let options = BucketOptions {
             mode: Some("strong".to_owned()),
             ..BucketOptions::default()

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use quorate_client::wire::{KeysReply, KeysRequest, Request};
 use quorate_ring::Token;
+use quorate_wire::{KeysReply, KeysRequest, Request};
 
 use crate::{
     history::place,

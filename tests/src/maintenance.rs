@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_client::wire::{MaintenanceRequest, Request, RingRequest, Verified};
-use quorate_core::{storage::format, trie::leaf_of};
+use quorate_core::storage::{format, trie::leaf_of};
+use quorate_wire::{MaintenanceRequest, Request, RingRequest, Verified};
 
 use crate::{
     history::place,
@@ -153,9 +153,9 @@ impl World {
             let owners = self.layout.owners[key].clone();
             let mut nodes = vec![*rng.pick(&owners)];
             // In a ring of one, no other node has a copy.
-            let repairable = 1 < owners.len();
+            let repairable = owners.len() > 1;
             let key = u32::try_from(key).expect("a run has few keys");
-            let twice = 2 < owners.len() && second.chance(500_000);
+            let twice = owners.len() > 2 && second.chance(500_000);
             if twice && owners.iter().all(|&owner| self.keeps_a_value(owner, key)) {
                 nodes.extend(owners.iter().find(|owner| **owner != nodes[0]));
             }

@@ -9,18 +9,18 @@ use std::{
     sync::Arc,
 };
 
-use quorate_client::wire::Response;
 use quorate_core::{
-    event::Event as NodeEvent,
     message::{
         Message, ReplicaState, RpcId, Verdict,
         gc::{GcMessage, GcReadiness},
         ring::{Progress, RingMessage},
     },
     node::Node,
+    runtime::event::Event as NodeEvent,
     storage::{Table, format, quarantine::META_QUARANTINE_KEY},
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, Token};
+use quorate_wire::Response;
 
 use crate::{
     history::{OpIndex, Outcome, place},

@@ -280,9 +280,9 @@ mod tests {
         options.bandwidth = 1_000;
         let mut net = Network::new(2, options, 1);
         let at = net.send(0, 0, 1, 500).first;
-        assert!(at.is_some_and(|at| 500_000_000 < at && at < 510_000_000));
+        assert!(at.is_some_and(|at| at > 500_000_000 && at < 510_000_000));
         let at = net.send(0, 0, 1, 600).first;
-        assert!(at.is_some_and(|at| 1_100_000_000 < at && at < 1_110_000_000));
+        assert!(at.is_some_and(|at| at > 1_100_000_000 && at < 1_110_000_000));
         assert_eq!(net.send(0, 0, 1, 1), Arrivals::default());
         assert_eq!(net.counts.crowded, 1);
         assert!(net.send(0, 1, 0, 9).first.is_some_and(|at| at < 20_000_000));

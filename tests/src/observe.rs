@@ -10,16 +10,12 @@ mod time;
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
-use quorate_client::wire::{ErrorCode, Response, Verified, WriteReply};
 use quorate_core::{
-    event::Event as NodeEvent,
-    storage::quarantine::Why,
-    storage::{
-        Table,
-        format::{self, Record},
-    },
+    runtime::event::Event as NodeEvent,
+    storage::{Table, format, format::Record, quarantine::Why},
     versions::{ContextKey, Dot, OpId, SEEN_MAX},
 };
+use quorate_wire::{ErrorCode, Response, Verified, WriteReply};
 
 use quorate_ring::ClusterConfig;
 
@@ -299,7 +295,7 @@ impl World {
                 let listing = self.listing(read.key, response)?;
                 let seen = self.seen(&listing, reply.context.as_ref());
                 let primaries = reply.answered - reply.fallbacks;
-                self.kept.read += u64::from(0 < reply.fallbacks);
+                self.kept.read += u64::from(reply.fallbacks > 0);
                 let counted = (primaries, reply.fallbacks);
                 self.check_expiry(read.started, &listing, seen.as_ref())?;
                 self.check_read(read, counted, &listing, seen.as_ref())?;
@@ -403,7 +399,7 @@ impl World {
     }
 
     fn check_ack(&mut self, node: usize, index: OpIndex, reply: &WriteReply) -> Ruling {
-        self.kept.counted += u64::from(0 < reply.hinted);
+        self.kept.counted += u64::from(reply.hinted > 0);
         let op = &mut self.history.ops[index.at()];
         let members = self.rings.fewest_since(op.started);
         let (key, wanted, w) = (op.key, op.w, op.w.min(members));
@@ -428,7 +424,7 @@ impl World {
             }
         }
         let handed_on = |name: &String| !self.layout.owner_names[place(key)].contains(name);
-        let handed_on = 0 < reply.hinted && missing.iter().all(handed_on);
+        let handed_on = reply.hinted > 0 && missing.iter().all(handed_on);
         if (self.options.ring_interval.is_some() || handed_on) && !missing.is_empty() {
             // A former owner or a fallback may have delivered its copy. Then enough other nodes
             // hold the write.
@@ -450,7 +446,7 @@ impl World {
         let w = w.min(holders).min(reply.primaries);
         // If the only replica loses its directory or this record, only fallbacks hold the write,
         // and reads need not ask those.
-        let alone = reply.primaries == 1 && 0 < reply.hinted;
+        let alone = reply.primaries == 1 && reply.hinted > 0;
         let options = &self.options;
         let may_lose = options.extras != Extras::NONE || options.classes.harm_records();
         let reason = "the only replica that holds a write may lose it";
@@ -557,7 +553,7 @@ impl World {
                     ops.push(index);
                 }
             }
-            if SEEN_MAX <= named {
+            if named >= SEEN_MAX {
                 for (&dot, &index) in &self.history.dots[place(listing.key)] {
                     if opened.clock.covers(dot)
                         && self.history.op(index).may_hide()

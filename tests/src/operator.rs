@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_client::wire::{Request, Response, RingRequest};
 use quorate_ring::{ClusterConfig, Partition, Phase};
+use quorate_wire::{Request, Response, RingRequest};
 
 use crate::{options::Options, rng::Rng};
 

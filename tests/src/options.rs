@@ -12,7 +12,7 @@ mod strong;
 
 use std::time::Duration;
 
-use quorate_core::{cluster::buckets::DEFAULT_BUCKET, limits::Limits};
+use quorate_core::{cluster::buckets::DEFAULT_BUCKET, runtime::limits::Limits};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::{changes::Loss, extras::Extras, generation::Generation, strong::StrongOptions};
@@ -540,7 +540,7 @@ impl Options {
     /// it.
     #[must_use]
     pub const fn may_be_wrong(&self, node: usize) -> bool {
-        let needs_time = self.lww || 0 < self.workload.mortal || 0 < self.strong.clients;
+        let needs_time = self.lww || self.workload.mortal > 0 || self.strong.clients > 0;
         !needs_time || (node == 0 && self.ring_interval.is_none())
     }
 

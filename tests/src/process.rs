@@ -9,11 +9,14 @@ use std::{
 };
 
 use quorate_core::{
-    api::{KnownMembers, Surroundings},
-    identity::{self, META_CATALOGUE_KEY, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
-    limits::Limits,
+    identity,
+    identity::{META_CATALOGUE_KEY, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
     message::Message,
     node::{META_MEMBERS_KEY, Node, Options as NodeOptions, StoredRing},
+    runtime::{
+        api::{KnownMembers, Surroundings},
+        limits::Limits,
+    },
     storage::{Command, Completion, Table, Ticket},
     versions::ContextKey,
 };

@@ -5,8 +5,8 @@ mod strong;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_client::wire::{Condition, ErrorBody, ErrorCode, Response};
 use quorate_ring::Phase;
+use quorate_wire::{Condition, ErrorBody, ErrorCode, Response};
 
 use crate::{
     history::place,
@@ -294,7 +294,7 @@ impl World {
         let key = self.history.op(*index).key;
         let since = self.history.ops[index.at()..].iter();
         let since = since.filter(|op| op.key == key).count();
-        error.code == ErrorCode::UnknownOutcome && (WINDOW < since || self.is_crowded(key))
+        error.code == ErrorCode::UnknownOutcome && (since > WINDOW || self.is_crowded(key))
     }
 
     /// Whether a replica of a key holds so many siblings, or so large ones, that another may be
@@ -417,7 +417,7 @@ impl World {
         let others = others.count();
         // A node with plenty of space has to coordinate: a replica, or a fallback for one that is away.
         let is_away = |node: &usize| !self.processes[*node].is_up();
-        let stands_in = op.sloppy && 0 < others && owners.iter().any(is_away);
+        let stands_in = op.sloppy && others > 0 && owners.iter().any(is_away);
         if roomy == 0 && !stands_in && !op.delete {
             return None;
         }

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_client::wire::{Request, Response};
 use quorate_redis::{
     command::{Scope, Step, find},
     env::Env,
     queue::{Answers, Job, Queue, TIMEOUT_MS},
     resp::{Reply, Words},
 };
+use quorate_wire::{Request, Response};
 
 use crate::{
     options::STRONG_BUCKET,

@@ -58,7 +58,7 @@ impl Small {
         let at = self.report.broken.as_ref().map_or(0, |broken| broken.at);
         let now = self.plan.options().duration / SECOND;
         let seconds = at / SECOND + 1;
-        if 1 < seconds && seconds < now {
+        if seconds > 1 && seconds < now {
             self.attempt(Plan {
                 seconds: Some(seconds),
                 ..self.plan
@@ -69,7 +69,7 @@ impl Small {
             let halves = [now / 2, now * 3 / 4];
             let shorter = halves
                 .into_iter()
-                .filter(|&seconds| 0 < seconds && seconds < now);
+                .filter(|&seconds| seconds > 0 && seconds < now);
             let done = shorter.map(|seconds| Plan {
                 seconds: Some(seconds),
                 ..self.plan

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_client::wire::{
+use quorate_ring::{ClusterConfig, Phase};
+use quorate_wire::{
     BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Request, Response, RingAnswer,
     RingRequest, WriteRequest,
 };
-use quorate_ring::{ClusterConfig, Phase};
 
 use crate::{
     story::Story,

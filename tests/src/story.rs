@@ -3,7 +3,7 @@
 //! Every oracle stays on. A story names nodes by their place in the key's preference list:
 //! `owner(key, 0)` coordinates, and the others hold copies.
 
-use quorate_client::wire::{Condition, ErrorCode, Response};
+use quorate_wire::{Condition, ErrorCode, Response};
 
 use crate::{
     history::{Op, OpIndex, Seen},

@@ -4,9 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_client::wire::{
-    Condition, ErrorCode, GetRequest, Request, Response, Update, WriteRequest,
-};
+use quorate_wire::{Condition, ErrorCode, GetRequest, Request, Response, Update, WriteRequest};
 
 use quorate_core::{
     message::{BucketId, Message},
@@ -358,7 +356,7 @@ impl World {
             return;
         };
         if let Request::Put(write) | Request::Delete(write) = &mut open.request {
-            write.retry = 0 < open.attempts;
+            write.retry = open.attempts > 0;
             // Some clients do not know the cluster's time.
             if open.attempts == 0 && !client.is_multiple_of(3) {
                 let time_ms = unix_ms(self.now);

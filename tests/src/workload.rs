@@ -9,11 +9,9 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use bytes::Bytes;
-use quorate_client::wire::{
-    Condition, ErrorCode, GetRequest, Request, Response, Version, WriteRequest,
-};
-use quorate_core::trie::leaf_of;
+use quorate_core::storage::trie::leaf_of;
 use quorate_ring::Token;
+use quorate_wire::{Condition, ErrorCode, GetRequest, Request, Response, Version, WriteRequest};
 
 use crate::{
     clock::unix_ms,
@@ -485,12 +483,12 @@ impl Workload {
             value: op.value.clone(),
             context: context(op),
             w: (op.w != W_DEFAULT).then_some(op.w),
-            pw: (0 < op.pw).then_some(op.pw),
+            pw: (op.pw > 0).then_some(op.pw),
             sloppy: (self.sloppy && !op.sloppy).then_some(false),
             op_id: op_id(index),
             retry,
             issued_ms: unix_ms(op.started).saturating_add_signed(self.time_offset_ms),
-            ttl_ms: (0 < op.ttl_ms).then_some(op.ttl_ms),
+            ttl_ms: (op.ttl_ms > 0).then_some(op.ttl_ms),
             condition: op.condition,
             timeout_ms,
             ..WriteRequest::default()
@@ -565,7 +563,7 @@ impl Workload {
         let Call::Write(index) = attempt.call else {
             return None;
         };
-        if ATTEMPTS_MAX <= history.op(index).attempts || !self.rng.chance(again) {
+        if history.op(index).attempts >= ATTEMPTS_MAX || !self.rng.chance(again) {
             return None;
         }
         self.counts.retries += 1;

@@ -10,18 +10,18 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use quorate_client::wire::{
-    KeysReply, Request, Response, Verified,
-    frame::{Frame, FrameReader},
-};
 use quorate_core::{
-    api::Output,
     message::{Message, Principal, Role, wire},
     node::Node,
+    runtime::api::Output,
     storage::Completion,
 };
 use quorate_ring::{ClusterConfig, Member, NodeId, Ring};
 use quorate_store::memory::Image;
+use quorate_wire::{
+    KeysReply, Request, Response, Verified,
+    frame::{Frame, FrameReader},
+};
 
 use crate::{
     answers::Answers,
@@ -584,7 +584,7 @@ impl World {
                 process.waiting.insert(id, Waiting { attempt, deadline });
                 machine.handle_request(
                     moment,
-                    quorate_core::api::RequestId(id),
+                    quorate_core::runtime::api::RequestId(id),
                     principal,
                     request,
                 );
@@ -626,7 +626,10 @@ impl World {
                     self.processes[node].links.remove(&member);
                 }
                 Output::Event(event) => {
-                    if matches!(event, quorate_core::event::Event::RingChanged { .. }) {
+                    if matches!(
+                        event,
+                        quorate_core::runtime::event::Event::RingChanged { .. }
+                    ) {
                         self.adopted(node, machine.view().config());
                     }
                     stops |= self.check_event(node, &event);

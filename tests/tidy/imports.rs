@@ -21,18 +21,22 @@ fn graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
         .collect()
 }
 
-/// The imports from a higher layer, or from a neighbour in the same one. A layer lists modules at the top of
-/// the crate; the lowest layer comes first.
+/// The imports from a higher layer, or from a neighbour in the same one. A layer lists paths of modules; the
+/// lowest layer comes first.
 pub(crate) fn upwards(source: &Path, layers: &[&[&str]]) -> Vec<String> {
-    let height = |name: &str| {
-        let height = layers.iter().position(|layer| layer.contains(&name));
-        height.unwrap_or_else(|| panic!("{name} is in no layer"))
+    let place = |module: &Module| {
+        let mut paths = (1..=module.len()).rev().map(|end| module[..end].join("/"));
+        let found = paths.find_map(|path| {
+            let height = layers.iter().position(|layer| layer.contains(&&*path))?;
+            Some((path, height))
+        });
+        found.unwrap_or_else(|| panic!("{} is in no layer", module.join("/")))
     };
     let mut found = Vec::new();
     for (file, imports) in graph(source) {
-        let Some(own) = file.first() else { continue };
-        for import in imports {
-            if *own != import[0] && height(own) <= height(&import[0]) {
+        for import in imports.iter().filter(|_| !file.is_empty()) {
+            let ((own, height), (other, its_height)) = (place(&file), place(import));
+            if own != other && height <= its_height {
                 found.push(format!("{} imports {}", file.join("/"), import.join("/")));
             }
         }

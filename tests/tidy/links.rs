@@ -87,7 +87,7 @@ fn complaint(document: &Path, target: &str) -> Option<String> {
 fn links_between_documents_lead_somewhere() {
     let mut found = Vec::new();
     documents(&root(), &mut found);
-    assert!(5 < found.len(), "{found:?}");
+    assert!(found.len() > 5, "{found:?}");
     let mut complaints = Vec::new();
     for document in found {
         let text = fs::read_to_string(&document).unwrap();

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use h2::client::SendRequest;
 use http::{Request, StatusCode};
-use quorate_client::wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode};
 use tokio::net::TcpStream;
 
 use crate::driver::{Driver, Seen};
@@ -106,7 +106,7 @@ async fn exchange(
         .as_ref()
         .and_then(|trailers| trailers.get("grpc-status"));
     match in_trailers.or(in_headers.as_ref()) {
-        Some(status) if status == "0" && 5 <= whole.len() => {
+        Some(status) if status == "0" && whole.len() >= 5 => {
             whole.advance(5);
             Ok(whole)
         }

@@ -3,10 +3,8 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use quorate_client::{
-    Client, Context, Options, Profile, ReadError, Routing,
-    wire::{BucketOptions, ErrorBody, ErrorCode},
-};
+use quorate_client::{Client, Context, Options, Profile, ReadError, Routing};
+use quorate_wire::{BucketOptions, ErrorBody, ErrorCode};
 
 use crate::{
     driver::{Driver, Seen},

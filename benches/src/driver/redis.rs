@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use quorate_client::wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -142,7 +142,7 @@ fn encode(words: &[&[u8]], output: &mut BytesMut) {
 /// Decodes one answer and removes it from the input; `None` if it is incomplete.
 fn decode(input: &mut BytesMut) -> Result<Option<Reply>, String> {
     let Some(end) = input.windows(2).position(|pair| pair == b"\r\n") else {
-        let is_long = LINE_BYTES_MAX < input.len();
+        let is_long = input.len() > LINE_BYTES_MAX;
         return if is_long {
             Err("a line without end".to_owned())
         } else {

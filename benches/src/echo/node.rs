@@ -18,10 +18,10 @@ use quinn::{Connection, Endpoint, RecvStream, SendStream, TokioRuntime};
 use quorate_client::{
     tls::{Alpn, Credentials},
     transport::EndpointKeys,
-    wire::{
-        Frame, FrameReader,
-        frame::{HEADER_BYTES, Header},
-    },
+};
+use quorate_wire::{
+    Frame, FrameReader,
+    frame::{HEADER_BYTES, Header},
 };
 use tokio::{
     sync::Notify,

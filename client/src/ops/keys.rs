@@ -8,8 +8,8 @@ use crate::{
     Client,
     call::{Effect, unexpected},
     error::ReadError,
-    wire::{KeyItem, KeysReply, KeysRequest, Request, Response},
 };
+use quorate_wire::{KeyItem, KeysReply, KeysRequest, Request, Response};
 
 /// Keys in a page.
 const PAGE: u32 = 1000;

@@ -8,10 +8,10 @@ use crate::{
     Client, Context, Session,
     call::{Effect, unexpected},
     error::ReadError,
-    wire::{
-        ErrorBody, ErrorCode, ExplainReply, ExplainRequest, GetReply, GetRequest, Request,
-        Response, Version,
-    },
+};
+use quorate_wire::{
+    ErrorBody, ErrorCode, ExplainReply, ExplainRequest, GetReply, GetRequest, Request, Response,
+    Version,
 };
 
 impl Client {

@@ -9,8 +9,8 @@ use super::write::Written;
 use crate::{
     Client,
     error::{UpdateError, WriteError},
-    wire::Version,
 };
+use quorate_wire::Version;
 
 /// First pause after a conflict with another writer; doubles each time.
 const PAUSE: Duration = Duration::from_millis(5);

@@ -8,10 +8,9 @@ use crate::{
     Client, Context, OpId, Session,
     call::{Effect, unexpected},
     error::WriteError,
-    wire::{
-        Condition, ErrorBody, ErrorCode, Request, Response, Update, Version, WriteReply,
-        WriteRequest,
-    },
+};
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, Request, Response, Update, Version, WriteReply, WriteRequest,
 };
 
 impl Client {

@@ -8,10 +8,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::{
-    Context,
-    wire::{SeenKey, request::SEEN_MAX},
-};
+use crate::Context;
+use quorate_wire::{SeenKey, request::SEEN_MAX};
 
 /// A bucket and a key.
 pub(crate) type Place = (String, Bytes);

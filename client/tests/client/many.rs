@@ -9,10 +9,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{
-    Options, Outcome, PutItem, ReadError, Retry, WriteError, blocking,
-    wire::{ErrorCode, GetReply, Request, Response, WriteReply},
-};
+use quorate_client::{Options, Outcome, PutItem, ReadError, Retry, WriteError, blocking};
+use quorate_wire::{ErrorCode, GetReply, Request, Response, WriteReply};
 
 use super::{
     LONG, handler, storing,

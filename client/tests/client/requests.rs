@@ -9,11 +9,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{
-    Client, Options, Outcome, Routing, WriteError,
-    wire::{KeysReply, Request, Response},
-};
+use quorate_client::{Client, Options, Outcome, Routing, WriteError};
 use quorate_ring::Token;
+use quorate_wire::{KeysReply, Request, Response};
 use tokio::time::Instant;
 
 use super::{
@@ -155,7 +153,7 @@ async fn reads_that_take_longer_than_most_are_asked_twice_within_the_budget() {
     }
     let extra = count.load(Ordering::SeqCst) - READS;
     assert!((10..=READS / 20 + 64).contains(&extra), "{extra} extra");
-    assert!(10 <= cluster.cancelled());
+    assert!(cluster.cancelled() >= 10);
 }
 
 #[tokio::test]
@@ -204,7 +202,7 @@ async fn a_client_that_routes_at_random_asks_everybody_alike() {
         client.get("b", "k").send().await.unwrap();
     }
     let counts = counts.each_ref().map(|count| count.load(Ordering::SeqCst));
-    assert!(counts.iter().all(|count| 50 < *count), "{counts:?}");
+    assert!(counts.iter().all(|count| *count > 50), "{counts:?}");
 }
 
 #[tokio::test]
@@ -233,5 +231,5 @@ async fn one_node_that_takes_nothing_in_does_not_hold_up_the_others() {
             error => assert_eq!(error.outcome(), Outcome::NotApplied, "{error:?}"),
         }
     }
-    assert!(0 < unknown);
+    assert!(unknown > 0);
 }

@@ -13,16 +13,16 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use quinn::{Connection, ConnectionError, Endpoint};
 use quorate_client::{
-    Client, Options, Profile,
-    tls::{self, Identity, Role},
-    transport::{self, EndpointKeys},
-    wire::{
-        Condition, ErrorBody, ErrorCode, Frame, FrameReader, GetReply, Hello, HelloReply, Request,
-        Response, RingReply, Version, WriteReply, decode_body,
-        frame::{self, kind},
-    },
+    Client, Options, Profile, tls,
+    tls::{Identity, Role},
+    transport,
+    transport::EndpointKeys,
 };
 use quorate_ring::{Member, Partitions, Ring};
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, Frame, FrameReader, GetReply, Hello, HelloReply, Request,
+    Response, RingReply, Version, WriteReply, decode_body, frame, frame::kind,
+};
 use tokio::runtime::Runtime;
 
 use super::{Authority, CLUSTER, usages};

@@ -65,7 +65,7 @@ impl Gossip {
     }
 
     pub(super) fn relay(&mut self, now: Instant, from: NodeId, number: u64, target: NodeId) {
-        if !self.rows.contains_key(&target) || RELAYS_MAX <= self.relays.len() {
+        if !self.rows.contains_key(&target) || self.relays.len() >= RELAYS_MAX {
             return;
         }
         self.number += 1;

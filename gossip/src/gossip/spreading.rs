@@ -96,7 +96,7 @@ impl Gossip {
         let mut fresh: Vec<(u32, NodeId)> = self.news.iter().map(|(n, sent)| (*sent, *n)).collect();
         fresh.sort_unstable();
         for (sent, node) in fresh {
-            if UPDATES_MAX <= updates.len() {
+            if updates.len() >= UPDATES_MAX {
                 break;
             }
             if let Some(row) = self.rows.get(&node)

@@ -15,35 +15,19 @@
 //! 6. Messages may be lost, duplicated, delayed or reordered without harm.
 //! 7. Formats on the wire and on disk carry a version and have golden tests.
 
-pub mod agreement;
-pub mod api;
-#[cfg(test)]
-mod bench;
 pub mod cluster;
-mod context;
-pub mod event;
 mod gc;
-pub mod generations;
-pub mod governor;
 mod hints;
 pub mod identity;
 mod lifecycle;
-pub mod limits;
 pub mod message;
 pub mod node;
-mod notice;
-mod operation;
-mod options;
-mod outbox;
-mod parts;
-pub mod prefetch;
-mod read_repair;
+pub mod quorum;
 pub mod rebalance;
 mod replica;
 pub mod request;
+pub mod runtime;
 pub mod storage;
-mod stored_ring;
+mod strong;
 pub mod sync;
-pub mod trie;
 pub mod versions;
-mod view;

@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use quorate_client::wire::{
+use quorate_wire::{
     ErrorBody, ErrorCode, GetReply, GetRequest, Request, Response, Update, WriteReply, WriteRequest,
 };
 
@@ -296,7 +296,7 @@ impl<W> Queue<W> {
             }
             // The value has become too large. Only the job that is to blame may fail.
             (Phase::Writing(jobs, ..), Response::Error(error))
-                if error.code == ErrorCode::InvalidArgument && 1 < jobs.len() =>
+                if error.code == ErrorCode::InvalidArgument && jobs.len() > 1 =>
             {
                 self.singly = jobs.len();
                 self.waiting = jobs.into_iter().chain(self.waiting.drain(..)).collect();
@@ -320,7 +320,7 @@ impl<W> Queue<W> {
     /// What a key holds. If there is an error as well, the key can only be deleted.
     fn base(&self, reply: GetReply) -> (Base, Option<Reply>) {
         let count = reply.siblings.len();
-        let mut problem = (1 < count).then(|| conflicting(count));
+        let mut problem = (count > 1).then(|| conflicting(count));
         let mut entry = Entry::default();
         if let Some(first) = reply.siblings.into_iter().next() {
             entry.expires_at_ms = first.expires_at_ms;
@@ -377,7 +377,7 @@ fn additions<W>(jobs: &[Job<W>]) -> Option<Vec<i64>> {
     let sum = numbers
         .iter()
         .try_fold(0_i64, |sum, number| sum.checked_add(*number));
-    let one_way = numbers.iter().all(|n| 0 <= *n) || numbers.iter().all(|n| *n <= 0);
+    let one_way = numbers.iter().all(|n| *n >= 0) || numbers.iter().all(|n| *n <= 0);
     sum.filter(|_| one_way).map(|_| numbers)
 }
 

@@ -111,10 +111,10 @@ impl Parser {
                 };
                 let count = number(&line[1..]).filter(|count| *count <= ARGUMENTS_MAX);
                 let count = count.ok_or("invalid multibulk length")?;
-                if !self.trusted && STRANGER_ARGUMENTS_MAX < count {
+                if !self.trusted && count > STRANGER_ARGUMENTS_MAX {
                     return Err("unauthenticated multibulk length".to_owned());
                 }
-                if 0 < count {
+                if count > 0 {
                     self.open = Some((count, Words::new()));
                 }
                 Ok(Some(Words::new()))
@@ -148,7 +148,7 @@ impl Parser {
 fn line(buffer: &mut BytesMut, too_long: &str) -> Result<Option<Bytes>, String> {
     let searched = &buffer[..buffer.len().min(LINE_MAX)];
     let Some(end) = searched.iter().position(|byte| *byte == b'\n') else {
-        if LINE_MAX <= buffer.len() {
+        if buffer.len() >= LINE_MAX {
             return Err(too_long.to_owned());
         }
         return Ok(None);

@@ -6,11 +6,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_client::{
-    Client,
-    wire::{BucketInfo, BucketOptions, NodeStatus, StatusReply, UnderReplicated},
-};
+use quorate_client::Client;
 use quorate_ring::{Partition, Token};
+use quorate_wire::{BucketInfo, BucketOptions, NodeStatus, StatusReply, UnderReplicated};
 use serde_json::json;
 
 use super::{
@@ -18,10 +16,10 @@ use super::{
     output::{Out, note},
     watch::{self, Look},
 };
-use crate::{
+use quorate_server::{
     text::{duration, parse_duration, parse_size, size},
+    view,
     view::{
-        self,
         cluster::{BucketsView, StatusView},
         failure::Failure,
         ring::{PartitionView, RingView},
@@ -360,7 +358,7 @@ fn remarks(node: &NodeStatus, most: bool) -> Vec<String> {
             "{name} is rebuilding: its copies do not count for reads"
         ));
     }
-    if 0 < node.quarantine {
+    if node.quarantine > 0 {
         let count = node.quarantine;
         remarks.push(format!(
             "{name} has {count} records in quarantine that may have been deleted since: quorate \
@@ -381,7 +379,7 @@ fn remarks(node: &NodeStatus, most: bool) -> Vec<String> {
             "{name} is draining: clients use other nodes. To undo this: quorate drain {name} --undo"
         ));
     }
-    if 0 < node.corrupt {
+    if node.corrupt > 0 {
         let (count, mended) = (node.corrupt, node.mended);
         remarks.push(format!(
             "{name} has found {count} damaged records and repaired {mended}; its disk may be \

@@ -6,16 +6,14 @@
 
 use std::collections::BTreeSet;
 
-use quorate_client::{
-    Client,
-    wire::{BucketInfo, ErrorCode, NodeStatus, StatusReply},
-};
-use quorate_core::cluster::quorum;
+use quorate_client::Client;
+use quorate_core::quorum;
 use quorate_ring::{NodeId, Partition, Ring};
+use quorate_wire::{BucketInfo, ErrorCode, NodeStatus, StatusReply};
 use serde_json::{Value, json};
 
 use super::output::Out;
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// Ask whether nodes may stop now; exit code 6 if not.
 #[derive(Debug, clap::Args)]
@@ -150,7 +148,7 @@ fn reasons(status: &StatusReply, left: &[Left], after: &After<'_>, down: &[Strin
     let mut reasons = Vec::new();
     for left in left {
         for (what, short) in [("reads", left.short.0), ("writes", left.short.1)] {
-            if 0 < short {
+            if short > 0 {
                 let name = &left.bucket.name;
                 reasons.push(format!(
                     "{what} of bucket {name} would fail in {short} partitions"
@@ -166,13 +164,13 @@ fn reasons(status: &StatusReply, left: &[Left], after: &After<'_>, down: &[Strin
     }
     for node in &status.nodes {
         let (name, stops) = (&node.name, down.contains(&node.name));
-        if stops && 0 < node.hints_held {
+        if stops && node.hints_held > 0 {
             let hints = node.hints_held;
             reasons.push(format!(
                 "{name} holds {hints} hints for other nodes, which would not be delivered"
             ));
         }
-        if !stops && 0 < node.hints_owed && !after.gone.contains(name) {
+        if !stops && node.hints_owed > 0 && !after.gone.contains(name) {
             let hints = node.hints_owed;
             reasons.push(format!(
                 "{name} has not received {hints} writes yet, which other nodes hold as hints"
@@ -199,7 +197,7 @@ fn remarks(status: &StatusReply, after: &After<'_>, down: &[String]) -> Vec<Stri
                 "{name} has little disk space, and may refuse writes"
             ));
         }
-        if 0 < node.behind_keys {
+        if node.behind_keys > 0 {
             let keys = node.behind_keys;
             remarks.push(format!("{name} is behind in {keys} keys"));
         }
@@ -325,8 +323,8 @@ mod tests {
         let gone = ["n1", "n2"];
         let lost = |sloppy, pw| Left::of(bucket(sloppy, pw), &after(&ring, &gone, &[])).lost;
         assert_eq!(lost(true, 0), 0);
-        assert!(0 < lost(true, 2));
-        assert!(0 < lost(false, 0));
+        assert!(lost(true, 2) > 0);
+        assert!(lost(false, 0) > 0);
     }
 
     #[test]

@@ -5,14 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::{
-    Client,
-    wire::{CompactionStatus, ErrorCode, MaintenanceRequest},
-};
+use quorate_client::Client;
+use quorate_wire::{CompactionStatus, ErrorCode, MaintenanceRequest};
 use serde_json::{Value, json};
 
 use super::output::{Out, note};
-use crate::{text::size, view::failure::Failure};
+use quorate_server::{text::size, view::failure::Failure};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const WAIT: Duration = Duration::from_hours(24);

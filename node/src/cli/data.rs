@@ -2,10 +2,8 @@
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
-use quorate_client::{
-    Client, Context, Got, OpId, Put as Write, WriteError, Written,
-    wire::{AgreementReport, ErrorCode, ExplainReply, RoundReport, Version},
-};
+use quorate_client::{Client, Context, Got, OpId, Put as Write, WriteError, Written};
+use quorate_wire::{AgreementReport, ErrorCode, ExplainReply, RoundReport, Version};
 use serde_json::json;
 
 use super::{
@@ -15,7 +13,7 @@ use super::{
     state::{self, Seen},
     words::{program, quote, show_key},
 };
-use crate::{
+use quorate_server::{
     text::{hex, parse_duration, rfc3339, show_value},
     view::{
         data::{ExplainView, KeyView, ReadView, WriteView},
@@ -407,7 +405,7 @@ fn written_lines(bucket: &str, key: &[u8], written: &Written) -> Vec<String> {
         .iter()
         .find(is_own)
         .is_some_and(|own| own.tombstone);
-    if 1 < count || (deletes && 0 < count) {
+    if count > 1 || (deletes && count > 0) {
         lines.push(if deletes {
             format!("    the key still has values ({count}): this delete had not seen them")
         } else {
@@ -432,7 +430,7 @@ impl Get {
         }
         let got = get.send().await?;
         let seen = match &got.context {
-            Some(_) if self.value && 1 < got.siblings.len() => Seen::Part,
+            Some(_) if self.value && got.siblings.len() > 1 => Seen::Part,
             Some(context) => Seen::All(context.clone()),
             None => Seen::Nothing,
         };
@@ -503,7 +501,7 @@ fn got_lines(bucket: &str, key: &[u8], got: &Got) -> Vec<String> {
         return lines;
     };
     lines.push(format!("context {}", context.to_text()));
-    if 1 < got.siblings.len() {
+    if got.siblings.len() > 1 {
         lines.push(format!("to resolve:  {}", resolving(bucket, key)[1]));
     }
     lines

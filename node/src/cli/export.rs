@@ -18,7 +18,7 @@ use super::{
     tally::Tally,
     words::show_key,
 };
-use crate::view::{
+use quorate_server::view::{
     data::{BucketKeyView, ValueView},
     failure::Failure,
 };
@@ -97,7 +97,7 @@ impl Export {
 
     fn print(&self, record: &Record, out: &mut Out, odd: &mut Odd) -> Result<(), Failure> {
         let key = &record.key;
-        odd.siblings += u64::from(1 < record.siblings.len());
+        odd.siblings += u64::from(record.siblings.len() > 1);
         odd.expiring += u64::from(
             record
                 .siblings

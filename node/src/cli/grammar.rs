@@ -10,7 +10,7 @@ use super::{
     admin, backup, check, data, dev::options::Dev, examples::examples, export, import, maintenance,
     output::Format, ring, serve, tls,
 };
-use crate::text::parse_timeout;
+use quorate_server::text::parse_timeout;
 
 /// Headings in help texts.
 const CONNECTION: &str = "Connection";

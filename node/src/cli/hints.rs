@@ -1,9 +1,7 @@
 //! `quorate hints`: shows the hints that nodes keep for each other.
 
-use quorate_client::{
-    Client,
-    wire::{HintStatus, MaintenanceReply},
-};
+use quorate_client::Client;
+use quorate_wire::{HintStatus, MaintenanceReply};
 use serde_json::{Value, json};
 
 use super::{
@@ -11,7 +9,7 @@ use super::{
     repair::silent,
     watch::{self, Look},
 };
-use crate::{text::size, view::failure::Failure};
+use quorate_server::{text::size, view::failure::Failure};
 
 /// Show the hints that nodes keep for each other, and how fast they are delivered.
 #[derive(Debug, clap::Args)]

@@ -24,10 +24,8 @@ use std::{
 };
 
 use flate2::bufread::MultiGzDecoder;
-use quorate_client::{
-    Client,
-    wire::{ErrorCode, frame::ANSWER_BYTES_MAX},
-};
+use quorate_client::Client;
+use quorate_wire::{ErrorCode, frame::ANSWER_BYTES_MAX};
 use serde_json::{Value, json};
 use tokio::{
     sync::{Semaphore, mpsc},
@@ -43,7 +41,7 @@ use super::{
     record::still_exists,
     tally::Tally,
 };
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// The number of lines that may wait for one worker.
 const QUEUE: usize = 4;

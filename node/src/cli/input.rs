@@ -4,7 +4,7 @@ use std::{ffi::OsStr, io::Read as _, os::unix::ffi::OsStrExt as _, path::PathBuf
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-use crate::{text::unhex, view::failure::Failure};
+use quorate_server::{text::unhex, view::failure::Failure};
 
 /// The encoding of key and value on the command line.
 #[derive(Debug, Default, clap::Args)]

@@ -25,7 +25,7 @@ use serde_json::{json, value::RawValue};
 use tokio::sync::mpsc;
 
 use super::record::Record;
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// The number of lines that are read ahead.
 const QUEUE: usize = 64;
@@ -156,7 +156,7 @@ impl Lines {
                 }
             }
             // Queue a long line only behind an empty queue, so that few of them are in memory.
-            while LONG_BYTES < line.len() && told.capacity() < QUEUE && !told.is_closed() {
+            while line.len() > LONG_BYTES && told.capacity() < QUEUE && !told.is_closed() {
                 std::thread::sleep(Duration::from_millis(1));
             }
             let most = self.bytes_max;
@@ -327,7 +327,7 @@ fn utf16() -> Failure {
 fn is_utf16(line: &[u8]) -> bool {
     let marked = line.starts_with(b"\xff\xfe") || line.starts_with(b"\xfe\xff");
     let zeros = |from| line.iter().skip(from).step_by(2).all(|byte| *byte == 0);
-    (marked && line.contains(&0)) || (2 <= line.len() && (zeros(0) || zeros(1)))
+    (marked && line.contains(&0)) || (line.len() >= 2 && (zeros(0) || zeros(1)))
 }
 
 /// Reads a line without its newline. Of a line that is too long, only `bytes_max + 1` bytes are

@@ -6,12 +6,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{
-    Client,
-    wire::{
-        Difference, ErrorCode, MaintenanceReply, MaintenanceRequest, RingRequest, ScrubStatus,
-        UnderReplicated, Verified,
-    },
+use quorate_client::Client;
+use quorate_wire::{
+    Difference, ErrorCode, MaintenanceReply, MaintenanceRequest, RingRequest, ScrubStatus,
+    UnderReplicated, Verified,
 };
 use serde_json::{Value, json};
 
@@ -23,9 +21,10 @@ use super::{
     repair, salvage,
     words::show_key,
 };
-use crate::{
+use quorate_server::{
     text::{duration, size},
-    view::{self, data::BucketKeyView, failure::Failure},
+    view,
+    view::{data::BucketKeyView, failure::Failure},
 };
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -139,7 +138,7 @@ impl Sum {
             }
         )];
         lines.extend(self.under_replicated.iter().map(ToString::to_string));
-        if 0 < self.changing {
+        if self.changing > 0 {
             let count = self.changing;
             lines.push(format!(
                 "{count} keys changed during every attempt, and were not compared"
@@ -160,7 +159,7 @@ impl Sum {
                         other replicas. Then quorate verify";
             lines.push(next.to_owned());
         }
-        if 0 < self.differences {
+        if self.differences > 0 {
             lines.push("next   quorate scrub --wait, then quorate repair --wait".to_owned());
         }
         lines
@@ -209,7 +208,7 @@ impl Verify {
                 }
             }
             let Some(next) = page.next else { break };
-            if TELL_EVERY <= told.elapsed() {
+            if told.elapsed() >= TELL_EVERY {
                 told = Instant::now();
                 let (percent, records) = (percent(&next), sum.records);
                 let (size, found) = (size(sum.bytes), sum.differences);

@@ -13,7 +13,7 @@ use super::{
     grammar::{Cli, Command, Manual, RingCommand},
     output::{Out, note},
 };
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// The grammar of the command line, with examples in every help text.
 pub(crate) fn grammar() -> Grammar {
@@ -65,7 +65,7 @@ fn distance(a: &str, b: &str) -> usize {
         for j in 1..=b.len() {
             let change = rows[i - 1][j - 1] + usize::from(a[i - 1] != b[j - 1]);
             let mut least = change.min(rows[i - 1][j] + 1).min(row[j - 1] + 1);
-            if 1 < i && 1 < j && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
+            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
                 least = least.min(rows[i - 2][j - 2] + 1);
             }
             row.push(least);
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn every_command_that_people_are_told_to_type_is_understood() {
         let told = told();
-        assert!(30 < told.len(), "{told:?}");
+        assert!(told.len() > 30, "{told:?}");
         for text in told {
             let words = shlex::split(&text).unwrap();
             let cli = Cli::try_parse_from(words).unwrap_or_else(|e| panic!("{text}: {e}"));
@@ -190,7 +190,7 @@ mod tests {
     fn every_command_has_an_example() {
         let grammar = grammar();
         let found = commands(&grammar, "");
-        assert!(40 < found.len());
+        assert!(found.len() > 40);
         for (name, command) in found {
             let is_group = command.is_subcommand_required_set();
             assert_eq!(examples_of(command).is_empty(), is_group, "{name}");

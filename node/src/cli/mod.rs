@@ -50,7 +50,7 @@ use self::{
     output::{Format, Out, fail},
     session::Session,
 };
-use crate::{server::telemetry, view::failure::Failure};
+use quorate_server::{telemetry, view::failure::Failure};
 
 /// Runs the command line of this process; returns the exit code.
 #[must_use]
@@ -69,7 +69,7 @@ pub fn main() -> u8 {
             result.unwrap_or_else(|failure| fail(&failure, format))
         }
         Err(error) if error.use_stderr() && wanted_format(env::args_os()) == Format::Json => {
-            fail(&Failure::from(&error), Format::Json)
+            fail(&output::bad_arguments(&error), Format::Json)
         }
         Err(error) => {
             // Help and version go to stdout and are no error.

@@ -5,11 +5,13 @@
 
 use std::io::{self, BufWriter, Stdout, Write};
 
-use quorate_client::{ReadError, WriteError, wire::ErrorCode};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::view::{self, data::ValueView, failure::Failure};
+use quorate_server::{
+    view,
+    view::{data::ValueView, failure::Failure},
+};
 
 /// How answers are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -21,33 +23,10 @@ pub(crate) enum Format {
     Json,
 }
 
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Self {
-        if error.kind() == io::ErrorKind::BrokenPipe {
-            // The reader has closed the pipe, as in `quorate keys b | head`.
-            std::process::exit(0);
-        }
-        Self::new(ErrorCode::Internal, error.to_string())
-    }
-}
-
-impl From<ReadError> for Failure {
-    fn from(error: ReadError) -> Self {
-        Self::from(error.body().clone())
-    }
-}
-
-impl From<WriteError> for Failure {
-    fn from(error: WriteError) -> Self {
-        Self::from(error.body().clone())
-    }
-}
-
-impl From<&clap::Error> for Failure {
-    fn from(error: &clap::Error) -> Self {
-        let text = error.to_string();
-        Self::usage(text.trim_start_matches("error: ").trim_end())
-    }
+/// The failure for arguments that cannot be parsed.
+pub(crate) fn bad_arguments(error: &clap::Error) -> Failure {
+    let text = error.to_string();
+    Failure::usage(text.trim_start_matches("error: ").trim_end())
 }
 
 /// The destination of answers: stdout, or the single line of JSON that `quorate shell` prints for

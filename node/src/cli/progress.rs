@@ -7,17 +7,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::{
-    Client,
-    wire::{ErrorCode, StatusReply},
-};
+use quorate_client::Client;
+use quorate_wire::{ErrorCode, StatusReply};
 use tokio::{
     task::JoinHandle,
     time::{interval, sleep},
 };
 
 use super::{output::note, tally::Tally};
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 const REDRAW: Duration = Duration::from_millis(200);
 /// After this time without progress, the reason is reported, repeatedly.
@@ -60,7 +58,7 @@ async fn tell(tally: Arc<Tally>, unit: &str, part: impl Fn() -> Option<(u64, u64
         if now != done {
             (done, moved) = (now, Instant::now());
         }
-        let trouble = tally.trouble().filter(|_| STALLED <= moved.elapsed());
+        let trouble = tally.trouble().filter(|_| moved.elapsed() >= STALLED);
         if terminal {
             let share = part().map(share);
             draw(&bar(
@@ -87,7 +85,7 @@ pub(crate) async fn stuck_on_full_disks(client: &Client, tally: &Tally, resume: 
             (done, moved) = (tally.done_count(), Instant::now());
             continue;
         };
-        if STUCK <= moved.elapsed()
+        if moved.elapsed() >= STUCK
             && let Ok(status) = client.status().await
             && tally.done_count() == done
             && let Some(failure) = full_disks(&status, &trouble, resume)
@@ -149,7 +147,7 @@ fn draw(text: &str) {
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::wire::NodeStatus;
+    use quorate_wire::NodeStatus;
 
     use super::*;
 

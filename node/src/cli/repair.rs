@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_client::{
-    Client,
-    wire::{ErrorCode, MaintenanceReply, PairStatus},
-};
+use quorate_client::Client;
+use quorate_wire::{ErrorCode, MaintenanceReply, PairStatus};
 
 use super::output::{Out, note};
-use crate::view::{self, cluster::SyncView, failure::Failure};
+use quorate_server::{
+    view,
+    view::{cluster::SyncView, failure::Failure},
+};
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 const WAIT_CONVERGED: Duration = Duration::from_mins(1);

@@ -7,11 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::{
-    Client,
-    wire::{PlanReply, RingAnswer, RingRequest, TransferRow},
-};
-use quorate_core::api::NOT_EMPTY;
+use quorate_client::Client;
+use quorate_core::runtime::api::NOT_EMPTY;
+use quorate_wire::{PlanReply, RingAnswer, RingRequest, TransferRow};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -21,7 +19,7 @@ use super::{
     repair::Told,
     watch::Screen,
 };
-use crate::{
+use quorate_server::{
     text::{duration, size},
     view::{
         failure::Failure,
@@ -477,7 +475,7 @@ pub(crate) async fn wait(
         if until <= tokio::time::Instant::now() {
             let (epoch, state) = (answer.epoch, &answer.state);
             let message = format!("ring {epoch} is {state} and not finished: {delay}");
-            let code = quorate_client::wire::ErrorCode::UnknownOutcome;
+            let code = quorate_wire::ErrorCode::UnknownOutcome;
             return Err(Failure::new(code, message));
         }
         told.waits_for(&[delay]);

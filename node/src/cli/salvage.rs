@@ -11,19 +11,19 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{
-    Client, OpId,
-    wire::{ErrorBody, ErrorCode, MaintenanceRequest, QuarantinePage, QuarantineRow, Version},
+use quorate_client::{Client, OpId};
+use quorate_wire::{
+    ErrorBody, ErrorCode, MaintenanceRequest, QuarantinePage, QuarantineRow, Version,
 };
 use serde_json::{Value, json};
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{input::Encoding, output::Out, words::show_key};
-use crate::{
+use quorate_server::{
     text::{rfc3339, show_value, size},
+    view,
     view::{
-        self,
         data::{BucketKeyView, VersionView},
         failure::Failure,
     },
@@ -208,7 +208,7 @@ impl Salvage {
         out.answer(json, || {
             let mut all = vec![sum.line(&self.node)];
             all.extend(lines);
-            if 0 < more {
+            if more > 0 {
                 all.push(format!("… {more} more; --limit shows more of them"));
             }
             all
@@ -412,7 +412,7 @@ impl Done {
             "{} values restored, {} already present, {} records discarded by {node}",
             self.restored, self.held, self.discarded
         )];
-        if 0 < self.replaced {
+        if self.replaced > 0 {
             lines.push(format!(
                 "{} values were replaced or deleted since and stay in quarantine; name their keys \
                  to restore them",

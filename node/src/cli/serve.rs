@@ -5,9 +5,9 @@
 
 use std::path::PathBuf;
 
-use quorate_client::wire::ErrorCode;
+use quorate_wire::ErrorCode;
 
-use crate::{server, view::failure::Failure};
+use quorate_server::view::failure::Failure;
 
 /// Run a node.
 #[derive(Debug, clap::Args)]
@@ -52,7 +52,7 @@ pub(crate) struct Serve {
 
 impl Serve {
     pub(crate) fn run(self, verbose: bool) -> Result<u8, Failure> {
-        let loaded = server::load_config(&self.config);
+        let loaded = quorate_server::load_config(&self.config);
         let mut config = loaded.map_err(|error| Failure::usage(error.to_string()))?;
         if let Some(data_dir) = self.data_dir {
             config.data_dir = data_dir;
@@ -77,8 +77,8 @@ impl Serve {
         if let Some(name) = self.cluster_name {
             config.cluster.name = name;
         }
-        match server::serve(&config, verbose) {
-            Ok(server::ExitReason::Drained | server::ExitReason::Cut) => Ok(0),
+        match quorate_server::serve(&config, verbose) {
+            Ok(quorate_server::ExitReason::Drained | quorate_server::ExitReason::Cut) => Ok(0),
             Err(error) if error.exit_code() == 2 => Err(Failure::usage(error.to_string())),
             Err(error) => Err(Failure::new(ErrorCode::Internal, error.to_string())),
         }

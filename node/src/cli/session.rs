@@ -6,7 +6,8 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgMatches, parser::ValueSource};
-use quorate_client::{Client, ConnectError, Options, Profile, ProfileError, wire::ErrorCode};
+use quorate_client::{Client, ConnectError, Options, Profile, ProfileError};
+use quorate_wire::ErrorCode;
 
 use super::{
     grammar::{Cli, Cluster, Command, RingCommand},
@@ -14,7 +15,7 @@ use super::{
     output::Out,
     repair, ring, words,
 };
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// The nodes to connect to, and the timeout.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +83,7 @@ impl Target {
             options.timeout = timeout;
         }
         if self.pin {
-            if 1 < self.nodes.len() {
+            if self.nodes.len() > 1 {
                 let message = format!("--pin needs one --node, not {}", self.nodes.len());
                 return Err(Failure::usage(message));
             }

@@ -16,7 +16,7 @@ use super::{
     session::{Session, Target},
     words,
 };
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// Runs commands until the input ends.
 pub(crate) async fn run(session: Session, format: Format) -> Result<(), Failure> {
@@ -122,10 +122,13 @@ impl Shell {
         };
         let matches = match self.grammar.try_get_matches_from_mut(words) {
             Ok(matches) => matches,
-            Err(error) if error.use_stderr() => return Err(Failure::from(&error)),
+            Err(error) if error.use_stderr() => {
+                return Err(crate::cli::output::bad_arguments(&error));
+            }
             Err(help) => return Ok(Wish::Help(help.to_string())),
         };
-        let cli = Cli::from_arg_matches(&matches).map_err(|error| Failure::from(&error))?;
+        let cli = Cli::from_arg_matches(&matches)
+            .map_err(|error| crate::cli::output::bad_arguments(&error))?;
         let put = matches!(&cli.command, Command::Put(put) if put.reads_stdin());
         let import = matches!(&cli.command, Command::Import(import) if import.reads_stdin());
         let append = matches!(&cli.command, Command::Append(append) if append.reads_stdin());

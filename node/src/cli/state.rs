@@ -15,10 +15,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_client::{Client, Context, wire::ErrorCode};
+use quorate_client::{Client, Context};
+use quorate_wire::ErrorCode;
 
 use super::words::{program, quote, show_key};
-use crate::{text::hex, view::failure::Failure};
+use quorate_server::{text::hex, view::failure::Failure};
 
 /// The size at which the file is rewritten. Half of it is kept.
 const CONTEXTS_BYTES_MAX: usize = 64 << 10;

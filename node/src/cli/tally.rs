@@ -8,10 +8,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::wire::ErrorCode;
+use quorate_wire::ErrorCode;
 use tokio::time::{Instant, sleep};
 
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// The maximum number of failures reported individually.
 const FAILURES_TOLD: usize = 10;

@@ -13,11 +13,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_client::{
-    tls::{Identity, Role},
-    wire::ErrorCode,
-};
+use quorate_client::tls::{Identity, Role};
 use quorate_core::message::{self, Principal};
+use quorate_wire::ErrorCode;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType, date_time_ymd,
@@ -30,9 +28,9 @@ use super::{
     examples::examples,
     output::{Format, line, note},
 };
-use crate::{
-    server::token::{TokenKey, token_id},
+use quorate_server::{
     text::{hex, parse_duration, rfc3339},
+    token::{TokenKey, token_id},
     view::failure::Failure,
 };
 

@@ -9,11 +9,11 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::wire::ErrorCode;
+use quorate_wire::ErrorCode;
 use serde_json::Value;
 
 use super::output::{Format, Out};
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// The interval between queries.
 const EVERY: Duration = Duration::from_secs(1);

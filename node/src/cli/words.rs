@@ -12,7 +12,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use crate::text::hex;
+use quorate_server::text::hex;
 
 /// Splits a line into words. `None` if a quote is not closed.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<OsString>> {
@@ -206,7 +206,7 @@ mod tests {
             assert_eq!(words(quote(key).as_bytes()), Some(vec![key.to_vec()]));
             let shown = show_key(key);
             let typed = match shown.strip_prefix("--hex ") {
-                Some(hex) => crate::text::unhex(hex).unwrap(),
+                Some(hex) => quorate_server::text::unhex(hex).unwrap(),
                 None if shown.starts_with("$'") => words(shown.as_bytes()).unwrap().remove(0),
                 None => shown.into_bytes(),
             };

@@ -164,7 +164,7 @@ impl Directory {
                 let found: u32 = number
                     .and_then(|number| number.parse().ok())
                     .ok_or_else(|| foreign("its FORMAT file makes no sense"))?;
-                if FORMAT < found {
+                if found > FORMAT {
                     return Err(OpenError::Newer {
                         dir: self.path.clone(),
                         found,

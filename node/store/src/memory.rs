@@ -341,7 +341,7 @@ impl MemoryEngine {
 
     fn sync(&mut self) {
         let excess = self.undo.len().saturating_sub(HISTORY_MAX);
-        if HISTORY_MAX <= excess {
+        if excess >= HISTORY_MAX {
             self.undo.drain(..excess);
         }
         self.synced = self.undo.len();

@@ -142,7 +142,7 @@ impl Dev {
         );
         let message = ended.json["error"]["message"].as_str();
         assert!(
-            message.is_some_and(|text| 10 < text.len()),
+            message.is_some_and(|text| text.len() > 10),
             "{}",
             ended.json
         );

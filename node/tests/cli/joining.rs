@@ -58,7 +58,7 @@ fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill
     dev.node("start", 4);
     let status = dev.ok(&["cluster", "status"]);
     assert_eq!(status.json["nodes"][3]["name"], "n4");
-    assert!(0.0 < status.json["nodes"][3]["owned"].as_f64().unwrap());
+    assert!(status.json["nodes"][3]["owned"].as_f64().unwrap() > 0.0);
     for number in 0..20 {
         let key = format!("k{number}");
         assert_eq!(

@@ -76,7 +76,7 @@ fn story(document: &'static str, title: &str) -> Vec<Step<'static>> {
     let blocks = section.split("```console\n").skip(1);
     let blocks = blocks.map(|block| block.split("```").next().unwrap());
     let steps: Vec<Step<'_>> = blocks.flat_map(steps).collect();
-    assert!(5 < steps.len(), "{steps:?}");
+    assert!(steps.len() > 5, "{steps:?}");
     steps
 }
 
@@ -180,7 +180,7 @@ fn the_commands_for_curl_are_answered_as_the_texts_say() {
     let dev = Dev::start();
     let mut context = String::new();
     let commands = [curls(README), curls(HTTP)].concat();
-    assert!(8 < commands.len(), "{commands:?}");
+    assert!(commands.len() > 8, "{commands:?}");
     for command in commands {
         let http = format!("127.0.0.1:{}", dev.base + 500);
         let command = command.replace("127.0.0.1:8400", &http);
@@ -209,7 +209,7 @@ fn the_commands_for_curl_are_answered_as_the_texts_say() {
 fn the_program_in_the_readme_is_the_one_in_the_library() {
     let program = README.split("```rust\n").nth(1).unwrap();
     let program = program.split("```").next().unwrap();
-    assert!(5 < program.lines().count());
+    assert!(program.lines().count() > 5);
     for line in program.lines() {
         assert!(LIBRARY.contains(line), "{line}");
     }

@@ -35,7 +35,7 @@ fn certify(dev: &Dev) -> Arc<ClientConfig> {
 /// Sends a command to the first node, and returns the first line of the answer.
 fn ask(dev: &Dev, client: &Arc<ClientConfig>, command: &str) -> io::Result<String> {
     let tls = ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
-    let config = quorate_node::server::load_config(&dev.path("node1/node.toml")).unwrap();
+    let config = quorate_server::load_config(&dev.path("node1/node.toml")).unwrap();
     let mut stream = StreamOwned::new(tls, TcpStream::connect(config.redis.unwrap())?);
     let token = fs::read_to_string(dev.path("http.token"))?;
     write!(stream, "AUTH {}\r\n{command}\r\n", token.trim())?;
@@ -92,7 +92,7 @@ fn a_database_is_created_only_by_an_admin_and_has_three_replicas_on_one_node() {
     let ports = dev.ports();
     let ports = ports.each_ref().map(String::as_str);
     dev.ok(&[&["dev", "--detach", "--nodes", "1"], &ports[..]].concat());
-    let config = quorate_node::server::load_config(&dev.path("node1/node.toml")).unwrap();
+    let config = quorate_server::load_config(&dev.path("node1/node.toml")).unwrap();
     let ask = |role: &str, command: &str| {
         let ca = dev.path("ca");
         let token = dev.ok(&["tls", "token", "--ca", ca.to_str().unwrap(), "--role", role]);

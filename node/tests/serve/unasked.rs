@@ -1,11 +1,9 @@
 //! Cancelled requests, and messages that nodes send unasked.
 
 use bytes::BytesMut;
-use quorate_client::{
-    tls::Role,
-    wire::{GetRequest, Request, Response, RingRequest, frame::append_cancel},
-};
+use quorate_client::tls::Role;
 use quorate_ring::Member;
+use quorate_wire::{GetRequest, Request, Response, RingRequest, frame::append_cancel};
 
 use super::support::{Cluster, Running, free_udp};
 

@@ -16,17 +16,15 @@ use bytes::BytesMut;
 use quinn::{Connection, Endpoint, RecvStream, SendStream, TokioRuntime};
 use quorate_client::{
     tls::{Alpn, Credentials, Identity, Role, SERVER_NAME},
-    transport::{self, EndpointKeys},
-    wire::{
-        Frame, FrameReader, Hello, HelloReply, Request, Response, RingReply, decode_body,
-        frame::{self, kind},
-    },
-};
-use quorate_node::{
-    config::NodeConfig,
-    server::{ExitReason, ServeError, Stop, load_config, serve_within},
+    transport,
+    transport::EndpointKeys,
 };
 use quorate_ring::Ring;
+use quorate_server::{ExitReason, ServeError, Stop, config::NodeConfig, load_config, serve_within};
+use quorate_wire::{
+    Frame, FrameReader, Hello, HelloReply, Request, Response, RingReply, decode_body, frame,
+    frame::kind,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     SanType,

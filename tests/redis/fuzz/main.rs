@@ -40,7 +40,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
         Step::new(command, apply, words[2..].to_vec()).run(&mut entry, &mut env);
         if let Some(value) = &entry.value {
             let stored = value.encode();
-            if 10_000 < stored.len() {
+            if stored.len() > 10_000 {
                 return; // Large values only cost time.
             }
             assert_eq!(Value::decode(&stored).as_ref(), Some(value));

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    event::Event as NodeEvent,
     message::{Message, ReplicaState, ring::RingMessage, sync::TreeMessage, wire},
+    runtime::event::Event as NodeEvent,
     storage::format,
     versions::Clock,
 };

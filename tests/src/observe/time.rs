@@ -1,7 +1,7 @@
 //! Shows the oracles how nodes treat time: when values expire, and which count as expired.
 
-use quorate_client::wire::Condition;
 use quorate_core::versions::Stamp;
+use quorate_wire::Condition;
 
 use crate::{
     clock::unix_ms,

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_core::limits::Limits;
+use quorate_core::runtime::limits::Limits;
 
 use super::{Classes, Extras, MS, Options, Scans, US};
 use crate::rng::Rng;

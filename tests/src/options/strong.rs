@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::limits::Limits;
+use quorate_core::runtime::limits::Limits;
 
 use super::{Classes, Extras, MS, Options};
 use crate::rng::Rng;
@@ -140,7 +140,7 @@ impl Options {
 
     /// In some runs, a node that votes on strong keys while it joins loses its directory.
     pub(super) fn with_lost_joiners(mut self) -> Self {
-        let joins = self.ring_interval.is_some() && 0 < self.spare && 0 < self.strong.clients;
+        let joins = self.ring_interval.is_some() && self.spare > 0 && self.strong.clients > 0;
         let is_sound = self.extras == Extras::NONE && !self.classes.harm_records();
         if joins && is_sound && Rng::new(self.seed, 0x0925).chance(400_000) {
             self.classes.lost_joiner = true;
@@ -157,7 +157,7 @@ impl Options {
         if self.limits.tombstone_age <= Duration::from_secs(1) {
             self.strong.retry = 0;
             self.strong.redis = false;
-            if 0 < self.strong.clients {
+            if self.strong.clients > 0 {
                 self.strong.timeout_ms = self.strong.timeout_ms.min(150);
                 let longest = Duration::from_millis(self.strong.timeout_ms.into());
                 self.limits.tombstone_age = self.limits.tombstone_age.max(longest);

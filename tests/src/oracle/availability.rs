@@ -9,7 +9,7 @@
 //!
 //! After all faults have ended, every key must be readable, however large its values are.
 
-use quorate_client::wire::{ErrorBody, ErrorCode, GetReply};
+use quorate_wire::{ErrorBody, ErrorCode, GetReply};
 
 use super::{Broken, Ruling};
 

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_client::wire::{BucketInfo, ErrorCode};
 use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::ClusterConfig;
+use quorate_wire::{BucketInfo, ErrorCode};
 
 use super::{Broken, Ruling};
 

@@ -10,7 +10,7 @@
 //!
 //! Only writes that were sent once are checked: a retry may meet the first attempt.
 
-use quorate_client::wire::{Condition, ErrorCode};
+use quorate_wire::{Condition, ErrorCode};
 
 use super::{
     Broken, Listing, Ruling, excuse_if, expiry,

@@ -3,7 +3,7 @@
 //! A forged context could delete versions that its author never saw. So a write with one is refused
 //! before a dot is minted, and is never acknowledged.
 
-use quorate_client::wire::ErrorCode;
+use quorate_wire::ErrorCode;
 
 use super::{Broken, Ruling};
 use crate::history::{History, OpIndex};

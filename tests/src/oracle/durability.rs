@@ -61,7 +61,7 @@ pub fn acknowledged(history: &History, ack: &Ack<'_>) -> Ruling {
     let strangers = distinct
         .iter()
         .filter(|name| !ack.preference.contains(name));
-    if usize::from(ack.hinted) < strangers.count() || (0 < ack.hinted && !op.sloppy) {
+    if usize::from(ack.hinted) < strangers.count() || (ack.hinted > 0 && !op.sloppy) {
         let detail = format!(
             "only {} may be fallbacks, not all are in the preference list",
             ack.hinted

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_client::wire::ErrorCode;
+use quorate_wire::ErrorCode;
 
 use super::{Broken, Listing, Ruling, excuse_if};
 use crate::history::{History, OpIndex, Reuse, place};

@@ -3,7 +3,7 @@
 //!
 //! An operation counts as refused only if all its attempts were refused.
 
-use quorate_client::wire::ErrorCode;
+use quorate_wire::ErrorCode;
 
 use super::{Broken, Listing, Ruling};
 use crate::history::{History, OpIndex, Outcome};

@@ -3,7 +3,7 @@
 //!
 //! Failed attempts count as well: their outcome is unknown, so they may have been applied.
 
-use quorate_client::wire::Version;
+use quorate_wire::Version;
 
 use super::{Broken, Ruling};
 use crate::history::{History, OpIndex, Reuse};
@@ -30,7 +30,7 @@ pub fn recognise(
     if op.key != key {
         return Err(broken(&format!("{index:?} belongs to key {}", op.key)));
     }
-    let expired = 0 < op.ttl_ms && version.tombstone;
+    let expired = op.ttl_ms > 0 && version.tombstone;
     if op.delete != version.tombstone && !expired {
         return Err(broken(&format!("{index:?} is not of that kind")));
     }

@@ -4,7 +4,7 @@
 //! list the state in which the coordinator created the version.
 
 use bytes::Bytes;
-use quorate_client::wire::{Version, WriteReply};
+use quorate_wire::{Version, WriteReply};
 
 use super::{Broken, Ruling};
 use crate::history::Op;

@@ -5,8 +5,8 @@
 //! must be healthy, but it does not matter how many of them join or leave, or how many steps the
 //! change takes during the request. `reach` determines who is healthy.
 
-use quorate_client::wire::ErrorBody;
 use quorate_ring::{ClusterConfig, NodeId, Phase, Token};
+use quorate_wire::ErrorBody;
 
 use super::Broken;
 

@@ -1,8 +1,8 @@
 //! Decides whether a request for a strong key was owed an answer.
 
 use bytes::Bytes;
-use quorate_client::wire::{Request, Response};
 use quorate_ring::{NodeId, Token};
+use quorate_wire::{Request, Response};
 
 use super::{BUDGET_MIN, Degree, SETTLED};
 use crate::{

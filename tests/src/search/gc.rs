@@ -20,8 +20,7 @@ use std::{
     time::Instant,
 };
 
-use quorate_core::versions::{Container, Coordinated, Minter, OpId, Write};
-use quorate_core::versions::{coordinate, receive};
+use quorate_core::versions::{Container, Coordinated, Minter, OpId, Write, coordinate, receive};
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3Default;
 

@@ -334,7 +334,7 @@ impl State {
     fn acknowledge(&mut self, pool: &Pool) {
         for write in 0..self.writes {
             let has = |node: &Node| u32::from(pool.events(node.durable) >> write & 1);
-            if QUORUM <= self.nodes.iter().map(has).sum() {
+            if self.nodes.iter().map(has).sum::<u32>() >= QUORUM {
                 self.acked |= 1 << write;
             }
         }

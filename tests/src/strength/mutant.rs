@@ -6,7 +6,7 @@
 //! # Promise: P1
 //! FILE node/core/src/versions/rules.rs
 //! FIND in fn restart
-//! 0 < local.0 && local.0 < boot_epoch
+//! local.0 > 0 && local.0 < boot_epoch
 //! REPLACE
 //! let _ = boot_epoch; local.0 > local.0
 //! END

@@ -94,7 +94,7 @@ impl AddressBook {
         let rank = |place: &Place| (place.version, place.address.clone());
         match self.moved.get(&node) {
             Some(known) if rank(&place) <= rank(known) => false,
-            None if MEMBERS_MAX <= self.moved.len() => false,
+            None if self.moved.len() >= MEMBERS_MAX => false,
             Some(_) | None => {
                 self.moved.insert(node, place);
                 true
@@ -119,7 +119,7 @@ impl AddressBook {
         let id = gone.member.id;
         let known = self.gone.get(&id).map(|known| known.version);
         if known.is_some_and(|version| gone.version <= version)
-            || MEMBERS_MAX <= self.gone.len() && known.is_none()
+            || self.gone.len() >= MEMBERS_MAX && known.is_none()
         {
             return false;
         }

@@ -20,10 +20,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::wire::{
-    BucketInfo, BucketOptions, ErrorBody, ErrorCode, UnderReplicated, decode_body,
-};
 use quorate_ring::NodeId;
+use quorate_wire::{BucketInfo, BucketOptions, ErrorBody, ErrorCode, UnderReplicated, decode_body};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::message::BucketId;
@@ -265,7 +263,7 @@ impl Catalogue {
     /// dropped since.
     fn has_known(&self, id: u64) -> bool {
         let maker = id >> COUNT_BITS;
-        if MAKERS <= maker {
+        if maker >= MAKERS {
             // Ids of format 1 are older than every change under this format.
             return !self.made.is_empty();
         }
@@ -347,7 +345,7 @@ impl Catalogue {
                 format!("bucket {name:?} exists; change it with `quorate bucket set`"),
             ));
         }
-        if BUCKETS_MAX <= self.entries.len() {
+        if self.entries.len() >= BUCKETS_MAX {
             let message = format!("a cluster has at most {BUCKETS_MAX} buckets");
             return Err(ErrorBody::overloaded("buckets", message));
         }
@@ -501,8 +499,8 @@ impl Catalogue {
         let encoded = decode_body::<Encoded>(bytes)
             .or_else(|_| decode_body::<EncodedV1>(bytes).map(Encoded::from))
             .map_err(|_| BadCatalogue)?;
-        let many = BUCKETS_MAX < encoded.entries.len() || MAKERS < encoded.made.len() as u64;
-        if FORMAT < encoded.format || many {
+        let many = encoded.entries.len() > BUCKETS_MAX || MAKERS < encoded.made.len() as u64;
+        if encoded.format > FORMAT || many {
             return Err(BadCatalogue);
         }
         for entry in &encoded.entries {
@@ -520,7 +518,7 @@ fn shorten(name: &str) -> String {
 /// Checks the name of a bucket. The error says which names are valid.
 pub fn check_name(name: &str) -> Result<(), ErrorBody> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    if name.is_empty() || BUCKET_NAME_BYTES_MAX < name.len() || !name.bytes().all(good) {
+    if name.is_empty() || name.len() > BUCKET_NAME_BYTES_MAX || !name.bytes().all(good) {
         return Err(invalid(format!(
             "a bucket's name is 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
         )));
@@ -576,7 +574,7 @@ fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
     check_quorum("w", info.w, 1, n)?;
     check_quorum("pr", info.pr, 0, n)?;
     check_quorum("pw", info.pw, 0, n)?;
-    if info.value_bytes_max == 0 || VALUE_BYTES_MAX < info.value_bytes_max {
+    if info.value_bytes_max == 0 || info.value_bytes_max > VALUE_BYTES_MAX {
         return Err(invalid(format!(
             "value-bytes-max is 1 to {VALUE_BYTES_MAX}, not {}",
             info.value_bytes_max
@@ -587,7 +585,7 @@ fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
             "version_floor is at most {VERSION_FLOOR_MAX}"
         )));
     }
-    if info.siblings_max == 0 || SIBLINGS_MAX < info.siblings_max {
+    if info.siblings_max == 0 || info.siblings_max > SIBLINGS_MAX {
         return Err(invalid(format!(
             "siblings-max is 1 to {SIBLINGS_MAX}, not {}",
             info.siblings_max

@@ -16,10 +16,8 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use crate::{
-    event::Event,
     message::{Class, Message, RpcId},
-    notice::News,
-    outbox::Outbox,
+    runtime::{event::Event, notice::News, outbox::Outbox},
 };
 
 /// Time between two heartbeats to a peer that answers, or that is out of reach.
@@ -167,7 +165,7 @@ impl Heartbeats {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::{node, sent};
+    use crate::node::fixture::{node, sent};
 
     struct Test {
         heartbeats: Heartbeats,

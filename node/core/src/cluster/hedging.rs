@@ -82,7 +82,7 @@ mod tests {
             hedging.may();
         }
         assert!((500..=510).contains(&hedging.hedged()), "{hedging:?}");
-        assert!(9_000 < hedging.denied() && hedging.is_within_budget());
+        assert!(hedging.denied() > 9_000 && hedging.is_within_budget());
         for _ in 0..10_000 {
             hedging.read();
         }

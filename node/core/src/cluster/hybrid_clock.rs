@@ -23,11 +23,11 @@
 use std::{cmp::Ordering, collections::BTreeMap};
 
 use bytes::{Bytes, BytesMut};
-use quorate_client::wire::ErrorBody;
 use quorate_ring::NodeId;
+use quorate_wire::ErrorBody;
 
 use crate::{
-    api::Moment,
+    runtime::api::Moment,
     storage::{Table, Ticket, Unreadable, Write, fact},
     versions::Stamp,
 };

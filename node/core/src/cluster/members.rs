@@ -11,12 +11,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use quorate_client::wire::{ErrorBody, ErrorCode};
 use quorate_gossip::State;
 use quorate_ring::{ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring};
+use quorate_wire::{ErrorBody, ErrorCode};
 
 use crate::{
-    api::{KnownMembers, Output},
     cluster::{
         Cluster,
         addresses::{Gone, Heard},
@@ -25,9 +24,12 @@ use crate::{
             records_to_bytes,
         },
     },
-    event::Event,
     message::{Class, Message, RpcId},
-    outbox::{Outbox, Then},
+    runtime::{
+        api::{KnownMembers, Output},
+        event::Event,
+        outbox::{Outbox, Then},
+    },
     storage::Write,
 };
 
@@ -102,7 +104,7 @@ impl Cluster {
         if known.is_some_and(|known| known.member == *member && !known.left) {
             return Ok(());
         }
-        if known.is_none() && MEMBERS_MAX <= self.pending_members.len() {
+        if known.is_none() && self.pending_members.len() >= MEMBERS_MAX {
             let message = format!("{MEMBERS_MAX} nodes wait for a place in the ring already");
             return Err(ErrorBody::overloaded("members", message));
         }
@@ -346,7 +348,7 @@ impl Cluster {
         if self.config.member(id).is_some() || self.addresses.is_gone(id, pending.version) {
             return false;
         }
-        let full = MEMBERS_MAX <= self.pending_members.len();
+        let full = self.pending_members.len() >= MEMBERS_MAX;
         match self.pending_members.get_mut(&id) {
             Some(known) if !pending.replaces(known) => {
                 known.heard = known.heard.latest(pending.heard, now);

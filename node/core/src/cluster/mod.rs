@@ -10,25 +10,27 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::wire::{ErrorBody, ErrorCode};
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
 use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Phase, Ring, Token};
+use quorate_wire::{ErrorBody, ErrorCode};
 
 use crate::{
-    api::{Moment, Surroundings},
     cluster::{
         addresses::AddressBook,
         buckets::{BadCatalogue, Bucket, Catalogue},
         heartbeats::Heartbeats,
         pending::PendingMember,
     },
-    event::Event,
     identity::{Identity, META_CATALOGUE_KEY, state::Lifecycle},
-    limits::Limits,
     message::{Message, RpcId},
-    options::Options,
-    outbox::{CatalogueWaiter, Outbox, Then},
+    node::options::Options,
     replica::Address,
+    runtime::{
+        api::{Moment, Surroundings},
+        event::Event,
+        limits::Limits,
+        outbox::{CatalogueWaiter, Outbox, Then},
+    },
     storage::{Write, gap::Gap},
     versions::ContextKey,
 };
@@ -41,7 +43,6 @@ pub(crate) mod hybrid_clock;
 pub(crate) mod members;
 pub(crate) mod peers;
 pub mod pending;
-pub mod quorum;
 
 /// A few nodes, such as the replicas of a key.
 pub(crate) type Nodes = smallvec::SmallVec<[NodeId; 4]>;
@@ -432,7 +433,7 @@ impl Cluster {
             _ => "; nothing was applied",
         };
         let all = replicas.len();
-        let needed = quorum::needed(needed, all);
+        let needed = crate::quorum::needed(needed, all);
         let message = format!(
             "{} reaches {up} of {all} replicas, {what}={needed} needed (out of reach: \
              {}){outcome}. {}, or ask for fewer with --{what}",

@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, time::Duration};
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use crate::{cluster::hedging::Hedging, limits::Limits, message::RpcId};
+use crate::{cluster::hedging::Hedging, message::RpcId, runtime::limits::Limits};
 
 /// Assumed latency of a peer that has not answered yet.
 const FIRST_GUESS: Duration = Duration::from_millis(50);
@@ -75,7 +75,7 @@ impl Peers {
     pub(crate) fn due(&self, peers: &[NodeId], now: Instant) -> Option<NodeId> {
         let rests = |peer: &NodeId| {
             let asked = self.asked.get(peer);
-            asked.is_none_or(|asked| TRY_AFTER <= now.since(*asked))
+            asked.is_none_or(|asked| now.since(*asked) >= TRY_AFTER)
         };
         peers.iter().copied().find(rests)
     }
@@ -174,7 +174,7 @@ mod tests {
             let takes = Duration::from_micros(2_000 + turn * 7_919 % 10_000);
             if peers.usual(peer, &limits) < takes {
                 peers.took_long(peer, &limits);
-                long += u32::from(10_000 <= turn);
+                long += u32::from(turn >= 10_000);
             } else {
                 peers.was_quick(peer, takes, &limits);
             }

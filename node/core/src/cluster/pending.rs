@@ -8,8 +8,8 @@
 //! Not decided here: who may join (the certificate decides), and how messages are sent.
 
 use bytes::Bytes;
-use quorate_client::wire::decode_body;
 use quorate_ring::{Member, MemberError};
+use quorate_wire::decode_body;
 use serde::{Deserialize, Serialize};
 
 use super::addresses::Heard;

@@ -12,12 +12,11 @@ use super::{
     voter::{readiness, send},
 };
 use crate::{
-    context::Cx,
     message::{
         RpcId,
         gc::{GcMessage, GcReadiness},
     },
-    outbox::Raise,
+    runtime::{context::Cx, outbox::Raise},
 };
 
 impl TombstoneGc {

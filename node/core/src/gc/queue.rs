@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    generations::slot_of,
     message::{
         gc::{Candidate, Goal},
         sync::Place,
     },
     replica::Address,
+    storage::generations::slot_of,
     versions::{Container, digest},
 };
 
@@ -36,7 +36,7 @@ impl GcCandidate {
         let closed = container.closed_epochs().len();
         let goal = if container.is_all_tombstones() {
             Goal::Collect
-        } else if 0 < closed {
+        } else if closed > 0 {
             Goal::Compact
         } else {
             return None;
@@ -74,7 +74,7 @@ impl Queue {
     ) {
         for key in candidates {
             self.met += u64::from(key.is_tombstone());
-            if !is_due(&key) || WAITING_MAX <= self.count {
+            if !is_due(&key) || self.count >= WAITING_MAX {
                 continue;
             }
             let slot = self.waiting.entry(slot_of(key.address.token)).or_default();

@@ -14,15 +14,13 @@ use quorate_ring::{NodeId, Phase, RingEpoch};
 
 use super::{queue::Queue, voter::Voter};
 use crate::{
-    context::Cx,
-    event::Event,
-    generations::Generations,
     message::{
         Class, Message, RpcId,
         gc::{Candidate, GcMessage, GcReadiness},
     },
-    notice::News,
     replica::Address,
+    runtime::{context::Cx, event::Event, notice::News},
+    storage::generations::Generations,
 };
 
 /// Pause between two checks for candidates.
@@ -103,7 +101,7 @@ impl TombstoneGc {
             return self.begin(cx, unclean);
         };
         round.tries += 1;
-        if TRIES_MAX <= round.tries {
+        if round.tries >= TRIES_MAX {
             let silent = round.waiting.keys().next().copied();
             let node = silent.unwrap_or(cx.cluster.me);
             return self.give_up(cx, node, "does not answer");

@@ -1,7 +1,7 @@
 //! Decides when a key is due for garbage collection.
 
 use super::queue::GcCandidate;
-use crate::{context::Cx, message::gc::Goal};
+use crate::{message::gc::Goal, runtime::context::Cx};
 
 /// True if this node holds a hint for a key of the slot.
 pub(crate) fn holds_hint(cx: &Cx<'_>, slot: u8) -> bool {

@@ -10,17 +10,17 @@ use std::time::Duration;
 use quorate_ring::{NodeId, NodeUuid, Voter};
 
 use crate::{
-    bench::{Bench, member, node},
-    event::Event,
     gc::GcCandidate,
-    generations::{Generations, slot_of},
     message::{
         Message, RpcId, Verdict,
         gc::{Candidate, GcMessage, GcReadiness, Goal},
         hint::HintMessage,
         ring::{Progress, RingMessage},
     },
+    node::fixture::{Bench, member, node},
     replica::Address,
+    runtime::event::Event,
+    storage::generations::{Generations, slot_of},
     versions::digest,
 };
 
@@ -376,7 +376,7 @@ fn a_scrub_that_begins_again_counts_tombstones_anew() {
     bench.restart();
     let is_under_way = (0..5_000).any(|_| {
         bench.pass(1);
-        0 < scrub(&mut bench, false).reached_millionths
+        scrub(&mut bench, false).reached_millionths > 0
     });
     assert!(is_under_way);
     let passes = scrub(&mut bench, true).passes;

@@ -11,14 +11,13 @@ use super::{
     rules::{holds_hint, is_old},
 };
 use crate::{
-    context::Cx,
-    event::Event,
     identity::state::Lifecycle,
     message::{
         Class, Message, RpcId,
         gc::{Candidate, GcMessage, GcReadiness, Goal},
     },
     replica::{Address, Caller, Done, GcRequest, Held, Job},
+    runtime::{context::Cx, event::Event},
     storage::format::Vote,
     versions::{Container, digest},
 };
@@ -73,7 +72,7 @@ impl Voter {
         body: GcMessage,
         readiness: GcReadiness,
     ) {
-        if TASKS_MAX <= self.tasks.len() {
+        if self.tasks.len() >= TASKS_MAX {
             let limit = "gc_tasks";
             return cx.out.event(Event::Refused { limit });
         }
@@ -196,7 +195,7 @@ impl Voter {
     }
 
     fn finish(&mut self, cx: &mut Cx<'_>, task: u64) {
-        if self.tasks.get(&task).is_none_or(|task| 0 < task.open) {
+        if self.tasks.get(&task).is_none_or(|task| task.open > 0) {
             return;
         }
         let Some(task) = self.tasks.remove(&task) else {

@@ -12,12 +12,14 @@ use quorate_ring::NodeId;
 
 use super::targets;
 use crate::{
-    context::{Cx, OLD_GENERATION},
-    generations::slot_of,
     message::{Class, Message, RpcId, Verdict, hint::HintMessage},
-    notice::{News, Notice, Outcome},
-    operation::{Answer, Flow, Operation, Spawned},
     replica::{Address, Done, Held, Job, OpKey, Stored},
+    runtime::{
+        context::{Cx, OLD_GENERATION},
+        notice::{News, Notice, Outcome},
+        operation::{Answer, Flow, Operation, Spawned},
+    },
+    storage::generations::slot_of,
 };
 
 /// How long to wait for a receiver that does not answer.

@@ -27,12 +27,9 @@ use quorate_ring::NodeId;
 use self::inquiry::Inquiries;
 use crate::{
     cluster::Cluster,
-    context::Cx,
-    event::Event,
     message::hint::HintTotals,
-    notice::Outcome,
-    outbox::Purpose,
     replica::{Address, OpKey, Replica, Sum},
+    runtime::{context::Cx, event::Event, notice::Outcome, outbox::Purpose},
     storage::{Command, Found, Table},
 };
 
@@ -83,7 +80,7 @@ impl Lane {
 
     fn meter(&mut self, now: Instant) {
         let took = now.since(self.since);
-        if METER <= took {
+        if took >= METER {
             let seconds = took.as_secs().max(1);
             self.per_minute = self.metered * 60 / seconds;
             self.metered = 0;

@@ -1,19 +1,21 @@
 //! Stores hints for other nodes, merges the hints that others kept for this one, and reports them.
 
-use quorate_client::wire::frame::ANSWER_BYTES_MAX;
 use quorate_ring::NodeId;
+use quorate_wire::frame::ANSWER_BYTES_MAX;
 
 use super::Hints;
 use crate::{
-    context::{Cx, OLD_GENERATION, UNHEARD},
-    event::Event,
     hints::{
         deliver::DeliverOp,
         inquiry::{INQUIRIES_MAX, Inquiry},
     },
     message::{Class, Message, RpcId, Verdict, hint::HintMessage},
-    operation::{Answer, Operations},
     replica::{Address, Caller, Done, Held, Job, Merge, Refusal},
+    runtime::{
+        context::{Cx, OLD_GENERATION, UNHEARD},
+        event::Event,
+        operation::{Answer, Operations},
+    },
     storage::format,
     versions::Container,
 };
@@ -84,7 +86,7 @@ impl Hints {
     fn inquire(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, address: &Address) {
         let index = cx.replica.hints();
         let owners = index.of_key(address);
-        let crowded = INQUIRIES_MAX <= self.inquiries.open.len();
+        let crowded = self.inquiries.open.len() >= INQUIRIES_MAX;
         let inquiry = Inquiry {
             to: from,
             id,

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ring::{NodeId, Token};
 
 use crate::{
-    api::Surroundings,
-    bench::{Bench, node, record, settled},
     message::{Message, RpcId, Verdict, hint::HintMessage, ring::RingMessage},
+    node::fixture::{Bench, node, record, settled},
+    runtime::api::Surroundings,
     versions::{
         Clock,
         tests::sample::{minter, put},
@@ -158,7 +158,7 @@ fn a_silent_owner_is_tried_less_and_less() {
         sent.map(|(_, id)| id).collect::<BTreeSet<_>>().len()
     };
     let (first, second) = (attempts(&mut bench), attempts(&mut bench));
-    assert!(0 < second && second < first, "{first}, then {second}");
+    assert!(second > 0 && second < first, "{first}, then {second}");
 }
 
 #[test]

@@ -11,14 +11,14 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, NodeUuid, RingEpoch};
 
 use crate::{
-    context::Owned,
     identity::{Identity, table::IncarnationTable},
     lifecycle::rebuild::Rebuild,
     message::RpcId,
     replica::{Replica, naming::DirectoryState},
+    runtime::context::Owned,
     storage::{
-        Table, Ticket, Write, format,
-        quarantine::{self, Quarantined, Why},
+        Table, Ticket, Write, format, quarantine,
+        quarantine::{Quarantined, Why},
     },
 };
 

@@ -9,11 +9,12 @@ use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
 
 use crate::{
     cluster::takes_part,
-    context::Cx,
-    generations::META_GENERATIONS_KEY,
     lifecycle::directory::{Directory, OWNER},
-    outbox::{Raise, Then},
-    storage::{Write, quarantine::Why},
+    runtime::{
+        context::Cx,
+        outbox::{Raise, Then},
+    },
+    storage::{Write, generations::META_GENERATIONS_KEY, quarantine::Why},
 };
 
 impl Directory {

@@ -20,9 +20,6 @@ use bytes::Bytes;
 use quorate_ring::Phase;
 
 use crate::{
-    context::{Cx, QUARANTINING},
-    event::Event,
-    generations::META_GENERATIONS_KEY,
     identity::state::Lifecycle,
     lifecycle::{
         directory::{Directory, NEVER, OWNER, Step},
@@ -31,16 +28,22 @@ use crate::{
     message::{
         BucketId, Message, hint::HintMessage, maintenance::MaintenanceMessage, ring::RingMessage,
     },
-    notice::News,
-    outbox::{Purpose, Then},
     replica::Address,
+    runtime::{
+        context::{Cx, QUARANTINING},
+        event::Event,
+        notice::News,
+        outbox::{Purpose, Then},
+    },
     storage::{
         Command, Table, Ticket, Unreadable, Write, format,
-        quarantine::{self, Quarantined, Why},
+        generations::META_GENERATIONS_KEY,
+        quarantine,
+        quarantine::{Quarantined, Why},
         trees,
+        trie::{LEAVES, leaf_of},
     },
     sync::merkle::forest::{edge, successor},
-    trie::{LEAVES, leaf_of},
 };
 
 /// Records that are moved in one write.

@@ -8,7 +8,7 @@
 
 use quorate_ring::{NodeId, NodeUuid};
 
-use crate::{context::Cx, lifecycle::directory::Directory};
+use crate::{lifecycle::directory::Directory, runtime::context::Cx};
 
 /// If a majority is up but does not count yet, the node waits this many times `ready_wait`. Members
 /// that are being rebuilt may take much longer.

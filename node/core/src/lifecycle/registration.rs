@@ -18,8 +18,6 @@ use quorate_ring::{ClusterConfig, NodeId, NodeUuid};
 use rand::RngExt as _;
 
 use crate::{
-    context::Cx,
-    event::Event,
     identity::{
         Identity,
         state::Lifecycle,
@@ -30,8 +28,7 @@ use crate::{
         rebuild::Rebuild,
     },
     message::{Class, Message, RpcId, ring::RingMessage},
-    notice::News,
-    outbox::Then,
+    runtime::{context::Cx, event::Event, notice::News, outbox::Then},
     storage::{Write, quarantine::Why},
 };
 

@@ -8,14 +8,16 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    context::Cx,
     lifecycle::directory::{Comparison, Directory, Reader},
     message::{
         Class, Message, RpcId,
         maintenance::{MaintenanceMessage, QUARANTINE_BYTES_MAX, QUARANTINE_ITEMS_MAX},
     },
-    outbox::{Purpose, Then},
     replica::Replica,
+    runtime::{
+        context::Cx,
+        outbox::{Purpose, Then},
+    },
     storage::{
         Command, Table, Ticket, Unreadable, Write, format,
         quarantine::{QUARANTINE_END, QUARANTINE_PREFIX, Quarantined},
@@ -101,7 +103,7 @@ impl Directory {
     /// Starts to read a page. Above the limit it is not read, and the peer asks again.
     fn read_page(&mut self, cx: &mut Cx<'_>, first: Bytes, reader: Reader) {
         let for_others = matches!(reader, Reader::Peer(..));
-        if for_others && PAGES_MAX <= self.salvage.pages.len() {
+        if for_others && self.salvage.pages.len() >= PAGES_MAX {
             return;
         }
         let start = first.max(Bytes::from_static(QUARANTINE_PREFIX));

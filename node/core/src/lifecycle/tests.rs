@@ -7,15 +7,14 @@
 
 use quorate_ring::{ClusterConfig, NodeUuid, RingEpoch, Voter};
 
-use crate::identity::table::Opinion;
 use crate::{
-    bench::{Bench, OWN, node},
-    identity::state::Lifecycle,
+    identity::{state::Lifecycle, table::Opinion},
     message::{
         Message, RpcId, Verdict,
         gc::{GcMessage, GcReadiness},
         ring::{Item, RingMessage},
     },
+    node::fixture::{Bench, OWN, node},
 };
 
 /// A registered node that has stored a key.
@@ -85,7 +84,7 @@ fn an_unregistered_node_acknowledges_nothing() {
 fn an_unregistered_node_does_not_vote() {
     let mut bench = Bench::with(3, None);
     let epoch = RingEpoch::new(bench.node.view().config().epoch.get() + 1);
-    let ballot = crate::agreement::Ballot {
+    let ballot = crate::rebalance::paxos::Ballot {
         round: 9,
         uuid: 2,
         boot: 1,

@@ -1,8 +1,8 @@
 //! The bodies of messages whose fields differ from those of their variants.
 
 use bytes::Bytes;
-use quorate_client::wire::{Condition, Update, WriteRequest};
 use quorate_ring::NodeUuid;
+use quorate_wire::{Condition, Update, WriteRequest};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 use super::{

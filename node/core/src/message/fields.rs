@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use quorate_client::wire::{Frame, FrameReader, Response};
+use quorate_wire::{Frame, FrameReader, Response};
 use scoped_tls::scoped_thread_local;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error, ser};
 

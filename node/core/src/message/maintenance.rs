@@ -4,7 +4,7 @@
 //! pass fulfils both if it has not begun yet. All others are idempotent.
 
 use bytes::Bytes;
-use quorate_client::wire::CompactionStatus;
+use quorate_wire::CompactionStatus;
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -11,7 +11,7 @@ use super::{
     basics::BucketId,
     fields::{empty, halves, is_default, slice, unknown},
 };
-use crate::agreement::{Ballot, Vote};
+use crate::rebalance::paxos::{Ballot, Vote};
 
 /// A node's progress with the current ring change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use super::{
     basics::{BucketId, ReplicaState},
     fields::{codes, is_default, share, slice},
 };
-use crate::{trie::Prefix, versions::Clock};
+use crate::{storage::trie::Prefix, versions::Clock};
 
 /// Maximum number of prefixes in one request.
 pub const ASK_MAX: usize = 64;

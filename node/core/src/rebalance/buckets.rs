@@ -6,15 +6,17 @@
 //! Not decided here: when a change is complete (`define`), and how a node that was away learns of
 //! it (`request::status`).
 
-use quorate_client::wire::{BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response};
 use quorate_ring::{ClusterConfig, Phase};
+use quorate_wire::{BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response};
 
 use crate::{
-    context::{Cx, Origin},
     lifecycle::directory::Directory,
-    operation::Operations,
     rebalance::{change::RingChange, define::CatalogueOp},
     replica::OpKey,
+    runtime::{
+        context::{Cx, Origin},
+        operation::Operations,
+    },
 };
 
 impl RingChange {

@@ -17,12 +17,15 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, Staged};
 
 use crate::{
-    agreement::{Acceptor, Proposer},
-    context::Origin,
     identity::Identity,
     message::{Message, RpcId, ring::Progress},
-    rebalance::{refill::Refill, transfers::Rebalance},
-    stored_ring::StoredRing,
+    rebalance::{
+        paxos::{Acceptor, Proposer},
+        refill::Refill,
+        transfers::Rebalance,
+    },
+    runtime::context::Origin,
+    storage::ring::StoredRing,
 };
 
 /// Messages kept until the ring they were planned under is known here.

@@ -11,15 +11,19 @@ use quorate_ring::{NodeId, Phase, Token};
 
 use super::progress::REST;
 use crate::{
-    context::Cx,
-    generations::{Generations, slot_of},
     message::BucketId,
-    operation::Operations,
-    outbox::{Purpose, Then},
     rebalance::{change::RingChange, transfers::Cleanup},
     replica::{Address, Caller, OpKey},
-    storage::{Ticket, Unreadable, Write, format},
-    stored_ring::META_CLEAN_KEY,
+    runtime::{
+        context::Cx,
+        operation::Operations,
+        outbox::{Purpose, Then},
+    },
+    storage::{
+        Ticket, Unreadable, Write, format,
+        generations::{Generations, slot_of},
+        ring::META_CLEAN_KEY,
+    },
     sync::{merkle::forest::successor, pull::scan_objects, push::PushOp},
 };
 
@@ -106,7 +110,7 @@ impl RingChange {
         let mut strays = Vec::new();
         let mut next = None;
         for (store_key, record) in &page {
-            if PUSHES_MAX <= strays.len() {
+            if strays.len() >= PUSHES_MAX {
                 next = Some(store_key.clone());
                 break;
             }

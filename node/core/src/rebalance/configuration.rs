@@ -15,22 +15,23 @@ use bytes::Bytes;
 use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch, Staged, Token};
 
 use crate::{
-    agreement::Acceptor,
     cluster::takes_part,
-    context::Cx,
-    event::Event,
     lifecycle::{directory::Directory, generations::leaving},
     message::{Message, RpcId, hint::HintMessage, ring::RingMessage, strong::StrongMessage},
-    operation::{Answer, Operations},
-    outbox::Then,
     rebalance::{
         change::{RingChange, STASH_MAX},
+        paxos::Acceptor,
         transfers::Rebalance,
     },
     replica::Address,
     request::replicas::ask_again,
-    storage::Write,
-    stored_ring::META_CONFIG_KEY,
+    runtime::{
+        context::Cx,
+        event::Event,
+        operation::{Answer, Operations},
+        outbox::Then,
+    },
+    storage::{Write, ring::META_CONFIG_KEY},
 };
 
 impl RingChange {

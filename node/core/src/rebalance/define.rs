@@ -12,15 +12,17 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_client::wire::{BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response};
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, Phase};
+use quorate_wire::{BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response};
 
 use crate::{
-    context::{Cx, Origin},
     message::{Class, Message, RpcId},
-    operation::{Answer, Flow, Operation},
     replica::OpKey,
+    runtime::{
+        context::{Cx, Origin},
+        operation::{Answer, Flow, Operation},
+    },
 };
 
 #[derive(Debug)]

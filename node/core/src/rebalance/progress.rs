@@ -13,16 +13,18 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     cluster::{Cluster, takes_part},
-    context::Cx,
     lifecycle::{directory::Directory, generations},
     message::{
         RpcId,
         ring::{Progress, RingMessage},
     },
-    operation::Operations,
-    outbox::{Outbox, Then},
     rebalance::change::RingChange,
     replica::Replica,
+    runtime::{
+        context::Cx,
+        operation::Operations,
+        outbox::{Outbox, Then},
+    },
 };
 
 /// How often members report their progress to each other during a change.

@@ -12,19 +12,23 @@ use bytes::Bytes;
 use quorate_ring::{NodeId, Phase};
 
 use crate::{
-    context::Cx,
-    generations::{Generations, slot_of},
     lifecycle::directory::Directory,
     message::{
         BucketId, RpcId,
         ring::{Item, RingMessage},
     },
-    operation::Operations,
-    outbox::{Purpose, Then},
     rebalance::{change::RingChange, transfers::Serving},
     replica::{Address, Caller, Job, OpKey},
-    storage::{Ticket, Unreadable, Write, format},
-    stored_ring::META_PULLED_KEY,
+    runtime::{
+        context::Cx,
+        operation::Operations,
+        outbox::{Purpose, Then},
+    },
+    storage::{
+        Ticket, Unreadable, Write, format,
+        generations::{Generations, slot_of},
+        ring::META_PULLED_KEY,
+    },
     sync::{
         merkle::hash::Hasher,
         pull::{PullOp, pulls_max, scan},

@@ -16,14 +16,12 @@ use std::{collections::BTreeSet, time::Duration};
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase, Voter};
 
 use crate::{
-    context::Cx,
-    event::Event,
     lifecycle::{
         directory::Directory,
         rebuild::{Rebuild, tasks},
     },
-    operation::Operations,
     rebalance::change::RingChange,
+    runtime::{context::Cx, event::Event, operation::Operations},
     sync::pull::{PullOp, pulls_max},
 };
 

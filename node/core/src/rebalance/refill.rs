@@ -13,12 +13,14 @@
 use quorate_ring::{NodeId, Phase, RingEpoch};
 
 use crate::{
-    context::Cx,
-    event::Event,
     lifecycle::rebuild,
-    operation::{Flow, Operations},
-    outbox::Then,
     replica::OpKey,
+    runtime::{
+        context::Cx,
+        event::Event,
+        operation::{Flow, Operations},
+        outbox::Then,
+    },
     storage::gap::Gap,
     sync::pull::{PullOp, Range},
 };

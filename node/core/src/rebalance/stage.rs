@@ -7,15 +7,17 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_client::wire::{ErrorBody, ErrorCode, Response, RingAnswer};
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode, Response, RingAnswer};
 
 use crate::{
-    context::{Cx, Origin},
     message::{Class, Message, RpcId, ring::RingMessage},
-    operation::{Answer, Flow, Operation},
     replica::OpKey,
+    runtime::{
+        context::{Cx, Origin},
+        operation::{Answer, Flow, Operation},
+    },
 };
 
 #[derive(Debug)]

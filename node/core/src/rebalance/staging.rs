@@ -7,33 +7,34 @@
 //! commit then ends that change first: it is aborted while data moves, and completed after that.
 
 use super::warnings::replica_bytes;
-use crate::request::maintenance::drain_node;
+use crate::request::admin::maintenance::drain_node;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_client::wire::{
-    ErrorBody, ErrorCode, PlanMove, PlanNode, PlanReply, Response, RingAnswer, RingRequest,
-    TransferRow,
-};
 use quorate_gossip::Instant;
 use quorate_ring::{
     CONFIG_FORMAT, Change, ClusterConfig, Member, Move, NodeId, NodeUuid, Phase, Plan, PlanError,
     Staged,
 };
+use quorate_wire::{
+    ErrorBody, ErrorCode, PlanMove, PlanNode, PlanReply, Response, RingAnswer, RingRequest,
+    TransferRow,
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::warnings::PlanWarnings;
 use crate::{
-    api::NOT_EMPTY,
-    context::{Cx, Origin},
-    event::Event,
     lifecycle::directory::Directory,
     message::{Principal, RpcId, ring::RingMessage},
-    operation::Operations,
-    outbox::{StagedWaiter, Then},
     rebalance::{change::RingChange, stage::StageOp},
-    storage::Write,
-    stored_ring::META_STAGED_KEY,
+    runtime::{
+        api::NOT_EMPTY,
+        context::{Cx, Origin},
+        event::Event,
+        operation::Operations,
+        outbox::{StagedWaiter, Then},
+    },
+    storage::{Write, ring::META_STAGED_KEY},
 };
 
 fn invalid(message: impl Into<String>) -> ErrorBody {

@@ -14,12 +14,12 @@ use quorate_ring::{
 };
 
 use crate::{
-    agreement::{Ballot, Vote},
-    bench::{Bench, node, settled},
     message::{
         Message, RpcId,
         ring::{Progress, RingMessage},
     },
+    node::fixture::{Bench, node, settled},
+    rebalance::paxos::{Ballot, Vote},
 };
 
 /// Takes the messages about the ring, without the regular reports of progress.
@@ -340,7 +340,7 @@ fn a_node_whose_join_is_aborted_keeps_its_records_while_it_stores_that() {
         let mut bench = Bench::new(4);
         bench.adopt(&settled(&bench.config(), &[2, 3, 4]));
         bench.pass(5_000);
-        let mut joining = crate::bench::moving(&bench.config(), &[1, 2, 3, 4]);
+        let mut joining = crate::node::fixture::moving(&bench.config(), &[1, 2, 3, 4]);
         bench.adopt(&joining);
         bench.plant("k", bench.record("k", "acknowledged"));
         bench.hold_disk();

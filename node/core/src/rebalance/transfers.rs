@@ -1,7 +1,7 @@
 //! The transfers of one ring change: the ranges that a node pulls, the pages it serves, and its
 //! cleanup after the change.
 
-use crate::stored_ring::StoredRing;
+use crate::storage::ring::StoredRing;
 use bytes::BufMut as _;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,10 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Partition, Phase, Ring, Token};
 
 use crate::{
-    generations::Generations, identity::Identity, message::RpcId, replica::OpKey, storage::Ticket,
+    identity::Identity,
+    message::RpcId,
+    replica::OpKey,
+    storage::{Ticket, generations::Generations},
     sync::pull::Range,
 };
 

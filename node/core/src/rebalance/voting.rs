@@ -11,20 +11,23 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::wire::{ErrorBody, ErrorCode, Response};
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid, RingEpoch};
+use quorate_wire::{ErrorBody, ErrorCode, Response};
 
 use crate::{
-    agreement::{Ballot, Proposer, Turn, Vote},
-    context::{Cx, Origin},
     lifecycle::directory::Directory,
     message::{Message, RpcId, ring::RingMessage},
-    operation::Operations,
-    outbox::Then,
-    rebalance::change::{Proposing, RingChange},
-    storage::Write,
-    stored_ring::META_ACCEPTOR_KEY,
+    rebalance::{
+        change::{Proposing, RingChange},
+        paxos::{Ballot, Proposer, Turn, Vote},
+    },
+    runtime::{
+        context::{Cx, Origin},
+        operation::Operations,
+        outbox::Then,
+    },
+    storage::{Write, ring::META_ACCEPTOR_KEY},
 };
 
 /// How long a proposer waits before it repeats a message. A random part keeps rivals apart.

@@ -5,15 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_client::wire::BucketInfo;
 use quorate_ring::{NodeId, Partition, Plan, Ring, Token};
+use quorate_wire::BucketInfo;
 
 use crate::{
-    cluster::{
-        buckets::{REPLICAS, STRONG},
-        quorum,
-    },
+    cluster::buckets::{REPLICAS, STRONG},
     message::ring::Progress,
+    quorum,
 };
 
 /// The facts that the warnings are based on.

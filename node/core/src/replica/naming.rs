@@ -17,11 +17,10 @@ use super::{
     recent::Recent,
 };
 use crate::{
-    generations::Generations,
     identity::{Identity, state::Lifecycle},
-    limits::Limits,
     message::BucketId,
-    storage::Command,
+    runtime::limits::Limits,
+    storage::{Command, generations::Generations},
     versions::{EPOCH_LEASE, Minter},
 };
 

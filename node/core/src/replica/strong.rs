@@ -22,8 +22,7 @@ use super::{
     vote::{Agreed, Proposal, Voted},
 };
 use crate::{
-    generations::slot_of,
-    storage::format::Vote,
+    storage::{format::Vote, generations::slot_of},
     versions::{
         Actor, Container, LeaseExhausted, Stamp,
         strong::{Ballot, Round, apply},

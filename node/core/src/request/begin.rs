@@ -4,12 +4,12 @@
 //! a plan that can work. Requests that change the ring or the buckets go to `rebalance` instead.
 
 use bytes::Bytes;
-use quorate_client::wire::{
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{
     Condition, ErrorBody, ErrorCode, GetRequest, KeysRequest, Request, Response, RingReply, Update,
     WriteRequest, request::SEEN_MAX,
 };
-use quorate_gossip::Instant;
-use quorate_ring::NodeId;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::{
@@ -17,23 +17,24 @@ use crate::{
         buckets::{Bucket, check_quorum},
         show_key,
     },
-    context::{Cx, Origin},
     message::{Message, Principal, Role},
-    operation::Operations,
     replica::Precondition,
     request::{
         KEY_BYTES_MAX, KEYS_PAGE_MAX,
-        explain::ExplainOp,
+        admin::{explain::ExplainOp, maintenance, status, status::AllStatus},
         forward::{ForwardOp, Route},
         forward_dedup::ForwardDedup,
-        maintenance,
         read::{Quorum, ReadOp, Wanted},
-        scan::{self, ScanOp, parse_cursor},
-        status::{self, AllStatus},
-        strong,
+        scan,
+        scan::{ScanOp, parse_cursor},
         timing::Timing,
         write::{Plan, WriteOp},
     },
+    runtime::{
+        context::{Cx, Origin},
+        operation::Operations,
+    },
+    strong,
     versions::{Clock, Context, OpId},
 };
 
@@ -124,7 +125,7 @@ fn needed_role(request: &Request) -> Role {
 }
 
 fn check_key(key: &[u8]) -> Result<(), ErrorBody> {
-    if key.is_empty() || KEY_BYTES_MAX < key.len() {
+    if key.is_empty() || key.len() > KEY_BYTES_MAX {
         let length = key.len();
         return Err(invalid(format!(
             "a key is 1 to {KEY_BYTES_MAX} bytes long, not {length}"
@@ -444,7 +445,7 @@ fn context(cx: &Cx<'_>, bucket: &Bucket, write: &WriteRequest) -> Result<Context
 
 /// The clock of everything that a reader has seen of its key.
 fn seen(cx: &Cx<'_>, bucket: &Bucket, get: &GetRequest) -> Result<Clock, ErrorBody> {
-    if SEEN_MAX < get.seen.len() {
+    if get.seen.len() > SEEN_MAX {
         let count = get.seen.len();
         return Err(invalid(format!(
             "a get brings at most {SEEN_MAX} contexts, not {count}"
@@ -478,7 +479,7 @@ fn begin_keys(
     let bucket = cx.cluster.catalogue.find(&keys.bucket)?;
     let r = keys.r.unwrap_or(bucket.info.r);
     check_quorum("r", r, 1, bucket.info.n)?;
-    if keys.limit == 0 || KEYS_PAGE_MAX < keys.limit {
+    if keys.limit == 0 || keys.limit > KEYS_PAGE_MAX {
         return Err(invalid(format!(
             "limit is 1 to {KEYS_PAGE_MAX}, not {}",
             keys.limit

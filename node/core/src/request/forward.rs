@@ -9,18 +9,20 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use quorate_client::wire::{ErrorBody, ErrorCode, Response, Update, WriteRequest};
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode, Response, Update, WriteRequest};
 
 use crate::{
     cluster::show_key,
-    context::{Cx, Origin},
-    generations::slot_of,
     message::{Class, Message, Principal},
-    operation::{Answer, Flow, Operation},
     replica::{Address, OpKey},
-    request::strong::LATE_MS,
+    request::timing::LATE_MS,
+    runtime::{
+        context::{Cx, Origin},
+        operation::{Answer, Flow, Operation},
+    },
+    storage::generations::slot_of,
 };
 
 /// How long to wait until two nodes agree on the ring.
@@ -133,7 +135,7 @@ impl ForwardOp {
         // A replica that answers needs no fallback.
         let is_away = |node: &NodeId| !self.refused.contains(node);
         if self.route.sloppy
-            && order.iter().all(|node| 0 < self.times(*node))
+            && order.iter().all(|node| self.times(*node) > 0)
             && replicas.iter().any(is_away)
         {
             order.extend(
@@ -175,7 +177,7 @@ impl ForwardOp {
             let least = Duration::from_millis(LATE_MS) * 2;
             patience = (patience * 2).min(share).max(least);
         }
-        if 1 < self.times(node) {
+        if self.times(node) > 1 {
             let turns = u32::try_from(self.tried.len()).unwrap_or(u32::MAX);
             return patience.saturating_mul(turns);
         }
@@ -276,7 +278,7 @@ impl Operation for ForwardOp {
             }
         }
         if let Response::Error(error) = response {
-            let doubtful = 1 < self.tried.len();
+            let doubtful = self.tried.len() > 1;
             response = Response::Error(if doubtful { self.doubt(error) } else { error });
         }
         cx.reply(self.origin, response);

@@ -34,7 +34,7 @@ impl ForwardDedup {
             return false;
         }
         self.order.push_back(forward);
-        if FORWARDS_MAX < self.order.len()
+        if self.order.len() > FORWARDS_MAX
             && let Some(oldest) = self.order.pop_front()
         {
             self.known.remove(&oldest);

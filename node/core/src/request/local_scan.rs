@@ -6,14 +6,9 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    context::Cx,
-    limits::Limits,
     message::{BucketId, Class, Message, RpcId, ScannedKey},
-    outbox::Purpose,
-    storage::{
-        Command, Table, Ticket, Unreadable,
-        format::{self, Record},
-    },
+    runtime::{context::Cx, limits::Limits, outbox::Purpose},
+    storage::{Command, Table, Ticket, Unreadable, format, format::Record},
 };
 
 /// Maximum number of records read from the store at once.
@@ -177,7 +172,7 @@ impl LocalScan {
         }
         self.records = self.records.saturating_sub(page.len());
         for (store_key, value) in page {
-            if self.limit <= self.items.len() || ANSWER_BYTES <= self.bytes {
+            if self.limit <= self.items.len() || self.bytes >= ANSWER_BYTES {
                 self.finish(cx, self.place(), None);
                 return None;
             }
@@ -185,7 +180,7 @@ impl LocalScan {
             self.take(&store_key, &value);
             self.reached = store_key;
         }
-        if more && 0 < self.records && 0 < self.record_bytes {
+        if more && self.records > 0 && self.record_bytes > 0 {
             return Some(self.step(ticket, successor(&self.reached)));
         }
         let end = self.place().filter(|_| more);

@@ -18,22 +18,25 @@ mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_client::wire::{ErrorBody, ErrorCode, GetReply, Response};
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
 
 use self::known::Known;
 use super::{replicas::OWNER, version::version};
 use crate::{
-    cluster::{buckets::Bucket, hybrid_clock::no_time, quorum, show_key},
-    context::{Cx, Origin},
-    event::Event,
-    generations::slot_of,
+    cluster::{buckets::Bucket, hybrid_clock::no_time, show_key},
     identity::state::Lifecycle,
     message::{Class, Message, RpcId, hint::HintMessage},
-    notice::{Notice, ReadOutcome, Repaired},
-    operation::{Answer, Flow, Operation, Spawned},
+    quorum,
     replica::{Address, DamageId, Done, Held, Job, OpKey},
+    runtime::{
+        context::{Cx, Origin},
+        event::Event,
+        notice::{Notice, ReadOutcome, Repaired},
+        operation::{Answer, Flow, Operation, Spawned},
+    },
+    storage::generations::slot_of,
     versions::{Actor, Clock, Container},
 };
 

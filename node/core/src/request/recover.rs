@@ -6,11 +6,10 @@
 use std::time::Duration;
 
 use crate::{
-    context::Cx,
-    event::Event,
-    operation::Operations,
     replica::Damage,
-    request::{read::ReadOp, strong::recover::RecoveryOp},
+    request::read::ReadOp,
+    runtime::{context::Cx, event::Event, operation::Operations},
+    strong::recover::RecoveryOp,
 };
 
 /// How long all other replicas have to answer.

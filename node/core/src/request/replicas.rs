@@ -5,20 +5,21 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    cluster::Nodes,
-    cluster::peers::Peers,
-    context::{Cx, Owned},
+    cluster::{Nodes, peers::Peers},
     message::{Class, Message, RpcId},
-    operation::{Answer, Operations},
-    read_repair::Repairs,
     replica::{Address, OpKey},
+    request::read_repair::Repairs,
+    runtime::{
+        context::{Cx, Owned},
+        operation::{Answer, Operations},
+    },
     versions::Container,
 };
 
 /// Proves that a change comes from `request`.
 pub(crate) struct Owner(());
 
-pub(super) const OWNER: Owner = Owner(());
+pub(crate) const OWNER: Owner = Owner(());
 
 impl Owned for Peers {
     type Owner = Owner;

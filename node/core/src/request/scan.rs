@@ -11,16 +11,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use quorate_client::wire::{ErrorBody, ErrorCode, KeyItem, KeysReply, Response};
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition, Token};
+use quorate_wire::{ErrorBody, ErrorCode, KeyItem, KeysReply, Response};
 
 use crate::{
-    cluster::{buckets::Bucket, quorum},
-    context::{Cx, Origin},
+    cluster::buckets::Bucket,
     message::{Class, Message, RpcId, ScannedKey},
-    operation::{Answer, Flow, Operation},
+    quorum,
     replica::OpKey,
+    runtime::{
+        context::{Cx, Origin},
+        operation::{Answer, Flow, Operation},
+    },
     storage::format,
     versions::{Container, listed_digest},
 };
@@ -87,7 +90,7 @@ pub(crate) fn cursor(place: &Place) -> Bytes {
 
 /// The reverse of [`cursor`].
 pub(crate) fn parse_cursor(mut bytes: Bytes) -> Option<Place> {
-    (8 <= bytes.len()).then(|| (bytes.get_u64(), bytes))
+    (bytes.len() >= 8).then(|| (bytes.get_u64(), bytes))
 }
 
 impl ScanOp {

@@ -4,12 +4,14 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    context::{Cx, OLD_GENERATION, UNHEARD},
-    event::Event,
     message::{BucketId, Class, Message, RpcId, Verdict},
-    operation::{Answer, Operations},
     replica::{Address, Caller, Done, Job, Merge, Refusal, fetched},
     request::replicas::OWNER,
+    runtime::{
+        context::{Cx, OLD_GENERATION, UNHEARD},
+        event::Event,
+        operation::{Answer, Operations},
+    },
     storage::format,
 };
 

@@ -11,13 +11,13 @@ mod strong;
 mod writes;
 
 use bytes::Bytes;
-use quorate_client::wire::{BucketOptions, Condition, GetRequest, Request, Response, WriteRequest};
 use quorate_ring::NodeId;
+use quorate_wire::{BucketOptions, Condition, GetRequest, Request, Response, WriteRequest};
 
 use crate::{
-    bench::{Bench, address, node, record, settled},
-    generations::{Generations, slot_of},
     message::{Message, ReplicaState, RpcId, Verdict, gc::GcMessage, hint::HintMessage},
+    node::fixture::{Bench, address, node, record, settled},
+    storage::generations::{Generations, slot_of},
     versions::tests::sample::{minter, put},
 };
 
@@ -233,7 +233,7 @@ fn a_write_goes_to_a_replica_and_after_a_while_to_the_next() {
     assert_ne!(*to, first[0].0);
     assert!(write.retry, "the first replica may have applied it");
     assert_eq!(write.op_id, first[0].1.1.op_id);
-    let response = Response::Written(quorate_client::wire::WriteReply::default());
+    let response = Response::Written(quorate_wire::WriteReply::default());
     let answer = Message::Forwarded { id: *id, response };
     bench.answer(*to, answer);
     bench.written(put);
@@ -250,7 +250,7 @@ fn a_write_on_a_damaged_record_goes_to_another_replica() {
     let handed_on = forwards(&mut bench);
     let (to, (id, write)) = &handed_on[0];
     assert!(!write.retry, "nobody has applied it");
-    let response = Response::Written(quorate_client::wire::WriteReply::default());
+    let response = Response::Written(quorate_wire::WriteReply::default());
     bench.answer(*to, Message::Forwarded { id: *id, response });
     bench.written(put);
     assert!(bench.copies().is_empty());

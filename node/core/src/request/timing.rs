@@ -4,10 +4,13 @@
 //! learnt it. The time in an operation id comes from any clock, so it never decides an expiry. And
 //! this node may not know the cluster's time yet.
 
-use quorate_client::wire::{Condition, WriteRequest};
+use quorate_wire::{Condition, WriteRequest};
 
-use super::strong::{LATE_MS, begin::time_in_id};
-use crate::{cluster::buckets::Bucket, context::Cx, versions::RECENT_WINDOW_MS};
+use crate::{cluster::buckets::Bucket, runtime::context::Cx, versions::RECENT_WINDOW_MS};
+
+/// A write that starts this long after it was first sent counts as a retry: its sender may have given
+/// up on one node and asked another. In milliseconds.
+pub(crate) const LATE_MS: u64 = 250;
 
 /// How far a sender's clock may be ahead of this node's.
 const AHEAD_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
@@ -63,5 +66,16 @@ impl Timing {
             expires_at_ms,
             lacks_time: begins_ms.is_none() && (has_ttl || bucket.is_lww()),
         }
+    }
+}
+
+/// The unix milliseconds in a UUID of version 7; zero for other ids. So the time of the first attempt is
+/// known even if another process makes the next one.
+pub(crate) fn time_in_id(id: u128) -> u64 {
+    let is_time_based = id >> 76 & 0xf == 7 && id >> 62 & 0b11 == 0b10;
+    if is_time_based {
+        u64::try_from(id >> 80).unwrap_or(0)
+    } else {
+        0
     }
 }

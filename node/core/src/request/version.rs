@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use quorate_client::wire::Version;
+use quorate_wire::Version;
 
 use crate::versions::{Dot, Sibling};
 

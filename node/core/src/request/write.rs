@@ -24,9 +24,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::wire::{ErrorBody, ErrorCode, Response, WriteReply, WriteRequest};
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode, Response, WriteReply, WriteRequest};
 
 use super::{
     forward::{ForwardOp, Route},
@@ -36,13 +36,15 @@ use super::{
 };
 use crate::{
     cluster::{Nodes, buckets::Bucket, hybrid_clock::NO_TIME},
-    context::{Cx, Origin},
-    event::Event,
-    generations::slot_of,
     message::{Class, Principal, Verdict},
-    notice::{Notice, ReadOutcome},
-    operation::{Answer, Flow, Operation, Spawned},
     replica::{Address, Done, Held, Intent, Job, OpKey, Precondition, Refusal, Stored},
+    runtime::{
+        context::{Cx, Origin},
+        event::Event,
+        notice::{Notice, ReadOutcome},
+        operation::{Answer, Flow, Operation, Spawned},
+    },
+    storage::generations::slot_of,
     versions::{Container, Context, Dot, OpId, Stamp, Write as VersionWrite},
 };
 
@@ -339,7 +341,7 @@ impl WriteOp {
         let count = container.live_values(cx.guessed_time_ms()).count();
         let level = self.plan.bucket.info.siblings_warn as usize;
         // Each write of a neglected key would fill the log.
-        if 0 < count && count.is_multiple_of(level.max(1)) {
+        if count > 0 && count.is_multiple_of(level.max(1)) {
             cx.out.event(Event::ManySiblings {
                 bucket: self.plan.bucket.id,
                 key: self.plan.address.key.clone(),
@@ -509,7 +511,7 @@ impl Operation for WriteOp {
         match notice {
             Notice::Read(ReadOutcome::Quorum(container, generation)) => {
                 if let Phase::Asking(since) = self.phase
-                    && FRESH < cx.now.mono.since(since)
+                    && cx.now.mono.since(since) > FRESH
                 {
                     // Another coordinator may apply it right now, so both must use the same stamp.
                     self.plan.retry = true;

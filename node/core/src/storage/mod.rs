@@ -8,8 +8,11 @@ mod command;
 pub(crate) mod fact;
 pub mod format;
 pub mod gap;
+pub mod generations;
 pub mod quarantine;
+pub(crate) mod ring;
 pub(crate) mod trees;
+pub mod trie;
 
 pub use command::{
     AMNESIA_KEY, Command, Completion, KEY_BYTES_MAX, SEAL_KEY, Table, Ticket, Unreadable, Write,

@@ -18,10 +18,8 @@ use std::{collections::VecDeque, time::Duration};
 use quorate_gossip::Instant;
 
 use crate::{
-    context::Cx,
-    governor::Work,
-    notice::News,
     replica::{Address, Caller, Held, Job},
+    runtime::{context::Cx, governor::Work, notice::News},
     versions::Container,
 };
 

@@ -16,16 +16,18 @@ use super::merkle::{
     hash::Hasher,
 };
 use crate::{
-    context::Cx,
     message::{
         BucketId, Class, Message, RpcId,
         maintenance::{INSPECT_BYTES_MAX, INSPECT_ITEMS_MAX, MaintenanceMessage, Seen},
         sync::Place,
     },
-    outbox::Purpose,
     replica::Held,
-    storage::{Command, Found, Table, Ticket, format, gap::token_of},
-    trie::{LEAVES, leaf_of},
+    runtime::{context::Cx, outbox::Purpose},
+    storage::{
+        Command, Found, Table, Ticket, format,
+        gap::token_of,
+        trie::{LEAVES, leaf_of},
+    },
 };
 
 /// Maximum number of pages in preparation.
@@ -65,7 +67,7 @@ impl Inspections {
         let MaintenanceMessage::Inspect { first, end, look } = message else {
             return;
         };
-        if INSPECTIONS_MAX <= self.running.len() {
+        if self.running.len() >= INSPECTIONS_MAX {
             return;
         }
         let page = Inspection {

@@ -19,18 +19,20 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
 
 use crate::{
-    context::Cx,
-    event::Event,
-    governor::{SHARE_ALL, Work},
     message::{
         Class, Message, RpcId,
         gc::GcMessage,
         ring::{Item, RingMessage},
     },
-    notice::{News, Notice},
-    operation::{Answer, Flow, Operation, Spawned},
-    outbox::Purpose,
     replica::{Address, Caller, Done, Job, Merge, OpKey, Refusal},
+    runtime::{
+        context::Cx,
+        event::Event,
+        governor::{SHARE_ALL, Work},
+        notice::{News, Notice},
+        operation::{Answer, Flow, Operation, Spawned},
+        outbox::Purpose,
+    },
     storage::{Command, Table, Ticket, format},
     sync::merkle::hash::Hasher,
 };
@@ -199,7 +201,7 @@ impl PullOp {
         let Step::Merging(next) = &self.step else {
             return self.wait();
         };
-        if 0 < self.outstanding {
+        if self.outstanding > 0 {
             return self.wait();
         }
         if self.refused {

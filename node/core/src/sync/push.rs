@@ -11,11 +11,13 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use crate::{
-    context::{Cx, OLD_GENERATION},
     message::{Class, RpcId, Verdict},
-    notice::{News, Notice},
-    operation::{Answer, Flow, Operation, Spawned},
     replica::{Address, Job, OpKey},
+    runtime::{
+        context::{Cx, OLD_GENERATION},
+        notice::{News, Notice},
+        operation::{Answer, Flow, Operation, Spawned},
+    },
 };
 
 /// How long one cleanup tries to deliver a record.

@@ -15,10 +15,9 @@ use std::{collections::VecDeque, time::Duration};
 use quorate_gossip::Instant;
 
 use crate::{
-    context::Cx,
-    event::Event,
     message::maintenance::ScrubProgress,
     replica::{Address, Caller, Done, Job, Refusal},
+    runtime::{context::Cx, event::Event},
 };
 
 /// The task id for reading damaged records again; comparisons have other ids.
@@ -249,7 +248,7 @@ impl Scrub {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::{address, shared};
+    use crate::node::fixture::{address, shared};
 
     #[test]
     fn a_scan_that_builds_the_tree_does_not_postpone_a_requested_pass() {

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    bench::{Bench, node},
-    event::Event,
     message::{
         Message, ReplicaState, RpcId,
         sync::{Differing, Entry, Holds, PARCEL_BYTES_MAX, Place, TreeMessage, TreeReadiness},
     },
-    trie::{Prefix, leaf_of},
+    node::fixture::{Bench, node},
+    runtime::event::Event,
+    storage::trie::{Prefix, leaf_of},
     versions::tests::sample::{minter, put},
 };
 

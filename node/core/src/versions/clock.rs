@@ -30,7 +30,7 @@ impl Clock {
     /// zero.
     pub(crate) fn from_sorted(entries: Vec<(Actor, u64)>) -> Option<Self> {
         let sorted = entries.windows(2).all(|pair| pair[0].0 < pair[1].0);
-        let positive = entries.iter().all(|(_, n)| 0 < *n);
+        let positive = entries.iter().all(|(_, n)| *n > 0);
         (sorted && positive).then_some(Self { entries })
     }
 

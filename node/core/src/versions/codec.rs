@@ -151,7 +151,7 @@ impl<'a> Reader<'a> {
             }
             for index in 0..epochs {
                 let step = self.varint()?;
-                if step == 0 && 0 < index {
+                if step == 0 && index > 0 {
                     return Err(Malformed);
                 }
                 epoch = epoch.checked_add(step).ok_or(Malformed)?;

@@ -168,7 +168,7 @@ impl Container {
             && recent.windows(2).all(|pair| pair[0].op < pair[1].op);
         let covered = siblings
             .iter()
-            .all(|(dot, live)| 0 < dot.n && clock.covers(*dot) && !holds(&recent, live.op.hash()));
+            .all(|(dot, live)| dot.n > 0 && clock.covers(*dot) && !holds(&recent, live.op.hash()));
         (sorted && covered).then_some(Self {
             siblings,
             clock,
@@ -495,15 +495,15 @@ impl Container {
             stays
         });
         let (kept, added) = (self.siblings.len(), new.len());
-        if 0 < added {
+        if added > 0 {
             self.siblings.reserve_exact(added);
             self.siblings.append(&mut new);
             self.siblings.sort_by_key(|(dot, _)| *dot);
         }
-        if expired || (0 < added && 0 < kept) {
+        if expired || (added > 0 && kept > 0) {
             collapse(&mut self.siblings);
         }
-        kept < before || 0 < added || expired
+        kept < before || added > 0 || expired
     }
 
     /// The index of the version with this dot.

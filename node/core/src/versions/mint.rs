@@ -47,7 +47,7 @@ impl Minter {
     /// If `lease_start` is zero, which means *no epoch* in a clock.
     #[must_use]
     pub fn new(uuid: NodeUuid, lease_start: u64, lease_end: u64) -> Self {
-        assert!(0 < lease_start, "epoch zero means none");
+        assert!(lease_start > 0, "epoch zero means none");
         Self {
             uuid,
             boot_epoch: lease_start,

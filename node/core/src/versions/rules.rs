@@ -31,7 +31,7 @@ pub enum Rule {
 /// Rule 0: this node's newest epoch for the key is older than its process.
 #[must_use]
 pub fn restart(local: (u64, u64), boot_epoch: u64) -> bool {
-    0 < local.0 && local.0 < boot_epoch
+    local.0 > 0 && local.0 < boot_epoch
 }
 
 /// Rule 1: there is no readable state of the key.

@@ -44,7 +44,7 @@ pub(crate) fn draw<T: Clone>(
         return Ok(items);
     }
     let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
-    if 0 <= count {
+    if count >= 0 {
         let wanted = wanted.min(items.len());
         for at in 0..wanted {
             let other = at + env.index(items.len() - at);
@@ -53,7 +53,7 @@ pub(crate) fn draw<T: Clone>(
         items.truncate(wanted);
         return Ok(items);
     }
-    if DRAWS_MAX < wanted {
+    if wanted > DRAWS_MAX {
         return Err(Reply::error("value is out of range"));
     }
     Ok((0..wanted)

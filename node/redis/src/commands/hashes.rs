@@ -96,7 +96,7 @@ pub(crate) fn hdel(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     let mut fields = fields(entry)?;
     let gone = rest.iter().filter(|field| fields.remove(*field).is_some());
     let gone = gone.count();
-    if 0 < gone {
+    if gone > 0 {
         entry.store(Value::Hash(fields));
     }
     Ok(Reply::count(gone))

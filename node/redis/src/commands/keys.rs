@@ -49,7 +49,7 @@ impl Expiry {
         };
         let time = integer(rest.next().ok_or_else(syntax)?)?;
         let base = if is_relative { env.now_ms()? } else { 0 };
-        let at = (0 < time).then(|| point(time, factor, base)).flatten();
+        let at = (time > 0).then(|| point(time, factor, base)).flatten();
         let invalid = || Reply::error(&format!("invalid expire time in '{command}' command"));
         self.0 = Some(at.ok_or_else(invalid)?);
         Ok(true)

@@ -94,7 +94,7 @@ pub(crate) fn rpushx(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome 
 }
 
 fn pop(entry: &mut Entry, rest: Rest<'_>, side: Side) -> Outcome {
-    if 1 < rest.len() {
+    if rest.len() > 1 {
         let name = if side == Side::Left { "lpop" } else { "rpop" };
         return Err(Reply::wrong_number(name));
     }
@@ -223,7 +223,7 @@ pub(crate) fn lrem(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     } else {
         elements.retain(|element| keep(element));
     }
-    if 0 < gone {
+    if gone > 0 {
         entry.store(Value::List(elements));
     }
     Ok(Reply::count(gone))

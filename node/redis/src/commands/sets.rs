@@ -34,7 +34,7 @@ pub(crate) fn sadd(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     let before = members.len();
     members.extend(rest.iter().cloned());
     let new = members.len() - before;
-    if 0 < new {
+    if new > 0 {
         entry.store(Value::Set(members));
     }
     Ok(Reply::count(new))
@@ -43,7 +43,7 @@ pub(crate) fn sadd(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
 pub(crate) fn srem(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     let mut members = members(entry)?;
     let gone = rest.iter().filter(|member| members.remove(*member)).count();
-    if 0 < gone {
+    if gone > 0 {
         entry.store(Value::Set(members));
     }
     Ok(Reply::count(gone))

@@ -105,7 +105,7 @@ pub(crate) fn zadd(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
         let message = "GT, LT, and/or NX options at the same time are not compatible";
         return Err(Reply::error(message));
     }
-    if increments && 2 < pairs.len() {
+    if increments && pairs.len() > 2 {
         return Err(Reply::error(
             "INCR option supports a single increment-element pair",
         ));
@@ -132,7 +132,7 @@ pub(crate) fn zadd(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
         changed += usize::from(before.is_some_and(|before| before.total_cmp(&after).is_ne()));
         members.insert(pair[1].clone(), after);
     }
-    if 0 < new + changed {
+    if new + changed > 0 {
         entry.store(Value::Sorted(members));
     }
     if increments {
@@ -160,7 +160,7 @@ pub(crate) fn zrem(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
         .iter()
         .filter(|member| members.remove(*member).is_some());
     let gone = gone.count();
-    if 0 < gone {
+    if gone > 0 {
         entry.store(Value::Sorted(members));
     }
     Ok(Reply::count(gone))
@@ -367,7 +367,7 @@ fn remove(entry: &mut Entry, rest: Rest<'_>, by: By) -> Outcome {
     let mut all = ordered(members(entry)?);
     let places = range(&all, by, (&rest[0], &rest[1]))?;
     let gone = all.drain(places).count();
-    if 0 < gone {
+    if gone > 0 {
         entry.store(Value::Sorted(all.into_iter().collect()));
     }
     Ok(Reply::count(gone))

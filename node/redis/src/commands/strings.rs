@@ -148,7 +148,7 @@ pub(crate) fn getex(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome
 pub(crate) fn append(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     let held = bytes(entry)?;
     let length = held.len() + rest[0].len();
-    if ARGUMENT_BYTES_MAX < length {
+    if length > ARGUMENT_BYTES_MAX {
         return Err(too_large());
     }
     if !rest[0].is_empty() || entry.value.is_none() {
@@ -184,7 +184,7 @@ pub(crate) fn setrange(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcom
         return Ok(Reply::count(held.len()));
     }
     let end = offset.saturating_add(rest[1].len());
-    if ARGUMENT_BYTES_MAX < end {
+    if end > ARGUMENT_BYTES_MAX {
         return Err(too_large());
     }
     let mut held = BytesMut::from(&held[..]);
@@ -244,7 +244,7 @@ pub(crate) fn setbit(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome 
     };
     let held = bytes(entry)?;
     let (byte, shift) = (offset / 8, 7 - offset % 8);
-    if ARGUMENT_BYTES_MAX <= byte {
+    if byte >= ARGUMENT_BYTES_MAX {
         return Err(too_large());
     }
     let mut held = BytesMut::from(&held[..]);

@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use proptest::prelude::*;
-use quorate_client::wire::Version;
+use quorate_wire::Version;
 
 use super::*;
 use crate::{

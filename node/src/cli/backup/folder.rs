@@ -11,11 +11,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_client::wire::ErrorCode;
+use quorate_wire::ErrorCode;
 
 #[cfg(feature = "object-store")]
 use self::objects::Objects;
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// The place of a backup.
 #[derive(Debug)]

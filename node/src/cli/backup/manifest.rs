@@ -7,12 +7,12 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use quorate_client::wire::{BucketInfo, ErrorCode};
 use quorate_ring::Token;
+use quorate_wire::{BucketInfo, ErrorCode};
 use serde::{Deserialize, Serialize};
 
 use super::folder::Folder;
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// The format of backups. A change that older releases would misread gets the next number.
 const FORMAT: u32 = 1;
@@ -186,7 +186,7 @@ impl Manifest {
         let damaged =
             |error| Failure::new(ErrorCode::Internal, format!("{at} is damaged: {error}"));
         let Any { format, checksum } = serde_json::from_slice(&bytes).map_err(damaged)?;
-        if FORMAT < format {
+        if format > FORMAT {
             return Err(Failure::usage(format!(
                 "{at} has format {format}, written by a newer release; this one reads {FORMAT}"
             )));

@@ -23,8 +23,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{Client, wire::ErrorCode};
+use quorate_client::Client;
 use quorate_ring::Token;
+use quorate_wire::ErrorCode;
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 pub(crate) use self::restore::Restore;
@@ -43,7 +44,7 @@ use super::{
     tally::Tally,
     words::program,
 };
-use crate::{
+use quorate_server::{
     text::{rfc3339, size},
     view::failure::Failure,
 };

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use flate2::bufread::{GzDecoder, MultiGzDecoder};
-use quorate_client::wire::ErrorCode;
+use quorate_wire::ErrorCode;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -17,10 +17,11 @@ use super::{
     folder::Folder,
     manifest::{Manifest, Pair, Place},
 };
-use crate::{
-    cli::record::{self, Outline, Record},
-    view::failure::Failure,
+use crate::cli::{
+    record,
+    record::{Outline, Record},
 };
+use quorate_server::view::failure::Failure;
 
 /// The hash of a deleted key.
 pub(super) const DELETED: u64 = 0;

@@ -8,11 +8,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{
-    Client,
-    wire::{BucketInfo, BucketOptions, ErrorCode},
-};
+use quorate_client::Client;
 use quorate_core::cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name};
+use quorate_wire::{BucketInfo, BucketOptions, ErrorCode};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -22,15 +20,16 @@ use super::{
     read::{Chain, Damage, Found},
     sum::Sum,
 };
-use crate::{
-    cli::{
-        output::{Out, note},
-        progress::{Progress, stuck_on_full_disks},
-        record::{Apply, Began, Outcome, Policy, Record, check_limits, still_exists},
-        tally::Tally,
-        words::show_key,
-    },
-    view::{self, data::BucketKeyView, failure::Failure},
+use crate::cli::{
+    output::{Out, note},
+    progress::{Progress, stuck_on_full_disks},
+    record::{Apply, Began, Outcome, Policy, Record, check_limits, still_exists},
+    tally::Tally,
+    words::show_key,
+};
+use quorate_server::{
+    view,
+    view::{data::BucketKeyView, failure::Failure},
 };
 
 /// The number of keys that are written at a time, and the bytes of their values.
@@ -325,7 +324,7 @@ impl Restore {
                 tally.done(1);
                 (record, outcome)
             });
-            while (WRITES <= writes.len() || BYTES <= bytes)
+            while (writes.len() >= WRITES || bytes >= BYTES)
                 && let Some(written) = writes.join_next().await
             {
                 bytes -= counts.take(written, sum)?;
@@ -371,7 +370,7 @@ impl Restore {
                 lines.extend(failed.map(|(key, failure)| {
                     format!("not restored: {name} {}: {failure}", show_key(key))
                 }));
-                if FAILURES_TOLD < counts.failed.len() {
+                if counts.failed.len() > FAILURES_TOLD {
                     let more = counts.failed.len() - FAILURES_TOLD;
                     lines.push(format!("not restored: {more} more keys of {name}"));
                 }

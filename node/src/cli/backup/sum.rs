@@ -9,10 +9,8 @@ use super::{
     manifest::{Part, decode},
     read::Damage,
 };
-use crate::{
-    cli::{record::Record, words::show_key},
-    view::{self, data::BucketKeyView},
-};
+use crate::cli::{record::Record, words::show_key};
+use quorate_server::{view, view::data::BucketKeyView};
 
 /// The maximum number of damaged keys that are printed for people.
 const KEYS_TOLD: usize = 20;
@@ -74,7 +72,7 @@ impl Sum {
         );
         let keys = self.damaged.iter().take(KEYS_TOLD);
         lines.extend(keys.map(|(bucket, key)| format!("damaged: {bucket} {}", show_key(key))));
-        if KEYS_TOLD < self.damaged.len() {
+        if self.damaged.len() > KEYS_TOLD {
             let more = self.damaged.len() - KEYS_TOLD;
             lines.push(format!(
                 "{more} more keys are damaged; --output json has all"

@@ -16,10 +16,8 @@ use super::{
     manifest::{Manifest, Next, Pair, Part, Place, encode},
     read::{DELETED, Known},
 };
-use crate::{
-    cli::record::{Read, Record},
-    view::{data::KeyView, failure::Failure},
-};
+use crate::cli::record::{Read, Record};
+use quorate_server::view::{data::KeyView, failure::Failure};
 
 /// Lines are compressed in blocks of about this size, so that a damaged byte costs one block.
 const BLOCK_BYTES: usize = 64 << 10;
@@ -131,7 +129,7 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
             self.last = key;
         }
         match page.cursor {
-            Some(cursor) if FILE_BYTES <= self.bytes || FILE_TIME < self.began.elapsed() => {
+            Some(cursor) if self.bytes >= FILE_BYTES || self.began.elapsed() > FILE_TIME => {
                 self.began = Instant::now();
                 self.end_file(Some(&cursor))
             }
@@ -167,7 +165,7 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
         self.keys.push((key, known));
         self.records += 1;
         self.bytes += line.len();
-        if BLOCK_BYTES <= self.lines.len() {
+        if self.lines.len() >= BLOCK_BYTES {
             self.end_block()?;
         }
         Ok(())

@@ -13,10 +13,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_client::wire::ErrorCode;
+use quorate_wire::ErrorCode;
 
 use super::{network, options::Shape, seat::Seat};
-use crate::{cli::tls, view::failure::Failure};
+use crate::cli::tls;
+use quorate_server::view::failure::Failure;
 
 const PROFILE: &str = "client.toml";
 const MARKER: &str = ".incomplete";
@@ -85,7 +86,7 @@ impl Shape {
             port.ok_or_else(|| Failure::usage(message()))
         };
         let base = self.base_port.unwrap_or(7400);
-        let below = if REDIS_BELOW < base {
+        let below = if base > REDIS_BELOW {
             base - REDIS_BELOW
         } else {
             6400

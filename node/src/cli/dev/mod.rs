@@ -34,7 +34,7 @@ use super::{
     shell::Shell,
     words::{program, quote},
 };
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// The prompt's own commands, with their possible arguments.
 const OWN_WORDS: &[(&str, &[&str])] = &[

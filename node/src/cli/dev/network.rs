@@ -9,8 +9,8 @@ use std::{
 };
 
 use super::seat::Seat;
-use crate::{
-    server::cut::{READING_AGE_MAX, Sides},
+use quorate_server::{
+    cut::{READING_AGE_MAX, Sides},
     view::failure::Failure,
 };
 

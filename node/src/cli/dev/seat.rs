@@ -10,9 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::wire::ErrorCode;
+use quorate_wire::ErrorCode;
 
-use crate::view::failure::Failure;
+use quorate_server::view::failure::Failure;
 
 /// The maximum time for a node to become ready.
 const READY_MAX: Duration = Duration::from_secs(30);

@@ -16,21 +16,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{
-    Client, Context, OpId,
-    wire::{BucketInfo, ErrorCode},
-};
+use quorate_client::{Client, Context, OpId};
+use quorate_wire::{BucketInfo, ErrorCode};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{
-    cli::{
-        lines::Line,
-        record::{Apply, Outcome, Policy, Record},
-        tally::{Tally, Tries},
-    },
-    view::failure::Failure,
+use crate::cli::{
+    lines::Line,
+    record::{Apply, Outcome, Policy, Record},
+    tally::{Tally, Tries},
 };
+use quorate_server::view::failure::Failure;
 
 /// The maximum number of lines that a worker postpones. Further ones are written at once.
 const LATER_MAX: usize = 256;
@@ -109,7 +105,7 @@ impl Worker {
                 self.tally.done(1);
             }
             let result = self.write(&line, nth).await;
-            if 0 < nth && result.is_ok() {
+            if nth > 0 && result.is_ok() {
                 self.tally.replaced();
             }
             self.note(line.number, result)?;

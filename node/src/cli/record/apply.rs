@@ -2,18 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_client::{
-    Client, Got, OpId, Put,
-    wire::{BucketInfo, ErrorCode},
-};
-use quorate_core::{cluster::buckets::SIBLINGS_MAX, limits::Limits};
+use quorate_client::{Client, Got, OpId, Put};
+use quorate_core::{cluster::buckets::SIBLINGS_MAX, runtime::limits::Limits};
+use quorate_wire::{BucketInfo, ErrorCode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::line::{Record, Sibling};
-use crate::{
-    cli::tally::{Tally, Tries},
-    view::failure::Failure,
-};
+use crate::cli::tally::{Tally, Tries};
+use quorate_server::view::failure::Failure;
 
 /// An operation id keeps 42 random bits beside its mark and its millisecond.
 const MARK_BYTES: usize = 4;
@@ -131,7 +127,7 @@ impl Apply {
     /// Writes a record. A value that a client writes at the same time stays as a sibling. In a strong
     /// bucket, the key is looked at again. Where the last write wins, the value wins if `began` is set.
     pub(crate) async fn run(&self, record: &Record, tally: &Tally) -> Result<Outcome, Failure> {
-        if 1 < record.siblings.len() && self.bucket.mode != "siblings" {
+        if record.siblings.len() > 1 && self.bucket.mode != "siblings" {
             return Err(Failure::usage(format!(
                 "there are {} siblings, and a key of bucket {} has one value",
                 record.siblings.len(),
@@ -381,7 +377,7 @@ fn compare<'a>(got: &Got, wanted: &'a [Sibling]) -> (Vec<&'a Sibling>, usize) {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use quorate_client::wire::Version;
+    use quorate_wire::Version;
 
     use super::*;
 

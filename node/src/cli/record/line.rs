@@ -10,10 +10,10 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use quorate_client::wire::Version;
+use quorate_wire::Version;
 use serde::{Deserialize, Serialize};
 
-use crate::view::data::{KeyView, ValueView};
+use quorate_server::view::data::{KeyView, ValueView};
 
 /// A key with all its live values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

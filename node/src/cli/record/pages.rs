@@ -3,18 +3,14 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{
-    Client, Got, Keys, Page, ReadError,
-    wire::{BucketInfo, ErrorCode},
-};
+use quorate_client::{Client, Got, Keys, Page, ReadError};
 use quorate_core::versions::listed_digest;
+use quorate_wire::{BucketInfo, ErrorCode};
 use serde::{Deserialize, Serialize};
 
 use super::line::Record;
-use crate::{
-    cli::tally::{Tally, Tries},
-    view::failure::Failure,
-};
+use crate::cli::tally::{Tally, Tries};
+use quorate_server::view::failure::Failure;
 
 /// How long a read is repeated while too few replicas answer, unless somebody says otherwise.
 const PATIENCE: Duration = Duration::from_mins(1);

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::api::Compaction;
+use quorate_core::runtime::api::Compaction;
 
 /// The state that the keeper shares with other threads.
 #[derive(Debug, Default)]

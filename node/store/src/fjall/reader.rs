@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Guard, Keyspace};
 use quorate_core::{
-    api::Compaction,
+    runtime::api::Compaction,
     storage::{Table, Unreadable, gap::Gap},
 };
 

@@ -83,7 +83,7 @@ impl TreeLog {
         commit: u64,
         writes: &[Write],
     ) -> Entry {
-        let is_full = SLOTS <= self.slots || BYTES_MAX <= self.changes.len();
+        let is_full = self.slots >= SLOTS || self.changes.len() >= BYTES_MAX;
         let slot = if is_full { 0 } else { self.slots };
         let mut changes = Vec::with_capacity(16 * writes.len());
         if is_full {

@@ -9,8 +9,8 @@ use quorate_gossip::{Kind, Update};
 
 use super::*;
 use crate::{
-    bench::{member, moving, node, settled, shared},
-    context::Shared,
+    node::fixture::{member, moving, node, settled, shared},
+    runtime::context::Shared,
 };
 
 /// A member at another address.

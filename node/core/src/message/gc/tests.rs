@@ -1,7 +1,7 @@
 //! Golden bytes of messages about garbage collection, and malformed ones that are refused.
 
 use bytes::{Bytes, BytesMut};
-use quorate_client::wire::frame;
+use quorate_wire::frame;
 
 use super::*;
 use crate::message::{

@@ -1,8 +1,8 @@
 //! Golden bytes of messages about Merkle trees. Lines may only be added.
 
 use bytes::BytesMut;
-use quorate_client::wire::frame;
 use quorate_ring::NodeUuid;
+use quorate_wire::frame;
 
 use super::*;
 use crate::{

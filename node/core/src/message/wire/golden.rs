@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use quorate_client::wire::frame::HEADER_BYTES;
+use quorate_wire::frame::HEADER_BYTES;
 
 use super::{tests::samples, *};
 

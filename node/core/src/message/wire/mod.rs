@@ -1,6 +1,6 @@
 //! Encodes a [`Message`] as a frame, and decodes it.
 //!
-//! A message is a frame of the shared [`quorate_client::wire::frame`] layout. The frame's id is the
+//! A message is a frame of the shared [`quorate_wire::frame`] layout. The frame's id is the
 //! message's [`RpcId`], its kind is the number of the message, and its body is a MessagePack map of
 //! the fields.
 //!
@@ -13,9 +13,9 @@ pub(super) mod golden;
 mod tests;
 
 use bytes::{Bytes, BytesMut};
-use quorate_client::wire::{
-    DecodeError as BodyError, decode_variant,
-    frame::{self, EncodeError, Frame, FrameError, FrameReader},
+use quorate_wire::{
+    DecodeError as BodyError, decode_variant, frame,
+    frame::{EncodeError, Frame, FrameError, FrameReader},
 };
 use serde::Deserialize;
 

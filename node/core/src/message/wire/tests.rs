@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use quorate_client::wire::{
-    Condition, ErrorBody, ErrorCode, NodeStatus, Response, WriteRequest, frame::HEADER_BYTES,
-};
 use quorate_gossip::{Kind, Message as Gossip, State, Update};
 use quorate_ring::{NodeId, NodeUuid, RingEpoch};
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, NodeStatus, Response, WriteRequest, frame::HEADER_BYTES,
+};
 
 use super::*;
 use crate::{
@@ -339,7 +339,7 @@ fn a_cut_or_padded_frame_is_refused() {
         for end in 0..whole.len() {
             assert!(decode(&whole.slice(..end)).is_err());
             // A header that matches the truncated body.
-            if HEADER_BYTES <= end {
+            if end >= HEADER_BYTES {
                 let mut cut = BytesMut::from(&whole[..end]);
                 let length = u32::try_from(end - HEADER_BYTES).unwrap();
                 cut[..4].copy_from_slice(&length.to_le_bytes());
@@ -385,9 +385,9 @@ fn unknown_kinds_and_codes_are_errors() {
     frame::append(&mut out, 999, ID.0, &()).unwrap();
     assert!(matches!(
         decode(&out.freeze()),
-        Err(DecodeError::Body(
-            quorate_client::wire::DecodeError::UnknownKind { kind: 999 }
-        ))
+        Err(DecodeError::Body(quorate_wire::DecodeError::UnknownKind {
+            kind: 999
+        }))
     ));
     let mut out = BytesMut::new();
     frame::append(&mut out, 204, ID.0, &NewVerdict { v: 9 }).unwrap();

@@ -1,10 +1,10 @@
 //! How the buckets change.
 
-use quorate_client::wire::{BucketOptions, BucketRequest, Request, Response};
+use quorate_wire::{BucketOptions, BucketRequest, Request, Response};
 
 use crate::{
-    bench::{Bench, node},
     cluster::buckets::Catalogue,
+    node::fixture::{Bench, node},
 };
 
 /// A node proposes to drop a bucket that another node has dropped already. Then it learns of the

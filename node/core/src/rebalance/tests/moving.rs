@@ -5,9 +5,9 @@ use quorate_ring::Token;
 
 use super::*;
 use crate::{
-    bench::moving,
-    context::OLD_GENERATION,
     message::{Verdict, ring::Item},
+    node::fixture::moving,
+    runtime::context::OLD_GENERATION,
     storage::format::object_key,
     sync::merkle::hash::Hasher,
 };

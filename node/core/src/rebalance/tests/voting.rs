@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::{bench::moving, event::Event};
+use crate::{node::fixture::moving, runtime::event::Event};
 
 fn ballot(round: u64) -> Ballot {
     Ballot {

@@ -8,18 +8,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::wire::{
+use quorate_wire::{
     BucketRequest, GetRequest, MaintenanceRequest, Request, Response, RingRequest, WriteRequest,
 };
 
 use crate::{
-    api::Surroundings,
-    bench::{Bench, address, node},
-    generations::slot_of,
     message::{
         Message, Principal, Role, RpcId, gc::GcMessage, maintenance::MaintenanceMessage,
         ring::RingMessage,
     },
+    node::fixture::{Bench, address, node},
+    runtime::api::Surroundings,
+    storage::generations::slot_of,
 };
 
 /// How many questions for a record the node has sent to find out whether a write was applied.

@@ -5,14 +5,12 @@
     reason = "a test looks for one kind of message"
 )]
 
-use quorate_client::wire::{
-    BucketOptions, ErrorBody, ErrorCode, Response, WriteReply, WriteRequest,
-};
 use quorate_ring::NodeId;
+use quorate_wire::{BucketOptions, ErrorBody, ErrorCode, Response, WriteReply, WriteRequest};
 
 use crate::{
-    bench::{Bench, address, node},
     message::{Message, RpcId, ring::RingMessage},
+    node::fixture::{Bench, address, node},
     replica::Address,
 };
 

@@ -10,12 +10,14 @@ use quorate_ring::NodeId;
 
 use super::{Asked, ReadOp, known::Known};
 use crate::{
-    context::Cx,
-    event::Event,
     message::{Message, ReplicaState, hint::HintMessage},
-    operation::{Answer, Flow, Operation as _},
     replica::Stored,
-    storage::format::{self, Record},
+    runtime::{
+        context::Cx,
+        event::Event,
+        operation::{Answer, Flow, Operation as _},
+    },
+    storage::{format, format::Record},
     versions::Container,
 };
 

@@ -16,8 +16,8 @@ use quorate_ring::NodeId;
 
 use super::{Asked, ReadOp, known::Known};
 use crate::{
-    context::Cx,
     replica::Stored,
+    runtime::context::Cx,
     storage::format::Record,
     versions::{Clock, Container, EqualDotsDiffer},
 };

@@ -6,11 +6,11 @@
 //! A fallback has only the writes that replicas have missed. So fallbacks alone can show a value,
 //! but they cannot know that a key has none. Such a read is `unavailable`, never "not found".
 
-use quorate_client::wire::{ErrorBody, ErrorCode};
 use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{Asked, ReadOp, known::Known};
-use crate::{cluster::show_key, context::Cx, versions::Container};
+use crate::{cluster::show_key, runtime::context::Cx, versions::Container};
 
 impl ReadOp {
     /// True if no answer that counts is to be expected from a node.

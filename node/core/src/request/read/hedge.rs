@@ -14,9 +14,11 @@ use quorate_ring::NodeId;
 
 use super::{Asked, Phase, ReadOp};
 use crate::{
-    context::Cx,
-    operation::{Flow, Operation as _},
     request::replicas::OWNER,
+    runtime::{
+        context::Cx,
+        operation::{Flow, Operation as _},
+    },
 };
 
 impl ReadOp {

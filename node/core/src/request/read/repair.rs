@@ -9,17 +9,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_client::wire::{ErrorBody, ErrorCode};
 use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{Asked, Phase, ReadOp, known::Known};
 use crate::{
     cluster::show_key,
-    context::Cx,
-    event::Event,
-    operation::{Flow, Operation as _},
     replica::{Caller, Job, Merge},
-    storage::format::{self, Record},
+    runtime::{
+        context::Cx,
+        event::Event,
+        operation::{Flow, Operation as _},
+    },
+    storage::{format, format::Record},
     versions::Container,
 };
 
@@ -136,7 +138,7 @@ impl ReadOp {
     /// A repair of the local record is stored.
     pub(super) fn repaired_here(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.own_repairs = self.own_repairs.saturating_sub(1);
-        if 0 < self.outdated_repairs {
+        if self.outdated_repairs > 0 {
             self.outdated_repairs -= 1;
             return self.wait();
         }

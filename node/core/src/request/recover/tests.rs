@@ -9,9 +9,9 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    bench::{Bench, node},
-    event::Event,
     message::{Message, ReplicaState, RpcId, Verdict},
+    node::fixture::{Bench, node},
+    runtime::event::Event,
 };
 
 const ROTTEN: Bytes = Bytes::from_static(b"rotten");

@@ -5,11 +5,11 @@
     reason = "a test looks for one kind of message"
 )]
 
-use quorate_client::wire::{BucketRequest, KeysReply, KeysRequest, Request, Response};
 use quorate_ring::{NodeUuid, Voter};
+use quorate_wire::{BucketRequest, KeysReply, KeysRequest, Request, Response};
 
 use super::*;
-use crate::bench::{Bench, node};
+use crate::node::fixture::{Bench, node};
 
 /// A client asks for the page that begins here.
 fn list(bench: &mut Bench, cursor: Bytes) -> u64 {

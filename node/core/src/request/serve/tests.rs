@@ -6,14 +6,14 @@
 )]
 
 use bytes::Bytes;
-use quorate_client::wire::BucketOptions;
+use quorate_wire::BucketOptions;
 
 use crate::{
-    bench::{Bench, node, record},
-    event::Event,
-    generations::slot_of,
     identity::table::Opinion,
     message::{BucketId, Message, ReplicaState, RpcId, Verdict, gc::GcMessage},
+    node::fixture::{Bench, node, record},
+    runtime::event::Event,
+    storage::generations::slot_of,
     versions::tests::sample::{minter, put},
 };
 

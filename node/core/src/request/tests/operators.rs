@@ -1,18 +1,16 @@
 //! Requests that look at many keys or nodes: listings, `explain`, `verify` and the state of repairs.
 
-use quorate_client::wire::{
-    ExplainRequest, KeysRequest, MaintenanceReply, MaintenanceRequest, Verified,
-};
+use quorate_wire::{ExplainRequest, KeysRequest, MaintenanceReply, MaintenanceRequest, Verified};
 
 use quorate_ring::{NodeUuid, Ring};
 
 use super::*;
 use crate::{
-    bench::{member, moving},
     message::{
         ScannedKey,
         maintenance::{MaintenanceMessage, QUARANTINE_ITEMS_MAX, Seen},
     },
+    node::fixture::{member, moving},
     request::KEYS_PAGE_MAX,
     storage::format::object_key,
 };

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    event::Event,
+    runtime::event::Event,
     versions::{Container, Minter, tests::sample::uuid},
 };
 

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    bench::moving,
     gc::GcCandidate,
     message::{
         gc::{Candidate, GcReadiness, Goal},
         strong::{RoundName, StrongMessage},
         sync::Place,
     },
+    node::fixture::moving,
     replica::Address,
-    request::strong::begin::time_in_id,
+    request::timing::time_in_id,
     storage::{Table, Write, format},
     versions::{Container, Stamp, digest, strong::Round},
 };

@@ -1,7 +1,7 @@
 //! Writes: what counts after a ring change, failed reads before a write, full disks, and events.
 
 use super::*;
-use crate::{api::Surroundings, event::Event};
+use crate::runtime::{api::Surroundings, event::Event};
 
 /// A write for three copies, of which another replica has confirmed one. Returns that replica too.
 fn two_of_three() -> (Bench, NodeId) {

@@ -1,12 +1,13 @@
 //! What a client is told when its write fails.
 
-use quorate_client::wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{Phase, WriteOp};
 use crate::{
-    cluster::{hybrid_clock, quorum, show_key},
-    context::Cx,
+    cluster::{hybrid_clock, show_key},
+    quorum,
     replica::Refusal,
+    runtime::context::Cx,
 };
 
 impl WriteOp {

@@ -7,16 +7,16 @@
 //! itself or a fallback holds a hint for it. Towards PW, only replicas count.
 
 use bytes::Bytes;
-use quorate_client::wire::ErrorBody;
 use quorate_ring::NodeId;
+use quorate_wire::ErrorBody;
 
 use super::{Plan, WriteOp};
 use crate::{
-    cluster::{quorum, takes_part},
-    context::Cx,
-    event::Event,
+    cluster::takes_part,
     message::{Message, RpcId, hint::HintMessage},
+    quorum,
     replica::Address,
+    runtime::{context::Cx, event::Event},
 };
 
 /// The error if too few nodes are within reach for this write; None if there are enough.

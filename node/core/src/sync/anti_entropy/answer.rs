@@ -9,8 +9,6 @@ use quorate_ring::NodeId;
 
 use super::trees::Trees;
 use crate::{
-    context::Cx,
-    event::Event,
     message::{
         Class, Message, ReplicaState, RpcId,
         sync::{
@@ -18,8 +16,8 @@ use crate::{
             TreeMessage, TreeReadiness,
         },
     },
-    outbox::Purpose,
     replica::{Address, Caller, Done, Held, Job, Merge},
+    runtime::{context::Cx, event::Event, outbox::Purpose},
     storage::{Found, Ticket, format},
     sync::merkle::leaves::{LeafScan, Room},
 };

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_ring::{NodeId, Partition, Ring, RingEpoch};
 
-use crate::trie::{LEAF_BITS, Span};
+use crate::storage::trie::{LEAF_BITS, Span};
 
 /// A peer and a value of n.
 pub(super) type PairKey = (NodeId, u8);

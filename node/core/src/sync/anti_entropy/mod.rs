@@ -33,19 +33,25 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
-    context::Cx,
-    event::Event,
-    gc::{self, queue::Queue},
-    governor::Work,
+    gc,
+    gc::queue::Queue,
     message::{
         Class, Message, RpcId,
         maintenance::ScrubProgress,
         sync::{ASK_LEAVES_MAX, PairReport, TreeMessage, TreeReadiness},
     },
-    outbox::{Purpose, Then},
     replica::{Address, Caller, Change, Done, Job, Refusal},
-    storage::{Found, Ticket, Write, gap::Gap},
-    trie::{LEAVES, Prefix, leaf_of},
+    runtime::{
+        context::Cx,
+        event::Event,
+        governor::Work,
+        outbox::{Purpose, Then},
+    },
+    storage::{
+        Found, Ticket, Write,
+        gap::Gap,
+        trie::{LEAVES, Prefix, leaf_of},
+    },
 };
 
 /// Maximum number of comparisons that this node leads at once.
@@ -189,7 +195,7 @@ impl AntiEntropy {
         let mut due: Vec<(Instant, PairKey)> = due.map(|(key, pair)| (pair.next, *key)).collect();
         due.sort_unstable();
         for (_, pair) in due {
-            if SESSIONS_MAX <= self.sessions.len() {
+            if self.sessions.len() >= SESSIONS_MAX {
                 return;
             }
             let id = self.task();
@@ -308,7 +314,7 @@ impl AntiEntropy {
 
     /// Begins to answer a question that needs the store or the replica.
     fn make(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, question: TreeMessage) {
-        if ANSWERS_MAX <= self.answers.len() {
+        if self.answers.len() >= ANSWERS_MAX {
             cx.out.event(Event::Refused {
                 limit: "tree_answers",
             });
@@ -451,7 +457,7 @@ impl AntiEntropy {
             // A refused job is no loss: the next scan finds the record again.
             cx.submit_for(Caller::Nobody, &address, Job::Remove);
         }
-        if progress.round && 0 < self.removed {
+        if progress.round && self.removed > 0 {
             let records = std::mem::take(&mut self.removed);
             cx.out.event(Event::DroppedRemoved { records });
         }
@@ -462,7 +468,7 @@ impl AntiEntropy {
         if progress.round {
             candidates.end_pass();
         }
-        if 0 < progress.corrected {
+        if progress.corrected > 0 {
             let leaves = progress.corrected;
             cx.out.event(Event::TreeCorrected { leaves });
         }

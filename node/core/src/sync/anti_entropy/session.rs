@@ -18,8 +18,6 @@ use quorate_ring::NodeId;
 
 use super::trees::Trees;
 use crate::{
-    context::Cx,
-    governor::Work,
     message::{
         Class, Message, ReplicaState, RpcId,
         sync::{
@@ -27,11 +25,13 @@ use crate::{
             Place, TreeMessage, TreeReadiness,
         },
     },
-    outbox::Purpose,
     replica::{Address, Caller, Done, Held, Job, Merge},
-    storage::{Found, Ticket, format},
+    runtime::{context::Cx, governor::Work, outbox::Purpose},
+    storage::{
+        Found, Ticket, format,
+        trie::{Prefix, Trie},
+    },
     sync::merkle::leaves::{LeafScan, Room, compare},
-    trie::{Prefix, Trie},
 };
 
 /// Maximum number of passes in one session.
@@ -158,7 +158,7 @@ impl Session {
             Phase::Move { open, .. } => *open,
             Phase::Compare | Phase::Leaves { .. } => 0,
         };
-        self.asked.is_some() || self.own_scan.is_some() || 0 < open
+        self.asked.is_some() || self.own_scan.is_some() || open > 0
     }
 
     /// Takes the next steps, unless something is outstanding or the session pauses.
@@ -168,7 +168,7 @@ impl Session {
             && asked.until <= now
         {
             asked.tries += 1;
-            if TRIES_MAX <= asked.tries {
+            if asked.tries >= TRIES_MAX {
                 return Outcome::Failed("no answer");
             }
             asked.until = now + patience(cx, self.peer, asked.tries);
@@ -189,7 +189,7 @@ impl Session {
     }
 
     fn compare(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> Outcome {
-        let many = ASK_LEAVES_MAX <= self.leaves.len();
+        let many = self.leaves.len() >= ASK_LEAVES_MAX;
         if self.work.is_empty() || many {
             if self.leaves.is_empty() {
                 return self.end_pass();
@@ -227,7 +227,7 @@ impl Session {
             return Outcome::Failed("some records were refused");
         }
         self.tally.passes += 1;
-        if !self.moved_in_pass || PASSES_MAX <= self.tally.passes {
+        if !self.moved_in_pass || self.tally.passes >= PASSES_MAX {
             if self.blind_in_pass {
                 return Outcome::Failed("a part of a store cannot be listed");
             }
@@ -307,7 +307,7 @@ impl Session {
         }
         self.doubtful.truncate(ASK_LEAVES_MAX);
         self.tally.behind += found.keys;
-        self.moved_in_pass |= 0 < found.keys;
+        self.moved_in_pass |= found.keys > 0;
         self.phase = Phase::Move {
             pulls: found.pulls.into(),
             pushes: found.pushes.into(),
@@ -335,8 +335,8 @@ impl Session {
             self.ask(cx, TreeMessage::Pull { places });
         } else if !parcel.is_empty()
             && (pushes.is_empty()
-                || PARCEL_BYTES_MAX <= *parcel_bytes
-                || PARCEL_KEYS_MAX <= parcel.len())
+                || *parcel_bytes >= PARCEL_BYTES_MAX
+                || parcel.len() >= PARCEL_KEYS_MAX)
         {
             let records = parcel.clone();
             self.ask(cx, TreeMessage::Push { records });
@@ -513,7 +513,7 @@ impl Session {
                 self.tally.moved_keys += 1;
                 // A key that has to be pushed as well is not repaired yet.
                 let goes_on = pushes.iter().any(|place| Address::from(place) == *address);
-                self.tally.behind -= u64::from(!goes_on && 0 < self.tally.behind);
+                self.tally.behind -= u64::from(!goes_on && self.tally.behind > 0);
             }
             Done::Read(Held::Present(stored)) => {
                 *parcel_bytes += stored.bytes.len();

@@ -28,8 +28,10 @@ use crate::{
     gc::GcCandidate,
     message::BucketId,
     replica::{Address, Change, Held, Replica},
-    storage::{Command, Found, Table, Ticket, format},
-    trie::{LEAVES, Span, Trie, first_token, leaf_of},
+    storage::{
+        Command, Found, Table, Ticket, format,
+        trie::{LEAVES, Span, Trie, first_token, leaf_of},
+    },
     versions::{Container, ContextKey},
 };
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::trie::Span;
+use crate::storage::trie::Span;
 
 /// A set of leaves.
 #[derive(Debug, Default)]

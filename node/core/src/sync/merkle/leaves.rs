@@ -16,8 +16,7 @@ use crate::{
         sync::{Entry, Holds, Place},
     },
     replica::{Address, Held},
-    storage::{Command, Found, Table, Ticket, format},
-    trie::leaf_of,
+    storage::{Command, Found, Table, Ticket, format, trie::leaf_of},
 };
 
 const PAGE_ITEMS: usize = 256;

@@ -277,7 +277,7 @@ impl Draft {
     }
 
     fn remember(&mut self, known: KnownOp) {
-        if OPS_MAX <= self.strong.ops.len() {
+        if self.strong.ops.len() >= OPS_MAX {
             let forgotten = self.strong.ops.remove(0);
             self.strong.forgot_ms = self.strong.forgot_ms.max(forgotten.sent_ms);
         }

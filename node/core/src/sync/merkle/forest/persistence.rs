@@ -24,12 +24,8 @@ use crate::{
     cluster::buckets::Catalogue,
     message::BucketId,
     replica::{Held, Replica},
-    storage::{
-        Command, Found, Table, Ticket, Write,
-        trees::{self, Item},
-    },
+    storage::{Command, Found, Table, Ticket, Write, trees, trees::Item, trie::LEAVES},
     sync::merkle::leaf_set::LeafSet,
-    trie::LEAVES,
 };
 
 const PAGE_BYTES: usize = 256 << 10;
@@ -212,7 +208,7 @@ impl Forest {
         let (mut writes, mut leaves) = (Vec::new(), Vec::new());
         let mut next = self.saved.outdated.next(0);
         while let Some(leaf) = next.filter(|leaf| *leaf < self.frontier) {
-            if BATCH_LEAVES <= writes.len() {
+            if writes.len() >= BATCH_LEAVES {
                 seals &= holds;
                 break;
             }

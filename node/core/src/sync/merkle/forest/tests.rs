@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use quorate_client::wire::BucketOptions;
 use quorate_ring::NodeUuid;
+use quorate_wire::BucketOptions;
 
 use super::*;
 use crate::{
-    generations::Generations,
     identity::{Identity, Incarnations},
-    limits::Limits,
-    storage::{Unreadable, format::Record},
+    runtime::limits::Limits,
+    storage::{Unreadable, format::Record, generations::Generations},
     versions::{Actor, Clock, Container, Dot, OpId, Sibling},
 };
 

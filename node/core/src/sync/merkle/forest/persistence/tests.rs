@@ -6,11 +6,10 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use crate::{
-    bench::{Bench, address},
-    event::Event,
     identity::table::Opinion,
-    storage::{Table, trees},
-    trie::leaf_of,
+    node::fixture::{Bench, address},
+    runtime::event::Event,
+    storage::{Table, trees, trie::leaf_of},
 };
 
 /// Some keys that share leaves, and some that do not.
@@ -21,9 +20,9 @@ fn keys(bench: &Bench) -> Vec<String> {
         let leaf = leaf_of(address(&bench.node.shared.cluster, &key).token);
         leaves.entry(leaf).or_default().push(key);
     }
-    let (shared, alone): (Vec<_>, Vec<_>) = leaves.into_values().partition(|keys| 1 < keys.len());
+    let (shared, alone): (Vec<_>, Vec<_>) = leaves.into_values().partition(|keys| keys.len() > 1);
     let mut keys = shared.into_iter().take(3).flatten().collect::<Vec<_>>();
-    assert!(6 <= keys.len(), "some keys share a leaf");
+    assert!(keys.len() >= 6, "some keys share a leaf");
     keys.extend(alone.into_iter().take(2).flatten());
     keys
 }

@@ -1,0 +1,253 @@
+//! Encodes and decodes the bodies of requests and answers.
+//!
+//! Bodies are `MessagePack` maps with named fields. A decoder ignores unknown fields and uses
+//! defaults for missing ones, so that successive releases can communicate. It refuses bytes after
+//! the body, unknown kinds, and nesting deeper than [`DEPTH_MAX`]. It never trusts a length in a
+//! body: no memory is reserved for bytes that have not arrived.
+
+use bytes::BytesMut;
+use serde::{
+    Deserialize, Deserializer, Serialize,
+    de::{
+        DeserializeSeed, EnumAccess, Error as _, IgnoredAny, IntoDeserializer, VariantAccess,
+        Visitor,
+        value::{self, EnumAccessDeserializer},
+    },
+};
+
+use super::{
+    frame::{self, EncodeError, kind},
+    reader::Reader,
+    request::Request,
+    response::{BucketInfo, Response},
+};
+
+pub use super::reader::DEPTH_MAX;
+
+/// Why a body cannot be decoded. The stream it came from can still be used.
+#[derive(Debug, thiserror::Error)]
+pub enum DecodeError {
+    /// A kind that this release does not know.
+    #[error("message kind {kind} is not known here")]
+    UnknownKind {
+        /// What the header says.
+        kind: u16,
+    },
+    /// The body does not match its kind.
+    #[error("the body does not fit its kind: {0}")]
+    Body(#[from] rmp_serde::decode::Error),
+    /// There are bytes after the body.
+    #[error("there are bytes after the body")]
+    TrailingBytes,
+}
+
+/// Decodes one body, from which `T` may borrow. Also used for messages between nodes.
+pub fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, DecodeError> {
+    decode_all(body, |body| T::deserialize(body))
+}
+
+/// Decodes a body as the variant of an enum whose name is the kind, in three digits.
+/// [`append_variant`](frame::append_variant) is the reverse.
+pub fn decode_variant<'a, T: Deserialize<'a>>(kind: u16, body: &'a [u8]) -> Result<T, DecodeError> {
+    if kind > 999 {
+        return Err(DecodeError::UnknownKind { kind });
+    }
+    decode_all(body, |fields| {
+        T::deserialize(EnumAccessDeserializer::new(Variant { kind, fields }))
+    })
+}
+
+fn decode_all<'a, T>(
+    body: &'a [u8],
+    decode: impl FnOnce(&mut Reader<'a>) -> Result<T, value::Error>,
+) -> Result<T, DecodeError> {
+    let mut reader = Reader::new(body);
+    let value = decode(&mut reader).map_err(rmp_serde::decode::Error::custom)?;
+    if reader.is_at_end() {
+        Ok(value)
+    } else {
+        Err(DecodeError::TrailingBytes)
+    }
+}
+
+/// The variant of an enum: its name is the kind, its fields are the body.
+struct Variant<D> {
+    kind: u16,
+    fields: D,
+}
+
+impl<'a, D: Deserializer<'a>> EnumAccess<'a> for Variant<D> {
+    type Error = D::Error;
+    type Variant = Self;
+
+    #[inline]
+    fn variant_seed<V: DeserializeSeed<'a>>(self, seed: V) -> Result<(V::Value, Self), D::Error> {
+        let name = [self.kind / 100, self.kind / 10, self.kind].map(|n| b'0' + (n % 10) as u8);
+        let variant = seed.deserialize(name[..].into_deserializer())?;
+        Ok((variant, self))
+    }
+}
+
+impl<'a, D: Deserializer<'a>> VariantAccess<'a> for Variant<D> {
+    type Error = D::Error;
+
+    fn unit_variant(self) -> Result<(), D::Error> {
+        IgnoredAny::deserialize(self.fields).map(|_| ())
+    }
+
+    #[inline]
+    fn newtype_variant_seed<T: DeserializeSeed<'a>>(self, seed: T) -> Result<T::Value, D::Error> {
+        seed.deserialize(self.fields)
+    }
+
+    fn tuple_variant<V: Visitor<'a>>(self, len: usize, visitor: V) -> Result<V::Value, D::Error> {
+        self.fields.deserialize_tuple(len, visitor)
+    }
+
+    #[inline]
+    fn struct_variant<V: Visitor<'a>>(
+        self,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, D::Error> {
+        self.fields.deserialize_map(visitor)
+    }
+}
+
+/// A body without fields, so that later releases can add some.
+#[derive(Serialize, Deserialize)]
+struct Empty {}
+
+/// A map around the list, so that later releases can add fields.
+#[derive(Serialize)]
+struct BucketsBody<'a> {
+    buckets: &'a [BucketInfo],
+}
+
+#[derive(Deserialize)]
+struct BucketsOwned {
+    buckets: Vec<BucketInfo>,
+}
+
+impl Request {
+    /// The kind of this request in the frame header.
+    #[must_use]
+    pub const fn kind(&self) -> u16 {
+        match self {
+            Self::Get(_) => kind::GET,
+            Self::Put(_) => kind::PUT,
+            Self::Delete(_) => kind::DELETE,
+            Self::Keys(_) => kind::KEYS,
+            Self::Explain(_) => kind::EXPLAIN,
+            Self::Bucket(_) => kind::BUCKET,
+            Self::Ring => kind::RING,
+            Self::Status => kind::STATUS,
+            Self::Maintenance(_) => kind::MAINTENANCE,
+            Self::RingChange(_) => kind::RING_CHANGE,
+        }
+    }
+
+    /// Appends this request as a frame.
+    pub fn append_to(&self, out: &mut BytesMut, id: u64) -> Result<(), EncodeError> {
+        let kind = self.kind();
+        match self {
+            Self::Get(body) => frame::append(out, kind, id, body),
+            Self::Put(body) | Self::Delete(body) => frame::append(out, kind, id, body),
+            Self::Keys(body) => frame::append(out, kind, id, body),
+            Self::Explain(body) => frame::append(out, kind, id, body),
+            Self::Bucket(body) => frame::append(out, kind, id, body),
+            Self::RingChange(body) => frame::append(out, kind, id, body),
+            Self::Ring | Self::Status => frame::append(out, kind, id, &Empty {}),
+            Self::Maintenance(body) => frame::append(out, kind, id, body),
+        }
+    }
+
+    /// The name of this request in traces, and its bucket; empty if it has none.
+    #[must_use]
+    pub fn named(&self) -> (&'static str, &str) {
+        match self {
+            Self::Get(get) => ("get", &get.bucket[..]),
+            Self::Put(write) => ("put", &write.bucket[..]),
+            Self::Delete(write) => ("delete", &write.bucket[..]),
+            Self::Keys(keys) => ("keys", &keys.bucket[..]),
+            Self::Explain(explain) => ("explain", &explain.bucket[..]),
+            Self::Bucket(bucket) => ("bucket", &bucket.name[..]),
+            Self::Ring => ("ring", ""),
+            Self::Status => ("status", ""),
+            Self::Maintenance(request) => ("maintenance", &request.bucket[..]),
+            Self::RingChange(_) => ("ring_change", ""),
+        }
+    }
+
+    /// Decodes the body of a request.
+    pub fn decode(kind: u16, body: &[u8]) -> Result<Self, DecodeError> {
+        Ok(match kind {
+            kind::GET => Self::Get(decode_body(body)?),
+            kind::PUT => Self::Put(decode_body(body)?),
+            kind::DELETE => Self::Delete(decode_body(body)?),
+            kind::KEYS => Self::Keys(decode_body(body)?),
+            kind::EXPLAIN => Self::Explain(decode_body(body)?),
+            kind::BUCKET => Self::Bucket(decode_body(body)?),
+            kind::RING => decode_body(body).map(|Empty {}| Self::Ring)?,
+            kind::STATUS => decode_body(body).map(|Empty {}| Self::Status)?,
+            kind::MAINTENANCE => Self::Maintenance(decode_body(body)?),
+            kind::RING_CHANGE => Self::RingChange(decode_body(body)?),
+            _ => return Err(DecodeError::UnknownKind { kind }),
+        })
+    }
+}
+
+impl Response {
+    /// The kind of this answer in the frame header.
+    #[must_use]
+    pub const fn kind(&self) -> u16 {
+        match self {
+            Self::Got(_) => kind::GOT,
+            Self::Written(_) => kind::WRITTEN,
+            Self::Keys(_) => kind::KEYS_PAGE,
+            Self::Explained(_) => kind::EXPLAINED,
+            Self::Buckets(_) => kind::BUCKETS,
+            Self::Ring(_) => kind::RING_IS,
+            Self::Status(_) => kind::STATUS_IS,
+            Self::Maintenance(_) => kind::MAINTENANCE_IS,
+            Self::RingChange(_) => kind::RING_CHANGED,
+            Self::Error(_) => kind::ERROR,
+        }
+    }
+
+    /// Appends this answer as a frame.
+    pub fn append_to(&self, out: &mut BytesMut, id: u64) -> Result<(), EncodeError> {
+        let kind = self.kind();
+        match self {
+            Self::Got(body) => frame::append(out, kind, id, body),
+            Self::Written(body) => frame::append(out, kind, id, body),
+            Self::Keys(body) => frame::append(out, kind, id, body),
+            Self::Explained(body) => frame::append(out, kind, id, body),
+            Self::Buckets(buckets) => frame::append(out, kind, id, &BucketsBody { buckets }),
+            Self::Ring(body) => frame::append(out, kind, id, body),
+            Self::Status(body) => frame::append(out, kind, id, body),
+            Self::Maintenance(body) => frame::append(out, kind, id, body),
+            Self::RingChange(body) => frame::append(out, kind, id, body),
+            Self::Error(body) => frame::append(out, kind, id, body),
+        }
+    }
+
+    /// Decodes the body of an answer.
+    pub fn decode(kind: u16, body: &[u8]) -> Result<Self, DecodeError> {
+        Ok(match kind {
+            kind::GOT => Self::Got(decode_body(body)?),
+            kind::WRITTEN => Self::Written(decode_body(body)?),
+            kind::KEYS_PAGE => Self::Keys(decode_body(body)?),
+            kind::EXPLAINED => Self::Explained(decode_body(body)?),
+            kind::BUCKETS => {
+                Self::Buckets(decode_body(body).map(|body: BucketsOwned| body.buckets)?)
+            }
+            kind::RING_IS => Self::Ring(decode_body(body)?),
+            kind::STATUS_IS => Self::Status(decode_body(body)?),
+            kind::MAINTENANCE_IS => Self::Maintenance(decode_body(body)?),
+            kind::RING_CHANGED => Self::RingChange(decode_body(body)?),
+            kind::ERROR => Self::Error(decode_body(body)?),
+            _ => return Err(DecodeError::UnknownKind { kind }),
+        })
+    }
+}

@@ -1,0 +1,644 @@
+//! Frames: a header of sixteen bytes, then a body.
+//!
+//! Decides where a message begins and ends, which number identifies its type, and how large it may
+//! be. The limit is checked on the header, before memory is allocated for the body. While a body
+//! arrives, memory grows with the bytes received, not with the announced length.
+//! [`codec`](super::codec) decodes the bodies of clients' messages, and the node decodes those of
+//! messages between nodes.
+//!
+//! All integers are little-endian: length of the body (u32), kind (u16), flags (u8), version (u8),
+//! request id (u64).
+
+use std::collections::VecDeque;
+
+use bytes::{Buf, Bytes, BytesMut};
+use serde::Serialize;
+
+/// Size of a header in bytes.
+pub const HEADER_BYTES: usize = 16;
+/// The version of this layout. Headers with another version are refused.
+pub const VERSION: u8 = 1;
+/// Largest value that any bucket may allow.
+pub const VALUE_BYTES_MAX: usize = 4 << 20;
+/// Largest body of a request: the largest value and the other fields.
+pub const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
+/// Largest body of an answer, or of a message between nodes, which may contain all versions of a
+/// key. Each coordinator limits them to a few values of the largest size. But versions of many
+/// coordinators that did not know of each other may add up.
+pub const ANSWER_BYTES_MAX: usize = 256 << 20;
+
+/// The types of messages. A number never changes its meaning and is never reused. The node defines
+/// the numbers 201 to 999, for messages between nodes.
+pub mod kind {
+    /// [`Request::Get`](crate::Request::Get).
+    pub const GET: u16 = 1;
+    /// [`Request::Put`](crate::Request::Put).
+    pub const PUT: u16 = 2;
+    /// [`Request::Delete`](crate::Request::Delete).
+    pub const DELETE: u16 = 3;
+    /// [`Request::Keys`](crate::Request::Keys).
+    pub const KEYS: u16 = 4;
+    /// [`Request::Explain`](crate::Request::Explain).
+    pub const EXPLAIN: u16 = 5;
+    /// [`Request::Bucket`](crate::Request::Bucket).
+    pub const BUCKET: u16 = 6;
+    /// [`Request::Ring`](crate::Request::Ring).
+    pub const RING: u16 = 7;
+    /// [`Request::Status`](crate::Request::Status).
+    pub const STATUS: u16 = 8;
+    /// [`Request::Maintenance`](crate::Request::Maintenance).
+    pub const MAINTENANCE: u16 = 23;
+    /// [`Request::RingChange`](crate::Request::RingChange).
+    pub const RING_CHANGE: u16 = 31;
+    /// Cancels the request with this id. There is no answer.
+    pub const CANCEL: u16 = 41;
+    /// [`Response::Got`](crate::Response::Got).
+    pub const GOT: u16 = 101;
+    /// [`Response::Written`](crate::Response::Written).
+    pub const WRITTEN: u16 = 102;
+    /// [`Response::Keys`](crate::Response::Keys).
+    pub const KEYS_PAGE: u16 = 103;
+    /// [`Response::Explained`](crate::Response::Explained).
+    pub const EXPLAINED: u16 = 104;
+    /// [`Response::Buckets`](crate::Response::Buckets).
+    pub const BUCKETS: u16 = 105;
+    /// [`Response::Ring`](crate::Response::Ring).
+    pub const RING_IS: u16 = 106;
+    /// [`Response::Status`](crate::Response::Status).
+    pub const STATUS_IS: u16 = 107;
+    /// [`Response::Maintenance`](crate::Response::Maintenance).
+    pub const MAINTENANCE_IS: u16 = 123;
+    /// [`Response::Error`](crate::Response::Error).
+    pub const ERROR: u16 = 108;
+    /// [`Response::RingChange`](crate::Response::RingChange).
+    pub const RING_CHANGED: u16 = 131;
+    /// First number of the messages between nodes.
+    pub const PEER_FIRST: u16 = 201;
+    /// Last number of the messages between nodes.
+    pub const PEER_LAST: u16 = 999;
+    /// [`Hello`](crate::Hello).
+    pub const HELLO: u16 = 1000;
+    /// [`HelloReply`](crate::HelloReply).
+    pub const HELLO_REPLY: u16 = 1001;
+}
+
+/// A frame's header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Header {
+    /// Bytes of the body that follows.
+    pub length: u32,
+    /// One of [`kind`].
+    pub kind: u16,
+    /// No flags are defined yet. Written as zero, ignored when read.
+    pub flags: u8,
+    /// The request id, which the answer repeats; zero if no answer is expected.
+    pub id: u64,
+}
+
+impl Header {
+    /// The header's bytes.
+    #[must_use]
+    pub fn encode(&self) -> [u8; HEADER_BYTES] {
+        let mut out = [0; HEADER_BYTES];
+        out[0..4].copy_from_slice(&self.length.to_le_bytes());
+        out[4..6].copy_from_slice(&self.kind.to_le_bytes());
+        out[6] = self.flags;
+        out[7] = VERSION;
+        out[8..16].copy_from_slice(&self.id.to_le_bytes());
+        out
+    }
+
+    /// Reads a header and checks its version, and its length against the largest body allowed.
+    pub fn decode(bytes: [u8; HEADER_BYTES], body_max: usize) -> Result<Self, FrameError> {
+        let [l0, l1, l2, l3, k0, k1, flags, version, id @ ..] = bytes;
+        if version != VERSION {
+            return Err(FrameError::Version { version });
+        }
+        let length = u32::from_le_bytes([l0, l1, l2, l3]);
+        if length as usize > body_max {
+            return Err(FrameError::TooLarge { length, body_max });
+        }
+        Ok(Self {
+            length,
+            kind: u16::from_le_bytes([k0, k1]),
+            flags,
+            id: u64::from_le_bytes(id),
+        })
+    }
+}
+
+/// A complete frame.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Frame {
+    /// One of [`kind`].
+    pub kind: u16,
+    /// No flags are defined yet.
+    pub flags: u8,
+    /// The request id, which the answer repeats.
+    pub id: u64,
+    /// `MessagePack`.
+    pub body: Bytes,
+}
+
+/// Why a stream cannot be decoded. It must not be used any further.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FrameError {
+    /// A frame version that this release does not support.
+    #[error("frame version {version} is not known, {VERSION} was expected")]
+    Version {
+        /// The value in the header.
+        version: u8,
+    },
+    /// A body over the limit.
+    #[error("a frame body of {length} bytes is over the limit of {body_max}")]
+    TooLarge {
+        /// The value in the header.
+        length: u32,
+        /// The limit.
+        body_max: usize,
+    },
+}
+
+/// Why a message could not be encoded.
+#[derive(Debug, thiserror::Error)]
+pub enum EncodeError {
+    /// The body would be over the limit.
+    #[error("a message of {length} bytes is over the limit of {body_max}")]
+    TooLarge {
+        /// Bytes of the body.
+        length: usize,
+        /// The limit.
+        body_max: usize,
+    },
+    /// `MessagePack` cannot represent the message.
+    #[error("cannot encode the message: {0}")]
+    Codec(#[from] rmp_serde::encode::Error),
+}
+
+/// Appends one frame with `body` as `MessagePack` (named fields) to `out`. If that fails, `out` is
+/// unchanged. To be fast, append many frames to `out` before writing it.
+pub fn append<T: Serialize + ?Sized>(
+    out: &mut BytesMut,
+    kind: u16,
+    id: u64,
+    body: &T,
+) -> Result<(), EncodeError> {
+    or_undo(out, |out, start| {
+        let mut sink = Sink::new(out, HEADER_BYTES);
+        rmp_serde::encode::write_named(&mut sink, body)?;
+        sink.spill();
+        put_header(out, start, kind, id)
+    })
+}
+
+/// Appends one frame with a variant of an enum. The name of the variant is the kind, in three
+/// digits, and the body is a map of its fields. [`decode_variant`](super::codec::decode_variant)
+/// is the reverse.
+pub fn append_variant<T: Serialize + ?Sized>(
+    out: &mut BytesMut,
+    id: u64,
+    message: &T,
+) -> Result<(), EncodeError> {
+    /// `MessagePack` has `{"203": fields}` for a variant. The header replaces what comes before the
+    /// fields: the mark of a map with one entry, that of a string with three characters, the name.
+    const NAME_BYTES: usize = 5;
+    or_undo(out, |out, start| {
+        let mut sink = Sink::new(out, HEADER_BYTES - NAME_BYTES);
+        rmp_serde::encode::write_named(&mut sink, message)?;
+        sink.spill();
+        let kind = match out[start + HEADER_BYTES - NAME_BYTES..] {
+            [
+                0x81,
+                0xa3,
+                a @ b'0'..=b'9',
+                b @ b'0'..=b'9',
+                c @ b'0'..=b'9',
+                ..,
+            ] => [a, b, c].map(|digit| u16::from(digit - b'0')),
+            _ => {
+                let error = "the name of the variant is not a kind";
+                return Err(rmp_serde::encode::Error::InvalidDataModel(error).into());
+            }
+        };
+        let kind = 100 * kind[0] + 10 * kind[1] + kind[2];
+        put_header(out, start, kind, id)
+    })
+}
+
+/// Appends to `out`, from `start`. If that fails, removes what was appended.
+fn or_undo(
+    out: &mut BytesMut,
+    append: impl FnOnce(&mut BytesMut, usize) -> Result<(), EncodeError>,
+) -> Result<(), EncodeError> {
+    let start = out.len();
+    let result = append(out, start);
+    if result.is_err() {
+        out.truncate(start);
+    }
+    result
+}
+
+/// Writes the header of the frame that begins at `start`, once its body is complete.
+fn put_header(out: &mut BytesMut, start: usize, kind: u16, id: u64) -> Result<(), EncodeError> {
+    let length = out.len() - start - HEADER_BYTES;
+    let body_max = if kind < kind::GOT {
+        BODY_BYTES_MAX
+    } else {
+        ANSWER_BYTES_MAX
+    };
+    let header = Header {
+        length: u32::try_from(length)
+            .ok()
+            .filter(|_| length <= body_max)
+            .ok_or(EncodeError::TooLarge { length, body_max })?,
+        kind,
+        flags: 0,
+        id,
+    };
+    out[start..start + HEADER_BYTES].copy_from_slice(&header.encode());
+    Ok(())
+}
+
+/// Appends the frame that cancels the request with this id. Its body is an empty map. The node
+/// skips work on the request that has not started.
+pub fn append_cancel(out: &mut BytesMut, id: u64) {
+    let header = Header {
+        length: 1,
+        kind: kind::CANCEL,
+        flags: 0,
+        id,
+    };
+    out.extend_from_slice(&header.encode());
+    out.extend_from_slice(&[0x80]);
+}
+
+/// `BytesMut` as a writer that grows. Bodies are written in many small pieces, so it collects these
+/// before it appends them.
+struct Sink<'a> {
+    out: &'a mut BytesMut,
+    small: [u8; 128],
+    filled: usize,
+}
+
+impl<'a> Sink<'a> {
+    const fn new(out: &'a mut BytesMut, filled: usize) -> Self {
+        Self {
+            out,
+            small: [0; 128],
+            filled,
+        }
+    }
+
+    fn spill(&mut self) {
+        self.out.extend_from_slice(&self.small[..self.filled]);
+        self.filled = 0;
+    }
+}
+
+impl std::io::Write for Sink<'_> {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.write_all(bytes)?;
+        Ok(bytes.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> std::io::Result<()> {
+        if let [byte] = bytes
+            && let Some(room) = self.small.get_mut(self.filled)
+        {
+            *room = *byte;
+            self.filled += 1;
+            return Ok(());
+        }
+        if let Some(room) = self.small.get_mut(self.filled..self.filled + bytes.len()) {
+            room.copy_from_slice(bytes);
+            self.filled += bytes.len();
+        } else {
+            self.spill();
+            self.out.extend_from_slice(bytes);
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        self.spill();
+        Ok(())
+    }
+}
+
+/// Memory reserved at first for a body that has not arrived. It grows with the bytes received.
+const FIRST_RESERVE_BYTES: usize = 64 << 10;
+
+/// Splits a stream into frames, without IO. Pass received bytes to [`feed`](Self::feed), then call
+/// [`next_frame`](Self::next_frame) until it returns `None`.
+///
+/// A body within one chunk is not copied. Other bodies are copied once; of those above 64 KiB, a
+/// part is copied twice. For one frame, the reader holds at most four times the bytes received,
+/// plus 64 KiB, plus the bytes that were fed and not yet decoded.
+#[derive(Debug)]
+pub struct FrameReader {
+    body_max: usize,
+    input: VecDeque<Bytes>,
+    head: [u8; HEADER_BYTES],
+    head_filled: usize,
+    header: Option<Header>,
+    body: BytesMut,
+}
+
+impl Default for FrameReader {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl FrameReader {
+    /// A reader for a stream from a node, with answers or messages between nodes.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::with_body_max(ANSWER_BYTES_MAX)
+    }
+
+    /// A reader for a stream from a client, with the smaller limit of requests.
+    #[must_use]
+    pub fn for_requests() -> Self {
+        Self::with_body_max(BODY_BYTES_MAX)
+    }
+
+    fn with_body_max(body_max: usize) -> Self {
+        Self {
+            body_max,
+            input: VecDeque::new(),
+            head: [0; HEADER_BYTES],
+            head_filled: 0,
+            header: None,
+            body: BytesMut::new(),
+        }
+    }
+
+    /// Raises the limit, once the stream is known to come from a node.
+    pub const fn allow_answers(&mut self) {
+        self.body_max = ANSWER_BYTES_MAX;
+    }
+
+    /// Adds received bytes, in order.
+    pub fn feed(&mut self, chunk: Bytes) {
+        if !chunk.is_empty() {
+            self.input.push_back(chunk);
+        }
+    }
+
+    /// True if no frame is incomplete, so that the stream may end here.
+    #[must_use]
+    pub fn is_at_boundary(&self) -> bool {
+        self.input.is_empty() && self.head_filled == 0
+    }
+
+    /// The next complete frame; `None` until more bytes are fed. After an error, the stream cannot
+    /// be used.
+    pub fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
+        let Some(header) = self.take_header()? else {
+            return Ok(None);
+        };
+        let Some(body) = self.take_body(header.length as usize) else {
+            return Ok(None);
+        };
+        self.header = None;
+        self.head_filled = 0;
+        Ok(Some(Frame {
+            kind: header.kind,
+            flags: header.flags,
+            id: header.id,
+            body,
+        }))
+    }
+
+    fn take_header(&mut self) -> Result<Option<Header>, FrameError> {
+        if self.header.is_none() {
+            while self.head_filled < HEADER_BYTES {
+                let Some(front) = self.input.front_mut() else {
+                    return Ok(None);
+                };
+                let taken = front.len().min(HEADER_BYTES - self.head_filled);
+                let target = &mut self.head[self.head_filled..self.head_filled + taken];
+                front.copy_to_slice(target);
+                self.head_filled += taken;
+                self.drop_spent_front();
+            }
+            self.header = Some(Header::decode(self.head, self.body_max)?);
+        }
+        Ok(self.header)
+    }
+
+    fn take_body(&mut self, length: usize) -> Option<Bytes> {
+        if self.body.is_empty() {
+            if length == 0 {
+                return Some(Bytes::new());
+            }
+            let front = self.input.front_mut()?;
+            if front.len() >= length {
+                let body = front.split_to(length);
+                self.drop_spent_front();
+                return Some(body);
+            }
+        }
+        while self.body.len() < length {
+            let front = self.input.front_mut()?;
+            let taken = front.len().min(length - self.body.len());
+            if self.body.capacity() < self.body.len() + taken {
+                let grown = (4 * (self.body.len() + taken)).max(FIRST_RESERVE_BYTES);
+                self.body.reserve(grown.min(length) - self.body.len());
+            }
+            self.body.extend_from_slice(&front[..taken]);
+            front.advance(taken);
+            self.drop_spent_front();
+        }
+        Some(std::mem::take(&mut self.body).freeze())
+    }
+
+    fn drop_spent_front(&mut self) {
+        if self.input.front().is_some_and(Bytes::is_empty) {
+            self.input.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn frames_of(reader: &mut FrameReader) -> Vec<Frame> {
+        let mut frames = Vec::new();
+        while let Some(frame) = reader.next_frame().unwrap() {
+            frames.push(frame);
+        }
+        frames
+    }
+
+    #[test]
+    fn a_header_has_these_sixteen_bytes() {
+        let header = Header {
+            length: 0x0102,
+            kind: kind::HELLO,
+            flags: 0,
+            id: 0x0a0b,
+        };
+        let bytes = [2, 1, 0, 0, 0xe8, 3, 0, 1, 0x0b, 0x0a, 0, 0, 0, 0, 0, 0];
+        assert_eq!(header.encode(), bytes);
+        assert_eq!(Header::decode(bytes, BODY_BYTES_MAX), Ok(header));
+    }
+
+    #[test]
+    fn a_body_over_the_limit_is_refused_on_its_header() {
+        for length in [u32::MAX, u32::try_from(BODY_BYTES_MAX).unwrap() + 1] {
+            let mut bytes = Header {
+                length: 0,
+                kind: kind::PUT,
+                flags: 0,
+                id: 1,
+            }
+            .encode();
+            bytes[..4].copy_from_slice(&length.to_le_bytes());
+            let mut reader = FrameReader::for_requests();
+            reader.feed(Bytes::copy_from_slice(&bytes));
+            let body_max = BODY_BYTES_MAX;
+            let too_large = FrameError::TooLarge { length, body_max };
+            assert_eq!(reader.next_frame(), Err(too_large));
+            assert_eq!(reader.body.capacity(), 0);
+        }
+    }
+
+    #[test]
+    fn another_version_is_refused() {
+        let mut bytes = [0; HEADER_BYTES];
+        bytes[7] = 2;
+        assert_eq!(
+            Header::decode(bytes, BODY_BYTES_MAX),
+            Err(FrameError::Version { version: 2 })
+        );
+    }
+
+    #[test]
+    fn an_announced_body_takes_memory_only_as_it_arrives() {
+        let header = Header {
+            length: u32::try_from(BODY_BYTES_MAX).unwrap(),
+            kind: kind::PUT,
+            flags: 0,
+            id: 1,
+        };
+        let mut reader = FrameReader::new();
+        reader.feed(Bytes::copy_from_slice(&header.encode()));
+        for fed in 1..=100 {
+            reader.feed(Bytes::from_static(&[7; 1000]));
+            assert_eq!(reader.next_frame(), Ok(None));
+            assert!(reader.body.capacity() <= 4 * 1000 * fed + FIRST_RESERVE_BYTES);
+        }
+    }
+
+    #[test]
+    fn a_body_within_one_chunk_is_not_copied() {
+        let mut out = BytesMut::new();
+        append(&mut out, kind::GET, 1, "some words that are long enough").unwrap();
+        let chunk = out.freeze();
+        let mut reader = FrameReader::new();
+        reader.feed(chunk.clone());
+        let frame = reader.next_frame().unwrap().unwrap();
+        assert_eq!(frame.body.as_ptr(), chunk[HEADER_BYTES..].as_ptr());
+        assert!(reader.is_at_boundary());
+    }
+
+    #[test]
+    fn a_message_over_the_limit_leaves_the_buffer_as_it_was() {
+        let mut out = BytesMut::from(&b"before"[..]);
+        let body = Bytes::from(vec![0; BODY_BYTES_MAX]);
+        assert!(matches!(
+            append(&mut out, kind::PUT, 1, &body),
+            Err(EncodeError::TooLarge { .. })
+        ));
+        assert_eq!(&out[..], b"before");
+    }
+
+    #[test]
+    fn a_variant_is_a_frame_of_the_kind_that_names_it() {
+        #[derive(Debug, PartialEq, Serialize, serde::Deserialize)]
+        enum Message {
+            #[serde(rename = "203")]
+            Named {
+                a: u8,
+            },
+            Unnamed {
+                a: u8,
+            },
+        }
+        let message = Message::Named { a: 7 };
+        let mut out = BytesMut::new();
+        append_variant(&mut out, 1, &message).unwrap();
+        let before = out.clone();
+        append_variant(&mut out, 1, &Message::Unnamed { a: 7 }).unwrap_err();
+        assert_eq!(out, before);
+        let mut reader = FrameReader::new();
+        reader.feed(out.freeze());
+        let frames = frames_of(&mut reader);
+        assert_eq!(
+            (frames[0].kind, &frames[0].body[..]),
+            (203, &b"\x81\xa1a\x07"[..])
+        );
+        let decode = |kind| crate::decode_variant::<Message>(kind, &frames[0].body);
+        assert_eq!(decode(203).unwrap(), message);
+        assert!(decode(204).is_err() && decode(1203).is_err());
+    }
+
+    #[test]
+    fn an_answer_may_carry_several_of_the_largest_values() {
+        let values = Bytes::from(vec![7; 3 * VALUE_BYTES_MAX]);
+        let mut out = BytesMut::new();
+        append(&mut out, kind::GOT, 1, &values).unwrap();
+        let mut reader = FrameReader::new();
+        reader.feed(out.clone().freeze());
+        assert_eq!(frames_of(&mut reader).len(), 1);
+        let mut reader = FrameReader::for_requests();
+        reader.feed(out.freeze());
+        assert!(reader.next_frame().is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn frames_survive_any_cutting(
+            sizes in prop::collection::vec(0_usize..2000, 1..12),
+            cuts in prop::collection::vec(1_usize..700, 1..40),
+        ) {
+            let mut out = BytesMut::new();
+            for (id, size) in (0..).zip(&sizes) {
+                append(&mut out, kind::PUT, id, &Bytes::from(vec![7; *size])).unwrap();
+            }
+            let mut whole = FrameReader::new();
+            whole.feed(out.clone().freeze());
+            let expected = frames_of(&mut whole);
+            prop_assert_eq!(expected.len(), sizes.len());
+
+            let mut rest = out.freeze();
+            let mut reader = FrameReader::new();
+            let mut got = Vec::new();
+            let mut cuts = cuts.iter().cycle();
+            while !rest.is_empty() {
+                let cut = rest.len().min(*cuts.next().unwrap());
+                reader.feed(rest.split_to(cut));
+                got.append(&mut frames_of(&mut reader));
+            }
+            prop_assert!(reader.is_at_boundary());
+            prop_assert_eq!(got, expected);
+        }
+
+        #[test]
+        fn random_bytes_never_panic(
+            chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..20),
+        ) {
+            let mut reader = FrameReader::new();
+            for chunk in chunks {
+                reader.feed(Bytes::from(chunk));
+                while let Ok(Some(_)) = reader.next_frame() {}
+            }
+        }
+    }
+}

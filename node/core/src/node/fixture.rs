@@ -1,0 +1,732 @@
+//! One node for unit tests: the test plays its peers, its disk and its clock.
+//!
+//! The peers are up, register the node, and answer nothing else by themselves. The disk completes
+//! each write, unless the test holds it. [`shared`] is for a part that is tested without the node.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::RangeInclusive,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_gossip::{Config as GossipConfig, Instant, Kind, State, Update};
+use quorate_ring::{
+    BadRing, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring, RingEpoch, Voter,
+};
+use quorate_wire::{
+    GetReply, GetRequest, NodeStatus, Request, Response, RingAnswer, RingRequest, WriteReply,
+    WriteRequest,
+};
+
+use crate::{
+    cluster::{Cluster, pending::META_MEMBERS_KEY},
+    identity,
+    identity::{
+        Identity, Incarnations, META_CATALOGUE_KEY, META_IDENTITY_KEY,
+        table::{META_INCARNATIONS_KEY, Opinion},
+    },
+    message::{
+        BucketId, Message, Principal, Role, RpcId, Verdict,
+        ring::{Item, RingMessage},
+        sync::Place,
+    },
+    node::{Node, Options, StoredRing},
+    replica::Address,
+    runtime::{
+        api::{KnownMembers, Moment, Output, RequestId},
+        context::Shared,
+        event::Event,
+        limits::Limits,
+        outbox::Outbox,
+    },
+    storage::{
+        Command, Completion, Table, Write, format, format::Record, quarantine::QUARANTINE_PREFIX,
+    },
+    versions::{
+        Container, ContextKey,
+        tests::sample::{minter, put},
+    },
+};
+
+/// The node's data directory when it starts.
+pub(crate) const OWN: NodeUuid = NodeUuid::new(1);
+const START_MS: u64 = 1_750_000_000_000;
+const START: Moment = Moment {
+    mono: Instant::START,
+    wall_ms: START_MS,
+};
+
+/// The node `n1` of a ring of several.
+pub(crate) struct Bench {
+    pub(crate) node: Node,
+    pub(crate) now: Moment,
+    members: usize,
+    disk: BTreeMap<(Table, Bytes), Bytes>,
+    /// Completions that the disk keeps back.
+    held: Option<VecDeque<Completion>>,
+    /// True while the disk has no room for a write.
+    pub(crate) is_disk_full: bool,
+    /// True if a disk that is held keeps reads back as well.
+    pub(crate) holds_reads: bool,
+    /// Peers that are down, and answer nothing.
+    down: BTreeSet<NodeId>,
+    /// How often the peers have come back.
+    returns: u64,
+    pub(crate) events: Vec<Event>,
+    /// Messages of the node that the test has not taken yet.
+    pub(crate) sent: VecDeque<(NodeId, Message)>,
+    replies: BTreeMap<u64, Response>,
+    requests: u64,
+    /// The peers' answer to the node's announcement; none if they do not answer.
+    pub(crate) opinion: Option<Opinion>,
+}
+
+pub(crate) fn node(number: usize) -> NodeId {
+    NodeId::of_name(&format!("n{number}"))
+}
+
+pub(crate) fn member(number: usize) -> Member {
+    let address = format!("127.0.0.1:{}", 7_400 + number);
+    Member::new(&format!("n{number}"), &address, "a", 1).expect("it is well formed")
+}
+
+/// What the node `n1` of a ring of several needs to start for the first time.
+fn options(members: usize) -> Options {
+    let partitions = Partitions::new(64).expect("a power of two");
+    let members = (1..=members).map(member).collect();
+    let ring = Ring::founding(members, partitions, 7, 3).expect("there are members");
+    Options {
+        me: node(1),
+        ring: Arc::new(ring),
+        stored_ring: StoredRing::default(),
+        cluster: 1,
+        cluster_name: "bench".to_owned(),
+        context_key: ContextKey::new([1; 32]),
+        identity: Identity {
+            cluster: 1,
+            node: node(1),
+            uuid: OWN,
+            boot: 1,
+            lease_start: 1,
+            lease_end: 1 << 20,
+            rebuilding: false,
+            incarnations: Incarnations::default().and(1),
+        },
+        catalogue: None,
+        durable_writes: true,
+        limits: Limits::default(),
+        gossip: GossipConfig::local(),
+        seed: 1,
+    }
+}
+
+/// What the parts of the node `n1` share, for a part that is tested without the others.
+pub(crate) fn shared(members: usize) -> Shared {
+    Shared::new(&options(members), START).expect("there is no stored catalogue")
+}
+
+/// The address of a key in the default bucket.
+pub(crate) fn address(cluster: &Cluster, key: &str) -> Address {
+    let bucket = cluster.catalogue.find("default").expect("it always exists");
+    let key = Bytes::copy_from_slice(key.as_bytes());
+    cluster.locate(&bucket, &key).0
+}
+
+/// The bytes of a key's record with these versions.
+pub(crate) fn record(bucket: BucketId, key: &str, container: Container) -> Bytes {
+    format::encode(bucket.0, key.as_bytes(), &Record::of(container))
+}
+
+/// Takes the messages that a part has sent. Its other effects are dropped.
+pub(crate) fn sent(out: &mut Outbox) -> Vec<(NodeId, Message)> {
+    let outputs = std::iter::from_fn(|| out.poll_output());
+    let messages = outputs.filter_map(|output| match output {
+        Output::Send { to, message, .. } => Some((to, message)),
+        _ => None,
+    });
+    messages.collect()
+}
+
+/// The configuration after `config`, in which these nodes are the members of the ring, and no data
+/// is moving any more.
+pub(crate) fn settled(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
+    let uuid = |_| NodeUuid::ANY;
+    moving(config, members).switched(uuid).settled(uuid)
+}
+
+/// The configuration after `config`, in which data moves to a ring with these members.
+pub(crate) fn moving(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
+    let members = members.iter().copied().map(member).collect();
+    let ring = config.ring.successor(members).expect("there are members");
+    config.moving(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY)
+}
+
+impl Bench {
+    /// A node that its peers have registered.
+    pub(crate) fn new(members: usize) -> Self {
+        Self::with(members, Some(Opinion::Welcome))
+    }
+
+    pub(crate) fn with(members: usize, opinion: Option<Opinion>) -> Self {
+        let options = options(members);
+        let identity = options.identity.to_write();
+        let mut bench = Self {
+            node: Node::new(options, START).expect("there is no stored catalogue"),
+            now: START,
+            members,
+            disk: BTreeMap::new(),
+            held: None,
+            is_disk_full: false,
+            holds_reads: false,
+            down: BTreeSet::new(),
+            returns: 0,
+            events: Vec::new(),
+            sent: VecDeque::new(),
+            replies: BTreeMap::new(),
+            requests: 0,
+            opinion,
+        };
+        bench.write(vec![identity]);
+        bench.settle();
+        bench.pass(500);
+        if opinion == Some(Opinion::Welcome) && members > 1 {
+            bench.name_directories();
+        }
+        bench.sent.clear();
+        bench.events.clear();
+        bench
+    }
+
+    /// The members agree on their data directories, as they do soon after a cluster was founded.
+    pub(crate) fn name_directories(&mut self) {
+        let voters = (1..=self.members).map(|number| Voter {
+            node: node(number),
+            uuid: NodeUuid::new(number as u128),
+        });
+        let voters: Vec<Voter> = voters.collect();
+        let config = self.config().naming(&voters, "named".to_owned());
+        self.adopt(&config);
+    }
+
+    /// The process ends, and another one starts on the same disk.
+    pub(crate) fn restart(&mut self) {
+        let disk = &self.disk;
+        let meta = |key| disk.get(&(Table::Meta, Bytes::from_static(key))).cloned();
+        let stored = meta(META_IDENTITY_KEY).expect("it was stored at the first start");
+        let random = u128::from(self.now.mono.as_nanos()) << 64 | 7;
+        let (identity, writes) =
+            identity::start(Some(&stored), 1, node(1), false, NodeUuid::new(random))
+                .expect("it is readable");
+        let stored_ring = StoredRing::read(|key| Ok::<_, BadRing>(meta(key)));
+        let known = KnownMembers {
+            listed: Vec::new(),
+            stored: meta(META_MEMBERS_KEY),
+            incarnations: meta(META_INCARNATIONS_KEY),
+            own: member(1),
+        };
+        let options = Options {
+            identity,
+            stored_ring: stored_ring.expect("it is readable"),
+            catalogue: meta(META_CATALOGUE_KEY),
+            seed: identity.boot,
+            ..options(self.members)
+        };
+        self.write(writes);
+        self.held = None;
+        self.node = Node::new(options, self.now).expect("the catalogue is readable");
+        self.node.handle_known(&known);
+        self.settle();
+    }
+
+    /// Lets time pass, and wakes the node whenever it wants.
+    pub(crate) fn pass(&mut self, ms: u64) {
+        let until = self.now.mono + Duration::from_millis(ms);
+        while let Some(wake) = self.node.poll_timeout().filter(|wake| *wake <= until) {
+            self.set_time(wake.max(self.now.mono + Duration::from_micros(1)));
+            self.node.handle_timeout(self.now);
+            self.settle();
+        }
+        self.set_time(until.max(self.now.mono));
+    }
+
+    fn set_time(&mut self, mono: Instant) {
+        let since = mono.since(Instant::START).as_millis();
+        self.now = Moment {
+            mono,
+            wall_ms: START_MS + u64::try_from(since).expect("a test is short"),
+        };
+    }
+
+    /// From now on, the disk reports no write and no scan as complete.
+    pub(crate) fn hold_disk(&mut self) {
+        self.held = Some(VecDeque::new());
+    }
+
+    /// Reports the oldest write or scan that was held as complete.
+    pub(crate) fn release_one(&mut self) {
+        let oldest = self.held.as_mut().and_then(VecDeque::pop_front);
+        self.node
+            .handle_completion(self.now, oldest.expect("something is held"));
+        self.settle();
+    }
+
+    /// Reports what was held as complete, and the rest at once.
+    pub(crate) fn release_disk(&mut self) {
+        for completion in self.held.take().into_iter().flatten() {
+            self.node.handle_completion(self.now, completion);
+        }
+        self.settle();
+    }
+
+    /// Delivers a message of a peer.
+    pub(crate) fn hear(&mut self, from: usize, message: Message) {
+        self.answer(node(from), message);
+    }
+
+    /// As [`hear`](Self::hear), for a peer that the node has asked.
+    pub(crate) fn answer(&mut self, from: NodeId, message: Message) {
+        self.node.handle_message(self.now, from, message);
+        self.settle();
+    }
+
+    /// The peers answer all requests for transfers with these records, until no more follow. Returns
+    /// which ranges were requested, and from whom.
+    pub(crate) fn transfer(&mut self, records: &[Item]) -> Vec<(NodeId, RangeInclusive<u64>)> {
+        let mut requested = Vec::new();
+        loop {
+            let pulls = self.take(|message| match message {
+                Message::Ring {
+                    id,
+                    message:
+                        RingMessage::Pull {
+                            first, last, after, ..
+                        },
+                } => Some((*id, *first..=*last, after.clone())),
+                _ => None,
+            });
+            if pulls.is_empty() {
+                return requested;
+            }
+            for (from, (id, tokens, after)) in pulls {
+                let within = records.iter().filter(|item| tokens.contains(&item.token));
+                let message = RingMessage::Page {
+                    after,
+                    items: within.cloned().collect(),
+                    next: Bytes::new(),
+                    error: None,
+                    share: 0,
+                    generations: Vec::new(),
+                };
+                requested.push((from, tokens));
+                self.answer(from, Message::Ring { id, message });
+            }
+            self.pass(300);
+        }
+    }
+
+    /// The configuration in force.
+    pub(crate) fn config(&self) -> ClusterConfig {
+        ClusterConfig::clone(self.node.view().config())
+    }
+
+    /// The node hears that the members have agreed on this configuration.
+    pub(crate) fn adopt(&mut self, config: &ClusterConfig) {
+        let message = RingMessage::ClusterConfig(config.to_bytes().into());
+        let id = RpcId(0);
+        self.hear(2, Message::Ring { id, message });
+    }
+
+    /// A peer stops, and another one says that it is down.
+    pub(crate) fn stop(&mut self, peer: NodeId) {
+        self.down.insert(peer);
+        self.node.shared.cluster.heartbeats.lose(peer);
+        let witness = node(if peer == node(2) { 3 } else { 2 });
+        let row = self.row(peer);
+        // A report about a member that was heard just now would only make it suspect.
+        let down = Update {
+            state: State::Down,
+            incarnation: row.incarnation + 1,
+            ..row
+        };
+        let message = quorate_gossip::Message {
+            kind: Kind::Nack(0),
+            me: self.row(witness),
+            updates: vec![down],
+        };
+        self.answer(witness, Message::Gossip(message));
+    }
+
+    /// The peers that have stopped are up again.
+    pub(crate) fn start_all(&mut self) {
+        self.returns += 1;
+        for from in std::mem::take(&mut self.down) {
+            let message = quorate_gossip::Message {
+                kind: Kind::Nack(0),
+                me: self.row(from),
+                updates: Vec::new(),
+            };
+            self.answer(from, Message::Gossip(message));
+            let (id, wall_ms) = (RpcId(0), self.now.wall_ms);
+            self.answer(from, Message::HeartbeatAnswer { id, wall_ms });
+        }
+    }
+
+    /// What a peer that is up says about itself.
+    fn row(&self, of: NodeId) -> Update {
+        Update {
+            node: of,
+            uuid: NodeUuid::new(u128::from(of.get())),
+            boot: 1,
+            incarnation: 1 + 2 * self.returns,
+            state: State::Up,
+        }
+    }
+
+    /// Carries out the outputs of the node until there are none.
+    fn settle(&mut self) {
+        while let Some(output) = self.node.poll_output() {
+            match output {
+                Output::Send { to, message, .. } => self.deliver(to, message),
+                Output::Reply { id, response } => {
+                    self.replies.insert(id.0, response);
+                }
+                Output::Store(command) => self.execute(command),
+                Output::Event(event) => self.events.push(event),
+                Output::Meet(_) | Output::Part(_) => {}
+            }
+        }
+    }
+
+    fn deliver(&mut self, to: NodeId, message: Message) {
+        let is_down = self.down.contains(&to);
+        let answer = match &message {
+            Message::Announce { .. }
+            | Message::Status { .. }
+            | Message::Heartbeat { .. }
+            | Message::Gossip(_)
+                if is_down =>
+            {
+                return;
+            }
+            Message::Announce { who, .. } => {
+                let Some(opinion) = self.opinion else { return };
+                // A refused directory gets a new uuid. To the peers, that is another directory.
+                let opinion = match who.uuid {
+                    OWN => opinion,
+                    _ => Opinion::Another,
+                };
+                let (number, mark) = who.incarnations.newest();
+                Message::Announced {
+                    id: RpcId(0),
+                    uuid: who.uuid,
+                    number,
+                    mark,
+                    opinion,
+                    epoch: RingEpoch::FIRST,
+                    counts: true,
+                }
+            }
+            Message::Status { id, .. } => Message::StatusReport {
+                id: *id,
+                status: Box::<NodeStatus>::default(),
+                catalogue: None,
+            },
+            Message::Heartbeat { id } => Message::HeartbeatAnswer {
+                id: *id,
+                wall_ms: self.now.wall_ms,
+            },
+            Message::Gossip(message) => {
+                let kind = match message.kind {
+                    Kind::Ping(number) => Kind::Ack(number),
+                    Kind::PingRequest { number, .. } => Kind::Nack(number),
+                    Kind::Push { .. } => Kind::Pull,
+                    Kind::Ack(_) | Kind::Nack(_) | Kind::Pull => return,
+                };
+                Message::Gossip(quorate_gossip::Message {
+                    kind,
+                    me: self.row(to),
+                    updates: Vec::new(),
+                })
+            }
+            _ => return self.sent.push_back((to, message)),
+        };
+        self.node.handle_message(self.now, to, answer);
+    }
+
+    fn execute(&mut self, command: Command) {
+        let completion = match command {
+            Command::Read { ticket, table, key } => {
+                let value = Ok(self.disk.get(&(table, key)).cloned());
+                let done = Completion::Read { ticket, value };
+                if let Some(held) = self.held.as_mut().filter(|_| self.holds_reads) {
+                    return held.push_back(done);
+                }
+                done
+            }
+            Command::Write { ticket, .. } if self.is_disk_full => Completion::Full { ticket },
+            Command::Write { ticket, writes } => {
+                self.write(writes);
+                let done = Completion::Written {
+                    ticket,
+                    durable: true,
+                };
+                if let Some(held) = &mut self.held {
+                    return held.push_back(done);
+                }
+                done
+            }
+            Command::Scan {
+                ticket,
+                table,
+                start,
+                end,
+                items_max,
+                bytes_max,
+            } => {
+                let from = self.disk.range((table, start)..);
+                let within = from
+                    .take_while(|((at, key), _)| *at == table && (end.is_empty() || *key < end));
+                let mut items: Vec<_> = within
+                    .take(items_max + 1)
+                    .map(|((_, key), value)| (key.clone(), value.clone()))
+                    .collect();
+                let mut bytes = 0;
+                let fit = items.iter().take(items_max).take_while(|(key, value)| {
+                    let has_room = bytes < bytes_max;
+                    bytes += key.len() + value.len();
+                    has_room
+                });
+                let count = fit.count();
+                let more = count < items.len();
+                items.truncate(count);
+                let done = Completion::Scanned {
+                    ticket,
+                    items: Ok(items),
+                    more,
+                };
+                if let Some(held) = &mut self.held {
+                    return held.push_back(done);
+                }
+                done
+            }
+        };
+        self.node.handle_completion(self.now, completion);
+    }
+
+    /// Changes the disk without the knowledge of the node.
+    pub(crate) fn write(&mut self, writes: Vec<Write>) {
+        for write in writes {
+            match write {
+                Write::Put { table, key, value } => {
+                    self.disk.insert((table, key), value);
+                }
+                Write::Delete { table, key } => {
+                    self.disk.remove(&(table, key));
+                }
+            }
+        }
+    }
+
+    /// Puts these bytes on the disk as the record of a key, without the knowledge of the node.
+    pub(crate) fn plant(&mut self, key: &str, record: Bytes) {
+        let address = Address::from(&self.place(key));
+        let at = (Table::Objects, address.store_key());
+        self.disk.insert(at, record);
+    }
+
+    /// The bytes that the disk has for a key.
+    pub(crate) fn raw(&self, key: &str) -> Option<Bytes> {
+        let address = Address::from(&self.place(key));
+        let at = (Table::Objects, address.store_key());
+        self.disk.get(&at).cloned()
+    }
+
+    /// All that the disk has in a table.
+    pub(crate) fn table(&self, table: Table) -> Vec<(Bytes, Bytes)> {
+        let items = self.disk.iter().filter(|((at, _), _)| *at == table);
+        let items = items.map(|((_, key), value)| (key.clone(), value.clone()));
+        items.collect()
+    }
+
+    /// The record of a key on the disk.
+    pub(crate) fn stored(&self, key: &str) -> Option<Record> {
+        let record = format::decode(self.place(key).bucket.0, key.as_bytes(), &self.raw(key)?);
+        Some(record.expect("the record is readable"))
+    }
+
+    /// The number of quarantined records on the disk.
+    pub(crate) fn quarantined(&self) -> usize {
+        let keys = self.disk.keys();
+        keys.filter(|(table, key)| *table == Table::Meta && key.starts_with(QUARANTINE_PREFIX))
+            .count()
+    }
+
+    /// Sends a client's request, and returns its number.
+    pub(crate) fn ask(&mut self, request: Request) -> u64 {
+        self.ask_as(Role::Admin, request)
+    }
+
+    pub(crate) fn ask_as(&mut self, role: Role, request: Request) -> u64 {
+        self.requests += 1;
+        let principal = Principal {
+            name: "test".to_owned(),
+            role,
+        };
+        let id = RequestId(self.requests);
+        self.node.handle_request(self.now, id, &principal, request);
+        self.settle();
+        self.requests
+    }
+
+    /// The client does not wait for its request any more.
+    pub(crate) fn cancel(&mut self, request: u64) {
+        let ids = BTreeSet::from([RequestId(request)]);
+        self.node.handle_cancel(self.now, &ids);
+        self.settle();
+    }
+
+    pub(crate) fn put(&mut self, key: &str, change: impl FnOnce(&mut WriteRequest)) -> u64 {
+        let mut write = WriteRequest {
+            bucket: "default".to_owned(),
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            value: Some(Bytes::from_static(b"value")),
+            op_id: Bytes::copy_from_slice(&u128::from(self.requests + 1).to_be_bytes()),
+            timeout_ms: 5_000,
+            ..WriteRequest::default()
+        };
+        change(&mut write);
+        self.ask(Request::Put(write))
+    }
+
+    /// Deletes the versions of a key that this context covers.
+    pub(crate) fn delete(&mut self, key: &str, context: Option<Bytes>) -> u64 {
+        self.ask(Request::Delete(WriteRequest {
+            bucket: "default".to_owned(),
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            op_id: Bytes::copy_from_slice(&u128::from(self.requests + 1).to_be_bytes()),
+            context,
+            w: Some(1),
+            timeout_ms: 5_000,
+            ..WriteRequest::default()
+        }))
+    }
+
+    pub(crate) fn get(&mut self, key: &str, r: u8) -> u64 {
+        self.ask(Request::Get(GetRequest {
+            bucket: "default".to_owned(),
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            r: Some(r),
+            timeout_ms: 5_000,
+            ..GetRequest::default()
+        }))
+    }
+
+    pub(crate) fn ring(&mut self, change: impl FnOnce(&mut RingRequest)) -> u64 {
+        let mut request = RingRequest {
+            timeout_ms: 5_000,
+            ..RingRequest::default()
+        };
+        change(&mut request);
+        self.ask(Request::RingChange(request))
+    }
+
+    /// The answer to a request, if there is one.
+    pub(crate) fn reply(&self, request: u64) -> Option<&Response> {
+        self.replies.get(&request)
+    }
+
+    pub(crate) fn written(&self, request: u64) -> &WriteReply {
+        match self.reply(request) {
+            Some(Response::Written(reply)) => reply,
+            other => panic!("not written: {other:?}"),
+        }
+    }
+
+    pub(crate) fn got(&self, request: u64) -> &GetReply {
+        match self.reply(request) {
+            Some(Response::Got(reply)) => reply,
+            other => panic!("nothing read: {other:?}"),
+        }
+    }
+
+    pub(crate) fn changed(&self, request: u64) -> &RingAnswer {
+        match self.reply(request) {
+            Some(Response::RingChange(answer)) => answer,
+            other => panic!("no answer about the ring: {other:?}"),
+        }
+    }
+
+    /// The code of the error with which a request ended.
+    pub(crate) fn code(&self, request: u64) -> &'static str {
+        match self.reply(request) {
+            Some(Response::Error(error)) => error.code.as_str(),
+            other => panic!("no error: {other:?}"),
+        }
+    }
+
+    /// Takes the messages to all peers that are of one kind.
+    pub(crate) fn take<T>(&mut self, kind: impl Fn(&Message) -> Option<T>) -> Vec<(NodeId, T)> {
+        let mut found = Vec::new();
+        self.sent.retain(|(to, message)| match kind(message) {
+            Some(matched) => {
+                found.push((*to, matched));
+                false
+            }
+            None => true,
+        });
+        found
+    }
+
+    /// Takes the copies of records that the node has sent: to whom, and under which id.
+    pub(crate) fn copies(&mut self) -> Vec<(NodeId, RpcId)> {
+        self.take(|message| match message {
+            Message::Replicate { id, .. } => Some(*id),
+            _ => None,
+        })
+    }
+
+    /// A replica has a copy on its disk.
+    pub(crate) fn durable(&mut self, from: NodeId, id: RpcId) {
+        let verdict = Verdict::Durable;
+        self.answer(from, Message::Replicated { id, verdict });
+    }
+
+    /// The record of a key that another replica has written once.
+    pub(crate) fn record(&self, key: &str, value: &str) -> Bytes {
+        let container = put(None, &mut minter(9), 9, &[], Some(value));
+        record(self.place(key).bucket, key, container)
+    }
+
+    pub(crate) fn place(&self, key: &str) -> Place {
+        Place::from(&address(&self.node.shared.cluster, key))
+    }
+
+    /// Whether the node counts its own copies towards quorums.
+    pub(crate) fn may_acknowledge(&self) -> bool {
+        let lifecycle = self.node.shared.replica.lifecycle();
+        self.node.shared.cluster.trusts_copies(lifecycle)
+    }
+
+    /// A key of which the node is a replica, or is not.
+    pub(crate) fn key(&self, owned: bool) -> String {
+        self.key_with(|_, owners| owners.contains(&node(1)) == owned)
+    }
+
+    /// A key whose address and owners meet a condition.
+    pub(crate) fn key_with(&self, meets: impl Fn(&Address, &[NodeId]) -> bool) -> String {
+        let cluster = &self.node.shared.cluster;
+        let mut keys = (0..100_000).map(|number| format!("key-{number}"));
+        let found = keys.find(|key| {
+            let address = address(cluster, key);
+            meets(&address, &cluster.owners(&address))
+        });
+        found.expect("keys are spread over all nodes")
+    }
+}

@@ -1,0 +1,453 @@
+//! A node of the cluster: its inputs and outputs.
+//!
+//! The node does no IO, never awaits and reads no clock. The caller passes inputs together with the
+//! time, and takes outputs. `parts` says which part of the node handles an input.
+
+#[cfg(test)]
+pub(crate) mod fixture;
+pub(crate) mod options;
+mod parts;
+pub mod prefetch;
+pub(crate) mod view;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::{Member, NodeId};
+use quorate_wire::{ErrorBody, ErrorCode, Request, Response};
+
+use crate::{
+    cluster::{buckets::BadCatalogue, pending::Welcome},
+    gc::TombstoneGc,
+    hints::Hints,
+    lifecycle::{directory::Directory, generations::not_come_back},
+    message::{Message, Principal, maintenance::ScrubProgress},
+    node::{
+        parts::Parts,
+        prefetch::{Input, prefetch},
+    },
+    rebalance::change::RingChange,
+    request::{
+        admin::status::compare_catalogues,
+        begin::{admit, refusal},
+        forward_dedup::ForwardDedup,
+        local_scan::LocalScans,
+        recover::{DamageTotals, recover},
+    },
+    runtime::{
+        api::{KnownMembers, Moment, Output, RequestId, Surroundings},
+        context::Shared,
+        event::Event,
+        operation::Operations,
+        outbox::Then,
+    },
+    storage::{Command, Completion, gap::Gap},
+    sync::{anti_entropy::AntiEntropy, inspect::Inspections},
+};
+
+pub use crate::{
+    cluster::pending::META_MEMBERS_KEY,
+    node::{options::Options, view::View},
+    storage::ring::{META_CONFIG_KEY, StoredRing},
+};
+
+/// A node of the cluster.
+#[derive(Debug)]
+pub struct Node {
+    /// What all parts are handed.
+    pub(crate) shared: Shared,
+    pub(crate) parts: Parts,
+}
+
+impl Node {
+    /// Creates a node and queues its first messages.
+    ///
+    /// # Errors
+    ///
+    /// If the stored catalogue cannot be read.
+    pub fn new(options: Options, now: Moment) -> Result<Self, BadCatalogue> {
+        let shared = Shared::new(&options, now)?;
+        let (identity, stored) = (options.identity, options.stored_ring);
+        let unfinished = stored.quarantine();
+        let config = &shared.cluster.config;
+        let parts = Parts {
+            operations: Operations::default(),
+            listings: LocalScans::default(),
+            forward_dedup: ForwardDedup::default(),
+            hints: Hints::new(now.mono),
+            sync: AntiEntropy::new(&shared.cluster),
+            inspections: Inspections::default(),
+            gc: TombstoneGc::new(now.mono),
+            directory: Directory::new(identity, now.mono),
+            rebalance: RingChange::new(stored, config, &identity, options.me, now.mono),
+            damage_totals: DamageTotals::default(),
+            compaction_wished: 0,
+            next_compare: now.mono + Duration::from_millis(1),
+            failed: false,
+        };
+        let mut node = Self { shared, parts };
+        if let Some(why) = unfinished {
+            node.parts
+                .directory
+                .resume_quarantine(&mut node.shared.cx(), why);
+        }
+        node.shared.cluster.meet_members(&mut node.shared.out);
+        node.parts
+            .directory
+            .count_registrations(&mut node.shared.cx());
+        node.parts.next_compare =
+            compare_catalogues(&mut node.shared.cx(), &mut node.parts.operations, true);
+        node.pump();
+        Ok(node)
+    }
+
+    /// Makes the next inputs cheaper, and changes nothing. Pass at most
+    /// [`GROUP`](crate::node::prefetch::GROUP) inputs, just before they are handled.
+    pub fn prefetch<'a>(&self, inputs: impl Iterator<Item = Input<'a>>) {
+        prefetch(&self.shared, &self.parts.sync, inputs);
+    }
+
+    /// Handles a client's request. Exactly one [`Output::Reply`] follows.
+    pub fn handle_request(
+        &mut self,
+        now: Moment,
+        id: RequestId,
+        principal: &Principal,
+        request: Request,
+    ) {
+        self.shared.cluster.now = now;
+        match admit(&self.shared.cx(), &request, self.parts.failed) {
+            Ok(bytes) => {
+                let is_urgent = !matches!(&request, Request::Get(get) if get.background);
+                let since = is_urgent.then_some(now.mono);
+                let origin = self.shared.load.begin(id, bytes, since);
+                if let Err(error) = self
+                    .parts
+                    .begin(&mut self.shared, origin, principal, request)
+                {
+                    self.shared.cx().reply(origin, Response::Error(error));
+                }
+            }
+            Err(limit) => {
+                self.shared.out.event(Event::Refused { limit });
+                let response = Response::Error(refusal(limit, &request));
+                self.shared.out.push(Output::Reply { id, response });
+            }
+        }
+        self.pump();
+    }
+
+    /// Cancels requests. Each of them is still answered exactly once, now or later.
+    pub fn handle_cancel(&mut self, now: Moment, ids: &BTreeSet<RequestId>) {
+        self.shared.cluster.now = now;
+        self.parts.operations.cancel(&mut self.shared.cx(), ids);
+        self.pump();
+    }
+
+    /// Handles a message from another node. Messages from unknown nodes are ignored.
+    pub fn handle_message(&mut self, now: Moment, from: NodeId, message: Message) {
+        self.shared.cluster.now = now;
+        if !self.shared.cluster.knows(from) || self.parts.failed {
+            return;
+        }
+        self.shared.cluster.addresses.reached(from);
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.heartbeats.hear(out, now.mono, from, &message);
+        // A node that receives nothing still sends heartbeats, and gossip has to call it down.
+        if !matches!(message, Message::Gossip(_) | Message::Heartbeat { .. }) {
+            cluster.gossip.note_alive(now.mono, from);
+        }
+        self.parts.receive(&mut self.shared, from, message);
+        self.pump();
+    }
+
+    /// Handles the completion of a store command.
+    pub fn handle_completion(&mut self, now: Moment, completion: Completion) {
+        self.shared.cluster.now = now;
+        if self.parts.failed {
+            return;
+        }
+        match completion {
+            Completion::Read { ticket, value } => {
+                if self.shared.clock.read(ticket, &value, now) {
+                    self.shared.cx().lease_stamps();
+                } else {
+                    self.shared
+                        .replica
+                        .handle_read(self.shared.out.tickets(), ticket, value);
+                }
+            }
+            Completion::Written { ticket, durable } => match self.shared.out.was_written(ticket) {
+                Some(then) => self.parts.written(&mut self.shared, ticket, then),
+                None => {
+                    self.shared.replica.handle_written(ticket, durable);
+                }
+            },
+            Completion::Full { ticket } => {
+                self.shared.out.event(Event::Refused { limit: "disk_full" });
+                let then = self.shared.out.was_written(ticket);
+                let cx = &mut self.shared.cx();
+                match then {
+                    Some(Then::Identity(identity)) => {
+                        self.parts.directory.identity_not_stored(cx, identity);
+                    }
+                    Some(Then::Quarantine) => self.parts.directory.quarantine_not_written(cx),
+                    Some(Then::CameBack(left)) => not_come_back(cx, left),
+                    Some(Then::Stamps) => {
+                        self.shared.clock.written(ticket, false);
+                    }
+                    Some(Then::Saved) => self.parts.sync.saved(false),
+                    Some(_) => {}
+                    None => {
+                        self.shared.replica.handle_full(ticket);
+                    }
+                }
+            }
+            Completion::Scanned {
+                ticket,
+                items,
+                more,
+            } => self.parts.scanned(&mut self.shared, ticket, items, more),
+            Completion::Failed { reason, .. } => {
+                self.parts.failed = true;
+                self.shared.out.event(Event::StoreFailed { reason });
+            }
+        }
+        self.pump();
+    }
+
+    /// Runs everything that is due. Early calls are harmless.
+    pub fn handle_timeout(&mut self, now: Moment) {
+        self.shared.cluster.now = now;
+        let now = now.mono;
+        if self.shared.cluster.heartbeats.wakes() <= now {
+            self.shared.cluster.beat(&mut self.shared.out);
+        }
+        self.parts.operations.timeout(&mut self.shared.cx());
+        if self.shared.cluster.gossip.poll_timeout() <= now {
+            self.shared.cluster.gossip.handle_timeout(now);
+        }
+        if !self.shared.replica.is_quarantining() {
+            if self.parts.sync.poll_timeout() <= now {
+                if self.parts.sync.ticks_at() <= now {
+                    let max = self.shared.cluster.limits.requests_max;
+                    let distance = self.shared.cluster.gossip.round_trip_max();
+                    self.shared.governor.note_distance(distance);
+                    self.shared
+                        .governor
+                        .tick(now, self.shared.load.requests, max);
+                }
+                let recovering = self.parts.operations.recoveries().len();
+                self.parts.sync.timeout(&mut self.shared.cx(), recovering);
+            }
+            if self.parts.hints.poll_timeout() <= now {
+                self.parts
+                    .hints
+                    .deliver_hints(&mut self.shared.cx(), &mut self.parts.operations);
+            }
+            if self.parts.gc.wakes() <= now {
+                let unclean = self.parts.rebalance.unclean_pending(&self.shared.cx());
+                self.parts.gc.timeout(&mut self.shared.cx(), unclean);
+            }
+        }
+        if self.ring_wakes() <= now {
+            if self.parts.rebalance.reports_at() <= now {
+                self.shared.cluster.forget_the_lost(&mut self.shared.out);
+            }
+            let (operations, directory) = (&mut self.parts.operations, &mut self.parts.directory);
+            self.parts
+                .rebalance
+                .timeout(&mut self.shared.cx(), operations, directory);
+        }
+        if self.parts.next_compare <= now {
+            self.shared.repairs.expire(&mut self.shared.out, now);
+            self.shared.cx().lease_stamps();
+            self.parts.next_compare =
+                compare_catalogues(&mut self.shared.cx(), &mut self.parts.operations, false);
+        }
+        self.pump();
+    }
+
+    fn ring_wakes(&self) -> Instant {
+        let directory = self
+            .parts
+            .directory
+            .wakes(&self.shared.replica, self.shared.cluster.now.mono);
+        self.parts.rebalance.wakes().min(directory)
+    }
+
+    /// The next instant at which [`handle_timeout`](Self::handle_timeout) wants to be called.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        if self.parts.failed {
+            return None;
+        }
+        let own = [
+            self.parts.next_compare,
+            self.shared.cluster.heartbeats.wakes(),
+            self.shared.cluster.gossip.poll_timeout(),
+            self.ring_wakes(),
+        ];
+        let background = [
+            self.parts.sync.poll_timeout(),
+            self.parts.hints.poll_timeout(),
+            self.parts.gc.wakes(),
+        ];
+        let works = !self.shared.replica.is_quarantining();
+        let background = background.into_iter().filter(|_| works);
+        let all = own.into_iter().chain(background);
+        all.chain(self.parts.operations.wakes()).min()
+    }
+
+    /// Takes the next output, in order.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        let output = self.shared.out.poll_output()?;
+        // After a failure of the store, only events leave the node.
+        if self.parts.failed && !matches!(output, Output::Event(_)) {
+            return self.poll_output();
+        }
+        Some(output)
+    }
+
+    /// Passes queued work between the parts of the node until every queue is empty.
+    fn pump(&mut self) {
+        loop {
+            // Before the commands: a write stores the sum of its leaf, which includes all changes.
+            while let Some(change) = self.shared.replica.poll_change() {
+                if change.address.is_hint() {
+                    self.parts.hints.changed(self.shared.cluster.now.mono);
+                } else {
+                    if change.mends() {
+                        self.parts.damage_totals.mended += 1;
+                    }
+                    self.parts.sync.changed(&self.shared.cx(), change);
+                }
+            }
+            while let Some(mut command) = self.shared.replica.poll_command() {
+                if let Command::Write { ticket, writes } = &mut command {
+                    self.parts.sync.writing(&self.shared.cx(), *ticket, writes);
+                }
+                self.shared.out.push(Output::Store(command));
+            }
+            if let Some(news) = self.shared.out.poll_first() {
+                self.parts.hear(&mut self.shared, news);
+            } else if let Some((caller, address, done)) = self.shared.replica.poll_done() {
+                self.parts.deliver(&mut self.shared, caller, &address, done);
+            } else if let Some((key, notice)) = self.shared.out.poll_notice() {
+                self.parts
+                    .operations
+                    .notice(&mut self.shared.cx(), key, notice);
+            } else if let Some(message) = self.shared.out.poll_loopback() {
+                let me = self.shared.cluster.me;
+                self.parts.receive(&mut self.shared, me, message);
+            } else if let Some(news) = self.shared.out.poll_news() {
+                self.parts.hear(&mut self.shared, news);
+            } else if let Some(damage) = self.shared.replica.poll_damaged() {
+                if !damage.address().is_hint() {
+                    self.parts.sync.doubted(damage.address().token);
+                }
+                let (operations, totals) =
+                    (&mut self.parts.operations, &mut self.parts.damage_totals);
+                recover(&mut self.shared.cx(), operations, totals, &damage);
+            } else if let Some(output) = self.shared.cluster.gossip.poll_output() {
+                self.parts.gossiped(&mut self.shared, output);
+            } else {
+                break;
+            }
+        }
+        self.parts
+            .directory
+            .continue_quarantine(&mut self.shared.cx());
+        if !self.shared.cluster.ready
+            && self.shared.cluster.catalogues_compared
+            && self.parts.directory.has_waited_enough(&self.shared.cx())
+        {
+            self.shared.cluster.ready = true;
+            self.shared.out.event(Event::Ready);
+        }
+    }
+
+    /// Sets what the node cannot observe itself.
+    pub fn handle_surroundings(&mut self, surroundings: Surroundings) {
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.note_surroundings(out, surroundings);
+    }
+
+    /// Tells the node of the gaps that its store has. Call it before the completion of any scan that
+    /// may have met a new one. The node fills them, and deletes their notes.
+    pub fn handle_gaps(&mut self, gaps: Vec<Gap>) {
+        self.parts.note_gaps(&mut self.shared, gaps);
+    }
+
+    /// The number of the last request for a compaction, once the store may begin with it.
+    #[must_use]
+    pub fn compaction_due(&self) -> Option<u64> {
+        let wished = self.parts.compaction_wished;
+        self.parts.sync.has_scrubbed(wished).then_some(wished)
+    }
+
+    /// Sets which members the process knows besides those of the ring, and at which address it is.
+    pub fn handle_known(&mut self, known: &KnownMembers) {
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.recall(out, known);
+        if let Some(incarnations) = &known.incarnations {
+            self.parts.directory.recall(incarnations);
+        }
+        self.pump();
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.reside(out, known.own.clone());
+        self.pump();
+    }
+
+    /// Handles the list of nodes that another member has answered with.
+    pub fn handle_members(&mut self, now: Moment, members: &[u8]) {
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.now = now;
+        cluster.take_members(out, members);
+        self.pump();
+    }
+
+    /// Admits a node of this cluster, and returns what it needs to start.
+    ///
+    /// # Errors
+    ///
+    /// `unavailable` while this node is not ready; `conflict` if a member of the ring is up at
+    /// another address; `overloaded` if too many nodes wait for a place.
+    pub fn welcome(&mut self, now: Moment, member: &Member) -> Result<Welcome, ErrorBody> {
+        self.shared.cluster.now = now;
+        if !self.view().is_ready() {
+            let message = "this node is not ready itself; ask another one, or again";
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+        let welcome = self.shared.cluster.welcome(&mut self.shared.out, member)?;
+        self.pump();
+        Ok(welcome)
+    }
+
+    /// Begins to shut down. Every client request is refused with the limit `draining`, from the
+    /// instant that is returned. If the node was drained before, its grace period has begun then.
+    pub fn drain(&mut self, now: Moment) -> Instant {
+        self.shared.cluster.now = now;
+        let refuses = self.shared.cluster.stop();
+        self.parts.rebalance.tell_all(&mut self.shared.cx());
+        refuses
+    }
+
+    /// Begins or ends draining. After a grace period, client requests about data are refused with
+    /// the limit `draining`, until draining ends or the process does. Requests of other nodes are
+    /// served as before. True if this changed anything.
+    pub fn set_drained(&mut self, on: bool) -> bool {
+        self.parts.set_drained(&mut self.shared, on)
+    }
+
+    /// The progress of this node's scrub. `begin` starts a new pass of everything that is stored.
+    pub fn scrub(&mut self, begin: bool) -> ScrubProgress {
+        self.parts.sync.scrub(&self.shared.cx(), begin)
+    }
+
+    /// The state of the node, for people and oracles.
+    #[must_use]
+    pub fn view(&self) -> View<'_> {
+        self.parts.view(&self.shared)
+    }
+}

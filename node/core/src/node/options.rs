@@ -1,0 +1,42 @@
+//! What a node needs to start.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_gossip::Config as GossipConfig;
+use quorate_ring::{NodeId, Ring};
+
+use crate::{
+    identity::Identity, runtime::limits::Limits, storage::ring::StoredRing, versions::ContextKey,
+};
+
+/// Everything that a new node needs.
+#[derive(Debug)]
+pub struct Options {
+    /// This node's own id.
+    pub me: NodeId,
+    /// The founding ring. If a cluster configuration is stored, only its number of replicas for the
+    /// first bucket is used.
+    pub ring: Arc<Ring>,
+    /// The stored state of the ring.
+    pub stored_ring: StoredRing,
+    /// Id of the cluster.
+    pub cluster: u128,
+    /// Name of the cluster, for people.
+    pub cluster_name: String,
+    /// Authenticates contexts; the same on every node.
+    pub context_key: ContextKey,
+    /// The identity from `identity::start`. It must be durable already.
+    pub identity: Identity,
+    /// The stored bucket catalogue, from
+    /// [`META_CATALOGUE_KEY`](crate::identity::META_CATALOGUE_KEY).
+    pub catalogue: Option<Bytes>,
+    /// True if the store syncs a write before it reports it as complete (`durability = "sync"`).
+    pub durable_writes: bool,
+    /// Maximum sizes and timeouts.
+    pub limits: Limits,
+    /// How members are probed.
+    pub gossip: GossipConfig,
+    /// Seed of all random numbers. Must differ in every process: the ids of messages start from it.
+    pub seed: u64,
+}

@@ -1,0 +1,537 @@
+//! The parts of a node, and the tables that route each request, message and result to one of them.
+//!
+//! Parts do not know each other. If several of them must react to one event, such as a new
+//! configuration, the order is decided here.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_gossip::{Event as MemberEvent, Instant, State};
+use quorate_ring::{ClusterConfig, NodeId};
+use quorate_wire::{CompactionStatus, ErrorBody, Request, Response};
+
+use crate::{
+    cluster::buckets::Catalogue,
+    gc::{TombstoneGc, queue::Queue},
+    hints::{Hints, receive::answer_holder},
+    lifecycle::{
+        directory::Directory,
+        generations::{generation_stored, store_generation},
+        quarantine::reads_the_store,
+    },
+    message::{
+        Class, Message, Principal, RpcId, gc::GcMessage, maintenance::MaintenanceMessage,
+        ring::RingMessage, sync::TreeMessage,
+    },
+    node::view::View,
+    rebalance::change::RingChange,
+    replica::{Address, Caller, Done},
+    request::{
+        admin::status::catalogue_stored,
+        begin::{begin, begin_forwarded, check_role},
+        forward_dedup::ForwardDedup,
+        local_scan::LocalScans,
+        recover::DamageTotals,
+        replicas::ask_again,
+        serve,
+    },
+    runtime::{
+        context::{Cx, Origin, QUARANTINING, Shared},
+        event::Event,
+        notice::{News, Notice},
+        operation::{Answer, Flow, Operations},
+        outbox::{CatalogueWaiter, Purpose, Then},
+    },
+    storage::{Ticket, Unreadable, gap::Gap},
+    strong,
+    sync::{anti_entropy::AntiEntropy, inspect::Inspections, pull::PullOp},
+};
+
+/// The state machines of a node. Each changes only itself.
+#[derive(Debug)]
+pub(crate) struct Parts {
+    pub(crate) operations: Operations,
+    pub(crate) listings: LocalScans,
+    pub(crate) forward_dedup: ForwardDedup,
+    pub(crate) hints: Hints,
+    pub(crate) sync: AntiEntropy,
+    pub(crate) inspections: Inspections,
+    pub(crate) gc: TombstoneGc,
+    pub(crate) directory: Directory,
+    pub(crate) rebalance: RingChange,
+    pub(crate) damage_totals: DamageTotals,
+    /// The request for a scrub that the last request for a compaction has made; zero if none.
+    pub(crate) compaction_wished: u64,
+    /// When the catalogue of buckets is next compared with a peer's.
+    pub(crate) next_compare: Instant,
+    /// True once the store has failed.
+    pub(crate) failed: bool,
+}
+
+impl Parts {
+    /// Starts a client's request in the part that serves it.
+    pub(crate) fn begin(
+        &mut self,
+        shared: &mut Shared,
+        origin: Origin,
+        principal: &Principal,
+        request: Request,
+    ) -> Result<(), ErrorBody> {
+        check_role(principal, &request)?;
+        if let Request::RingChange(change) = &request
+            && change.verb == "remove"
+            && shared.cluster.is_pending(&change.node)
+        {
+            return self.forget(shared, origin, &change.node);
+        }
+        let (cx, operations) = (&mut shared.cx(), &mut self.operations);
+        let directory = &mut self.directory;
+        match request {
+            Request::RingChange(change) => self
+                .rebalance
+                .request(cx, operations, directory, origin, principal, &change),
+            Request::Bucket(change) => self
+                .rebalance
+                .bucket_request(cx, operations, directory, origin, change),
+            Request::Get(_)
+            | Request::Put(_)
+            | Request::Delete(_)
+            | Request::Keys(_)
+            | Request::Explain(_)
+            | Request::Ring
+            | Request::Status
+            | Request::Maintenance(_) => begin(cx, operations, origin, principal, request),
+        }
+    }
+
+    /// Forgets a node outside the ring that will not return.
+    fn forget(&mut self, shared: &mut Shared, origin: Origin, name: &str) -> Result<(), ErrorBody> {
+        let Shared { cluster, out, .. } = shared;
+        cluster.forget(out, name)?;
+        let mut answer = self.rebalance.ring_answer(&shared.cx());
+        answer.note = format!("{name} had no place in the ring and is forgotten");
+        let response = Response::RingChange(Box::new(answer));
+        shared.cx().reply(origin, response);
+        Ok(())
+    }
+
+    /// Passes a message on, unless a quarantine or its epoch forbids that.
+    pub(crate) fn receive(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
+        let reads = !shared.replica.is_quarantining() || !reads_the_store(&message);
+        if reads && self.rebalance.admits(&mut shared.cx(), from, &message) {
+            self.route(shared, from, message);
+        }
+    }
+
+    fn route(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
+        let (cx, operations) = (&mut shared.cx(), &mut self.operations);
+        match message {
+            Message::Ring { id, message } => {
+                if let RingMessage::Beat(progress) = &message {
+                    shared.cluster.note_draining(from, progress.draining);
+                }
+                let directory = &mut self.directory;
+                self.rebalance
+                    .message(&mut shared.cx(), operations, directory, from, id, message);
+            }
+            Message::Forward { .. } => {
+                begin_forwarded(cx, operations, &mut self.forward_dedup, from, message);
+            }
+            Message::Forwarded { id, response } => {
+                operations.answer(cx, from, id, Answer::Forwarded(Box::new(response)));
+            }
+            Message::Replicate { .. } => serve::store(cx, from, message),
+            Message::Replicated { id, verdict } => {
+                if !shared.repairs.answered(&mut shared.out, from, id, &verdict) {
+                    operations.answer(&mut shared.cx(), from, id, Answer::Replicated(verdict));
+                }
+            }
+            Message::Fetch { .. } => serve::fetch(cx, from, message),
+            Message::Fetched { .. } => serve::answered(cx, operations, from, message),
+            Message::Scan { .. } => self.listings.start(cx, from, message),
+            Message::Catalogue { id, catalogue } => {
+                let Shared { cluster, out, .. } = shared;
+                cluster.take_catalogue(out, &catalogue, CatalogueWaiter::Peer(from, id));
+            }
+            Message::Status { id, catalogue_hash } => self.report(shared, from, id, catalogue_hash),
+            Message::StatusReport {
+                id, ref catalogue, ..
+            } => {
+                if let Some(catalogue) = catalogue {
+                    let Shared { cluster, out, .. } = shared;
+                    cluster.take_catalogue(out, catalogue, CatalogueWaiter::Nobody);
+                }
+                operations.answer(&mut shared.cx(), from, id, Answer::Other(Box::new(message)));
+            }
+            Message::Scanned { id, .. } | Message::CatalogueStored { id, .. } => {
+                operations.answer(cx, from, id, Answer::Other(Box::new(message)));
+            }
+            Message::Tree {
+                id,
+                body: body @ TreeMessage::Roots { .. },
+            } => {
+                let answer = Answer::Other(Box::new(Message::Tree { id, body }));
+                operations.answer(cx, from, id, answer);
+            }
+            Message::Tree { id, body } => self.sync.message(cx, from, id, body),
+            Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
+            Message::Maintenance { id, body } => self.maintain(shared, from, id, body),
+            Message::Gc {
+                body: GcMessage::Behind { slot, generation },
+                ..
+            } => self.directory.catch_up(cx, slot, generation),
+            Message::Gc { id, body } => {
+                let clean = self.rebalance.is_clean();
+                if let Some(raise) = self.gc.message(cx, clean, from, id, body) {
+                    store_generation(cx, raise);
+                }
+            }
+            Message::Strong { id, body } => strong::serve::message(cx, operations, from, id, body),
+            Message::Members { members, .. } => {
+                shared.cluster.take_members(&mut shared.out, &members);
+            }
+            Message::Announce {
+                who, left, heard, ..
+            } => self.directory.announced(cx, from, &who, left, &heard),
+            Message::Announced { .. } => {
+                self.directory.announcement_answered(cx, from, &message);
+            }
+            Message::Heartbeat { id } => cx.tell_clock(from, id),
+            Message::HeartbeatAnswer { id, wall_ms } => cx.hear_clock(from, id, wall_ms),
+            Message::Gossip(message) => shared.cluster.hear_gossip(from, message),
+        }
+    }
+
+    /// Answers an operator's request about this node's store, or passes on the answer to one.
+    fn maintain(&mut self, shared: &mut Shared, from: NodeId, id: RpcId, body: MaintenanceMessage) {
+        let cx = &mut shared.cx();
+        let answer = match body {
+            MaintenanceMessage::Scrub { begin } => {
+                MaintenanceMessage::Scrubbing(self.sync.scrub(cx, begin))
+            }
+            MaintenanceMessage::Compact { begin } => {
+                MaintenanceMessage::Compacting(Box::new(self.compact(cx, begin)))
+            }
+            MaintenanceMessage::Inspect { .. } => {
+                return self.inspections.start(cx, (from, id), body);
+            }
+            MaintenanceMessage::Drain { on } => {
+                self.set_drained(shared, on);
+                MaintenanceMessage::Drained { on }
+            }
+            MaintenanceMessage::ListQuarantine { first } => {
+                return self.directory.list_quarantine(cx, from, id, first);
+            }
+            MaintenanceMessage::Discard { keys } => {
+                return self.directory.drop_quarantined(cx, from, id, keys);
+            }
+            MaintenanceMessage::Scrubbing(_)
+            | MaintenanceMessage::Compacting(_)
+            | MaintenanceMessage::QuarantinePage { .. }
+            | MaintenanceMessage::Discarded { .. }
+            | MaintenanceMessage::Inspected { .. }
+            | MaintenanceMessage::Drained { .. } => {
+                let answer = Answer::Other(Box::new(Message::Maintenance { id, body }));
+                return self.operations.answer(cx, from, id, answer);
+            }
+        };
+        let message = Message::Maintenance { id, body: answer };
+        shared.out.send(from, Class::Control, message);
+    }
+
+    /// The progress of the compaction; `begin` requests one. A scrub comes first, because it removes
+    /// expired values and dropped buckets.
+    fn compact(&mut self, cx: &Cx<'_>, begin: bool) -> CompactionStatus {
+        let scrub = self.sync.scrub(cx, begin);
+        if begin {
+            self.compaction_wished = scrub.wished;
+        }
+        let surroundings = &cx.cluster.surroundings;
+        let scrubbing = scrub.fulfilled < self.compaction_wished;
+        CompactionStatus {
+            wished: self.compaction_wished,
+            fulfilled: surroundings.compaction.fulfilled,
+            scrubbing,
+            percent: if scrubbing {
+                u8::try_from(scrub.reached_millionths / 10_000).unwrap_or(100)
+            } else {
+                surroundings.compaction.percent
+            },
+            disk_bytes: surroundings.disk_bytes,
+            failure: surroundings.compaction.failure.clone(),
+            ..CompactionStatus::default()
+        }
+    }
+
+    /// Takes note of the gaps that the store has.
+    pub(crate) fn note_gaps(&mut self, shared: &mut Shared, gaps: Vec<Gap>) {
+        for gap in gaps {
+            if !shared.cluster.gaps.contains(&gap) {
+                shared.cluster.gaps.push(gap);
+                // A lost record that is still cached would look stored, and not be fetched.
+                shared.replica.forget_cached();
+                self.sync.lost(gap);
+                self.damage_totals.found += 1;
+            }
+        }
+    }
+
+    fn report(&mut self, shared: &mut Shared, from: NodeId, id: RpcId, catalogue_hash: u64) {
+        let report = self.view(shared).report(id, catalogue_hash);
+        shared.out.send(from, Class::Control, report);
+    }
+
+    /// Continues what has waited for a write of the node's own state.
+    pub(crate) fn written(&mut self, shared: &mut Shared, ticket: Ticket, then: Then) {
+        let cx = &mut shared.cx();
+        match then {
+            Then::Send(to, message) => cx.out.send(to, Class::Control, *message),
+            Then::Adopt(config) => self.adopt(shared, &config),
+            Then::Staged(waiter) => {
+                self.rebalance
+                    .staged_stored(cx, &mut self.operations, waiter);
+            }
+            Then::Identity(identity) => {
+                if identity.uuid != self.directory.uuid() {
+                    let gossip = &mut shared.cluster.gossip;
+                    gossip.rename(identity.uuid, identity.boot);
+                }
+                self.directory.identity_stored(&mut shared.cx(), identity);
+            }
+            Then::IncarnationTable(version, to, answer) => {
+                self.directory.incarnations_stored(cx, version, to, *answer);
+            }
+            Then::Raised(raise) => {
+                let first = generation_stored(cx, raise);
+                self.gc.raised(cx, self.rebalance.is_clean(), raise, first);
+                if first {
+                    self.refresh(shared, [raise.slot]);
+                }
+            }
+            Then::CameBack(_) => self.rebalance.report_soon(cx.now.mono),
+            Then::Quarantine => self.directory.quarantine_written(cx),
+            Then::Discarded(to, id, count) => self.directory.discarded(cx, to, id, count),
+            Then::Catalogue(waiter) => {
+                cx.lease_stamps();
+                catalogue_stored(cx, waiter);
+            }
+            Then::Stamps => {
+                shared.clock.written(ticket, true);
+            }
+            Then::Refilled(gap) => {
+                shared.cluster.gaps.retain(|open| *open != gap);
+                self.damage_totals.mended += 1;
+                shared.out.event(Event::Refilled);
+            }
+            Then::Saved => self.sync.saved(true),
+            Then::Nothing => {}
+        }
+    }
+
+    /// Passes a page of the store to the part that has asked for it.
+    pub(crate) fn scanned(
+        &mut self,
+        shared: &mut Shared,
+        ticket: Ticket,
+        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        more: bool,
+    ) {
+        let purpose = shared.out.was_read(ticket);
+        let cx = &mut shared.cx();
+        match purpose {
+            Some(Purpose::Hints) => {
+                shared.replica.index_hints(&page, more);
+                self.hints.scanned(&mut shared.cx(), &page, more);
+            }
+            Some(Purpose::Trees) => {
+                let recovering = self.operations.recoveries().len();
+                self.sync
+                    .scanned(cx, &mut self.gc.candidates, recovering, ticket, &page, more);
+            }
+            Some(Purpose::Inspection) => self.inspections.scanned(cx, ticket, &page, more),
+            Some(Purpose::Listing) => self.listings.scanned(cx, ticket, page, more),
+            Some(Purpose::Transfer) => self.rebalance.scanned(cx, ticket, page, more),
+            Some(Purpose::Comparison(key)) => self.operations.notice(cx, key, Notice::Page(page)),
+            Some(Purpose::Cleanup) => {
+                self.rebalance
+                    .cleaned(cx, &mut self.operations, ticket, page, more);
+            }
+            Some(Purpose::Quarantine) => self.directory.quarantine_scanned(cx, ticket, page, more),
+            Some(Purpose::Salvage) => self.directory.salvage_scanned(cx, ticket, page, more),
+            None => {}
+        }
+    }
+
+    /// Puts a configuration into force that is on disk.
+    fn adopt(&mut self, shared: &mut Shared, config: &Arc<ClusterConfig>) {
+        if config.epoch <= shared.cluster.config.epoch {
+            return;
+        }
+        let before = shared.cluster.adopt(config);
+        shared.cx().expect_clocks();
+        self.rebalance.adopted(&mut shared.cx(), &before);
+        if let Ok(agreed) = Catalogue::from_bytes(&config.buckets) {
+            shared.cluster.catalogue.merge(&agreed);
+            shared.cx().lease_stamps();
+        }
+        let raised = self.directory.gave_up(&mut shared.cx(), &before, config);
+        self.refresh(shared, raised);
+        let (operations, directory) = (&mut self.operations, &mut self.directory);
+        directory.rebuild_anew(&mut shared.cx(), &before);
+        if shared.cx().must_rebuild() {
+            // Its directory may lack pulled records, and hold records of other owners.
+            self.rebalance.begin_anew();
+        }
+        shared.cluster.keep_those_who_left(&mut shared.out, &before);
+        self.rebalance.decided(&mut shared.cx(), config);
+        self.rebalance
+            .buckets_decided(&mut shared.cx(), operations, directory, config);
+        self.gc.replan(&mut shared.cx());
+        operations.replan(&mut shared.cx());
+        for (from, id) in self.rebalance.take_refused() {
+            ask_again(&mut shared.cx(), operations, from, id);
+        }
+        // Before the postponed messages: their records would be stored only to be quarantined.
+        self.directory.quarantine_on_rejoin(&mut shared.cx());
+        for (from, message) in self.rebalance.take_stash() {
+            self.receive(shared, from, message);
+        }
+        let (operations, directory) = (&mut self.operations, &mut self.directory);
+        self.rebalance
+            .carry_on(&mut shared.cx(), operations, directory);
+    }
+
+    /// The states that were read in these slots are outdated: drops their repairs, and makes the
+    /// operations read them again.
+    fn refresh(&mut self, shared: &mut Shared, slots: impl IntoIterator<Item = u8>) {
+        for slot in slots {
+            shared.repairs.forget(slot);
+            self.operations.refresh(&mut shared.cx(), slot);
+        }
+    }
+
+    /// Handles what one part of the node has to tell the others.
+    pub(crate) fn hear(&mut self, shared: &mut Shared, news: News) {
+        let now = shared.cluster.now.mono;
+        let (operations, directory) = (&mut self.operations, &mut self.directory);
+        match news {
+            News::Received(bytes) => self.rebalance.received(bytes),
+            News::Pulled(key) => {
+                self.rebalance
+                    .pulled(&mut shared.cx(), operations, directory, key);
+            }
+            News::Pushed(key) => self.rebalance.pushed(&mut shared.cx(), operations, key),
+            News::Hint(key, outcome) => self.hints.delivered(&mut shared.cx(), key, outcome),
+            News::Unsettled(key) => strong::begin::settle(&mut shared.cx(), operations, &key),
+            News::CataloguesCompared => shared.cluster.catalogues_compared = true,
+            News::Reached(node) => {
+                self.sync.peer_up(&mut shared.cx(), node);
+                self.hints.peer_up(&mut shared.cx(), node);
+            }
+            News::DirectoryRefused => self.rebalance.begin_anew(),
+            News::QuarantineBegan => {
+                self.listings = LocalScans::default();
+                self.rebalance.stop_transfers();
+                shared.out.refuse_unacknowledged(QUARANTINING);
+                operations.forget_copies(shared.cluster.me);
+                for pull in operations.of_kind::<PullOp>() {
+                    operations.settle(pull, Flow::Over);
+                }
+            }
+            News::QuarantineEnded => {
+                self.sync = AntiEntropy::new(&shared.cluster);
+                self.gc.candidates = Queue::default();
+                self.hints.forget_all(now);
+                self.refresh(shared, 0..=u8::MAX);
+                self.directory.update_lifecycle(&mut shared.cx());
+                self.directory.register_soon(&shared.cx());
+                self.rebalance.report_soon(now);
+            }
+        }
+    }
+
+    /// Sends gossip, or tells the parts that a member has changed its state.
+    pub(crate) fn gossiped(&mut self, shared: &mut Shared, output: quorate_gossip::Output) {
+        match output {
+            quorate_gossip::Output::Send { to, message } => {
+                let message = Message::Gossip(message);
+                shared.out.send(to, Class::Gossip, message);
+            }
+            quorate_gossip::Output::Event(event @ MemberEvent::Changed(update)) => {
+                if update.state == State::Up {
+                    shared.cluster.note_draining(update.node, false);
+                    // Either side may have missed bucket changes during the outage.
+                    self.next_compare = self.next_compare.min(shared.cluster.now.mono);
+                    self.sync.peer_up(&mut shared.cx(), update.node);
+                    self.hints.peer_up(&mut shared.cx(), update.node);
+                    self.directory.announce(&mut shared.cx(), update.node);
+                    self.rebalance.tell(&mut shared.cx(), update.node);
+                }
+                shared.out.event(Event::Membership(event));
+            }
+        }
+    }
+
+    /// Passes the result of a job of the replica to its caller.
+    pub(crate) fn deliver(
+        &mut self,
+        shared: &mut Shared,
+        caller: Caller,
+        address: &Address,
+        done: Done,
+    ) {
+        let is_stored = matches!(done, Done::Stored { .. } | Done::Strong(_));
+        let cx = &mut shared.cx();
+        if let Some((node, id)) = caller.voted_for()
+            && self.rebalance.is_fenced(cx, node, id, address)
+            && is_stored
+        {
+            return cx.refuse_stale(node, id);
+        }
+        match caller {
+            Caller::Nobody => {}
+            Caller::Tree(task) => self.sync.done(cx, task, address, done),
+            Caller::Holder(node, id) | Caller::Receipt(node, id) => {
+                answer_holder(cx, (node, id), address, done);
+            }
+            Caller::Inquiry(number) => self.hints.inquired(cx, number, address, done),
+            Caller::Gc(task) => self.gc.voter.done(cx, task, address, done),
+            Caller::Op(key)
+                if is_stored && !cx.may_acknowledge() && self.operations.counts_copies(key) =>
+            {
+                cx.out.delay(key, done);
+            }
+            Caller::Op(key) => cx.out.notify(key, Notice::Local(done)),
+            Caller::Peer(node, id) => serve::stored(cx, (node, id), address, done),
+            Caller::Proposer(node, id) => strong::serve::voted(cx, (node, id), address, done),
+            Caller::Reader(node, id, full_max) => {
+                serve::read(cx, (node, id, full_max), address, done);
+            }
+        }
+    }
+
+    /// Begins or ends draining, and tells the members. True if this changed anything.
+    pub(crate) fn set_drained(&mut self, shared: &mut Shared, on: bool) -> bool {
+        let changed = shared.cluster.set_drained(on);
+        if changed {
+            self.rebalance.tell_all(&mut shared.cx());
+        }
+        changed
+    }
+
+    pub(crate) fn view<'a>(&'a self, shared: &'a Shared) -> View<'a> {
+        View {
+            shared,
+            operations: &self.operations,
+            listings: &self.listings,
+            hints: &self.hints,
+            sync: &self.sync,
+            inspections: &self.inspections,
+            gc: &self.gc,
+            directory: &self.directory,
+            rebalance: &self.rebalance,
+            damage_totals: self.damage_totals,
+            failed: self.failed,
+        }
+    }
+}

@@ -1,0 +1,449 @@
+//! Reports the state of a node without a message: to the server, which must know when it may serve
+//! and stop, and to the simulator's oracles.
+//!
+//! Decides nothing.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::State;
+use quorate_ring::{ClusterConfig, Member, NodeId, Partition, Phase};
+use quorate_wire::{BucketInfo, NodeStatus, RingReply, UnderReplicated};
+
+use crate::{
+    cluster::hedging::Hedging,
+    gc::TombstoneGc,
+    hints::Hints,
+    identity::state::Lifecycle,
+    lifecycle::directory::Directory,
+    message::{
+        BucketId, Message, RpcId,
+        hint::HintTotals,
+        ring::Progress,
+        sync::{PairReport, Place},
+    },
+    rebalance::change::RingChange,
+    replica::Address,
+    request::{admin::status, local_scan::LocalScans, recover::DamageTotals},
+    runtime::{
+        api::{Gauges, Moment},
+        context::Shared,
+        operation::Operations,
+    },
+    sync::{
+        anti_entropy::AntiEntropy,
+        inspect::{INSPECTIONS_MAX, Inspections},
+    },
+};
+
+/// What can be read of a node.
+#[derive(Clone, Copy, Debug)]
+pub struct View<'a> {
+    pub(crate) shared: &'a Shared,
+    pub(crate) operations: &'a Operations,
+    pub(crate) listings: &'a LocalScans,
+    pub(crate) hints: &'a Hints,
+    pub(crate) sync: &'a AntiEntropy,
+    pub(crate) inspections: &'a Inspections,
+    pub(crate) gc: &'a TombstoneGc,
+    pub(crate) directory: &'a Directory,
+    pub(crate) rebalance: &'a RingChange,
+    pub(crate) damage_totals: DamageTotals,
+    pub(crate) failed: bool,
+}
+
+impl<'a> View<'a> {
+    /// The cluster configuration in force on this node.
+    #[must_use]
+    pub const fn config(self) -> &'a Arc<ClusterConfig> {
+        &self.shared.cluster.config
+    }
+
+    /// True once this node knows the buckets and reads of a quorum succeed, or cannot succeed
+    /// because members are down. False while it is draining.
+    #[must_use]
+    pub fn is_ready(self) -> bool {
+        self.shared.cluster.ready && !self.is_draining() && !self.failed
+    }
+
+    /// True while the process shuts down, or an operator drains the node.
+    #[must_use]
+    pub fn is_draining(self) -> bool {
+        self.shared.cluster.is_draining()
+    }
+
+    /// True while the copies of this node may lack writes that it has acknowledged.
+    #[must_use]
+    pub fn is_rebuilding(self) -> bool {
+        matches!(
+            self.shared.replica.lifecycle(),
+            Lifecycle::Rebuilding | Lifecycle::Quarantining
+        )
+    }
+
+    /// Transfers that are left until this node is rebuilt.
+    #[must_use]
+    pub fn rebuild_left(self) -> usize {
+        let (done, all) = self.directory.rebuild.progress();
+        all - done
+    }
+
+    /// True if this process may act for its node, and no other directory is named for the node.
+    #[must_use]
+    pub fn is_authoritative(self) -> bool {
+        let named = self.shared.cluster.config.directory(self.shared.cluster.me);
+        let uuid = self.shared.replica.identity().uuid;
+        self.directory.is_accepted() && named.is_none_or(|named| named == uuid)
+    }
+
+    /// Client requests without an answer, including those that other nodes forwarded.
+    #[must_use]
+    pub fn in_flight(self) -> usize {
+        self.shared.load.requests + self.operations.forwarded()
+    }
+
+    /// True if no ring change, cleanup or quarantine is in progress on this node.
+    #[must_use]
+    pub fn is_settled(self) -> bool {
+        let moving =
+            self.shared.cluster.config.phase != Phase::Stable || !self.rebalance.is_clean();
+        !moving && !self.shared.replica.is_quarantining()
+    }
+
+    /// The state of a member according to gossip.
+    #[must_use]
+    pub fn member_state(self, node: NodeId) -> Option<State> {
+        self.shared.cluster.gossip.state(node)
+    }
+
+    /// All nodes that are in the ring, join or leave it, or wait for a place in it.
+    #[must_use]
+    pub fn members(self) -> Vec<Member> {
+        let mut members = status::members(&self.shared.cluster);
+        members.retain(|member| !status::has_left(&self.shared.cluster, member.id));
+        members
+    }
+
+    /// True if this node has left the ring, and does not wait for a new place.
+    #[must_use]
+    pub fn has_left(self) -> bool {
+        status::has_left(&self.shared.cluster, self.shared.cluster.me)
+    }
+
+    /// The progress of this node in a ring change.
+    #[must_use]
+    pub fn progress_of_moves(self) -> Progress {
+        self.rebalance
+            .progress(&self.shared.cluster, &self.shared.replica, &self.shared.out)
+    }
+
+    /// The bytes that transfers have received since this node started.
+    #[must_use]
+    pub const fn received_bytes(self) -> u64 {
+        self.rebalance.received_bytes
+    }
+
+    /// The largest number of replicas of any bucket.
+    #[must_use]
+    pub fn replicas_most(self) -> usize {
+        self.shared.cluster.replicas_in_use()
+    }
+
+    /// The buckets that have more replicas than the ring has nodes, if any.
+    #[must_use]
+    pub fn under_replicated(self) -> Option<UnderReplicated> {
+        let cluster = &self.shared.cluster;
+        cluster
+            .catalogue
+            .under_replicated(cluster.ring.members().len())
+    }
+
+    /// A node's name, or its id in hex if the node is unknown.
+    #[must_use]
+    pub fn name_of(self, node: NodeId) -> String {
+        self.shared.cluster.name(node)
+    }
+
+    /// A bucket's name, or its id in hex if the bucket is unknown or dropped.
+    #[must_use]
+    pub fn bucket_name(self, bucket: BucketId) -> String {
+        let name = self.shared.cluster.catalogue.name(bucket);
+        name.map_or_else(|| format!("{:016x}", bucket.0), ToOwned::to_owned)
+    }
+
+    /// The buckets that this node knows.
+    #[must_use]
+    pub fn buckets(self) -> Vec<BucketInfo> {
+        self.shared.cluster.catalogue.list()
+    }
+
+    /// The members of the ring that have stopped answering this node.
+    #[must_use]
+    pub fn out_of_reach(self) -> Vec<NodeId> {
+        self.shared.cluster.out_of_reach().collect()
+    }
+
+    /// How many members the ring has that reads ask.
+    #[must_use]
+    pub fn ring_size(self) -> usize {
+        self.shared.cluster.ring.members().len()
+    }
+
+    /// Damaged records that were written anew since the start.
+    #[must_use]
+    pub fn mended(self) -> u64 {
+        self.damage_totals.mended
+    }
+
+    /// The state of replication between this node and each of its peers.
+    #[must_use]
+    pub fn pairs(self) -> Vec<PairReport> {
+        self.sync
+            .pairs(self.shared.cluster.me, self.shared.cluster.now.mono)
+    }
+
+    /// The share of time that background work may take now, in thousandths.
+    #[must_use]
+    pub fn background_share(self) -> u32 {
+        self.shared.governor.share()
+    }
+
+    /// How long the steps of each background job have taken since the start.
+    #[must_use]
+    pub fn background_spent(self) -> Vec<(&'static str, Duration)> {
+        self.shared.governor.spent().to_vec()
+    }
+
+    /// (tombstones found by the last complete scan, keys that wait for tombstone GC).
+    #[must_use]
+    pub fn tombstones(self) -> (u64, usize) {
+        (
+            self.gc.candidates.tombstones(),
+            self.gc.candidates.waiting(),
+        )
+    }
+
+    /// True if this node's tree covers everything it stores.
+    #[must_use]
+    pub fn is_tree_ready(self) -> bool {
+        self.sync.is_ready()
+    }
+
+    /// What differs between this node's tree and these records, which must be all that it stores.
+    /// None if nothing differs, or if the tree is not ready.
+    #[must_use]
+    pub fn audit_tree(self, objects: &[(Bytes, Bytes)]) -> Option<String> {
+        self.sync.audit(&self.shared.cluster, objects)
+    }
+
+    /// What differs between these records, which must be all that the node stores, and the tree that
+    /// its next process would load. `trees` is the content of [`Table::Trees`]. None if nothing
+    /// differs, or if the tree would be built anew.
+    ///
+    /// [`Table::Trees`]: crate::storage::Table::Trees
+    #[must_use]
+    pub fn audit_stored_tree(
+        self,
+        objects: &[(Bytes, Bytes)],
+        trees: Vec<(Bytes, Bytes)>,
+    ) -> Option<String> {
+        let cluster = &self.shared.cluster;
+        AntiEntropy::audit_stored(cluster, objects, trees)
+    }
+
+    /// Number of hints kept for others, and the bytes they count as. None while that is unknown.
+    #[must_use]
+    pub fn hints_held(self) -> Option<(usize, usize)> {
+        let index = self.shared.replica.hints();
+        index.is_complete().then(|| (index.count(), index.load().0))
+    }
+
+    /// The hints kept for each node, and the maximum of bytes that all hints may count as.
+    #[must_use]
+    pub fn hints_by_owner(self) -> (Vec<(NodeId, HintTotals)>, usize) {
+        let most = self.shared.replica.hints().load().1;
+        (
+            self.hints.kept(&self.shared.cluster, &self.shared.replica),
+            most,
+        )
+    }
+
+    /// Whether this node stores, or is about to store, a hint of this key. Also true while that is
+    /// unknown.
+    #[must_use]
+    pub fn holds_hint_of(self, place: &Place) -> bool {
+        self.shared.replica.holds_hint_of(&Address::from(place))
+    }
+
+    /// Whether this node stores, or is about to store, any hint in a partition of the ring that
+    /// reads ask. Also true while that is unknown.
+    #[must_use]
+    pub fn holds_hint_in(self, partition: Partition) -> bool {
+        let tokens = self.shared.cluster.ring.partitions().tokens(partition);
+        self.shared.replica.holds_hint_in(&tokens)
+    }
+
+    /// Quarantined records and their bytes, as of the last count.
+    #[must_use]
+    pub fn quarantine(self) -> (u64, u64) {
+        self.directory.quarantined()
+    }
+
+    /// How many reads were hedged.
+    #[must_use]
+    pub fn hedging(self) -> Hedging {
+        self.shared.peers.hedging
+    }
+
+    /// The ring that requests are routed by.
+    pub fn ring_reply(self) -> RingReply {
+        RingReply {
+            ring: self.shared.cluster.routing_ring().to_bytes().into(),
+            state: self.shared.cluster.ring_state().to_owned(),
+            time_ms: self.time_ms(self.shared.cluster.now).unwrap_or(0),
+        }
+    }
+
+    /// What this node tells another one about itself: its status, and its buckets if the other one
+    /// knows different ones.
+    pub(crate) fn report(self, id: RpcId, catalogue_hash: u64) -> Message {
+        let catalogue = &self.shared.cluster.catalogue;
+        let differs = catalogue.hash() != catalogue_hash;
+        Message::StatusReport {
+            id,
+            status: Box::new(self.status()),
+            catalogue: differs.then(|| catalogue.to_bytes()),
+        }
+    }
+
+    /// The cluster's time in unix milliseconds. None until a majority of the clocks has confirmed
+    /// it to this process.
+    #[must_use]
+    pub fn time_ms(self, now: Moment) -> Option<u64> {
+        self.shared.clock.confirmed_ms(now)
+    }
+
+    /// Sizes of everything that is bounded.
+    #[must_use]
+    pub fn gauges(self) -> Gauges {
+        let (keys, store_bytes) = self.shared.replica.load();
+        let stash = self.rebalance.stashed();
+        let (hints, inquiries) = (
+            self.shared.replica.hints().load(),
+            self.hints.inquiries_load(),
+        );
+        let mut gauges = vec![
+            (
+                "requests_in_flight",
+                self.shared.load.requests,
+                self.shared.cluster.limits.requests_max,
+            ),
+            (
+                "request_bytes_in_flight",
+                self.shared.load.bytes,
+                self.shared.cluster.limits.request_bytes_max,
+            ),
+            (
+                "replica_keys",
+                keys,
+                self.shared.cluster.limits.replica_keys_max,
+            ),
+            // A write that begins just below the limit may exceed it.
+            (
+                "store_queue_bytes",
+                store_bytes,
+                self.shared.cluster.limits.store_bytes_max
+                    + 2 * self.shared.cluster.limits.siblings_bytes_max,
+            ),
+            (
+                "repairs",
+                self.shared.repairs.len(),
+                self.shared.cluster.limits.repairs_max,
+            ),
+            (
+                "scans",
+                self.listings.len(),
+                self.shared.cluster.limits.scans_max,
+            ),
+            ("inspections", self.inspections.len(), INSPECTIONS_MAX),
+            ("ring_stash", stash.0, stash.1),
+            // A write that begins just below the limit may exceed it.
+            (
+                "hint_bytes",
+                hints.0,
+                hints.1 + 2 * self.shared.cluster.limits.siblings_bytes_max,
+            ),
+            ("hint_inquiries", inquiries.0, inquiries.1),
+            (
+                "recoveries",
+                self.operations.recoveries().len(),
+                self.shared.cluster.limits.recoveries_max,
+            ),
+            (
+                "damages",
+                self.shared.replica.damages(),
+                self.shared.cluster.limits.damages_max,
+            ),
+        ];
+        let (tasks, tasks_max) = self.gc.voter.load();
+        gauges.push(("gc_tasks", tasks, tasks_max));
+        let waiting = self.gc.candidates.waiting();
+        gauges.push(("gc_waiting", waiting, crate::gc::WAITING_MAX));
+        gauges.extend(self.sync.load());
+        gauges
+    }
+
+    /// This node's own status.
+    #[must_use]
+    pub fn status(self) -> NodeStatus {
+        let (corrupt, mended) = (self.damage_totals.found, self.damage_totals.mended);
+        let (behind_keys, oldest) = self.sync.behind();
+        NodeStatus {
+            name: self.shared.cluster.name(self.shared.cluster.me),
+            id: self.shared.replica.identity().uuid.to_string(),
+            state: "up".to_owned(),
+            epoch: self.shared.cluster.ring.epoch().get(),
+            hints_held: self.shared.replica.hints().count() as u64,
+            hints_for: self.hints_for(),
+            corrupt,
+            mended,
+            gaps: self.shared.cluster.gaps.len() as u64,
+            scrubbed_seconds_ago: self
+                .sync
+                .scrubbed()
+                .map(|at| self.shared.cluster.now.mono.since(at).as_secs()),
+            quarantine: self.directory.quarantined().0,
+            disk_bytes: self.shared.cluster.surroundings.disk_bytes,
+            disk_low: self.shared.cluster.surroundings.low_space(),
+            unreachable: self.shared.cluster.surroundings.unreachable.clone(),
+            certificate_expires: self.shared.cluster.surroundings.certificate_expires,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            draining: self.shared.cluster.drained.is_some(),
+            uptime_seconds: self
+                .shared
+                .cluster
+                .now
+                .mono
+                .since(self.shared.cluster.started)
+                .as_secs(),
+            rebuilding: self
+                .shared
+                .cluster
+                .must_rebuild(self.shared.replica.identity())
+                || self.is_rebuilding(),
+            behind_keys,
+            oldest_pair: oldest.map(|(peer, agreed)| {
+                let ago = self.shared.cluster.now.mono.since(agreed);
+                (self.shared.cluster.name(peer), ago.as_secs())
+            }),
+            ..NodeStatus::default()
+        }
+    }
+
+    /// The number of hints that this node holds for each replica.
+    fn hints_for(self) -> Vec<(String, u64)> {
+        let sums = self.shared.replica.hints().sums();
+        sums.map(|sum| (self.shared.cluster.name(sum.owner), sum.count as u64))
+            .collect()
+    }
+}

@@ -1,0 +1,683 @@
+//! Holds this node's copies of keys, and is the only place that changes them.
+//!
+//! All work on a key passes through its entry, in order. The first access reads the key from the
+//! store. Merges and mints then change the state in memory, and one write stores all their changes.
+//! So each dot is minted on top of everything merged before it, without a lock and without a wait
+//! for the disk. Reads return only durable state, because a power cut could undo anything newer.
+//!
+//! An unreadable record is neither present nor absent. The node mints no dots on it, and its answer
+//! does not count towards a quorum. A record merged over it is marked *suspect* until all other
+//! replicas have been asked.
+//!
+//! Not decided here: who may access a key, how large quorums are, where a key lives.
+
+mod address;
+mod admission;
+mod answer;
+mod collect;
+mod coordinate;
+mod damage;
+mod expiry;
+mod held;
+mod hint_queries;
+mod hints;
+mod job;
+pub(crate) mod naming;
+mod ownership;
+mod recent;
+mod strong;
+mod vote;
+mod withdraw;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::RangeInclusive,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use rustc_hash::FxBuildHasher;
+use smallvec::SmallVec;
+
+use self::{
+    answer::refusal,
+    damage::Damages,
+    expiry::expire,
+    held::hold,
+    hints::HintIndex,
+    job::{Entry, InFlight, Pending, Waits, next_ticket},
+    recent::Recent,
+};
+use crate::{
+    identity::{Identity, state::Lifecycle},
+    message::BucketId,
+    runtime::limits::Limits,
+    storage::{
+        Command, Ticket, Unreadable, Write,
+        format::Record,
+        generations::{Generations, slot_of},
+        trie::{first_token, leaf_of},
+    },
+    versions::{Minter, receive},
+};
+
+pub(crate) use self::{
+    address::Address,
+    answer::fetched,
+    damage::{Damage, DamageId},
+    held::{Held, Stored},
+    hints::Sum,
+    job::{Caller, Change, Done, GcRequest, Intent, Job, Merge, OpKey, Precondition, Refusal},
+    vote::{Agreed, Proposal, Voted},
+};
+
+/// The state of all keys that have work in progress, and caches and indexes beside it.
+#[derive(Debug)]
+pub(crate) struct Replica {
+    identity: Identity,
+    minter: Minter,
+    /// The oldest write generation of a record that may be merged here.
+    pub(crate) generations: Generations,
+    lifecycle: Lifecycle,
+    /// How many records were moved into the quarantine since the start.
+    quarantined: u64,
+    /// True if this node's data counts towards read quorums.
+    counts: bool,
+    /// Number of writes sent to the store so far.
+    written: u64,
+    extending: bool,
+    /// True if completed writes survive a power cut (`durability = sync`).
+    durable_writes: bool,
+    entries: BTreeMap<Address, Box<Entry>>,
+    recent: Recent,
+    hints: HintIndex,
+    /// The commands that are with the store, each with its bytes.
+    #[expect(clippy::disallowed_types, reason = "it is never iterated")]
+    tickets: std::collections::HashMap<Ticket, (Pending, Address, usize), FxBuildHasher>,
+    store_bytes: usize,
+    commands: VecDeque<Command>,
+    done: VecDeque<(Caller, Address, Done)>,
+    damaged: VecDeque<Damage>,
+    damages: Damages,
+    changes: VecDeque<Change>,
+}
+
+impl Replica {
+    pub(crate) fn new(
+        identity: Identity,
+        durable_writes: bool,
+        limits: &Limits,
+        generations: Generations,
+    ) -> Self {
+        Self {
+            minter: Minter::new(identity.uuid, identity.lease_start, identity.lease_end),
+            identity,
+            generations,
+            lifecycle: Lifecycle::Unregistered,
+            quarantined: 0,
+            counts: false,
+            written: 0,
+            extending: false,
+            durable_writes,
+            entries: BTreeMap::new(),
+            recent: Recent::new(limits.recent_bytes_max),
+            hints: HintIndex::new(limits.hint_bytes_max),
+            tickets: <_>::default(),
+            store_bytes: 0,
+            commands: VecDeque::new(),
+            done: VecDeque::new(),
+            damaged: VecDeque::new(),
+            damages: Damages::new(limits.damages_max),
+            changes: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// The write generation of records that are read or created now.
+    pub(crate) fn generation(&self, token: u64) -> u64 {
+        self.generations.of(slot_of(token))
+    }
+
+    pub(crate) const fn lifecycle(&self) -> Lifecycle {
+        self.lifecycle
+    }
+
+    /// True during a quarantine: no record is read or merged.
+    pub(crate) const fn is_quarantining(&self) -> bool {
+        matches!(self.lifecycle, Lifecycle::Quarantining)
+    }
+
+    /// How many records were moved into the quarantine since the start.
+    pub(crate) const fn quarantined(&self) -> u64 {
+        self.quarantined
+    }
+
+    /// True if this node's data counts towards read quorums.
+    pub(crate) const fn counts(&self) -> bool {
+        self.counts
+    }
+
+    pub(crate) fn poll_command(&mut self) -> Option<Command> {
+        self.commands.pop_front()
+    }
+
+    pub(crate) fn poll_done(&mut self) -> Option<(Caller, Address, Done)> {
+        self.done.pop_front()
+    }
+
+    /// Takes the next damaged record that has to be recovered from the other replicas.
+    pub(crate) fn poll_damaged(&mut self) -> Option<Damage> {
+        self.damaged.pop_front()
+    }
+
+    /// Identifies the known damage of a record, if there is any.
+    pub(crate) fn damage(&self, address: &Address) -> Option<DamageId> {
+        self.damages.id(address)
+    }
+
+    /// Number of damaged records being tracked.
+    pub(crate) fn damages(&self) -> usize {
+        self.damages.len()
+    }
+
+    /// Takes the next completed change of a record.
+    pub(crate) fn poll_change(&mut self) -> Option<Change> {
+        self.changes.pop_front()
+    }
+
+    /// The durable state of each key with work in progress whose token lies in the range. Skips
+    /// keys that are still being read.
+    pub(crate) fn durable(
+        &self,
+        tokens: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = (&Address, &Held)> {
+        let first = Address {
+            token: *tokens.start(),
+            bucket: BucketId(0),
+            key: Bytes::new(),
+            hint_for: None,
+        };
+        let entries = self.entries.range(first..);
+        entries
+            .take_while(move |(address, _)| address.token <= *tokens.end())
+            .filter(|(address, entry)| !entry.loading && !address.is_hint())
+            .map(|(address, entry)| (address, &entry.durable))
+    }
+
+    /// The leaf of the record that a write changes. None for hints, and for the node's own state.
+    pub(crate) fn leaf_of_write(&self, ticket: Ticket) -> Option<u32> {
+        let (pending, address, _) = self.tickets.get(&ticket)?;
+        let is_record = *pending == Pending::Key && !address.is_hint();
+        is_record.then(|| leaf_of(address.token))
+    }
+
+    /// The writes in progress to the records of a leaf, each with the record's durable state.
+    pub(crate) fn writes(&self, leaf: u32) -> impl Iterator<Item = (&Address, &Held, &InFlight)> {
+        let first = Address {
+            token: first_token(leaf).unwrap_or(u64::MAX),
+            bucket: BucketId(0),
+            key: Bytes::new(),
+            hint_for: None,
+        };
+        let entries = self.entries.range(first..);
+        let entries = entries.take_while(move |(address, _)| leaf_of(address.token) == leaf);
+        let records = entries.filter(|(address, _)| !address.is_hint());
+        records.flat_map(|(address, entry)| {
+            let writes = entry.writes.iter();
+            writes.map(move |write| (address, &entry.durable, write))
+        })
+    }
+
+    /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
+    /// bytes.
+    pub(crate) fn decoded(&self, address: &Address, bytes: &Bytes) -> Held {
+        match self.recent.same(address, bytes) {
+            Some(stored) => Held::Present(Arc::clone(stored)),
+            None => Held::decode(address.bucket.0, &address.key, bytes),
+        }
+    }
+
+    /// The token of the record that a command of the store is about.
+    pub(crate) fn token_of(&self, ticket: Ticket) -> Option<u64> {
+        self.tickets
+            .get(&ticket)
+            .map(|(_, address, _)| address.token)
+    }
+
+    /// The cached record with this token, whatever its key.
+    pub(crate) fn cached_at(&self, token: u64) -> Option<&Arc<Stored>> {
+        self.recent.at(token)
+    }
+
+    /// True if completed writes survive a power cut.
+    pub(crate) const fn writes_are_durable(&self) -> bool {
+        self.durable_writes
+    }
+
+    /// Keys with work in progress, and bytes on their way to the store.
+    pub(crate) fn load(&self) -> (usize, usize) {
+        (self.entries.len(), self.store_bytes)
+    }
+
+    /// Queues a job; its [`Done`] comes out of [`poll_done`](Self::poll_done).
+    pub(crate) fn submit(
+        &mut self,
+        limits: &Limits,
+        tickets: &mut u64,
+        address: Address,
+        caller: Caller,
+        job: Job,
+    ) {
+        self.quarantined += u64::from(matches!(job, Job::Quarantine(..)));
+        let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
+        if writes && limits.store_bytes_max <= self.store_bytes {
+            return self.refuse(caller, address, "store_queue_bytes");
+        }
+        if let Some(entry) = self.entries.get_mut(&address) {
+            if entry.loading {
+                if limits.key_queue_max <= entry.queue.len() {
+                    return self.refuse(caller, address, "key_queue");
+                }
+                entry.queue.push_back((caller, job));
+            } else if let Some(entry) = self.entries.remove(&address) {
+                self.work(tickets, address, entry, Some((caller, job)));
+            }
+            return;
+        }
+        if limits.replica_keys_max <= self.entries.len() {
+            return self.refuse(caller, address, "replica_keys");
+        }
+        let remembered = self.recent.find(&address).map(Held::Present);
+        match remembered {
+            // Most reads end here. They wait for nothing, so they need no entry.
+            Some(held) if matches!(job, Job::Read) => {
+                self.extend_lease(tickets);
+                self.done.push_back((caller, address, Done::Read(held)));
+            }
+            Some(held) => self.work(
+                tickets,
+                address,
+                Box::new(Entry::cached(held)),
+                Some((caller, job)),
+            ),
+            None => {
+                self.entries
+                    .insert(address.clone(), Box::new(Entry::loading(caller, job)));
+                self.load_key(tickets, address);
+            }
+        }
+    }
+
+    fn load_key(&mut self, tickets: &mut u64, address: Address) {
+        let ticket = next_ticket(tickets);
+        self.commands.push_back(Command::Read {
+            ticket,
+            table: address.table(),
+            key: address.store_key(),
+        });
+        self.tickets.insert(ticket, (Pending::Key, address, 0));
+    }
+
+    /// Refuses a job because a limit is reached.
+    pub(crate) fn refuse(&mut self, caller: Caller, address: Address, limit: &'static str) {
+        self.refuse_for(caller, address, Refusal::Limit(limit));
+    }
+
+    /// Refuses a job for the given reason.
+    pub(crate) fn refuse_for(&mut self, caller: Caller, address: Address, why: Refusal) {
+        self.done.push_back((caller, address, Done::Refused(why)));
+    }
+
+    /// Empties the cache of records, because the store may no longer have them.
+    pub(crate) fn forget_cached(&mut self) {
+        self.recent.clear();
+    }
+
+    /// Handles a completed read. False if the ticket belongs to another component.
+    pub(crate) fn handle_read(
+        &mut self,
+        tickets: &mut u64,
+        ticket: Ticket,
+        value: Result<Option<Bytes>, Unreadable>,
+    ) -> bool {
+        let Some((_, address, _)) = self.tickets.remove(&ticket) else {
+            return false;
+        };
+        let mut held = match value {
+            Ok(None) => Held::Absent,
+            Ok(Some(bytes)) => self.decoded(&address, &bytes),
+            Err(_) => Held::Unreadable,
+        };
+        if address.is_hint() && matches!(held, Held::Unreadable) {
+            // An unreadable hint holds nothing to recover, and nobody reads the key's state from a
+            // hint. So treat it as absent.
+            self.damaged.push_back(Damage::Unreadable(address.clone()));
+            held = Held::Absent;
+        }
+        if let Some(mut entry) = self.entries.remove(&address) {
+            if held.is_suspect() && !address.is_hint() {
+                let address = address.clone();
+                let damage = match held {
+                    Held::Unreadable => Damage::Unreadable(address),
+                    Held::Absent | Held::Present(_) => Damage::Suspect(address),
+                };
+                self.damages.found(&damage);
+                let id = self.damages.id(damage.address());
+                // A recovery that is already in the queue repairs this damage; do not start
+                // another.
+                let recovery =
+                    |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.recovers == id);
+                if !entry.queue.iter().any(recovery) {
+                    self.damaged.push_back(damage);
+                }
+            }
+            entry.loading = false;
+            entry.remembered = false;
+            entry.latest = held.clone();
+            entry.durable = held;
+            self.work(tickets, address, entry, None);
+        }
+        true
+    }
+
+    /// Handles a completed write. False if the ticket belongs to another component.
+    pub(crate) fn handle_written(&mut self, ticket: Ticket, durable: bool) -> bool {
+        let Some((pending, address, bytes)) = self.tickets.remove(&ticket) else {
+            return false;
+        };
+        self.store_bytes -= bytes;
+        self.hints.ended(&address, bytes);
+        match pending {
+            Pending::Lease { uuid, end } => self.lease_stored(uuid, end),
+            Pending::Key => {
+                let Some(mut entry) = self.entries.remove(&address) else {
+                    return true;
+                };
+                // Each write stores the whole record, so this one also completes all earlier ones.
+                let at = entry.writes.iter().position(|w| w.ticket == ticket);
+                let count = at.map_or(entry.writes.len(), |at| at + 1);
+                for write in entry.writes.drain(..count) {
+                    let new = write.state;
+                    self.hints.written(&address, &new);
+                    let old = std::mem::replace(&mut entry.durable, new.clone());
+                    let changed = address.clone();
+                    self.changes.push_back(Change {
+                        address: changed,
+                        old,
+                        new,
+                    });
+                    for (caller, voted) in write.callers {
+                        let done = voted.map_or(Done::Stored { durable }, Done::voted);
+                        self.done.push_back((caller, address.clone(), done));
+                    }
+                }
+                self.put_back(address, entry);
+            }
+        }
+        true
+    }
+
+    /// Handles a write that the store refused because the disk is full; nothing of it was applied.
+    /// False if the ticket belongs to another component.
+    ///
+    /// The state in memory is discarded, but a dot minted there may already have been sent to other
+    /// replicas. So every key must continue under a new epoch.
+    pub(crate) fn handle_full(&mut self, ticket: Ticket) -> bool {
+        let Some((pending, address, bytes)) = self.tickets.remove(&ticket) else {
+            return false;
+        };
+        self.store_bytes -= bytes;
+        self.hints.ended(&address, bytes);
+        self.renew_epochs();
+        if matches!(pending, Pending::Lease { .. }) {
+            self.extending = false;
+        }
+        let Some(mut entry) = self.entries.remove(&address) else {
+            return true;
+        };
+        if let Some(at) = entry.writes.iter().position(|w| w.ticket == ticket) {
+            let refused = entry.writes.remove(at);
+            if entry.writes.is_empty() {
+                entry.latest = entry.durable.clone();
+            }
+            for (caller, _) in refused.callers {
+                let done = Done::Refused(Refusal::Limit("disk_full"));
+                self.done.push_back((caller, address.clone(), done));
+            }
+        }
+        self.put_back(address, entry);
+        true
+    }
+
+    /// Keeps the entry of a key while it has work in progress. Otherwise only the cache keeps its
+    /// record.
+    fn put_back(&mut self, address: Address, entry: Box<Entry>) {
+        if entry.loading || !entry.queue.is_empty() || !entry.writes.is_empty() {
+            self.entries.insert(address, entry);
+        } else if let Held::Present(stored) = &entry.durable
+            && !stored.record.suspect
+        {
+            self.recent.keep(&address, stored);
+        } else {
+            self.recent.forget(&address);
+        }
+    }
+
+    /// Performs the queued jobs of a loaded key and a new one, then writes once if anything changed.
+    fn work(
+        &mut self,
+        tickets: &mut u64,
+        address: Address,
+        mut entry: Box<Entry>,
+        mut new: Option<(Caller, Job)>,
+    ) {
+        let mut callers = SmallVec::new();
+        let mut changed = false;
+        let mut sync = false;
+        while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
+            if address.is_hint()
+                && let Some(limit) = self.hints.refuses(&job)
+            {
+                self.refuse(caller, address.clone(), limit);
+                continue;
+            }
+            // A cached state does not prove that the record is still on disk. Read it again first.
+            if !changed && entry.has_to_look(&job) {
+                entry.queue.push_front((caller, job));
+                entry.queue.extend(new);
+                entry.loading = true;
+                self.load_key(tickets, address.clone());
+                break;
+            }
+            let waits = self.perform(
+                tickets,
+                &mut entry,
+                &address,
+                (caller, job),
+                (changed, &mut sync),
+            );
+            let (writes, vote) = match waits {
+                Waits::No => continue,
+                Waits::ForNextWrite => (true, None),
+                Waits::ForWhatIsThere => (false, None),
+                Waits::ForVote(vote, writes) => (writes, Some(vote)),
+            };
+            changed |= writes;
+            // If nothing changed, the state may still not be durable yet. Acknowledge it with the
+            // write that contains it.
+            if changed {
+                callers.push((caller, vote));
+            } else if let Some(write) = entry.writes.last_mut() {
+                write.callers.push((caller, vote));
+            } else {
+                let durable = self.durable_writes || address.is_hint();
+                let done = vote.map_or(Done::Stored { durable }, Done::voted);
+                self.done.push_back((caller, address.clone(), done));
+            }
+        }
+        if changed && let Held::Present(stored) = &entry.latest {
+            if stored.record.suspect {
+                self.damages.written(&address);
+            } else {
+                self.damages.recovered(&address);
+            }
+            let state = entry.latest.clone();
+            // A lost vote could undo what others have agreed on.
+            let sync = sync || !self.durable_writes && stored.record.vote.is_some();
+            let ticket = self.put(tickets, &address, &stored.bytes, sync);
+            entry.writes.push(InFlight {
+                ticket,
+                state,
+                callers,
+            });
+        }
+        self.extend_lease(tickets);
+        self.put_back(address, entry);
+    }
+
+    /// Performs one job on a loaded key. `changed` is true if the state in memory is newer than the
+    /// last write. The job sets `sync` if its write must be synced whatever the node's durability.
+    fn perform(
+        &mut self,
+        tickets: &mut u64,
+        entry: &mut Entry,
+        address: &Address,
+        (caller, job): (Caller, Job),
+        (changed, sync): (bool, &mut bool),
+    ) -> Waits {
+        match job {
+            Job::Read | Job::ReadDurable => {
+                let done = Done::Read(entry.durable.clone());
+                self.done.push_back((caller, address.clone(), done));
+                Waits::No
+            }
+            Job::ReadLatest => {
+                let done = Done::Read(entry.latest.clone());
+                self.done.push_back((caller, address.clone(), done));
+                Waits::No
+            }
+            Job::Merge(merge) => self.apply(entry, address, caller, merge),
+            Job::MergeSynced(merge) => {
+                let waits = self.apply(entry, address, caller, merge);
+                let present = entry.latest.container().is_some();
+                self.insist(waits, present, sync)
+            }
+            Job::Coordinate(intent) => self.coordinate(entry, address, caller, *intent),
+            Job::Expire { before_ms } => expire(entry, address, before_ms),
+            Job::Drop(record) => {
+                let idle = !changed && entry.writes.is_empty();
+                self.drop_record(tickets, entry, address, caller, (idle, &record));
+                Waits::No
+            }
+            Job::Quarantine(record, now_ms) => {
+                let idle = !changed && entry.writes.is_empty();
+                let what = (idle, &record, now_ms);
+                self.quarantine(tickets, entry, address, caller, what);
+                Waits::No
+            }
+            Job::Remove => {
+                if !changed {
+                    self.remove(tickets, entry, address);
+                }
+                Waits::No
+            }
+            Job::Gc(agreed) => {
+                let idle = !changed && entry.writes.is_empty();
+                self.collect(tickets, entry, address, caller, (idle, agreed));
+                Waits::No
+            }
+            Job::Promise(round) => {
+                let voted = self.promise(entry, address, round);
+                self.vote(address, caller, voted)
+            }
+            Job::Accept(state, _) => {
+                let voted = self.accept(entry, address, state);
+                self.vote(address, caller, voted)
+            }
+            Job::Propose(proposal) => match self.propose(entry, address, *proposal) {
+                Ok((done, waits)) => {
+                    self.done.push_back((caller, address.clone(), done));
+                    waits
+                }
+                Err(why) => {
+                    self.refuse_for(caller, address.clone(), why);
+                    Waits::No
+                }
+            },
+            Job::Recover(damage, round, state) => {
+                self.recover(entry, address, (damage, round, state))
+            }
+        }
+    }
+
+    fn put(&mut self, tickets: &mut u64, address: &Address, bytes: &Bytes, sync: bool) -> Ticket {
+        let write = Write::Put {
+            table: address.table(),
+            key: address.store_key(),
+            value: bytes.clone(),
+        };
+        // The sum of the record's leaf will follow.
+        let mut writes = Vec::with_capacity(2);
+        writes.push(write);
+        if sync {
+            writes.push(hints::receipt());
+        }
+        self.write(tickets, address, writes)
+    }
+
+    fn write(&mut self, tickets: &mut u64, address: &Address, writes: Vec<Write>) -> Ticket {
+        let ticket = next_ticket(tickets);
+        self.written += 1;
+        let size = writes.iter().map(Write::bytes).sum();
+        self.store_bytes += size;
+        self.hints.begun(address, size);
+        self.commands.push_back(Command::Write { ticket, writes });
+        self.tickets
+            .insert(ticket, (Pending::Key, address.clone(), size));
+        ticket
+    }
+
+    fn apply(
+        &mut self,
+        entry: &mut Entry,
+        address: &Address,
+        caller: Caller,
+        merge: Merge,
+    ) -> Waits {
+        let local = entry.latest.container();
+        if merge.incoming.strong().is_some() || local.is_some_and(|held| held.strong().is_some()) {
+            return self.copy(entry, address, merge);
+        }
+        let received = match receive(local, merge.incoming, &mut self.minter) {
+            Ok(received) => received,
+            Err(error) => {
+                let done = Done::Refused(refusal(&error));
+                self.done.push_back((caller, address.clone(), done));
+                return Waits::No;
+            }
+        };
+        // A merge over a damaged record stays suspect, unless it contains the state of all other
+        // replicas.
+        let recovers = merge.recovers.is_some() && merge.recovers == self.damages.id(address);
+        let suspect = entry.latest.is_suspect() && !recovers;
+        if !received.changed && suspect == entry.latest.is_suspect() {
+            return Waits::ForWhatIsThere;
+        }
+        entry.latest = match merge.bytes {
+            Some(bytes) if !suspect && received.as_sent => {
+                let container = received.container;
+                let record = Record {
+                    container,
+                    suspect,
+                    vote: None,
+                };
+                Held::Present(Arc::new(Stored::new(record, bytes)))
+            }
+            Some(_) | None => hold(address, received.container, suspect),
+        };
+        Waits::ForNextWrite
+    }
+}

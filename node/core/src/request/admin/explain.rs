@@ -1,0 +1,244 @@
+//! Reports what each replica of a key holds, and which hints exist for it. Nothing is merged or
+//! repaired.
+
+use std::collections::BTreeMap;
+
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, Partition};
+use quorate_wire::{
+    AgreementReport, ExplainReply, HintReport, ReplicaReport, Response, RoundReport, Version,
+};
+
+use crate::{
+    message::{Class, Message, ReplicaState, RpcId, hint::HintMessage},
+    replica::{Address, Done, Held, Job, OpKey},
+    request::version::version,
+    runtime::{
+        context::{Cx, Origin},
+        notice::Notice,
+        operation::{Answer, Flow, Operation, Spawned},
+    },
+    storage::{format, format::Record},
+    versions::{Container, strong::Round},
+};
+
+#[derive(Debug)]
+pub(crate) struct ExplainOp {
+    origin: Origin,
+    address: Address,
+    partition: Partition,
+    replicas: Vec<NodeId>,
+    reports: BTreeMap<NodeId, ReplicaReport>,
+    /// All members, which are asked for their hints.
+    others: Vec<NodeId>,
+    hints: BTreeMap<NodeId, Vec<HintReport>>,
+    deadline: Instant,
+}
+
+impl ExplainOp {
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        origin: Origin,
+        place: (Address, Vec<NodeId>),
+        deadline: Instant,
+    ) -> Self {
+        let (address, replicas) = place;
+        let token = quorate_ring::Token::new(address.token);
+        let partition = cx.cluster.ring.partitions().of(token);
+        for node in replicas.clone() {
+            if node == cx.cluster.me {
+                cx.submit(key, &address, Job::Read);
+                continue;
+            }
+            let message = Message::Fetch {
+                id: RpcId(key.0),
+                epoch: cx.cluster.ring.epoch(),
+                bucket: address.bucket,
+                token: address.token,
+                key: address.key.clone(),
+                // Only the versions are shown, not their values.
+                full_max: Some(0),
+            };
+            cx.out.send(node, Class::Data, message);
+        }
+        let members = cx.cluster.ring.members().iter();
+        let others: Vec<NodeId> = members.map(|member| member.id).collect();
+        for node in &others {
+            let body = HintMessage::Ask {
+                bucket: address.bucket,
+                token: address.token,
+                key: address.key.clone(),
+            };
+            let id = RpcId(key.0);
+            cx.out.send(*node, Class::Data, Message::Hint { id, body });
+        }
+        let deadline = deadline.min(cx.now.mono + cx.limits.status_wait);
+        Self {
+            origin,
+            address,
+            partition,
+            replicas,
+            reports: BTreeMap::new(),
+            others,
+            hints: BTreeMap::new(),
+            deadline,
+        }
+    }
+
+    fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, report: ReplicaReport) -> Flow {
+        if self.replicas.contains(&node) {
+            self.reports.insert(node, report);
+        }
+        self.check(cx)
+    }
+
+    fn took_hints(&mut self, cx: &mut Cx<'_>, from: NodeId, message: Message) -> Flow {
+        if let Message::Hint {
+            body: HintMessage::Held { hints, .. },
+            ..
+        } = message
+            && self.others.contains(&from)
+        {
+            let kept = hints.iter().filter_map(|(owner, bytes)| {
+                let record = format::decode(self.address.bucket.0, &self.address.key, bytes);
+                record.ok().map(|record| HintReport {
+                    holder: cx.cluster.name(from),
+                    owner: cx.cluster.name(*owner),
+                    versions: shown(Some(&record.container)),
+                    clock: clock(Some(&record.container)),
+                })
+            });
+            let kept = kept.collect();
+            self.hints.insert(from, kept);
+        }
+        self.check(cx)
+    }
+
+    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let silent = |node: &NodeId| cx.cluster.reaches(*node) && !self.hints.contains_key(node);
+        if self.reports.len() < self.replicas.len() || self.others.iter().any(silent) {
+            return self.wait();
+        }
+        self.end(cx)
+    }
+
+    fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let mut replicas = Vec::with_capacity(self.replicas.len());
+        for node in &self.replicas {
+            let found = self.reports.remove(node);
+            replicas.push(found.unwrap_or_else(|| report(cx, *node, "silent", None)));
+        }
+        let fallbacks = cx
+            .cluster
+            .ring
+            .fallbacks(self.partition, self.replicas.len());
+        let reply = ExplainReply {
+            token: self.address.token,
+            partition: self.partition.0,
+            replicas,
+            fallbacks: fallbacks.map(|node| cx.cluster.name(node)).collect(),
+            hints: std::mem::take(&mut self.hints)
+                .into_values()
+                .flatten()
+                .collect(),
+        };
+        cx.reply(self.origin, Response::Explained(reply));
+        Flow::Over
+    }
+}
+
+impl Operation for ExplainOp {
+    fn wait(&self) -> Flow {
+        Flow::Until(self.deadline)
+    }
+
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
+        let me = cx.cluster.me;
+        let report = match notice {
+            Notice::Local(Done::Read(Held::Absent)) => report(cx, me, "absent", None),
+            Notice::Local(Done::Read(Held::Unreadable)) => report(cx, me, "unreadable", None),
+            Notice::Local(Done::Read(Held::Present(stored))) => {
+                report(cx, me, "present", Some(&stored.record))
+            }
+            Notice::Local(_) | Notice::Read(_) | Notice::Repaired(_) | Notice::Page(_) => {
+                return self.wait();
+            }
+        };
+        self.took(cx, me, report)
+    }
+
+    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
+        let state = match answer {
+            Answer::Fetched { state, .. } => state,
+            Answer::Other(message) => return self.took_hints(cx, from, *message),
+            Answer::Replicated(_) | Answer::Forwarded(_) | Answer::Stale => return self.wait(),
+        };
+        let report = match state {
+            ReplicaState::Absent => report(cx, from, "absent", None),
+            ReplicaState::Unreadable => report(cx, from, "unreadable", None),
+            ReplicaState::Present(bytes) => {
+                match format::decode(self.address.bucket.0, &self.address.key, &bytes) {
+                    Ok(record) => report(cx, from, "present", Some(&record)),
+                    Err(_) => report(cx, from, "unreadable", None),
+                }
+            }
+        };
+        self.took(cx, from, report)
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if cx.now.mono < self.deadline {
+            return self.wait();
+        }
+        self.end(cx)
+    }
+}
+
+fn report(cx: &Cx<'_>, node: NodeId, state: &str, record: Option<&Record>) -> ReplicaReport {
+    let suspect = record.is_some_and(|record| record.suspect);
+    let container = record.map(|record| &record.container);
+    ReplicaReport {
+        node: cx.cluster.name(node),
+        role: "primary".to_owned(),
+        state: if suspect { "suspect" } else { state }.to_owned(),
+        versions: shown(container),
+        clock: clock(container),
+        agreement: record.and_then(|record| agreement(cx, record)),
+    }
+}
+
+fn agreement(cx: &Cx<'_>, record: &Record) -> Option<AgreementReport> {
+    let (container, vote) = (&record.container, record.vote?);
+    Some(AgreementReport {
+        version: container.strong()?.version,
+        round: round(cx, container.ballot()?.round),
+        accepted: vote.accepted,
+        promised: round(cx, vote.promised),
+    })
+}
+
+fn round(cx: &Cx<'_>, round: Round) -> RoundReport {
+    let mut voters = cx.cluster.config.voters.iter();
+    let voter = voters.find(|voter| voter.uuid == round.actor.uuid);
+    RoundReport {
+        epoch: round.epoch().get(),
+        number: round.number(),
+        node: voter.map_or_else(
+            || round.actor.uuid.to_string(),
+            |voter| cx.cluster.name(voter.node),
+        ),
+    }
+}
+
+fn shown(container: Option<&Container>) -> Vec<Version> {
+    let versions = container.into_iter().flat_map(Container::siblings);
+    versions
+        .map(|(dot, sibling)| version(dot, sibling, false))
+        .collect()
+}
+
+fn clock(container: Option<&Container>) -> Vec<(String, u64)> {
+    let clock = container.into_iter().flat_map(|c| c.clock().iter());
+    clock.map(|(actor, n)| (actor.to_string(), n)).collect()
+}

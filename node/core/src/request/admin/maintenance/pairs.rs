@@ -1,0 +1,151 @@
+//! Asks every member for its state of synchronisation with its peers, and compares the answers.
+//!
+//! Each node reports for itself; a silent node counts as not synchronised. The root hashes of two
+//! nodes are taken at slightly different moments, so they may differ during writes although nothing
+//! is wrong.
+
+use std::collections::BTreeMap;
+
+use quorate_ring::NodeId;
+use quorate_wire::{MaintenanceReply, PairStatus, Response};
+
+use crate::{
+    message::{
+        Message, RpcId,
+        sync::{PairReport, TreeMessage},
+    },
+    replica::OpKey,
+    runtime::{
+        context::{Cx, Origin},
+        operation::survey::{Question, Survey},
+    },
+};
+
+/// Maximum number of reasons in an answer.
+const REASONS_MAX: usize = 20;
+
+#[derive(Debug)]
+pub(crate) struct Roots {
+    ready: bool,
+    hints: u64,
+    generation: u64,
+    pairs: Vec<PairReport>,
+}
+
+#[derive(Debug)]
+pub(crate) struct RepairStatus {
+    origin: Origin,
+    /// Report only pairs with this n; all pairs if None.
+    n: Option<u8>,
+}
+
+impl RepairStatus {
+    /// Asks all members. With `compare`, each of them starts to compare with its peers.
+    pub(crate) fn survey(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        origin: Origin,
+        n: Option<u8>,
+        compare: bool,
+    ) -> Survey<Self> {
+        let members = cx.cluster.ring.members().iter().map(|member| member.id);
+        let members = members.collect();
+        let message = Message::Tree {
+            id: RpcId(key.0),
+            body: TreeMessage::AskRoots { compare },
+        };
+        let deadline = cx.now.mono + cx.limits.status_wait;
+        Survey::start(cx, Self { origin, n }, (members, &message), deadline)
+    }
+}
+
+impl Question for RepairStatus {
+    type Found = Roots;
+
+    fn read(&self, message: Message) -> Option<Roots> {
+        let Message::Tree {
+            body:
+                TreeMessage::Roots {
+                    ready,
+                    hints,
+                    generation,
+                    pairs,
+                },
+            ..
+        } = message
+        else {
+            return None;
+        };
+        Some(Roots {
+            ready,
+            hints,
+            generation,
+            pairs,
+        })
+    }
+
+    fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, Roots>) {
+        let mut reply = MaintenanceReply::default();
+        for node in asked {
+            let name = cx.cluster.name(*node);
+            let Some(roots) = found.get(node) else {
+                reply.reasons.push(format!("{name} does not answer"));
+                continue;
+            };
+            reply.hints += roots.hints;
+            if roots.hints > 0 {
+                let hints = roots.hints;
+                reply.reasons.push(format!("{name} holds {hints} hints"));
+            }
+            if !roots.ready {
+                let reason = format!("{name} is still reading what it stores");
+                reply.reasons.push(reason);
+            }
+            for pair in &roots.pairs {
+                if self.n.is_none_or(|n| n == pair.n) {
+                    compare(cx, (*node, pair, roots.generation), &found, &mut reply);
+                }
+            }
+        }
+        reply.converged = reply.reasons.is_empty();
+        reply.reasons.truncate(REASONS_MAX);
+        cx.reply(self.origin, Response::Maintenance(reply));
+    }
+}
+
+/// Reports one pair, once: from the node that leads it.
+fn compare(
+    cx: &Cx<'_>,
+    (node, pair, generation): (NodeId, &PairReport, u64),
+    found: &BTreeMap<NodeId, Roots>,
+    reply: &mut MaintenanceReply,
+) {
+    let theirs = found.get(&pair.peer);
+    let mirror = theirs.and_then(|theirs| {
+        let mut pairs = theirs.pairs.iter();
+        pairs.find(|their| their.peer == node && their.n == pair.n)
+    });
+    let equal = mirror.is_some_and(|mirror| mirror.root == pair.root);
+    // If the leader has not answered, the pair is reported by the other node.
+    if !pair.leads && mirror.is_some() {
+        return;
+    }
+    let (name, peer) = (cx.cluster.name(node), cx.cluster.name(pair.peer));
+    if !equal && theirs.is_some() {
+        let n = pair.n;
+        let reason = format!("{name} and {peer} differ (n={n})");
+        reply.reasons.push(reason);
+    }
+    reply.pairs.push(PairStatus {
+        node: name,
+        peer,
+        n: pair.n,
+        equal,
+        done: pair.leads && generation <= pair.generation,
+        agreed_ms_ago: pair.agreed_ms_ago,
+        behind_keys: pair.behind_keys,
+        moved_keys: pair.moved_keys,
+        moved_bytes: pair.moved_bytes,
+        trouble: pair.trouble.clone(),
+    });
+}

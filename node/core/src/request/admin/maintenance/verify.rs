@@ -1,0 +1,373 @@
+//! Checks one page of all nodes' records for `verify`: is each record readable, is it on its
+//! owners, and do all owners hold the same?
+//!
+//! Every node reads its records from disk, beginning at the same key. The page ends where the first
+//! node stopped, so that all nodes have covered it, and the next page begins there. While clients
+//! write, replicas differ for moments. So each finding is checked three times, and reported only if
+//! it stays *exactly* the same. Nodes that are down or silent are named, and their records are not
+//! checked.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, Phase};
+use quorate_wire::{Difference, MaintenanceReply, Response, Verified};
+
+use crate::{
+    message::{
+        Class, Message, RpcId,
+        maintenance::{MaintenanceMessage, Seen},
+        sync::Place,
+    },
+    replica::{Address, OpKey},
+    request::admin::status,
+    runtime::{
+        context::{Cx, Origin},
+        operation::{Answer, Flow, Operation},
+    },
+    storage::format,
+};
+
+/// How often a page is checked before findings are reported.
+const LOOKS: u32 = 3;
+/// How often a node is asked for one page.
+const ASKS_MAX: u32 = 2;
+
+/// One node's answer for the page.
+#[derive(Debug)]
+struct Page {
+    records: Vec<Seen>,
+    bytes: u64,
+    next: Bytes,
+    blind_until: Bytes,
+}
+
+/// A problem with one node's copy of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Wrong {
+    Damaged,
+    Suspect,
+    Misplaced,
+    Missing,
+    Differs,
+}
+
+/// A node's copy of a key: the hash if the copy is readable, and whether it is suspect.
+type Copied = (NodeId, Option<u64>, bool);
+
+/// The problems with a key, and the copies of all nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Finding {
+    wrong: Vec<(NodeId, Wrong)>,
+    held: Vec<Copied>,
+}
+
+type Findings = BTreeMap<Place, Finding>;
+
+#[derive(Debug)]
+pub(crate) struct VerifyOp {
+    key: OpKey,
+    origin: Origin,
+    first: Bytes,
+    /// Where the page ends; empty for the end of the token space.
+    end: Bytes,
+    asked: Vec<NodeId>,
+    /// Nodes that are down or silent.
+    down: Vec<NodeId>,
+    pages: BTreeMap<NodeId, Page>,
+    look: u32,
+    /// How often the missing nodes have been asked during this check.
+    asks: u32,
+    /// Findings that have stayed the same in all previous checks.
+    before: Findings,
+    resting: bool,
+    again: Instant,
+    deadline: Instant,
+}
+
+impl VerifyOp {
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        origin: Origin,
+        first: Bytes,
+        deadline: Instant,
+    ) -> Self {
+        let members = status::members(cx.cluster)
+            .into_iter()
+            .map(|member| member.id);
+        let (asked, down): (Vec<_>, Vec<_>) = members.partition(|node| cx.cluster.is_up(*node));
+        // A node outside the ring that is down is not expected to answer.
+        let down = down
+            .into_iter()
+            .filter(|node| !cx.cluster.pending_members.contains_key(node));
+        let mut op = Self {
+            key,
+            origin,
+            first,
+            end: Bytes::new(),
+            asked,
+            down: down.collect(),
+            pages: BTreeMap::new(),
+            look: 1,
+            asks: 0,
+            before: Findings::new(),
+            resting: false,
+            again: cx.now.mono,
+            deadline,
+        };
+        op.ask(cx);
+        op
+    }
+
+    /// Asks all nodes that have not answered in this check.
+    fn ask(&mut self, cx: &mut Cx<'_>) {
+        self.resting = false;
+        self.asks += 1;
+        self.again = cx.now.mono + cx.limits.status_wait;
+        for node in &self.asked {
+            if !self.pages.contains_key(node) {
+                let body = MaintenanceMessage::Inspect {
+                    first: self.first.clone(),
+                    end: self.end.clone(),
+                    look: self.look,
+                };
+                let id = RpcId(self.key.0);
+                cx.out
+                    .send(*node, Class::Bulk, Message::Maintenance { id, body });
+            }
+        }
+    }
+
+    /// All nodes have answered, or are considered silent.
+    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let ends = self.pages.values().map(|page| &page.next);
+        if let Some(end) = ends.filter(|end| !end.is_empty()).min()
+            && (self.end.is_empty() || *end < self.end)
+        {
+            self.end = end.clone();
+        }
+        let found = self.findings(cx);
+        let same = |(place, finding): &(&Place, &Finding)| {
+            self.look == 1 || self.before.get(place) == Some(finding)
+        };
+        let stayed = found.iter().filter(same);
+        let stayed: Findings = stayed.map(|(p, f)| (p.clone(), f.clone())).collect();
+        if found.is_empty() || self.look >= LOOKS {
+            let changing = found.len() - stayed.len();
+            self.end(cx, &stayed, changing as u64);
+            return Flow::Over;
+        }
+        self.before = if self.look == 1 { found } else { stayed };
+        self.look += 1;
+        self.asks = 0;
+        self.pages.clear();
+        self.resting = true;
+        self.again = cx.now.mono + cx.limits.status_wait / 2;
+        self.wait()
+    }
+
+    fn findings(&self, cx: &Cx<'_>) -> Findings {
+        let mut keys: BTreeMap<&Place, Vec<Copied>> = BTreeMap::new();
+        for (node, page) in &self.pages {
+            for seen in page.records.iter().filter(|seen| self.holds(&seen.place)) {
+                let held = (*node, seen.hash, seen.suspect);
+                keys.entry(&seen.place).or_default().push(held);
+            }
+        }
+        let mut findings = Findings::new();
+        for (place, held) in keys {
+            let wrong = self.wrong(cx, place, &held);
+            if !wrong.is_empty() {
+                findings.insert(place.clone(), Finding { wrong, held });
+            }
+        }
+        findings
+    }
+
+    /// True if the key is within the part of the page that all nodes have covered.
+    fn holds(&self, place: &Place) -> bool {
+        self.end.is_empty() || store_key(place) < self.end
+    }
+
+    fn is_blind(&self, node: NodeId, place: &Place) -> bool {
+        let page = self.pages.get(&node);
+        page.is_none_or(|page| !page.blind_until.is_empty() && store_key(place) < page.blind_until)
+    }
+
+    fn wrong(&self, cx: &Cx<'_>, place: &Place, held: &[Copied]) -> Vec<(NodeId, Wrong)> {
+        let mut wrong = Vec::new();
+        let Some(n) = cx.cluster.catalogue.replicas(place.bucket) else {
+            return wrong;
+        };
+        let address = Address::from(place);
+        let owners = cx.cluster.owners(&address);
+        let settled = cx.cluster.config.phase == Phase::Stable;
+        for (node, hash, suspect) in held {
+            let owns = owners.contains(node) || cx.cluster.others(&address, n).contains(node);
+            if hash.is_none() {
+                wrong.push((*node, Wrong::Damaged));
+            } else if *suspect {
+                wrong.push((*node, Wrong::Suspect));
+            } else if !owns && settled {
+                wrong.push((*node, Wrong::Misplaced));
+            }
+        }
+        let find = |owner: &NodeId| held.iter().find(|(node, ..)| node == owner);
+        let checked = owners.iter().filter(|owner| !self.is_blind(**owner, place));
+        // A record without versions and clock counts as absent.
+        let states = checked.map(|owner| match find(owner) {
+            None => (*owner, Some(0)),
+            Some((_, hash, _)) => (*owner, *hash),
+        });
+        let states = states.filter_map(|(owner, hash)| hash.map(|hash| (owner, hash)));
+        let states: Vec<(NodeId, u64)> = states.collect();
+        let right = usual(&states);
+        for (owner, hash) in states {
+            if hash == 0 && right != Some(0) {
+                wrong.push((owner, Wrong::Missing));
+            } else if Some(hash) != right {
+                wrong.push((owner, Wrong::Differs));
+            }
+        }
+        wrong
+    }
+
+    fn end(&mut self, cx: &mut Cx<'_>, findings: &Findings, changing: u64) {
+        let mut verified = Verified {
+            next: (!self.end.is_empty()).then(|| self.end.clone()),
+            changing,
+            silent: cx.cluster.names(self.down.iter().copied()),
+            ..Verified::default()
+        };
+        for (node, page) in &self.pages {
+            let inside = page.records.iter().filter(|seen| self.holds(&seen.place));
+            verified.records += inside.count() as u64;
+            verified.bytes += page.bytes;
+            if !page.blind_until.is_empty() {
+                verified.unlisted.push(cx.cluster.name(*node));
+            }
+        }
+        for (place, finding) in findings {
+            let name = cx.cluster.catalogue.name(place.bucket).unwrap_or_default();
+            for (node, wrong) in &finding.wrong {
+                verified.differences.push(Difference {
+                    node: cx.cluster.name(*node),
+                    bucket: name.to_owned(),
+                    key: place.key.clone(),
+                    what: word(*wrong).to_owned(),
+                });
+            }
+        }
+        let reply = MaintenanceReply {
+            verified: Some(Box::new(verified)),
+            ..MaintenanceReply::default()
+        };
+        cx.reply(self.origin, Response::Maintenance(reply));
+    }
+}
+
+impl Operation for VerifyOp {
+    fn wait(&self) -> Flow {
+        Flow::Until(self.again.min(self.deadline))
+    }
+
+    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
+        if let Answer::Other(message) = answer
+            && let Message::Maintenance {
+                body:
+                    MaintenanceMessage::Inspected {
+                        look,
+                        records,
+                        bytes,
+                        next,
+                        blind_until,
+                    },
+                ..
+            } = *message
+            && self.asked.contains(&from)
+            && !self.resting
+            && look == self.look
+        {
+            let page = Page {
+                records,
+                bytes,
+                next,
+                blind_until,
+            };
+            self.pages.insert(from, page);
+        }
+        if self.resting || self.pages.len() < self.asked.len() {
+            return self.wait();
+        }
+        self.check(cx)
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let now = cx.now.mono;
+        let over = self.deadline <= now;
+        if !over && now < self.again {
+            return self.wait();
+        }
+        if !over && self.asks < ASKS_MAX {
+            self.ask(cx);
+            return self.wait();
+        }
+        // Nodes that have not answered are silent; the pages of the others still count.
+        let pages = &self.pages;
+        let silent = self.asked.extract_if(.., |node| !pages.contains_key(node));
+        self.down.extend(silent);
+        if over {
+            self.look = LOOKS;
+        }
+        self.check(cx)
+    }
+}
+
+fn store_key(place: &Place) -> Bytes {
+    format::object_key(place.token, place.bucket.0, &place.key)
+}
+
+/// The state that most owners hold. If several are equally frequent, the first one that is not
+/// absent.
+fn usual(states: &[(NodeId, u64)]) -> Option<u64> {
+    let count = |hash: u64| states.iter().filter(|(_, other)| *other == hash).count();
+    let mut best: Option<(usize, u64)> = None;
+    for (_, hash) in states {
+        let votes = (count(*hash), *hash);
+        let better = |(most, of): (usize, u64)| most < votes.0 || (most == votes.0 && of == 0);
+        if best.is_none_or(better) {
+            best = Some(votes);
+        }
+    }
+    best.map(|(_, hash)| hash)
+}
+
+const fn word(wrong: Wrong) -> &'static str {
+    match wrong {
+        Wrong::Damaged => "damaged",
+        Wrong::Suspect => "suspect",
+        Wrong::Misplaced => "misplaced",
+        Wrong::Missing => "missing",
+        Wrong::Differs => "differs",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_majority_is_right_and_something_beats_nothing() {
+        let states = |hashes: &[u64]| -> Vec<(NodeId, u64)> {
+            let nodes = (1..).map(NodeId::new);
+            nodes.zip(hashes.iter().copied()).collect()
+        };
+        assert_eq!(usual(&states(&[7, 8, 8])), Some(8));
+        assert_eq!(usual(&states(&[0, 8])), Some(8));
+        assert_eq!(usual(&states(&[8, 0])), Some(8));
+        assert_eq!(usual(&states(&[0, 0, 8])), Some(0));
+        assert_eq!(usual(&states(&[])), None);
+    }
+}

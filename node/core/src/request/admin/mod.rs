@@ -1,0 +1,5 @@
+//! The requests of operators: the status of the cluster, the replicas of one key, and maintenance.
+
+pub(crate) mod explain;
+pub(crate) mod maintenance;
+pub(crate) mod status;

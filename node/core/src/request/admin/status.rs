@@ -1,0 +1,194 @@
+//! Asks all members for their status, for `cluster status`, and compares bucket catalogues. The
+//! node asks itself like any other.
+//!
+//! Without a client, this is the periodic exchange through which a node that was away learns of
+//! changed buckets.
+
+use std::collections::BTreeMap;
+
+use quorate_gossip::{Instant, State};
+use quorate_ring::{Member, NodeId, Ring};
+use quorate_wire::{NodeStatus, Response, StatusReply};
+use rand::RngExt as _;
+
+use crate::{
+    cluster::Cluster,
+    message::{Class, Message, RpcId},
+    replica::OpKey,
+    runtime::{
+        context::{Cx, Origin},
+        notice::News,
+        operation::{
+            Operations,
+            survey::{Question, Survey},
+        },
+        outbox::CatalogueWaiter,
+    },
+};
+
+/// Compares bucket catalogues with all peers at first, and with one random peer later. Returns when
+/// they are compared again.
+pub(crate) fn compare_catalogues(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    first: bool,
+) -> Instant {
+    let cluster = cx.cluster;
+    let peers = cluster.ring.members().iter().map(|member| member.id);
+    let mut peers: Vec<NodeId> = peers.filter(|id| *id != cluster.me).collect();
+    if peers.is_empty() {
+        cx.out.tell(News::CataloguesCompared);
+    } else {
+        if !first && cluster.catalogues_compared {
+            let one = cx.rng.random_range(0..peers.len());
+            peers = vec![peers.swap_remove(one)];
+        }
+        let key = cx.out.op_key();
+        let wait = cx.now.mono + cx.limits.ready_wait;
+        let op = AllStatus::survey(cx, key, None, peers, wait);
+        operations.run(key, op);
+    }
+    cx.now.mono + cx.limits.catalogue_interval
+}
+
+/// Tells another node that its buckets are durable here.
+pub(crate) fn catalogue_stored(cx: &mut Cx<'_>, waiter: CatalogueWaiter) {
+    if let CatalogueWaiter::Peer(node, id) = waiter {
+        let hash = cx.cluster.catalogue.hash();
+        let message = Message::CatalogueStored { id, hash };
+        cx.out.send(node, Class::Control, message);
+    }
+}
+
+/// What each member reports about itself.
+#[derive(Debug)]
+pub(crate) struct AllStatus {
+    /// The client that asked. None for the periodic comparison of bucket catalogues.
+    origin: Option<Origin>,
+}
+
+impl AllStatus {
+    pub(crate) fn survey(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        origin: Option<Origin>,
+        asked: Vec<NodeId>,
+        deadline: Instant,
+    ) -> Survey<Self> {
+        let message = Message::Status {
+            id: RpcId(key.0),
+            catalogue_hash: cx.cluster.catalogue.hash(),
+        };
+        Survey::start(cx, Self { origin }, (asked, &message), deadline)
+    }
+}
+
+impl Question for AllStatus {
+    type Found = NodeStatus;
+
+    fn read(&self, message: Message) -> Option<NodeStatus> {
+        if let Message::StatusReport { status, .. } = message {
+            return Some(*status);
+        }
+        None
+    }
+
+    fn reply(self, cx: &mut Cx<'_>, _: &[NodeId], mut found: BTreeMap<NodeId, NodeStatus>) {
+        let Some(origin) = self.origin else {
+            return cx.out.tell(News::CataloguesCompared);
+        };
+        let mut nodes: Vec<NodeStatus> = Vec::new();
+        for member in members(cx.cluster) {
+            let mut row = found.remove(&member.id).unwrap_or_default();
+            row.draining |= cx.cluster.draining.contains(&member.id);
+            let state = cx.cluster.gossip.state(member.id).unwrap_or(State::Up);
+            row.rebuilding |= cx.cluster.config.suspends(member.id);
+            row.name.clone_from(&member.name);
+            row.address.clone_from(&member.address);
+            row.zone.clone_from(&member.zone);
+            row.weight = member.weight;
+            row.owned_millionths = owned(cx, member.id);
+            if has_left(cx.cluster, member.id) && row.hints_held == 0 {
+                // The node has left and holds no hints, so it need not be listed.
+                continue;
+            }
+            row.state = String::from(match state {
+                State::Suspect => "suspect",
+                State::Down => "down",
+                State::Up => place(cx, member.id),
+            });
+            if row.id.is_empty()
+                && let Some((update, _)) = cx.cluster.gossip.row(member.id)
+                && update.uuid.get() != 0
+            {
+                row.id = update.uuid.to_string();
+            }
+            nodes.push(row);
+        }
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        let kept: Vec<_> = nodes
+            .iter()
+            .flat_map(|node| node.hints_for.clone())
+            .collect();
+        for node in &mut nodes {
+            let for_it = kept.iter().filter(|(name, _)| *name == node.name);
+            node.hints_owed = for_it.map(|(_, count)| count).sum();
+        }
+        let reply = StatusReply {
+            cluster_name: cx.cluster.name.clone(),
+            cluster_id: format!("{:032x}", cx.cluster.id),
+            epoch: cx.cluster.ring.epoch().get(),
+            ring_state: cx.cluster.config.phase.as_str().to_owned(),
+            nodes,
+            under_replicated: cx
+                .cluster
+                .catalogue
+                .under_replicated(cx.cluster.ring.members().len()),
+        };
+        cx.reply(origin, Response::Status(reply));
+    }
+}
+
+/// All members: in the ring, joining or leaving it, and pending.
+pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
+    let ring = cluster.ring.members().iter();
+    let other = cluster.other.iter().flat_map(|ring| ring.members());
+    let waiting = cluster
+        .pending_members
+        .values()
+        .map(|pending| &pending.member);
+    let all = ring.chain(other).chain(waiting);
+    let all: BTreeMap<NodeId, &Member> = all.map(|member| (member.id, member)).collect();
+    all.into_values()
+        .map(|member| cluster.located(member))
+        .collect()
+}
+
+/// True if the node has left the ring in an orderly way.
+pub(crate) fn has_left(cluster: &Cluster, node: NodeId) -> bool {
+    let pending = cluster.pending_members.get(&node);
+    pending.is_some_and(|pending| pending.left)
+}
+
+/// The state of a node that is up, from the ring used for reads and the ring of the configuration.
+fn place(cx: &Cx<'_>, node: NodeId) -> &'static str {
+    let is_in = |ring: &Ring| ring.member(node).is_some();
+    match (is_in(&cx.cluster.ring), is_in(&cx.cluster.config.ring)) {
+        (true, true) => "up",
+        (true, false) => "leaving",
+        // Reads no longer ask this node, but it still has data to deliver.
+        (false, false) if cx.cluster.other.as_deref().is_some_and(is_in) => "leaving",
+        (false, false) if has_left(cx.cluster, node) => "leaving",
+        (false, _) => "joining",
+    }
+}
+
+/// The node's share of all places in preference lists, in millionths.
+fn owned(cx: &Cx<'_>, node: NodeId) -> u32 {
+    let count = cx.cluster.ring.partitions().count();
+    let n = usize::from(cx.cluster.ring.replicas_max()).min(3);
+    let places = u64::from(count) * n as u64;
+    let list = |p| cx.cluster.ring.list(quorate_ring::Partition(p)).owners(n);
+    let held = (0..count).filter(|p| list(*p).contains(&node)).count() as u64;
+    u32::try_from(held * 1_000_000 / places).unwrap_or(1_000_000)
+}

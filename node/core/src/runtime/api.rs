@@ -1,0 +1,114 @@
+//! The inputs and outputs of a node.
+//!
+//! A [`Node`](crate::node::Node) receives requests, messages, completions and the time. It returns
+//! [`Output`]s and the next instant at which it wants to be woken. It never awaits.
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::{Member, NodeId};
+use quorate_wire::Response;
+
+use crate::{
+    message::{Class, Message},
+    runtime::event::Event,
+    storage::Command,
+};
+
+/// The current time, passed in with every input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Moment {
+    /// Monotonic time, for timeouts and latencies.
+    pub mono: Instant,
+    /// Wall clock in unix milliseconds; may jump. For display and expiry, never to order writes.
+    pub wall_ms: u64,
+}
+
+/// Identifies a client request to this node. Unique within a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RequestId(pub u64);
+
+/// An effect that the caller has to carry out.
+#[derive(Clone, Debug)]
+pub enum Output {
+    /// Send a message. It may be lost, duplicated, delayed or reordered.
+    Send {
+        /// The receiver.
+        to: NodeId,
+        /// The traffic class, which selects the lane.
+        class: Class,
+        /// The message.
+        message: Message,
+    },
+    /// Answer a client. There is exactly one reply per request.
+    Reply {
+        /// The request.
+        id: RequestId,
+        /// Its answer.
+        response: Response,
+    },
+    /// Connect to this node. If it has moved, replace the connection to its old address.
+    Meet(Member),
+    /// Close the connection to this node, and do not reconnect.
+    Part(NodeId),
+    /// Work for the store. Exactly one completion follows, unless the process dies.
+    Store(Command),
+    /// Something that happened, for logs, metrics and oracles; never for logic.
+    Event(Event),
+}
+
+/// Current size and maximum of every bounded structure: (name, now, most).
+pub type Gauges = Vec<(&'static str, usize, usize)>;
+
+/// What a node cannot observe itself.
+#[derive(Clone, Debug, Default)]
+pub struct Surroundings {
+    /// Size of the store in bytes.
+    pub disk_bytes: u64,
+    /// Free bytes on the store's disk; zero if unknown.
+    pub disk_free: u64,
+    /// True if less space is free than `disk_free_min`. Then the node accepts no new values as a
+    /// coordinator, and no hints with values. Deletes and replication between owners continue.
+    pub disk_low: bool,
+    /// Names of nodes that this one cannot connect to, and why.
+    pub unreachable: Vec<(String, String)>,
+    /// When the first of its certificates expires, in Unix seconds; zero if unknown.
+    pub certificate_expires: u64,
+    /// How far the store is with the compaction that an operator has requested.
+    pub compaction: Compaction,
+}
+
+/// The progress of a store with the requests of
+/// [`Node::compaction_due`](crate::node::Node::compaction_due).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Compaction {
+    /// The number of the last request whose compaction has ended.
+    pub fulfilled: u64,
+    /// How far the current one is.
+    pub percent: u8,
+    /// Why the last one ended early, if it did.
+    pub failure: Option<String>,
+}
+
+impl Surroundings {
+    /// The free bytes, if they are too few for new values.
+    pub(crate) fn low_space(&self) -> Option<u64> {
+        self.disk_low.then_some(self.disk_free)
+    }
+}
+
+/// The `limit` of a commit that is refused until a new member reports that it is empty.
+pub const NOT_EMPTY: &str = "not_empty";
+
+/// The members that a process knows when it starts, besides those of the ring.
+#[derive(Clone, Debug)]
+pub struct KnownMembers {
+    /// The members that its configuration lists.
+    pub listed: Vec<Member>,
+    /// The nodes that an earlier process knew, from
+    /// [`META_MEMBERS_KEY`](crate::node::META_MEMBERS_KEY).
+    pub stored: Option<Bytes>,
+    /// The incarnation table that an earlier process stored.
+    pub incarnations: Option<Bytes>,
+    /// This node, at its address. The node announces it to members that know another one.
+    pub own: Member,
+}

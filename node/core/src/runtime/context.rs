@@ -1,0 +1,372 @@
+//! What every part of a node is handed: the facts, the local copies, and the outbox.
+//!
+//! [`Shared`] holds them, and only `node.rs` and `parts.rs` may change it at will. [`Cx`] lends them
+//! to one part for the duration of one call. The part reads them, and asks for named effects. `lent`
+//! says how an owner changes its state.
+
+mod lent;
+mod stamps;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_gossip::{Instant, State};
+use quorate_ring::{NodeId, NodeUuid, Token};
+use quorate_wire::Response;
+use rand::{RngExt as _, SeedableRng as _};
+use rand_pcg::Pcg64Mcg;
+
+use crate::{
+    cluster::{Cluster, Nodes, buckets::BadCatalogue, hybrid_clock::HybridClock, peers::Peers},
+    identity::state::Lifecycle,
+    message::{Class, Message, RpcId, gc::GcMessage, ring::RingMessage},
+    node::options::Options,
+    replica::{Address, Caller, Held, Job, OpKey, Refusal, Replica, naming::DirectoryState},
+    request::read_repair::Repairs,
+    runtime::{
+        api::{Moment, Output, RequestId},
+        event::Event,
+        governor::{Asked, Governor},
+        limits::Limits,
+        outbox::Outbox,
+    },
+    storage::generations::slot_of,
+    versions::{Container, Stamp, strong::Round},
+};
+
+pub(crate) use self::lent::{Lent, Owned};
+
+/// The limit that refuses all work on records during a quarantine.
+pub(crate) const QUARANTINING: &str = "setting_aside";
+
+/// The recipient of an operation's answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Client {
+        id: RequestId,
+        bytes: usize,
+        /// When the request arrived. None for background work, whose latency does not matter.
+        since: Option<Instant>,
+    },
+    Peer {
+        node: NodeId,
+        rpc: RpcId,
+    },
+}
+
+/// The reason in a refusal while copies on this node do not count yet.
+pub(crate) const UNHEARD: &str = "unheard";
+
+/// The reason in a refusal of a record that was read under an outdated write generation.
+pub(crate) const OLD_GENERATION: &str = "write_generation";
+
+/// Everything that a part of the node may use besides its own state. Only the outbox and the random
+/// numbers are open to all.
+#[derive(Debug)]
+pub(crate) struct Cx<'a> {
+    pub(crate) now: Moment,
+    pub(crate) limits: &'a Limits,
+    pub(crate) cluster: &'a Cluster,
+    /// This node's copies. Jobs change the records, and `lifecycle` the [`DirectoryState`].
+    pub(crate) replica: Lent<'a, Replica>,
+    /// Repairs of other replicas in progress. Owned by `request`.
+    pub(crate) repairs: Lent<'a, Repairs>,
+    /// How long peers take to answer. Owned by `request`.
+    pub(crate) peers: Lent<'a, Peers>,
+    /// Decides what has expired, and creates the stamps of last-write-wins buckets.
+    clock: &'a mut HybridClock,
+    /// Paces background work.
+    pub(crate) governor: Lent<'a, Governor>,
+    /// The client requests in progress.
+    load: &'a mut Load,
+    pub(crate) rng: &'a mut Pcg64Mcg,
+    pub(crate) out: &'a mut Outbox,
+}
+
+/// What the parts of a node share. [`cx`](Self::cx) hands it to one of them.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) cluster: Cluster,
+    pub(crate) replica: Replica,
+    pub(crate) repairs: Repairs,
+    pub(crate) peers: Peers,
+    pub(crate) clock: HybridClock,
+    pub(crate) governor: Governor,
+    pub(crate) load: Load,
+    pub(crate) rng: Pcg64Mcg,
+    pub(crate) out: Outbox,
+}
+
+impl Shared {
+    /// # Errors
+    ///
+    /// If the stored catalogue cannot be read.
+    pub(crate) fn new(options: &Options, now: Moment) -> Result<Self, BadCatalogue> {
+        let mut rng = Pcg64Mcg::seed_from_u64(options.seed);
+        let cluster = Cluster::new(options, rng.random(), now)?;
+        let generations = options.stored_ring.generations();
+        let (identity, durable) = (options.identity, options.durable_writes);
+        let mut replica = Replica::new(identity, durable, &options.limits, generations);
+        DirectoryState::from(&mut replica).mint_apart(NodeUuid::new(rng.random()));
+        let mut shared = Self {
+            cluster,
+            replica,
+            repairs: Repairs::default(),
+            peers: Peers::default(),
+            clock: HybridClock::new(),
+            governor: Governor::default(),
+            load: Load::default(),
+            out: Outbox::new(options.me, rng.random::<u64>() >> 9),
+            rng,
+        };
+        shared.cx().expect_clocks();
+        Ok(shared)
+    }
+
+    pub(crate) fn cx(&mut self) -> Cx<'_> {
+        Cx {
+            now: self.cluster.now,
+            limits: &self.cluster.limits,
+            cluster: &self.cluster,
+            replica: Lent(&mut self.replica),
+            repairs: Lent(&mut self.repairs),
+            peers: Lent(&mut self.peers),
+            clock: &mut self.clock,
+            governor: Lent(&mut self.governor),
+            load: &mut self.load,
+            rng: &mut self.rng,
+            out: &mut self.out,
+        }
+    }
+}
+
+/// The client requests without an answer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Load {
+    pub(crate) requests: usize,
+    pub(crate) bytes: usize,
+}
+
+impl Load {
+    /// A request of a client has begun.
+    pub(crate) const fn begin(
+        &mut self,
+        id: RequestId,
+        bytes: usize,
+        since: Option<Instant>,
+    ) -> Origin {
+        self.requests += 1;
+        self.bytes += bytes;
+        Origin::Client { id, bytes, since }
+    }
+}
+
+impl Cx<'_> {
+    /// The client requests in progress.
+    pub(crate) const fn load(&self) -> Load {
+        *self.load
+    }
+
+    /// Replies to a client or a peer. A client's request no longer counts towards the limits.
+    pub(crate) fn reply(&mut self, origin: Origin, mut response: Response) {
+        match origin {
+            Origin::Client { id, bytes, since } => {
+                // Other requests wait for many nodes, so their latency does not show this node's
+                // load.
+                if let (Some(since), Some(asked)) = (since, Asked::of(&response)) {
+                    self.governor.0.observe(asked, self.now.mono.since(since));
+                } else if let Response::Got(got) = &mut response {
+                    got.share = Some(self.governor.lend());
+                }
+                self.load.requests -= 1;
+                self.load.bytes -= bytes;
+                self.out.push(Output::Reply { id, response });
+            }
+            Origin::Peer { node, rpc } => {
+                self.out
+                    .send(node, Class::Data, Message::Forwarded { id: rpc, response });
+            }
+        }
+    }
+
+    pub(crate) fn submit(&mut self, op: OpKey, address: &Address, job: Job) {
+        self.submit_for(Caller::Op(op), address, job);
+    }
+
+    pub(crate) fn submit_for(&mut self, caller: Caller, address: &Address, mut job: Job) {
+        if self.replica.is_quarantining() {
+            return self.replica.0.refuse(caller, address.clone(), QUARANTINING);
+        }
+        // Bucket ids are never reused. A late write must not bring a dropped bucket back.
+        let brings = matches!(
+            job,
+            Job::Merge(_)
+                | Job::Coordinate(_)
+                | Job::Promise(_)
+                | Job::Accept(..)
+                | Job::Propose(_)
+        );
+        if brings && self.cluster.catalogue.is_dropped(address.bucket) {
+            return self
+                .replica
+                .0
+                .refuse(caller, address.clone(), "bucket_dropped");
+        }
+        let current = self.replica.generation(address.token);
+        if job.generation().is_some_and(|read| read < current) {
+            let why = Refusal::OldGeneration;
+            return self.replica.0.refuse_for(caller, address.clone(), why);
+        }
+        if let Job::Merge(merge) | Job::MergeSynced(merge) = &mut job
+            && let Some(ballot) = merge.incoming.ballot()
+        {
+            merge.may_vote = self.may_vote(address) && self.is_current(address, ballot.round);
+        } else if let Job::Merge(merge) | Job::MergeSynced(merge) = &job
+            && let Some(stamp) = merge.incoming.stamp()
+            && !self.clock.observe(stamp, self.now)
+        {
+            // Merge the record anyway. Otherwise the replicas would differ until the stamp's time
+            // has come.
+            self.out.event(Event::StampAhead {
+                bucket: address.bucket,
+                key: address.key.clone(),
+                stamp,
+            });
+        }
+        let tickets = self.out.tickets();
+        self.replica
+            .0
+            .submit(self.limits, tickets, address.clone(), caller, job);
+    }
+
+    /// Whether copies on this node may count towards a quorum.
+    pub(crate) fn may_acknowledge(&self) -> bool {
+        self.cluster.trusts_copies(self.replica.lifecycle())
+    }
+
+    /// Whether this node may promise and accept states of a strong key: the members know it by
+    /// this data directory, and the directory is complete.
+    pub(crate) fn may_vote(&self, address: &Address) -> bool {
+        let named = self.cluster.config.strong_directory(self.cluster.me);
+        self.replica.lifecycle() == Lifecycle::Serving
+            && named == Some(self.replica.identity().uuid)
+            && self.cluster.belongs_here(address)
+    }
+
+    /// True if no ring change has ended this round for the key.
+    pub(crate) fn is_current(&self, address: &Address, round: Round) -> bool {
+        let token = Token::new(address.token);
+        self.cluster.config.admits(round.epoch(), token)
+    }
+
+    /// Whether this node's copy of a strong key proves to a reader what the state is.
+    pub(crate) fn has_accepted(&self, address: &Address, held: &Held) -> bool {
+        let accepted = match held {
+            Held::Unreadable => false,
+            Held::Absent => true,
+            Held::Present(stored) => {
+                let record = &stored.record;
+                let accepted = record.vote.is_some_and(|vote| vote.accepted);
+                let ballot = record.container.ballot();
+                !record.suspect
+                    && ballot
+                        .is_none_or(|ballot| accepted && self.is_current(address, ballot.round))
+            }
+        };
+        accepted && self.may_vote(address)
+    }
+
+    /// True if this data directory may lack records that its node has acknowledged.
+    pub(crate) fn must_rebuild(&self) -> bool {
+        self.cluster.must_rebuild(self.replica.identity())
+    }
+
+    /// The job that moves a record into the quarantine, where only operators see it.
+    pub(crate) const fn quarantine(&self, record: Bytes) -> Job {
+        Job::Quarantine(record, self.now.wall_ms)
+    }
+
+    /// Tells a node that its record was read under an old write generation.
+    pub(crate) fn tell_behind(&mut self, to: NodeId, token: u64) {
+        let slot = slot_of(token);
+        let generation = self.replica.generations.of(slot);
+        if to != self.cluster.me {
+            let body = GcMessage::Behind { slot, generation };
+            self.out
+                .send(to, Class::Bulk, Message::Gc { id: RpcId(0), body });
+        }
+    }
+
+    /// The replicas within reach, in the order to ask them: this node first, slow nodes last.
+    pub(crate) fn by_speed(&self, replicas: &[NodeId]) -> Nodes {
+        let mut order: Nodes = replicas
+            .iter()
+            .copied()
+            .filter(|node| self.cluster.reaches(*node))
+            .collect();
+        order.sort_by_key(|node| {
+            let own = *node != self.cluster.me;
+            let suspect = self.cluster.gossip.state(*node) == Some(State::Suspect);
+            let draining = self.cluster.draining.contains(node);
+            (own, suspect, draining, self.peers.expected(*node))
+        });
+        order
+    }
+
+    pub(crate) fn patience(&self, node: NodeId) -> Duration {
+        self.peers.limit(node, self.limits)
+    }
+
+    /// A random duration below `bound`, to keep retries apart.
+    pub(crate) fn jitter(&mut self, bound: Duration) -> Duration {
+        let nanos = u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX).max(1);
+        Duration::from_nanos(self.rng.random_range(0..nanos))
+    }
+
+    /// The cluster's time in unix milliseconds. None until a majority of the clocks has confirmed
+    /// it. Only this time may set or end the life of a value.
+    pub(crate) fn cluster_time_ms(&self) -> Option<u64> {
+        self.clock.confirmed_ms(self.now)
+    }
+
+    /// The time that decides which values of a record have expired. None if some value can expire,
+    /// and the cluster's time is unknown.
+    pub(crate) fn time_for(&self, record: &Container) -> Option<u64> {
+        let is_timeless = || (!record.can_expire()).then_some(0);
+        self.cluster_time_ms().or_else(is_timeless)
+    }
+
+    /// The cluster's time, or else a guess that may be hours off. For labels and pacing only.
+    pub(crate) fn guessed_time_ms(&self) -> u64 {
+        self.clock.guess_ms(self.now)
+    }
+
+    /// A time that is certainly past by every trusted clock. None if the cluster's time is unknown.
+    pub(crate) fn past_ms(&self) -> Option<u64> {
+        self.clock.certainly_past_ms(self.now)
+    }
+
+    /// Returns the next timestamp for a last-write-wins write. `Err` names the limit that prevents
+    /// one.
+    pub(crate) fn stamp(&mut self) -> Result<Stamp, &'static str> {
+        self.clock.take(self.now)
+    }
+
+    pub(crate) fn send_ring(&mut self, to: NodeId, id: RpcId, message: RingMessage) {
+        self.out
+            .send(to, Class::Control, Message::Ring { id, message });
+    }
+
+    /// Sends the configuration in force.
+    pub(crate) fn send_config(&mut self, to: NodeId) {
+        let bytes = self.cluster.config.to_bytes().into();
+        self.send_ring(to, RpcId(0), RingMessage::ClusterConfig(bytes));
+    }
+
+    /// Refuses a message that was planned under another configuration.
+    pub(crate) fn refuse_stale(&mut self, to: NodeId, id: RpcId) {
+        let message = RingMessage::Stale(self.cluster.config.to_bytes().into());
+        self.out
+            .send(to, Class::Data, Message::Ring { id, message });
+    }
+}

@@ -1,0 +1,73 @@
+//! Keeps this node's time close to the cluster's.
+//!
+//! Peers report their clocks when they answer heartbeats. While there is a last-write-wins bucket,
+//! the node also stores an upper bound for its stamps. It checks that bound whenever bucket
+//! catalogues are compared, early enough that the time never reaches it.
+
+use quorate_ring::NodeId;
+
+use crate::{
+    cluster::hybrid_clock::META_BOUND_KEY,
+    message::{Class, Message, RpcId},
+    runtime::{api::Output, context::Cx, event::Event, outbox::Then},
+    storage::{Command, Table},
+};
+
+impl Cx<'_> {
+    /// Answers a heartbeat.
+    pub(crate) fn tell_clock(&mut self, to: NodeId, id: RpcId) {
+        let wall_ms = self.now.wall_ms;
+        let answer = Message::HeartbeatAnswer { id, wall_ms };
+        self.out.send(to, Class::Gossip, answer);
+    }
+
+    /// Takes a peer's clock from its answer to a heartbeat, unless the answer was delayed.
+    pub(crate) fn hear_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
+        if !self.cluster.heartbeats.is_fresh(id, self.now.mono) {
+            return;
+        }
+        self.clock.heard(from, wall_ms, self.now);
+        // In a small cluster, nodes that have left the ring help to outvote a wrong clock.
+        let cluster = self.cluster;
+        self.clock.retain(|peer| cluster.knows(peer));
+        self.correct_stamps();
+    }
+
+    /// Tells the clock which members the ring has now.
+    pub(crate) fn expect_clocks(&mut self) {
+        let members = self.cluster.ring.members().iter().map(|member| member.id);
+        let others = members.filter(|node| *node != self.cluster.me);
+        self.clock.expect(others.collect());
+    }
+
+    /// True if this process has heard the clocks of a majority of the ring, its own included.
+    pub(crate) const fn has_compared_clocks(&self) -> bool {
+        self.clock.has_majority()
+    }
+
+    /// Releases the clock from stamps that this node issued while most clocks were wrong.
+    fn correct_stamps(&mut self) {
+        if let Some(ahead_ms) = self.clock.correct(self.now) {
+            self.out.event(Event::ClocksCorrected { ahead_ms });
+        }
+    }
+
+    /// Reads the bound that an earlier process stored, then keeps our own bound ahead of the time.
+    pub(crate) fn lease_stamps(&mut self) {
+        if !self.cluster.catalogue.has_lww() {
+            return;
+        }
+        self.correct_stamps();
+        if self.clock.wants_to_read() {
+            let ticket = self.out.ticket();
+            self.clock.reading(ticket);
+            self.out.push(Output::Store(Command::Read {
+                ticket,
+                table: Table::Meta,
+                key: META_BOUND_KEY.into(),
+            }));
+        } else if let Some(write) = self.clock.extend(self.now, self.out.next_ticket()) {
+            self.out.persist(vec![write], Then::Stamps);
+        }
+    }
+}

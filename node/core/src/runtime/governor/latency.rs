@@ -1,0 +1,264 @@
+//! The latency of one kind of request: decides what is usual, and whether too many are slow.
+//!
+//! The usual latency is learned only while all background jobs rest. It is the sixth lowest of the
+//! last eight 99th percentiles, so two outliers do not matter, and it rises by at most 5 % at a
+//! time. A request is slow if it takes more than 1.5 times the usual latency. So if background work
+//! raises the 99th percentile by less than half, at most one request in a hundred is slow. That
+//! many are allowed. The limit is never below the time that the network alone may take.
+//!
+//! Not decided here: how background work is limited when more are slow.
+
+use std::{collections::VecDeque, time::Duration};
+
+/// Latencies are counted in this many buckets: eight for each power of two, from 64 us.
+const BUCKETS: usize = 160;
+const BUCKET_FIRST_US: u64 = 64;
+const PER_OCTAVE: usize = 8;
+/// Requests that are faster than this are never slow.
+const SLOW_LEAST_US: u64 = 500;
+/// The limit for slow requests while the usual latency is unknown, without their time on the network.
+const SLOW_UNKNOWN_US: u64 = 25_000;
+/// Number of requests in one measurement; if a window has fewer, several windows are joined.
+const USUAL_REQUESTS: u32 = 12;
+/// The last `USUAL_WINDOWS` measurements are kept; the one of rank `USUAL_DECIDE` is the usual one.
+const USUAL_WINDOWS: usize = 8;
+const USUAL_DECIDE: usize = 6;
+/// The usual latency rises by at most one part in `USUAL_RISE` with each measurement.
+const USUAL_RISE: u64 = 20;
+/// Counts of recent requests decay over about this many windows.
+const MEMORY: u64 = 64;
+/// One request in this many may be slow.
+const MAY_BE_SLOW: u64 = 100;
+/// This many more may be slow, so that one or two requests do not decide when there are few.
+const SPARE: u64 = 2;
+
+/// A histogram of latencies.
+#[derive(Clone, Debug)]
+struct Counts {
+    buckets: [u32; BUCKETS],
+    all: u32,
+}
+
+impl Counts {
+    const NONE: Self = Self {
+        buckets: [0; BUCKETS],
+        all: 0,
+    };
+
+    fn add(&mut self, us: u64) {
+        self.buckets[bucket(us)] += 1;
+        self.all += 1;
+    }
+
+    fn add_all(&mut self, others: &Self) {
+        for (ours, count) in self.buckets.iter_mut().zip(&others.buckets) {
+            *ours += count;
+        }
+        self.all += others.all;
+    }
+
+    /// The 99th percentile, in microseconds.
+    fn p99_us(&self) -> u64 {
+        let beyond = self.all / 100;
+        let mut above = 0;
+        for (at, count) in self.buckets.iter().enumerate().rev() {
+            above += count;
+            if beyond < above {
+                return u64::midpoint(begin_us(at), begin_us(at + 1));
+            }
+        }
+        0
+    }
+
+    /// The number of requests that took this long or longer.
+    fn from(&self, us: u64) -> u32 {
+        let first = (0..BUCKETS).find(|at| us <= begin_us(*at));
+        first.map_or(0, |first| self.buckets[first..].iter().sum())
+    }
+}
+
+/// The latency of one kind of request.
+#[derive(Debug)]
+pub(super) struct Latency {
+    window: Counts,
+    /// Requests while all jobs rested, until there are enough for a measurement.
+    rested: Counts,
+    /// The latest measurements: 99th percentiles in microseconds, the newest last.
+    percentiles: VecDeque<u64>,
+    usual_us: Option<u64>,
+    /// Recent requests, and the slow ones among them; decaying counts, multiplied by [`MEMORY`].
+    seen: u64,
+    slow: u64,
+    /// True if too many requests of the last window were slow.
+    disturbed: bool,
+}
+
+impl Latency {
+    pub(super) const fn new() -> Self {
+        Self {
+            window: Counts::NONE,
+            rested: Counts::NONE,
+            percentiles: VecDeque::new(),
+            usual_us: None,
+            seen: 0,
+            slow: 0,
+            disturbed: false,
+        }
+    }
+
+    pub(super) fn observe(&mut self, took: Duration) {
+        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        self.window.add(us);
+    }
+
+    /// Closes a window; if all jobs `rested`, the usual latency is learned from it. True if there
+    /// were requests. A request may have spent up to `travel` on the network.
+    pub(super) fn close(&mut self, rested: bool, travel: Duration) -> bool {
+        let travel_us = u64::try_from(travel.as_micros()).unwrap_or(u64::MAX);
+        let slow = u64::from(self.window.from(self.limit_us(travel_us)));
+        let count = u64::from(self.window.all);
+        self.seen = self.seen * (MEMORY - 1) / MEMORY + count * MEMORY;
+        self.slow = self.slow * (MEMORY - 1) / MEMORY + slow * MEMORY;
+        self.disturbed = count < slow * MAY_BE_SLOW;
+        if rested && count > 0 {
+            self.rested.add_all(&self.window);
+            if self.rested.all >= USUAL_REQUESTS {
+                self.learn();
+            }
+        }
+        self.window = Counts::NONE;
+        count > 0
+    }
+
+    fn learn(&mut self) {
+        let rested = std::mem::replace(&mut self.rested, Counts::NONE);
+        self.percentiles.push_back(rested.p99_us());
+        if self.percentiles.len() > USUAL_WINDOWS {
+            self.percentiles.pop_front();
+        }
+        let mut sorted: Vec<u64> = self.percentiles.iter().copied().collect();
+        sorted.sort_unstable();
+        let Some(&now) = sorted.get(USUAL_DECIDE - 1) else {
+            return;
+        };
+        let before = self.usual_us.unwrap_or(now);
+        self.usual_us = Some(now.min(before + before.div_ceil(USUAL_RISE)));
+    }
+
+    /// True if too many recent requests were slow.
+    pub(super) const fn is_slow(&self) -> bool {
+        self.seen / MAY_BE_SLOW + SPARE * MEMORY < self.slow
+    }
+
+    /// True if too many recent requests were slow, and still are in the last window.
+    pub(super) const fn is_disturbed(&self) -> bool {
+        self.is_slow() && self.disturbed
+    }
+
+    /// Requests that take longer than this are slow.
+    fn limit_us(&self, travel_us: u64) -> u64 {
+        let unknown = SLOW_UNKNOWN_US.saturating_add(travel_us);
+        // The few requests of a measurement may all have had short ways.
+        self.usual_us.map_or(unknown, |usual| {
+            SLOW_LEAST_US.max(usual.max(travel_us).saturating_mul(3) / 2)
+        })
+    }
+}
+
+/// The bucket of a latency.
+fn bucket(us: u64) -> usize {
+    let Some(octave) = (us / BUCKET_FIRST_US).checked_ilog2() else {
+        return 0;
+    };
+    let part = (us >> octave) / (BUCKET_FIRST_US / PER_OCTAVE as u64) - PER_OCTAVE as u64;
+    let bucket = PER_OCTAVE as u64 * u64::from(octave) + part + 1;
+    usize::try_from(bucket).map_or(BUCKETS - 1, |bucket| bucket.min(BUCKETS - 1))
+}
+
+/// The lowest latency of a bucket.
+fn begin_us(bucket: usize) -> u64 {
+    let Some(before) = bucket.checked_sub(1) else {
+        return 0;
+    };
+    let (octave, part) = (before / PER_OCTAVE, before % PER_OCTAVE);
+    (BUCKET_FIRST_US / PER_OCTAVE as u64 * (PER_OCTAVE + part) as u64) << octave
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    /// Windows of 100 requests, of which `slow` take 50 ms and the others 4 ms.
+    fn windows(latency: &mut Latency, windows: u32, slow: u32, rested: bool) {
+        for _ in 0..windows {
+            for request in 0..100 {
+                latency.observe(if request < slow { ms(50) } else { ms(4) });
+            }
+            assert!(latency.close(rested, Duration::ZERO));
+        }
+    }
+
+    #[test]
+    fn every_request_is_in_the_bucket_that_begins_below_it() {
+        for us in (0..5_000).chain([9_999, 100_000, 1_000_000, 10_000_000]) {
+            let at = bucket(us);
+            assert!(begin_us(at) <= us && us < begin_us(at + 1), "{us} in {at}");
+        }
+        assert_eq!(bucket(u64::MAX), BUCKETS - 1);
+    }
+
+    #[test]
+    fn slow_is_half_as_long_again_as_usual() {
+        let mut latency = Latency::new();
+        assert_eq!(latency.limit_us(0), SLOW_UNKNOWN_US);
+        windows(&mut latency, 10, 0, true);
+        let limit = latency.limit_us(0);
+        assert!((5_300..6_700).contains(&limit), "{limit}");
+        // What is seen while jobs work is never learned.
+        windows(&mut latency, 1_000, 50, false);
+        assert_eq!(latency.limit_us(0), limit);
+    }
+
+    #[test]
+    fn one_in_a_hundred_is_too_many_and_fewer_are_not() {
+        let mut latency = Latency::new();
+        windows(&mut latency, 100, 0, true);
+        for _ in 0..20 {
+            windows(&mut latency, 1, 1, false);
+            windows(&mut latency, 1, 0, false);
+        }
+        assert!(!latency.is_slow());
+        windows(&mut latency, 100, 2, false);
+        assert!(latency.is_slow());
+        windows(&mut latency, 100, 0, false);
+        assert!(!latency.is_slow());
+    }
+
+    #[test]
+    fn two_slow_requests_decide_nothing() {
+        let mut latency = Latency::new();
+        latency.observe(ms(100));
+        latency.observe(ms(100));
+        latency.close(false, Duration::ZERO);
+        assert!(!latency.is_slow());
+    }
+
+    #[test]
+    fn what_is_usual_changes_little_at_a_time() {
+        let mut latency = Latency::new();
+        windows(&mut latency, 1_000, 0, true);
+        let before = latency.limit_us(0);
+        windows(&mut latency, 2, 100, true);
+        assert_eq!(latency.limit_us(0), before);
+        windows(&mut latency, 10, 100, true);
+        assert!(latency.is_slow() && latency.limit_us(0) < 2 * before);
+        windows(&mut latency, 300, 100, true);
+        assert!(!latency.is_slow());
+        windows(&mut latency, 8, 0, true);
+        assert_eq!(latency.limit_us(0), before);
+    }
+}

@@ -1,0 +1,130 @@
+//! Defines every limit of a node.
+//!
+//! A refusal reports the name of the limit it met, given here in parentheses, so that an operator
+//! can find it.
+
+use std::time::Duration;
+
+use quorate_wire::frame::VALUE_BYTES_MAX;
+
+/// Limits and timeouts of one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Client requests in progress (`requests_in_flight`). Beyond a few thousand, more concurrency
+    /// only adds latency.
+    pub requests_max: usize,
+    /// Bytes of keys and values of client writes in progress (`request_bytes_in_flight`).
+    pub request_bytes_max: usize,
+    /// Keys with work in progress at this replica (`replica_keys`). Bounds the memory that peers
+    /// can occupy.
+    pub replica_keys_max: usize,
+    /// Bytes sent to the store and not yet completed (`store_queue_bytes`).
+    pub store_bytes_max: usize,
+    /// Bytes of cached records; zero disables the cache. It should hold the records in frequent
+    /// use. The store has its own cache for the rest.
+    pub recent_bytes_max: usize,
+    /// Jobs that may wait for one key (`key_queue`), so that a hot key cannot occupy all memory.
+    pub key_queue_max: usize,
+    /// Read repairs in progress (`repairs`). Further ones are left to the next read.
+    pub repairs_max: usize,
+    /// Bytes of hints kept for other replicas (`hint_bytes`), counting 256 extra for each. Beyond
+    /// that, another node has to act as the fallback. The index of hints needs about as much memory
+    /// as these extra bytes.
+    pub hint_bytes_max: usize,
+    /// Recoveries of damaged records in progress (`recoveries`).
+    pub recoveries_max: usize,
+    /// Damaged records being tracked (`damages`). Beyond that, the oldest is dropped, and found
+    /// again when its key is next accessed.
+    pub damages_max: usize,
+    /// Local scans in progress for peers and clients (`scans`).
+    pub scans_max: usize,
+    /// Records that a replica reads for one answer to a listing. More would take longer than others
+    /// wait for the answer.
+    pub listing_records_max: usize,
+    /// The same in bytes, because a few large values take as long as many small ones.
+    pub listing_bytes_max: usize,
+    /// Bytes of values above which a replica may answer a digest read without them. A read of
+    /// several replicas sends one full read, and digest reads to the others.
+    pub full_max: u32,
+    /// Total bytes of a key's live versions. A write that would add a sibling beyond that is
+    /// refused. A bucket may allow more: see [`siblings_bytes`](Self::siblings_bytes).
+    pub siblings_bytes_max: usize,
+    /// The longest timeout that a client may set for a request.
+    pub timeout_max: Duration,
+    /// The shortest time after which a silent replica counts as slow and a read may be hedged.
+    pub hedge_min: Duration,
+    /// Lower bound of the adaptive timeout for each replica.
+    pub replica_limit_min: Duration,
+    /// Upper bound of the adaptive timeout for each replica.
+    pub replica_limit_max: Duration,
+    /// Interval at which the bucket catalogue is compared with a peer's.
+    pub catalogue_interval: Duration,
+    /// A pending member is forgotten if no node has heard of it for this long.
+    pub forget_after: Duration,
+    /// How long a starting node waits for its peers' catalogues before it serves without them.
+    pub ready_wait: Duration,
+    /// How long a draining node still serves requests, so that load balancers can notice first that
+    /// it is not ready.
+    pub drain_grace: Duration,
+    /// How long `cluster status` waits for a silent node.
+    pub status_wait: Duration,
+    /// The approximate time between two comparisons of the same replicas. A difference, or a replica
+    /// that comes back, brings the next one forward.
+    pub anti_entropy_interval: Duration,
+    /// Pause between two passes of the scrub, which also audits the tree.
+    pub audit_pause: Duration,
+    /// Maximum bytes per second that the scrub reads, unless an operator requested the pass.
+    pub scrub_bytes_per_second: u64,
+    /// Minimum time between the last write to a key and the garbage collection of its tombstones.
+    /// Operation ids of a deleted key are remembered that long. If it is too short, a late retry
+    /// may be applied twice, but no value is lost.
+    pub tombstone_age: Duration,
+    /// Number of closed epochs in a clock from which the clock is compacted.
+    pub closed_epochs_min: usize,
+}
+
+impl Limits {
+    /// The total bytes of a key's live versions in a bucket with this `siblings_max`. Above 100
+    /// siblings they grow in proportion. Concurrent writes can pass both limits, and an operator
+    /// must be able to make room for such a key, to restore it.
+    #[must_use]
+    pub fn siblings_bytes(&self, siblings_max: u32) -> usize {
+        self.siblings_bytes_max * siblings_max.max(100) as usize / 100
+    }
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            requests_max: 8_192,
+            request_bytes_max: 128 << 20,
+            replica_keys_max: 65_536,
+            store_bytes_max: 256 << 20,
+            recent_bytes_max: 32 << 20,
+            key_queue_max: 4_096,
+            repairs_max: 1_024,
+            hint_bytes_max: 1 << 30,
+            recoveries_max: 64,
+            damages_max: 4_096,
+            scans_max: 64,
+            listing_records_max: 50_000,
+            listing_bytes_max: 32 << 20,
+            full_max: 4 << 10,
+            siblings_bytes_max: 2 * VALUE_BYTES_MAX,
+            timeout_max: Duration::from_mins(10),
+            hedge_min: Duration::from_millis(2),
+            replica_limit_min: Duration::from_millis(20),
+            replica_limit_max: Duration::from_secs(1),
+            catalogue_interval: Duration::from_secs(2),
+            forget_after: Duration::from_hours(7 * 24),
+            ready_wait: Duration::from_secs(1),
+            drain_grace: Duration::ZERO,
+            status_wait: Duration::from_secs(1),
+            anti_entropy_interval: Duration::from_secs(30),
+            audit_pause: Duration::from_mins(10),
+            scrub_bytes_per_second: 8 << 20,
+            tombstone_age: Duration::from_hours(1),
+            closed_epochs_min: 16,
+        }
+    }
+}

@@ -1,0 +1,11 @@
+//! What every part of a node runs on: inputs and outputs, the context that a part is handed, operations,
+//! limits, and the pacing of background work.
+
+pub mod api;
+pub(crate) mod context;
+pub mod event;
+pub mod governor;
+pub mod limits;
+pub(crate) mod notice;
+pub(crate) mod operation;
+pub(crate) mod outbox;

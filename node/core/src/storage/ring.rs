@@ -1,0 +1,89 @@
+//! What a data directory stores about the cluster configuration.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_ring::{BadRing, ClusterConfig, Ring, Staged};
+
+use crate::storage::{
+    generations::{Generations, META_GENERATIONS_KEY},
+    quarantine,
+    quarantine::{META_QUARANTINE_KEY, Why},
+};
+
+/// Key of the configuration in force in [`Table::Meta`](crate::storage::Table::Meta).
+pub const META_CONFIG_KEY: &[u8] = b"decree";
+
+pub(crate) const META_ACCEPTOR_KEY: &[u8] = b"decree-vote";
+
+pub(crate) const META_STAGED_KEY: &[u8] = b"decree-staged";
+
+pub(crate) const META_PULLED_KEY: &[u8] = b"decree-pulled-by";
+
+pub(crate) const META_CLEAN_KEY: &[u8] = b"decree-clean";
+
+/// What a directory stores about the cluster configuration.
+#[derive(Clone, Debug, Default)]
+pub struct StoredRing {
+    pub(crate) config: Option<ClusterConfig>,
+    pub(crate) acceptor: Option<Bytes>,
+    pub(crate) staged: Option<Staged>,
+    pub(crate) pulled: Option<Bytes>,
+    pub(crate) clean: Option<Bytes>,
+    pub(crate) generations: Generations,
+    pub(crate) quarantine: Option<Why>,
+}
+
+impl StoredRing {
+    /// Reads the stored state. `get` looks up a key in
+    /// [`Table::Meta`](crate::storage::Table::Meta).
+    ///
+    /// # Errors
+    ///
+    /// If the configuration, the staged changes or the write generations are damaged or of a newer
+    /// release, or if `get` fails.
+    pub fn read<E: From<BadRing>>(
+        mut get: impl FnMut(&'static [u8]) -> Result<Option<Bytes>, E>,
+    ) -> Result<Self, E> {
+        let config = get(META_CONFIG_KEY)?;
+        let staged = get(META_STAGED_KEY)?;
+        let generations = get(META_GENERATIONS_KEY)?;
+        let generations = generations.map(|bytes| Generations::from_bytes(&bytes));
+        // Whatever its value is: while this key exists, the quarantine is not complete.
+        let quarantine = get(META_QUARANTINE_KEY)?;
+        let why = |bytes| quarantine::unwrap(&bytes).map_or(Why::Lossy, |(why, _)| why);
+        Ok(Self {
+            quarantine: quarantine.map(why),
+            config: config
+                .map(|bytes| ClusterConfig::from_bytes(&bytes))
+                .transpose()?,
+            staged: staged.map(|bytes| Staged::from_bytes(&bytes)).transpose()?,
+            acceptor: get(META_ACCEPTOR_KEY)?,
+            pulled: get(META_PULLED_KEY)?,
+            clean: get(META_CLEAN_KEY)?,
+            generations: generations.transpose()?.unwrap_or_default(),
+        })
+    }
+
+    /// The oldest write generation of a record that may be merged.
+    pub(crate) fn generations(&self) -> Generations {
+        self.generations.clone()
+    }
+
+    /// Why a quarantine is in progress; none if there is none.
+    pub(crate) const fn quarantine(&self) -> Option<Why> {
+        self.quarantine
+    }
+
+    /// The configuration in force. Without a stored one, that of the founding ring.
+    pub(crate) fn in_force(&self, founding: &Ring) -> Arc<ClusterConfig> {
+        let stored = self.config.clone();
+        Arc::new(stored.unwrap_or_else(|| ClusterConfig::founding(founding.clone())))
+    }
+
+    /// The stored configuration; none if the cluster has had no other since it was founded.
+    #[must_use]
+    pub const fn config(&self) -> Option<&ClusterConfig> {
+        self.config.as_ref()
+    }
+}

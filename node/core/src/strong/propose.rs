@@ -1,0 +1,702 @@
+//! Proposes writes to a strong key, at one of its owners.
+//!
+//! There is one operation for each key, and it has one proposal under way at a time. Writes that
+//! arrive meanwhile are applied one after the other and proposed together. If this node made the last
+//! proposal, and no other owner has promised a higher round since, the next one needs no promises.
+//!
+//! A write is answered when a quorum has accepted its result, or a later state of the same round. If
+//! another owner proposes as well, the lower round is lost. Its writes are applied again, after a random
+//! pause that doubles. They are then known by their ids if the lost proposal has won after all.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, Token};
+use quorate_wire::{ErrorBody, ErrorCode, Response, WriteReply};
+
+use super::{got, is_quorum, note, seal};
+use crate::{
+    cluster::{buckets::Bucket, hybrid_clock, show_key},
+    message::{
+        Class, Message,
+        strong::{RoundName, StrongMessage},
+    },
+    replica::{Address, Agreed, Done, Job, OpKey, Proposal, Refusal, Stored, Voted},
+    request::version::version,
+    runtime::{
+        context::{Cx, Origin},
+        event::AgreementStep,
+        notice::Notice,
+        operation::{Answer as PeerAnswer, Flow, Operation, Spawned},
+    },
+    storage::{format, generations::slot_of},
+    versions::{
+        Container,
+        strong::{
+            Ballot, Outcome, Round, Why,
+            apply::{Anchor, Answer, Command, marks},
+        },
+    },
+};
+
+/// The pause after a lost round is random, up to this time. It doubles with each loss.
+const PAUSE: Duration = Duration::from_millis(4);
+const LOSSES_MAX: u32 = 7;
+/// How soon an owner is asked again that knows another configuration.
+const AFTER_STALE: Duration = Duration::from_millis(5);
+
+/// A write that waits for its answer.
+#[derive(Debug)]
+pub(crate) struct Ask {
+    origin: Origin,
+    command: Command,
+    deadline: Instant,
+    /// True if its result was sent to other owners: it may be applied whatever happens here.
+    sent: bool,
+}
+
+impl Ask {
+    pub(crate) const fn new(origin: Origin, command: Command, deadline: Instant) -> Self {
+        Self {
+            origin,
+            command,
+            deadline,
+            sent: false,
+        }
+    }
+}
+
+impl Ask {
+    fn arrived_after(&mut self, known: &Arc<[u64]>) {
+        if self.command.anchor == Anchor::Now {
+            self.command.anchor = Anchor::After(Arc::clone(known));
+        }
+    }
+}
+
+#[derive(Debug)]
+enum Phase {
+    /// The local replica applies the writes.
+    Applying(Vec<Ask>),
+    /// Waiting for promises.
+    Preparing {
+        round: Round,
+        promised: BTreeSet<NodeId>,
+        newest: Container,
+    },
+    /// Waiting until a quorum has accepted the result.
+    Accepting {
+        asks: Vec<(Ask, Answer)>,
+        ballot: Ballot,
+        stored: Arc<Stored>,
+        accepted: BTreeSet<NodeId>,
+    },
+    /// A round was lost.
+    Resting,
+}
+
+#[derive(Debug)]
+pub(crate) struct ProposeOp {
+    key: OpKey,
+    bucket: Bucket,
+    address: Address,
+    owners: Vec<NodeId>,
+    /// The owners in the other ring of a ring change.
+    others: Vec<NodeId>,
+    waiting: Vec<Ask>,
+    phase: Phase,
+    /// Owners that have promised a higher round than the current one.
+    refused: BTreeSet<NodeId>,
+    /// The marks of operations that this node knew before any waiting write arrived.
+    known: Option<Arc<[u64]>>,
+    above: Option<Round>,
+    losses: u32,
+    /// The write generation under which the current state was read.
+    generation: u64,
+    /// Answers to questions of earlier phases do not count.
+    round: u8,
+    again: Instant,
+    wait: Duration,
+}
+
+impl ProposeOp {
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        bucket: Bucket,
+        (address, owners): (Address, Vec<NodeId>),
+        ask: Ask,
+    ) -> Self {
+        let mut op = Self {
+            key,
+            others: cx.cluster.others(&address, bucket.info.n),
+            bucket,
+            address,
+            owners,
+            waiting: vec![ask],
+            phase: Phase::Resting,
+            refused: BTreeSet::new(),
+            known: None,
+            above: None,
+            losses: 0,
+            generation: 0,
+            round: 0,
+            again: cx.now.mono,
+            wait: Duration::ZERO,
+        };
+        op.apply(cx, None);
+        op
+    }
+
+    /// Adds a write to the next proposal.
+    pub(crate) fn join(&mut self, mut ask: Ask) {
+        if let Some(known) = &self.known {
+            ask.arrived_after(known);
+        }
+        self.waiting.push(ask);
+    }
+
+    /// Has the local replica apply all waiting writes: to the newest state that a majority of promises
+    /// showed, or to its own.
+    fn apply(&mut self, cx: &mut Cx<'_>, prepared: Option<(Round, Container, u64)>) {
+        let asks = std::mem::take(&mut self.waiting);
+        let proposal = Proposal {
+            commands: asks.iter().map(|ask| ask.command.clone()).collect(),
+            prepared,
+            epoch_min: cx.cluster.config.oldest(Token::new(self.address.token)),
+            above: self.above,
+            version_floor: cx.cluster.catalogue.version_floor(self.address.bucket),
+            now_ms: cx.guessed_time_ms(),
+            is_time_confirmed: cx.cluster_time_ms().is_some(),
+        };
+        self.generation = cx.replica.generation(self.address.token);
+        self.phase = Phase::Applying(asks);
+        self.again = cx.now.mono + cx.limits.timeout_max;
+        cx.submit(self.key, &self.address, Job::Propose(Box::new(proposal)));
+    }
+
+    /// Asks all owners to promise a new round.
+    fn prepare(&mut self, cx: &mut Cx<'_>, above: Round) -> Flow {
+        let Ok(round) = cx.replica.next_round(above, cx.cluster.ring.epoch()) else {
+            return self.rest(cx);
+        };
+        self.generation = cx.replica.generation(self.address.token);
+        self.phase = Phase::Preparing {
+            round,
+            promised: BTreeSet::new(),
+            newest: Container::new(),
+        };
+        self.next_phase(cx);
+        note(cx, AgreementStep::Prepared);
+        cx.submit(self.key, &self.address, Job::Promise(round));
+        self.send(cx);
+        self.wait()
+    }
+
+    fn next_phase(&mut self, cx: &Cx<'_>) {
+        self.refused.clear();
+        self.round = self.round.wrapping_add(1);
+        let reached = self.all().filter(|node| cx.cluster.reaches(*node));
+        let patience = reached.map(|node| cx.patience(node)).max();
+        self.wait = patience.unwrap_or(cx.limits.replica_limit_max) * 2;
+        self.again = cx.now.mono + self.wait;
+    }
+
+    /// All owners, in both rings during a ring change.
+    fn all(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let others = self.others.iter();
+        let others = others.filter(|node| !self.owners.contains(node));
+        self.owners.iter().chain(others).copied()
+    }
+
+    /// Asks the owners that have not answered.
+    fn send(&self, cx: &mut Cx<'_>) {
+        let (answered, is_promise) = match &self.phase {
+            Phase::Preparing { promised, .. } => (promised, true),
+            Phase::Accepting { accepted, .. } => (accepted, false),
+            Phase::Applying(_) | Phase::Resting => return,
+        };
+        let me = cx.cluster.me;
+        let missing: Vec<NodeId> = self
+            .all()
+            .filter(|node| *node != me && !answered.contains(node) && !self.refused.contains(node))
+            .filter(|node| !is_promise || self.owners.contains(node))
+            .collect();
+        for node in missing {
+            let id = self.key.rpc(self.round);
+            if let Some(body) = self.question(cx) {
+                cx.out.send(node, Class::Data, Message::Strong { id, body });
+            }
+        }
+    }
+
+    fn question(&self, cx: &Cx<'_>) -> Option<StrongMessage> {
+        let epoch = cx.cluster.ring.epoch();
+        let Address {
+            token, bucket, key, ..
+        } = self.address.clone();
+        match &self.phase {
+            Phase::Preparing { round, .. } => Some(StrongMessage::Prepare {
+                epoch,
+                bucket,
+                token,
+                key,
+                round: RoundName(*round),
+            }),
+            Phase::Accepting { stored, .. } => Some(StrongMessage::Accept {
+                epoch,
+                bucket,
+                token,
+                key,
+                record: stored.bytes.clone(),
+                generation: self.generation,
+            }),
+            Phase::Applying(_) | Phase::Resting => None,
+        }
+    }
+
+    fn voted(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &Voted) -> Flow {
+        match (&mut self.phase, voted) {
+            (
+                Phase::Preparing {
+                    promised, newest, ..
+                },
+                Voted::Promised(stored),
+            ) => {
+                promised.insert(from);
+                newest.sync(&stored.record.container).ok();
+            }
+            (
+                Phase::Accepting {
+                    accepted, ballot, ..
+                },
+                Voted::Accepted(theirs),
+            ) if theirs.round == ballot.round && *ballot <= *theirs => {
+                accepted.insert(from);
+            }
+            (Phase::Preparing { .. } | Phase::Accepting { .. }, Voted::Refused(promised)) => {
+                self.above = self.above.max(Some(*promised));
+                self.refused.insert(from);
+            }
+            _ => {}
+        }
+        self.check(cx)
+    }
+
+    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let me = cx.cluster.me;
+        // After a refusal, a higher round is a better hope than an owner that is out of reach.
+        let left = |node: &NodeId| {
+            self.refused.is_empty() || (!self.refused.contains(node) && cx.cluster.reaches(*node))
+        };
+        match &mut self.phase {
+            Phase::Preparing {
+                promised,
+                round,
+                newest,
+            } => {
+                // This node uses a round only if it has promised it itself.
+                if promised.contains(&me)
+                    && is_quorum([&self.owners[..], &[]], |node| promised.contains(node))
+                {
+                    let prepared = (*round, std::mem::take(newest), self.generation);
+                    self.apply(cx, Some(prepared));
+                } else if !left(&me) || !is_quorum([&self.owners[..], &[]], left) {
+                    return self.rest(cx);
+                }
+            }
+            Phase::Accepting { accepted, .. } => {
+                let sets = [&self.owners[..], &self.others[..]];
+                if is_quorum(sets, |node| accepted.contains(node)) {
+                    return self.agreed(cx);
+                }
+                if !is_quorum(sets, left) {
+                    return self.rest(cx);
+                }
+            }
+            Phase::Applying(_) | Phase::Resting => {}
+        }
+        self.wait()
+    }
+
+    /// A quorum has accepted the state: answers its writes, and proposes the next ones.
+    fn agreed(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let phase = std::mem::replace(&mut self.phase, Phase::Resting);
+        if let Phase::Accepting {
+            asks,
+            stored,
+            accepted,
+            ..
+        } = phase
+        {
+            let state = &stored.record.container;
+            self.known = Some(marks(state));
+            for (ask, answer) in asks {
+                let response = self.response(cx, &ask.command, answer, state, &accepted);
+                cx.reply(ask.origin, response);
+            }
+        }
+        note(cx, AgreementStep::Agreed);
+        self.losses = 0;
+        self.proceed(cx)
+    }
+
+    fn proceed(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.waiting.is_empty() {
+            return Flow::Over;
+        }
+        self.apply(cx, None);
+        self.wait()
+    }
+
+    /// The round is lost, or cannot be used: its writes wait for another one.
+    fn rest(&mut self, cx: &mut Cx<'_>) -> Flow {
+        note(cx, AgreementStep::Lost);
+        self.take_back();
+        self.losses = (self.losses + 1).min(LOSSES_MAX);
+        self.again = cx.now.mono + cx.jitter(PAUSE * (1 << self.losses));
+        self.wait()
+    }
+
+    /// Puts the writes of the current proposal back in front of the waiting ones.
+    fn take_back(&mut self) {
+        let phase = std::mem::replace(&mut self.phase, Phase::Resting);
+        let mut asks = match phase {
+            Phase::Applying(asks) => asks,
+            Phase::Accepting { asks, .. } => {
+                let mut asks: Vec<Ask> = asks.into_iter().map(|(ask, _)| ask).collect();
+                for ask in &mut asks {
+                    ask.sent = true;
+                    ask.command.is_elsewhere = true;
+                }
+                asks
+            }
+            Phase::Preparing { .. } | Phase::Resting => return,
+        };
+        asks.append(&mut self.waiting);
+        self.waiting = asks;
+    }
+
+    /// Answers the writes whose time is over.
+    fn expire(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        let mut late = Vec::new();
+        late.extend(self.waiting.extract_if(.., |ask| ask.deadline <= now));
+        match &mut self.phase {
+            Phase::Applying(_) | Phase::Preparing { .. } | Phase::Resting => {}
+            Phase::Accepting { asks, .. } => {
+                let over = asks.extract_if(.., |(ask, _)| ask.deadline <= now);
+                late.extend(over.map(|(ask, _)| Ask { sent: true, ..ask }));
+            }
+        }
+        for ask in late {
+            let error = self.late(cx, ask.sent);
+            cx.reply(ask.origin, Response::Error(error));
+        }
+    }
+
+    fn late(&self, cx: &Cx<'_>, sent: bool) -> ErrorBody {
+        let key = show_key(&self.address.key);
+        let answered = match &self.phase {
+            Phase::Preparing { promised, .. } => promised.clone(),
+            Phase::Accepting { accepted, .. } => accepted.clone(),
+            Phase::Applying(_) | Phase::Resting => BTreeSet::new(),
+        };
+        let silent = self.all().filter(|node| !answered.contains(node));
+        let silent = cx.cluster.names(silent).join(", ");
+        if sent {
+            let message = format!(
+                "a majority of the replicas of key {key} has not confirmed the write in time \
+                 (no vote from {silent}). It may have been applied. Retry with the same operation id"
+            );
+            return ErrorBody::new(ErrorCode::UnknownOutcome, message);
+        }
+        let message = format!(
+            "a majority of the replicas of key {key} has not answered in time (no vote from {silent}); \
+             nothing was applied"
+        );
+        ErrorBody::new(ErrorCode::Unavailable, message)
+    }
+
+    fn response(
+        &self,
+        cx: &Cx<'_>,
+        command: &Command,
+        answer: Answer,
+        state: &Container,
+        accepted: &BTreeSet<NodeId>,
+    ) -> Response {
+        let key = &self.address.key;
+        let shown = show_key(key);
+        let error = |code, message| Response::Error(ErrorBody::new(code, message));
+        let (number, counted) = match answer {
+            Answer::Read => {
+                let asked = self.all().count();
+                let place = (&self.bucket, key);
+                return Response::Got(got(cx, place, state, (asked, accepted.len())));
+            }
+            Answer::Done(Outcome::Applied { version, number }) => (version, number),
+            Answer::Done(Outcome::Refused(why)) => return refused(why, &shown),
+            Answer::OpIdReused => {
+                let message =
+                    format!("this operation id did something else to key {shown}; use a new one");
+                return error(ErrorCode::OpIdReused, message);
+            }
+            Answer::Unknown => {
+                let message = format!(
+                    "key {shown} was written so often that it may have forgotten this operation. Repeat \
+                     operations soon, and use UUIDs of version 7 as their ids"
+                );
+                return Response::Error(ErrorBody {
+                    limit: Some("remembered_operations".to_owned()),
+                    ..ErrorBody::new(ErrorCode::UnknownOutcome, message)
+                });
+            }
+        };
+        let is_last = state
+            .strong()
+            .is_some_and(|strong| strong.version == number);
+        let live = state.siblings().filter(|_| is_last);
+        Response::Written(WriteReply {
+            context: seal(cx, &self.bucket, key, number),
+            siblings: live.map(|(dot, s)| version(dot, s, false)).collect(),
+            durable_on: cx.cluster.names(accepted.iter().copied()),
+            stored_on: cx.cluster.names(accepted.iter().copied()),
+            primaries: u8::try_from(accepted.len()).unwrap_or(u8::MAX),
+            hinted: 0,
+            op_id: Bytes::copy_from_slice(&command.op.id.to_be_bytes()),
+            time_ms: cx.cluster_time_ms().unwrap_or(0),
+            version: Some(number),
+            number: counted,
+        })
+    }
+}
+
+fn refused(why: Why, key: &str) -> Response {
+    let (code, message) = match why {
+        Why::Condition => (
+            ErrorCode::Conflict,
+            format!(
+                "the condition does not hold for key {key}, and nothing was applied; read it again"
+            ),
+        ),
+        Why::NoNumber => (
+            ErrorCode::Conflict,
+            format!("the value of key {key} is no integer; nothing was applied"),
+        ),
+        Why::Range => (
+            ErrorCode::Conflict,
+            format!("the sum for key {key} does not fit 64 bits; nothing was applied"),
+        ),
+        Why::TooLarge => (
+            ErrorCode::InvalidArgument,
+            format!(
+                "the value of key {key} would exceed the bucket's maximum; nothing was applied"
+            ),
+        ),
+    };
+    Response::Error(ErrorBody::new(code, message))
+}
+
+impl Operation for ProposeOp {
+    fn wait(&self) -> Flow {
+        let waiting = self.waiting.iter().map(|ask| ask.deadline);
+        let asks = match &self.phase {
+            Phase::Accepting { asks, .. } => &asks[..],
+            Phase::Applying(_) | Phase::Preparing { .. } | Phase::Resting => &[],
+        };
+        let deadlines = asks.iter().map(|(ask, _)| ask.deadline).chain(waiting);
+        Flow::Until(deadlines.fold(self.again, Instant::min))
+    }
+
+    fn proposes(&self) -> Option<&Address> {
+        Some(&self.address)
+    }
+
+    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: PeerAnswer) -> Flow {
+        let message = match answer {
+            PeerAnswer::Other(message) => *message,
+            PeerAnswer::Stale => {
+                self.again = self.again.min(cx.now.mono + AFTER_STALE);
+                return self.wait();
+            }
+            PeerAnswer::Fetched { .. } | PeerAnswer::Replicated(_) | PeerAnswer::Forwarded(_) => {
+                return self.wait();
+            }
+        };
+        let Message::Strong { body, .. } = message else {
+            return self.wait();
+        };
+        let voted = match body {
+            StrongMessage::Promised { record, generation } => {
+                if generation < cx.replica.generation(self.address.token) {
+                    cx.tell_behind(from, self.address.token);
+                    return self.wait();
+                }
+                let Address { bucket, key, .. } = &self.address;
+                match format::decode(bucket.0, key, &record) {
+                    Ok(decoded) => Voted::Promised(Arc::new(Stored::new(decoded, record))),
+                    Err(_) => return self.wait(),
+                }
+            }
+            StrongMessage::Accepted { round, n } => Voted::Accepted(Ballot { round: round.0, n }),
+            StrongMessage::Refused { promised } => Voted::Refused(promised.0),
+            StrongMessage::Prepare { .. } | StrongMessage::Accept { .. } => return self.wait(),
+        };
+        self.voted(cx, from, &voted)
+    }
+
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
+        let me = cx.cluster.me;
+        match notice {
+            Notice::Local(Done::Strong(Agreed::Proposed {
+                stored,
+                answers,
+                known,
+            })) => {
+                let Phase::Applying(asks) = &mut self.phase else {
+                    return self.wait();
+                };
+                let mut asks = std::mem::take(asks);
+                for ask in asks.iter_mut().chain(&mut self.waiting) {
+                    ask.arrived_after(&known);
+                }
+                self.known = Some(known);
+                let asks = asks.into_iter().zip(answers).collect();
+                let Some(ballot) = stored.record.container.ballot() else {
+                    return self.wait();
+                };
+                self.phase = Phase::Accepting {
+                    asks,
+                    ballot,
+                    stored,
+                    accepted: BTreeSet::new(),
+                };
+                self.next_phase(cx);
+                self.send(cx);
+                self.wait()
+            }
+            Notice::Local(Done::Strong(Agreed::Unprepared { above, known })) => {
+                self.take_back();
+                for ask in &mut self.waiting {
+                    ask.arrived_after(&known);
+                }
+                self.known = Some(known);
+                self.prepare(cx, above)
+            }
+            Notice::Local(Done::Strong(Agreed::Voted(voted))) => {
+                let is_current = match (&voted, &self.phase) {
+                    (Voted::Promised(stored), Phase::Preparing { round, .. }) => stored
+                        .record
+                        .vote
+                        .is_some_and(|vote| vote.promised == *round),
+                    (Voted::Accepted(_) | Voted::Refused(_), _) => true,
+                    (Voted::Promised(_), _) => false,
+                };
+                if is_current && cx.may_vote(&self.address) {
+                    return self.voted(cx, me, &voted);
+                }
+                self.wait()
+            }
+            // The key was collected since the promises were given.
+            Notice::Local(Done::Refused(Refusal::OldGeneration)) => {
+                self.take_back();
+                self.proceed(cx)
+            }
+            Notice::Local(Done::Refused(refusal)) => self.refused(cx, &refusal),
+            Notice::Local(_) | Notice::Read(_) | Notice::Repaired(_) | Notice::Page(_) => {
+                self.wait()
+            }
+        }
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.expire(cx);
+        let is_idle = match &self.phase {
+            Phase::Accepting { asks, .. } => asks.is_empty(),
+            Phase::Applying(_) => false,
+            Phase::Preparing { .. } | Phase::Resting => true,
+        };
+        if is_idle && self.waiting.is_empty() {
+            return Flow::Over;
+        }
+        if self.again <= cx.now.mono {
+            if let Phase::Resting = self.phase {
+                return self.proceed(cx);
+            }
+            if !self.refused.is_empty() && !matches!(self.phase, Phase::Applying(_)) {
+                // The owners that might still make up a quorum are silent.
+                return self.rest(cx);
+            }
+            self.wait *= 2;
+            self.again = cx.now.mono + self.wait;
+            self.send(cx);
+        }
+        self.wait()
+    }
+
+    /// The ring has changed, which may have ended the round.
+    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.owners = cx.cluster.owners(&self.address);
+        self.others = cx.cluster.others(&self.address, self.bucket.info.n);
+        self.restart(cx)
+    }
+
+    fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
+        if slot_of(self.address.token) == slot {
+            self.restart(cx)
+        } else {
+            self.wait()
+        }
+    }
+
+    fn is_forwarded(&self) -> bool {
+        true
+    }
+
+    fn round(&self) -> u8 {
+        self.round
+    }
+}
+
+impl ProposeOp {
+    fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if matches!(self.phase, Phase::Applying(_)) {
+            // The replica has the job. Its result belongs to the current round or to none.
+            return self.wait();
+        }
+        self.take_back();
+        if self.owners.contains(&cx.cluster.me) && cx.may_vote(&self.address) {
+            return self.proceed(cx);
+        }
+        self.give_back(cx, "this node has no part in the key any more")
+    }
+
+    /// The local replica cannot take part now.
+    fn refused(&mut self, cx: &mut Cx<'_>, refusal: &Refusal) -> Flow {
+        self.take_back();
+        let name = refusal.name();
+        self.give_back(cx, hybrid_clock::explain(&name).unwrap_or(&name))
+    }
+
+    /// Lets the forwarding nodes ask another owner.
+    fn give_back(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
+        for ask in std::mem::take(&mut self.waiting) {
+            let name = cx.cluster.name(cx.cluster.me);
+            let error = if ask.sent {
+                let key = show_key(&self.address.key);
+                let message = format!(
+                    "{name} cannot finish the write of key {key}: {why}. It may have been applied. \
+                     Retry with the same operation id"
+                );
+                ErrorBody::new(ErrorCode::UnknownOutcome, message)
+            } else {
+                let message = format!("{name} cannot coordinate the write: {why}");
+                ErrorBody::new(ErrorCode::Unavailable, message)
+            };
+            cx.reply(ask.origin, Response::Error(error));
+        }
+        Flow::Over
+    }
+}

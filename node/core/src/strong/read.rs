@@ -1,0 +1,503 @@
+//! Reads of strong keys.
+//!
+//! The answer is a state that a quorum of the owners has accepted under one ballot. A majority is asked
+//! first, and only one owner sends a large value. If the owners differ, because a write is under way or
+//! was given up, the reader sends the newest state to those who lack it, and they accept it. If one of
+//! them has promised a higher round, or the value has expired, an owner proposes the state again.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode, Response, Update, WriteRequest};
+
+use super::{Place, got, is_quorum, note};
+use crate::{
+    cluster::{buckets::Bucket, show_key},
+    message::{Class, Message, Principal, ReplicaState, Role, strong::StrongMessage},
+    quorum::majority,
+    replica::{Address, Done, Held, Job, OpKey, Stored},
+    request::{
+        forward::{ForwardOp, Route},
+        replicas::OWNER,
+    },
+    runtime::{
+        context::{Cx, Origin},
+        event::AgreementStep,
+        notice::Notice,
+        operation::{Answer, Flow, Operation, Spawned},
+    },
+    storage::{format, generations::slot_of},
+    versions::{Container, strong::Ballot},
+};
+
+/// What one owner has answered.
+#[derive(Debug)]
+struct Known {
+    /// None if the owner has no state.
+    ballot: Option<Ballot>,
+    /// True if the owner has accepted the state.
+    accepted: bool,
+    stored: Option<Arc<Stored>>,
+    /// True if values are missing.
+    digest: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct StrongReadOp {
+    key: OpKey,
+    origin: Origin,
+    bucket: Bucket,
+    address: Address,
+    owners: Vec<NodeId>,
+    others: Vec<NodeId>,
+    asked: BTreeSet<NodeId>,
+    known: BTreeMap<NodeId, Known>,
+    /// The state that owners are asked to accept, and those that have.
+    repairing: Option<(Arc<Stored>, BTreeSet<NodeId>)>,
+    generation: u64,
+    round: u8,
+    again: Instant,
+    wait: Duration,
+    deadline: Instant,
+    /// Set if an owner proposes the state again.
+    forward: Option<ForwardOp>,
+}
+
+/// The request that makes an owner propose the state of a key again.
+pub(super) fn again(
+    bucket: &Bucket,
+    address: &Address,
+    update: Update,
+    if_version: Option<u64>,
+) -> WriteRequest {
+    WriteRequest {
+        bucket: bucket.info.name.clone(),
+        key: address.key.clone(),
+        op_id: Bytes::from_static(&[0; 16]),
+        update,
+        if_version,
+        ..WriteRequest::default()
+    }
+}
+
+/// Requests of the cluster itself.
+pub(super) const fn nobody() -> Principal {
+    Principal {
+        name: String::new(),
+        role: Role::Write,
+    }
+}
+
+impl StrongReadOp {
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        origin: Origin,
+        (bucket, (address, owners)): Place,
+        deadline: Instant,
+    ) -> Self {
+        let mut op = Self {
+            key,
+            origin,
+            others: cx.cluster.others(&address, bucket.info.n),
+            bucket,
+            address,
+            owners,
+            asked: BTreeSet::new(),
+            known: BTreeMap::new(),
+            repairing: None,
+            generation: 0,
+            round: 0,
+            again: deadline,
+            wait: Duration::ZERO,
+            deadline,
+            forward: None,
+        };
+        op.ask_first(cx);
+        op
+    }
+
+    /// Asks a majority of the owners, and during a ring change all of them.
+    fn ask_first(&mut self, cx: &mut Cx<'_>) {
+        self.generation = cx.replica.generation(self.address.token);
+        self.round = self.round.wrapping_add(1);
+        self.asked.clear();
+        self.known.clear();
+        self.repairing = None;
+        let mut first = cx.by_speed(&self.owners);
+        if self.others.is_empty() {
+            first.truncate(majority(self.owners.len()));
+        } else {
+            first = self.all().into();
+            first.retain(|node| cx.cluster.reaches(*node));
+        }
+        let usual = first.iter().map(|node| cx.peers.usual(*node, cx.limits));
+        self.wait = usual.max().unwrap_or(cx.limits.hedge_min);
+        self.again = cx.now.mono + self.wait;
+        for (at, node) in first.into_iter().enumerate() {
+            self.ask(cx, node, at == 0);
+        }
+    }
+
+    fn all(&self) -> Vec<NodeId> {
+        let mut all = self.owners.clone();
+        let others = self.others.iter();
+        all.extend(others.filter(|node| !self.owners.contains(node)));
+        all
+    }
+
+    fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
+        self.asked.insert(node);
+        if node == cx.cluster.me {
+            return cx.submit(self.key, &self.address, Job::Read);
+        }
+        cx.peers.edit(OWNER).asks(node, cx.now.mono);
+        let Address {
+            token, bucket, key, ..
+        } = self.address.clone();
+        let message = Message::Fetch {
+            id: self.key.rpc(self.round),
+            epoch: cx.cluster.ring.epoch(),
+            bucket,
+            token,
+            key,
+            full_max: (!full).then_some(cx.limits.full_max),
+        };
+        cx.out.send(node, Class::Data, message);
+    }
+
+    /// Asks the owners within reach that have not been asked. False if there are none.
+    fn ask_all(&mut self, cx: &mut Cx<'_>) -> bool {
+        let mut rest = self.all();
+        rest.retain(|node| !self.asked.contains(node) && cx.cluster.reaches(*node));
+        for node in &rest {
+            self.ask(cx, *node, false);
+        }
+        !rest.is_empty()
+    }
+
+    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let sets = [&self.owners[..], &self.others[..]];
+        let newest = self
+            .known
+            .values()
+            .map(|known| known.ballot)
+            .max()
+            .flatten();
+        // One owner may have a higher ballot than the quorum. No quorum had accepted that state when
+        // the read began, so the read need not show it.
+        let ballots: BTreeSet<Option<Ballot>> = self.known.values().map(|k| k.ballot).collect();
+        for ballot in ballots.into_iter().rev() {
+            let repaired = |node: &NodeId| match &self.repairing {
+                Some((stored, accepted)) => {
+                    stored.record.container.ballot() == ballot && accepted.contains(node)
+                }
+                None => false,
+            };
+            let proves = |node: &NodeId| {
+                let known = self.known.get(node);
+                known.is_some_and(|known| known.accepted && known.ballot == ballot)
+                    || repaired(node)
+            };
+            if is_quorum(sets, proves) {
+                return self.agreed(cx, ballot);
+            }
+        }
+        let heard = is_quorum(sets, |node| self.known.contains_key(node));
+        let open = self.asked.len() - self.known.len();
+        if heard && open == 0 && !self.ask_all(cx) {
+            return self.repair(cx, newest);
+        }
+        self.wait()
+    }
+
+    /// The newest state with all its values, if an owner has sent it.
+    fn newest(&self, ballot: Option<Ballot>) -> Option<&Arc<Stored>> {
+        let mut known = self.known.values().filter(|known| known.ballot == ballot);
+        known.find(|known| !known.digest)?.stored.as_ref()
+    }
+
+    /// Asks an owner for the values of the newest state.
+    fn want_values(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
+        let holder = self.known.iter().find(|(_, known)| known.ballot == ballot);
+        if let Some(node) = holder.map(|(node, _)| *node) {
+            self.known.remove(&node);
+            self.ask(cx, node, true);
+        }
+        self.wait()
+    }
+
+    fn agreed(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
+        let counts = (self.asked.len(), self.known.len());
+        let nothing = Container::new();
+        let state = match self.newest(ballot) {
+            _ if ballot.is_none() => &nothing,
+            Some(stored) => &stored.record.container,
+            None => return self.want_values(cx, ballot),
+        };
+        let Some(now_ms) = cx.time_for(state) else {
+            // An owner that knows the time can decide whether the value has expired.
+            return self.propose(cx, Update::Read, None);
+        };
+        if state.expires_at_ms().is_some_and(|at| at <= now_ms) {
+            // It is over for all readers once that is written down.
+            let version = state.strong().map(|strong| strong.version);
+            return self.propose(cx, Update::Expire, version);
+        }
+        let reply = got(cx, (&self.bucket, &self.address.key), state, counts);
+        cx.reply(self.origin, Response::Got(reply));
+        Flow::Over
+    }
+
+    /// Has the newest state accepted by the owners that lack it.
+    fn repair(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
+        if self.repairing.is_some() {
+            return self.wait();
+        }
+        let Some(stored) = self.newest(ballot).cloned() else {
+            return match ballot {
+                Some(_) => self.want_values(cx, ballot),
+                None => self.propose(cx, Update::Read, None),
+            };
+        };
+        let has = |known: &Known| known.accepted && known.ballot == ballot;
+        let holders = self.known.iter().filter(|(_, known)| has(known));
+        let holders: BTreeSet<NodeId> = holders.map(|(node, _)| *node).collect();
+        let mut lacking = self.all();
+        lacking.retain(|node| !holders.contains(node));
+        let id = self.key.rpc(self.round);
+        for node in lacking {
+            let Address {
+                token, bucket, key, ..
+            } = self.address.clone();
+            let body = StrongMessage::Accept {
+                epoch: cx.cluster.ring.epoch(),
+                bucket,
+                token,
+                key,
+                record: stored.bytes.clone(),
+                generation: self.generation,
+            };
+            cx.out.send(node, Class::Data, Message::Strong { id, body });
+        }
+        note(cx, AgreementStep::ReadUnsettled);
+        self.repairing = Some((stored, holders));
+        self.again = cx.now.mono + self.wait * 4;
+        self.wait()
+    }
+
+    /// Asks an owner to propose the state again, and passes on its answer.
+    fn propose(&mut self, cx: &mut Cx<'_>, update: Update, version: Option<u64>) -> Flow {
+        let write = again(&self.bucket, &self.address, update, version);
+        let route = Route {
+            address: self.address.clone(),
+            replicas: self.owners.clone(),
+            n: self.bucket.info.n,
+            sloppy: false,
+            is_strong: true,
+        };
+        // It has the key of this operation, so the answers arrive here.
+        let (key, origin) = (self.key, self.origin);
+        self.forward = ForwardOp::start(cx, key, origin, nobody(), (write, route), self.deadline);
+        self.forward.as_ref().map_or(Flow::Over, Operation::wait)
+    }
+
+    fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: Known) -> Flow {
+        // The answer of this node may belong to a question from before a ring change.
+        if self.asked.contains(&node) {
+            self.known.insert(node, known);
+        }
+        self.check(cx)
+    }
+}
+
+/// What a record says of its owner.
+fn known(stored: Arc<Stored>, accepted: bool, digest: bool) -> Known {
+    let ballot = stored.record.container.ballot();
+    Known {
+        ballot,
+        accepted,
+        stored: Some(stored),
+        digest,
+    }
+}
+
+const fn nothing(accepted: bool) -> Known {
+    Known {
+        ballot: None,
+        accepted,
+        stored: None,
+        digest: false,
+    }
+}
+
+impl Operation for StrongReadOp {
+    fn wait(&self) -> Flow {
+        match &self.forward {
+            Some(forward) => forward.wait(),
+            None => Flow::Until(self.again.min(self.deadline)),
+        }
+    }
+
+    fn answer_in(&mut self, cx: &mut Cx<'_>, round: u8, from: NodeId, answer: Answer) -> Flow {
+        match &mut self.forward {
+            Some(forward) => forward.answer_in(cx, round, from, answer),
+            None if round == self.round => self.answer(cx, from, answer),
+            None => self.wait(),
+        }
+    }
+
+    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
+        let (state, accepted, digest) = match answer {
+            Answer::Fetched { generation, .. }
+                if generation < cx.replica.generation(self.address.token) =>
+            {
+                cx.tell_behind(from, self.address.token);
+                return self.wait();
+            }
+            Answer::Fetched {
+                state,
+                accepted,
+                digest,
+                ..
+            } => (state, accepted, digest),
+            Answer::Stale => {
+                self.ask(cx, from, false);
+                return self.wait();
+            }
+            Answer::Other(message) => return self.repaired(cx, from, &message),
+            Answer::Replicated(_) | Answer::Forwarded(_) => return self.wait(),
+        };
+        cx.peers.edit(OWNER).answered(from, self.wait);
+        match state {
+            ReplicaState::Absent => self.took(cx, from, nothing(accepted)),
+            ReplicaState::Present(bytes) => {
+                let Address { bucket, key, .. } = &self.address;
+                match format::decode(bucket.0, key, &bytes) {
+                    Ok(record) => {
+                        let stored = Arc::new(Stored::new(record, bytes));
+                        self.took(cx, from, known(stored, accepted, digest))
+                    }
+                    Err(_) => self.wait(),
+                }
+            }
+            ReplicaState::Unreadable => self.wait(),
+        }
+    }
+
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
+        let Notice::Local(Done::Read(held)) = notice else {
+            return self.wait();
+        };
+        if self.forward.is_some() {
+            return self.wait();
+        }
+        let accepted = cx.has_accepted(&self.address, &held);
+        match held {
+            Held::Absent => self.took(cx, cx.cluster.me, nothing(accepted)),
+            Held::Present(stored) => self.took(cx, cx.cluster.me, known(stored, accepted, false)),
+            Held::Unreadable => self.wait(),
+        }
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if let Some(forward) = &mut self.forward {
+            return forward.timeout(cx);
+        }
+        if self.deadline <= cx.now.mono {
+            let answered = self.known.keys().copied();
+            let message = format!(
+                "the replicas of key {} have not agreed in time (answered: {}); a majority has to. Try \
+                 again",
+                show_key(&self.address.key),
+                cx.cluster.names(answered).join(", "),
+            );
+            let error = ErrorBody::new(ErrorCode::Unavailable, message);
+            cx.reply(self.origin, Response::Error(error));
+            return Flow::Over;
+        }
+        if self.again <= cx.now.mono {
+            self.wait = (self.wait * 2).max(cx.limits.replica_limit_min);
+            self.again = cx.now.mono + self.wait;
+            if self.repairing.is_some() {
+                // Somebody does not accept it, or is silent.
+                return self.propose(cx, Update::Read, None);
+            }
+            if !self.ask_all(cx) {
+                let mut silent = self.all();
+                silent.retain(|node| !self.known.contains_key(node));
+                if is_quorum([&self.owners, &self.others], |node| !silent.contains(node)) {
+                    let newest = self.known.values().map(|known| known.ballot).max();
+                    return self.repair(cx, newest.flatten());
+                }
+                for node in silent {
+                    self.ask(cx, node, false);
+                }
+            }
+        }
+        self.wait()
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        Some(self.origin)
+    }
+
+    fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let message = "given up by whoever asked for it";
+        let error = ErrorBody::new(ErrorCode::Unavailable, message);
+        cx.reply(self.origin, Response::Error(error));
+        Flow::Over
+    }
+
+    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if let Some(forward) = &mut self.forward {
+            return forward.replan(cx);
+        }
+        self.owners = cx.cluster.owners(&self.address);
+        self.others = cx.cluster.others(&self.address, self.bucket.info.n);
+        self.ask_first(cx);
+        self.wait()
+    }
+
+    fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
+        if self.forward.is_none() && slot_of(self.address.token) == slot {
+            self.ask_first(cx);
+        }
+        self.wait()
+    }
+}
+
+impl StrongReadOp {
+    /// An owner has accepted the newest state or a later one, or has promised a higher round.
+    fn repaired(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) -> Flow {
+        let (Message::Strong { body, .. }, Some((stored, accepted))) =
+            (message, &mut self.repairing)
+        else {
+            return self.wait();
+        };
+        match body {
+            StrongMessage::Accepted { round, n } => {
+                let theirs = Ballot {
+                    round: round.0,
+                    n: *n,
+                };
+                if stored.record.container.ballot() != Some(theirs) {
+                    // A later write has reached this owner, so it will never accept the state.
+                    return self.propose(cx, Update::Read, None);
+                }
+                accepted.insert(from);
+                self.check(cx)
+            }
+            StrongMessage::Refused { .. } => self.propose(cx, Update::Read, None),
+            StrongMessage::Prepare { .. }
+            | StrongMessage::Promised { .. }
+            | StrongMessage::Accept { .. } => self.wait(),
+        }
+    }
+}

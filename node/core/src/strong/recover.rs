@@ -1,0 +1,203 @@
+//! Recovers the damaged record of a strong key.
+//!
+//! The record has lost its promise as well, and a proposer may still count it. So all other owners
+//! promise a new round first, which ends every other one. Then the newest state among them replaces
+//! the record.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, Phase};
+
+use crate::{
+    message::{
+        Class, Message,
+        strong::{RoundName, StrongMessage},
+    },
+    replica::{Address, Caller, DamageId, Job, OpKey},
+    runtime::{
+        context::Cx,
+        operation::{Answer, Flow, Operation},
+    },
+    storage::format,
+    versions::{Container, strong::Round},
+};
+
+/// How long an attempt takes. The next access to the key starts another one.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(crate) struct RecoveryOp {
+    key: OpKey,
+    address: Address,
+    damage: DamageId,
+    others: Vec<NodeId>,
+    round: Round,
+    promised: BTreeSet<NodeId>,
+    newest: Container,
+    generation: u64,
+    rpc: u8,
+    again: Instant,
+    wait: Duration,
+    deadline: Instant,
+}
+
+impl RecoveryOp {
+    /// None if there is no other owner, or not all of them are up.
+    pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, address: Address) -> Option<Self> {
+        let mut others = cx.cluster.owners(&address);
+        others.retain(|node| *node != cx.cluster.me);
+        let ready = cx.cluster.config.phase == Phase::Stable && cx.may_vote(&address);
+        if others.is_empty() || !ready || !others.iter().all(|node| cx.cluster.reaches(*node)) {
+            return None;
+        }
+        let damage = cx.replica.damage(&address)?;
+        let patience = others.iter().map(|node| cx.patience(*node)).max()?;
+        let mut op = Self {
+            key,
+            damage,
+            others,
+            round: Round::first(cx.replica.generation(address.token)),
+            address,
+            promised: BTreeSet::new(),
+            newest: Container::new(),
+            generation: 0,
+            rpc: 0,
+            again: cx.now.mono,
+            wait: patience * 2,
+            deadline: cx.now.mono + PATIENCE,
+        };
+        op.prepare(cx, op.round);
+        Some(op)
+    }
+
+    fn prepare(&mut self, cx: &mut Cx<'_>, above: Round) {
+        if let Ok(round) = cx.replica.next_round(above, cx.cluster.ring.epoch()) {
+            self.round = round;
+        }
+        self.generation = cx.replica.generation(self.address.token);
+        self.rpc = self.rpc.wrapping_add(1);
+        self.promised.clear();
+        self.newest = Container::new();
+        self.ask(cx);
+    }
+
+    fn ask(&mut self, cx: &mut Cx<'_>) {
+        self.again = cx.now.mono + self.wait;
+        for node in &self.others {
+            if self.promised.contains(node) {
+                continue;
+            }
+            let Address {
+                token, bucket, key, ..
+            } = self.address.clone();
+            let body = StrongMessage::Prepare {
+                epoch: cx.cluster.ring.epoch(),
+                bucket,
+                token,
+                key,
+                round: RoundName(self.round),
+            };
+            let id = self.key.rpc(self.rpc);
+            cx.out
+                .send(*node, Class::Data, Message::Strong { id, body });
+        }
+    }
+}
+
+impl Operation for RecoveryOp {
+    fn wait(&self) -> Flow {
+        Flow::Until(self.again.min(self.deadline))
+    }
+
+    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
+        let Answer::Other(message) = answer else {
+            return self.wait();
+        };
+        let Message::Strong { body, .. } = *message else {
+            return self.wait();
+        };
+        match body {
+            StrongMessage::Promised { record, generation } => {
+                let Address { bucket, key, .. } = &self.address;
+                if generation < cx.replica.generation(self.address.token) {
+                    cx.tell_behind(from, self.address.token);
+                } else if let Ok(decoded) = format::decode(bucket.0, key, &record) {
+                    self.promised.insert(from);
+                    self.newest.sync(&decoded.container).ok();
+                }
+            }
+            StrongMessage::Refused { promised } => self.prepare(cx, promised.0),
+            StrongMessage::Prepare { .. }
+            | StrongMessage::Accept { .. }
+            | StrongMessage::Accepted { .. } => {}
+        }
+        if self.promised.len() < self.others.len() {
+            return self.wait();
+        }
+        let state = std::mem::take(&mut self.newest);
+        let job = Job::Recover(self.damage, self.round, state);
+        cx.submit_for(Caller::Nobody, &self.address, job);
+        Flow::Over
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.deadline <= cx.now.mono {
+            return Flow::Over;
+        }
+        if self.again <= cx.now.mono {
+            self.wait *= 2;
+            self.ask(cx);
+        }
+        self.wait()
+    }
+
+    /// The owners have changed, or the key was collected.
+    fn replan(&mut self, _: &mut Cx<'_>) -> Flow {
+        Flow::Over
+    }
+
+    fn refresh(&mut self, _: &mut Cx<'_>, slot: u8) -> Flow {
+        if crate::storage::generations::slot_of(self.address.token) == slot {
+            return Flow::Over;
+        }
+        self.wait()
+    }
+
+    fn round(&self) -> u8 {
+        self.rpc
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{
+        message::RpcId,
+        node::fixture::{Bench, address, node, record},
+    };
+
+    #[test]
+    fn a_record_is_recovered_only_when_all_other_owners_have_promised() {
+        let mut bench = Bench::new(3);
+        bench.plant("lock", Bytes::from_static(b"rotten"));
+        bench.get("lock", 1);
+        let cx = &mut bench.node.shared.cx();
+        let (key, address) = (cx.out.op_key(), address(cx.cluster, "lock"));
+        let record = record(address.bucket, "lock", Container::new());
+        let mut recover = RecoveryOp::start(cx, key, address).expect("the damage is known");
+        for (owner, is_over) in [(2, false), (2, false), (3, true)] {
+            let body = StrongMessage::Promised {
+                record: record.clone(),
+                generation: 0,
+            };
+            let promise = Answer::Other(Box::new(Message::Strong { id: RpcId(0), body }));
+            assert_eq!(
+                recover.answer(cx, node(owner), promise) == Flow::Over,
+                is_over
+            );
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! This node's answers to the proposers of strong keys.
+
+use quorate_ring::NodeId;
+
+use crate::{
+    message::{
+        Class, Message, RpcId,
+        strong::{RoundName, StrongMessage},
+    },
+    replica::{Address, Agreed, Caller, Done, Job, Refusal, Voted},
+    runtime::{
+        context::Cx,
+        event::Event,
+        operation::{Answer, Operations},
+    },
+    storage::format,
+    versions::strong::Round,
+};
+
+/// Handles a question of a proposer, or passes on the answer to one. A node that may not vote is silent:
+/// it may soon.
+pub(crate) fn message(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    from: NodeId,
+    id: RpcId,
+    body: StrongMessage,
+) {
+    let (bucket, token, key, round, job) = match body {
+        StrongMessage::Prepare {
+            bucket,
+            token,
+            key,
+            round,
+            ..
+        } => (bucket, token, key, Some(round.0), Job::Promise(round.0)),
+        StrongMessage::Accept {
+            bucket,
+            token,
+            key,
+            record,
+            generation,
+            ..
+        } => match format::decode(bucket.0, &key, &record) {
+            Ok(decoded) => {
+                let round = decoded.container.ballot().map(|ballot| ballot.round);
+                let job = Job::Accept(decoded.container, generation);
+                (bucket, token, key, round, job)
+            }
+            Err(_) => return cx.out.event(Event::DamagedMessage { from }),
+        },
+        StrongMessage::Promised { .. }
+        | StrongMessage::Accepted { .. }
+        | StrongMessage::Refused { .. } => {
+            let answer = Answer::Other(Box::new(Message::Strong { id, body }));
+            return operations.answer(cx, from, id, answer);
+        }
+    };
+    let address = Address {
+        token,
+        bucket,
+        key,
+        hint_for: None,
+    };
+    let Some(round) = round.filter(|_| cx.may_vote(&address)) else {
+        return;
+    };
+    if !cx.is_current(&address, round) {
+        // A change of the ring has ended the round.
+        let first = Round::first(cx.cluster.ring.epoch().get() << 32);
+        return answer(cx, from, id, Voted::Refused(first), &address);
+    }
+    cx.submit_for(Caller::Proposer(from, id), &address, job);
+}
+
+/// Sends this replica's vote, which is on disk.
+pub(crate) fn voted(cx: &mut Cx<'_>, (to, id): (NodeId, RpcId), address: &Address, done: Done) {
+    match done {
+        Done::Strong(Agreed::Voted(voted)) if cx.may_vote(address) => {
+            answer(cx, to, id, voted, address);
+        }
+        Done::Refused(Refusal::OldGeneration) => cx.tell_behind(to, address.token),
+        Done::Refused(Refusal::Limit(limit)) => cx.out.event(Event::Refused { limit }),
+        Done::Read(_)
+        | Done::Coordinated { .. }
+        | Done::Stored { .. }
+        | Done::GcRequest(_)
+        | Done::Strong(_)
+        | Done::Refused(_) => {}
+    }
+}
+
+fn answer(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: Voted, address: &Address) {
+    let body = match voted {
+        Voted::Promised(stored) => StrongMessage::Promised {
+            record: stored.bytes.clone(),
+            generation: cx.replica.generation(address.token),
+        },
+        Voted::Accepted(ballot) => StrongMessage::accepted(ballot),
+        Voted::Refused(promised) => StrongMessage::Refused {
+            promised: RoundName(promised),
+        },
+    };
+    cx.out.send(to, Class::Data, Message::Strong { id, body });
+}

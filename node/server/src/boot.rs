@@ -1,0 +1,256 @@
+//! Builds a node from its configuration and its data directory.
+//!
+//! Locks and opens the data directory, determines the node's identity, and makes it durable before
+//! the node sends anything. A data directory of another cluster or with other members is refused
+//! and left unchanged. Losses of the store are logged here, once; `identity::start` decides what
+//! identity follows from them.
+
+mod beginning;
+pub(super) mod record;
+
+use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
+
+use quorate_client::{tls::Credentials, transport::EndpointKeys};
+use quorate_core::{
+    identity,
+    identity::{Identity, META_CATALOGUE_KEY, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
+    node::{META_MEMBERS_KEY, Node, Options, StoredRing},
+    runtime::{api::KnownMembers, limits::Limits},
+    storage::{Table, Write},
+    versions::ContextKey,
+};
+use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
+use quorate_store::{Durability, Engine, FjallEngine, FjallOptions, Opened, Persist};
+
+use self::{beginning::read, record::Record};
+use super::{
+    clock::Clock,
+    cut::Cut,
+    error::ServeError,
+    files::{cluster_key, credentials, endpoint_keys},
+    join::Asker,
+    process,
+    random::random,
+    token::TokenKey,
+};
+use crate::config::{MemberConfig, NodeConfig};
+
+/// Derives the key that authenticates contexts. Every other purpose needs a different string.
+const CONTEXT_KEY_PURPOSE: &str = "quorate 2026 context mac";
+
+/// A node that has not sent anything yet, and what the server needs to run it.
+pub(super) struct Booted {
+    pub(super) node: Node,
+    pub(super) engine: FjallEngine,
+    pub(super) credentials: Arc<Credentials>,
+    pub(super) ring: Arc<Ring>,
+    /// For a node that can ask other members: it joins, has joined, or knows other founders.
+    pub(super) asker: Option<Asker>,
+    pub(super) me: NodeId,
+    pub(super) keys: EndpointKeys,
+    pub(super) tokens: TokenKey,
+    pub(super) record: Record,
+}
+
+/// Does everything that comes before the first packet.
+pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeError> {
+    config.validate()?;
+    let credentials = credentials(config)?;
+    let cluster = credentials.identity().cluster;
+    let secret = cluster_key(&config.tls.cluster_key)?;
+    let me = config
+        .own_member()
+        .map_err(|error| ServeError::config(&error))?;
+    let credentials = Arc::new(credentials);
+    let asker = Asker {
+        credentials: credentials.clone(),
+        me: me.clone(),
+        through: through(config),
+        cut: Cut::of(config),
+    };
+    let (mut engine, opened) = FjallEngine::open(&config.data_dir, store_options(config)?)?;
+    report(&config.data_dir, &opened);
+    let mut record = Record::read(config, cluster);
+    let known = beginning::find(config, &mut engine, cluster, &asker, &record)?;
+    let whose = (cluster, me.id);
+    let identity = identify(config, &mut engine, whose, (&opened, known.writes()))?;
+    if !record.exists() {
+        record.note(&asker.through);
+    }
+    let stored_ring = StoredRing::read(|key| read(config, &engine, key).map_err(Unread::Store))
+        .map_err(|unread| unread.error(config))?;
+    let ring = match stored_ring.config() {
+        Some(cluster_config) => Arc::new(cluster_config.reading()),
+        None => Arc::new(known.founding.clone()),
+    };
+    let catalogue = read(config, &engine, META_CATALOGUE_KEY)?;
+    tracing::info!(
+        name = config.name,
+        uuid = %identity.uuid,
+        boot = identity.boot,
+        rebuilding = identity.rebuilding,
+        epoch = %ring.epoch(),
+        "the data directory is open"
+    );
+    let options = Options {
+        me: me.id,
+        ring: Arc::new(known.founding),
+        stored_ring,
+        cluster,
+        cluster_name: known.cluster_name,
+        context_key: ContextKey::new(blake3::derive_key(CONTEXT_KEY_PURPOSE, &secret)),
+        identity,
+        catalogue,
+        durable_writes: config.store_durability() == Durability::Sync,
+        limits: Limits {
+            scrub_bytes_per_second: config.scrub_bytes_per_second,
+            tombstone_age: Duration::from_secs(config.tombstone_age_seconds),
+            hint_bytes_max: usize::try_from(config.hint_bytes_max).unwrap_or(usize::MAX),
+            drain_grace: Duration::from_secs(config.drain_grace_seconds),
+            ..Limits::default()
+        },
+        gossip: pace(config),
+        seed: u64::from_le_bytes(random()?),
+    };
+    let mut node = Node::new(options, clock.now())
+        .map_err(|error| ServeError::store(&config.data_dir, &error))?;
+    node.handle_known(&known_members(config, &engine, &me)?);
+    let keys = endpoint_keys(&config.data_dir.join("net.keys"))?;
+    Ok(Booted {
+        node,
+        engine,
+        credentials,
+        ring,
+        asker: (!asker.through.is_empty()).then_some(asker),
+        me: me.id,
+        keys,
+        tokens: TokenKey::of(&secret),
+        record,
+    })
+}
+
+fn store_options(config: &NodeConfig) -> Result<FjallOptions, ServeError> {
+    let defaults = FjallOptions::default();
+    // Connections and compactions need the other half.
+    let files = usize::try_from(process::raise_open_files()? / 2).unwrap_or(usize::MAX);
+    Ok(FjallOptions {
+        open_files_max: defaults.open_files_max.min(files),
+        disk_low_bytes: config.disk_free_min,
+        ..defaults
+    })
+}
+
+/// The addresses of members that can tell this node about the cluster.
+fn through(config: &NodeConfig) -> Vec<String> {
+    let founders = config.members.iter();
+    let others = founders.filter(|member| member.name != config.name);
+    let others = others.map(|member| member.address.clone());
+    config.join.iter().cloned().chain(others).collect()
+}
+
+/// Determines this node's identity, and makes it durable together with the writes in `more`.
+fn identify(
+    config: &NodeConfig,
+    engine: &mut FjallEngine,
+    (cluster, node): (u128, NodeId),
+    (opened, more): (&Opened, Vec<Write>),
+) -> Result<Identity, ServeError> {
+    let lost = opened.amnesia.is_some() || opened.refused.is_some();
+    // An unreadable identity is not an absent one. The node gets a new identity, as after any other
+    // loss.
+    let stored = engine.get(Table::Meta, META_IDENTITY_KEY);
+    let unreadable = stored.is_err();
+    if let Err(error) = &stored {
+        tracing::error!(%error, "the identity cannot be read; this directory gets a new one");
+    }
+    let (identity, mut writes) = identity::start(
+        stored.ok().flatten().as_deref(),
+        cluster,
+        node,
+        lost || unreadable,
+        NodeUuid::new(u128::from_le_bytes(random()?)),
+    )
+    .map_err(|source| ServeError::Identity {
+        dir: config.data_dir.clone(),
+        source,
+    })?;
+    writes.extend(more);
+    engine
+        .commit(&writes, Persist::Now)
+        .map_err(|error| ServeError::store(&config.data_dir, &error))?;
+    Ok(identity)
+}
+
+/// The members that the node knows besides those of its ring, and its own address.
+fn known_members(
+    config: &NodeConfig,
+    engine: &FjallEngine,
+    own: &Member,
+) -> Result<KnownMembers, ServeError> {
+    let listed = config.members.iter().map(MemberConfig::member);
+    let listed = listed.collect::<Result<Vec<_>, _>>();
+    let mut listed = listed.map_err(|error| ServeError::config(&error))?;
+    if listed.is_empty() {
+        listed.push(own.clone());
+    }
+    Ok(KnownMembers {
+        listed,
+        stored: read(config, engine, META_MEMBERS_KEY)?,
+        incarnations: read(config, engine, META_INCARNATIONS_KEY)?,
+        own: own.clone(),
+    })
+}
+
+/// Selects the timing of gossip: faster if all members are on this machine.
+fn pace(config: &NodeConfig) -> quorate_gossip::Config {
+    let loopback = |address: &str| {
+        let parsed = address.parse::<SocketAddr>();
+        parsed.map_or_else(
+            |_| address.starts_with("localhost:"),
+            |address| address.ip().is_loopback(),
+        )
+    };
+    let own = config.advertise.as_ref().unwrap_or(&config.listen);
+    let others = config.members.iter().map(|member| &member.address);
+    let all = others.chain(&config.join).chain([own]);
+    if all.into_iter().all(|address| loopback(address)) {
+        quorate_gossip::Config::local()
+    } else {
+        quorate_gossip::Config::lan()
+    }
+}
+
+/// Why the stored ring cannot be used.
+enum Unread {
+    Store(ServeError),
+    Bad(BadRing),
+}
+
+impl From<BadRing> for Unread {
+    fn from(error: BadRing) -> Self {
+        Self::Bad(error)
+    }
+}
+
+impl Unread {
+    fn error(self, config: &NodeConfig) -> ServeError {
+        match self {
+            Self::Store(error) => error,
+            Self::Bad(error) => ServeError::store(&config.data_dir, &error),
+        }
+    }
+}
+
+fn report(dir: &Path, opened: &Opened) {
+    let dir = dir.display();
+    if let Some(refused) = &opened.refused {
+        tracing::error!(%dir, ?refused, "the store cannot be opened: it was moved aside");
+    }
+    if let Some(amnesia) = &opened.amnesia {
+        tracing::error!(%dir, reason = amnesia.reason, "the store has lost acknowledged writes: \
+            this node does not count for reads until it has been rebuilt");
+    }
+    if let Some(trimmed) = &opened.trimmed {
+        tracing::warn!(%dir, ?trimmed, "the incomplete end of the journal was truncated");
+    }
+}

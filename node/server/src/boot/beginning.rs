@@ -1,0 +1,260 @@
+//! Decides which cluster a node belongs to, and finds out with which ring it was founded.
+//!
+//! The data directory has precedence. If it is empty, there are three possibilities: the
+//! configuration lists the founders, the operator lets the node found a cluster alone, or another
+//! member answers.
+//!
+//! A node that was a member before (`record`) gets the ring from another member, and never founds a
+//! second cluster.
+
+use bytes::Bytes;
+use quorate_core::{
+    cluster::pending::Welcome,
+    identity::META_CATALOGUE_KEY,
+    node::{META_CONFIG_KEY, META_MEMBERS_KEY},
+    storage::{Table, Write},
+};
+use quorate_ring::{ClusterConfig, Member, Partitions, Ring};
+use quorate_store::{Engine as _, FjallEngine, Persist};
+
+use crate::{
+    boot::record::Record,
+    config::{MemberConfig, NodeConfig},
+    cut::Cut,
+    error::ServeError,
+    join::Asker,
+};
+
+/// The key of the founding ring in [`Table::Meta`].
+const META_RING_KEY: &[u8] = b"ring";
+/// The key of the cluster's name, which need not be in the configuration.
+const META_NAME_KEY: &[u8] = b"cluster-name";
+
+/// What a node has to know about its cluster before it sends anything.
+pub(super) struct Beginning {
+    pub(super) founding: Ring,
+    pub(super) cluster_name: String,
+    /// Whether it is already on disk.
+    stored: bool,
+}
+
+impl Beginning {
+    /// The writes that make it durable, if it is not yet.
+    pub(super) fn writes(&self) -> Vec<Write> {
+        if self.stored {
+            return Vec::new();
+        }
+        vec![
+            put(META_RING_KEY, self.founding.to_bytes().into()),
+            put(META_NAME_KEY, self.cluster_name.clone().into()),
+        ]
+    }
+}
+
+fn put(key: &'static [u8], value: Bytes) -> Write {
+    Write::Put {
+        table: Table::Meta,
+        key: Bytes::from_static(key),
+        value,
+    }
+}
+
+/// Finds out. What another member answers is made durable at once.
+pub(super) fn find(
+    config: &NodeConfig,
+    engine: &mut FjallEngine,
+    cluster: u128,
+    asker: &Asker,
+    record: &Record,
+) -> Result<Beginning, ServeError> {
+    let stored = stored_ring(config, engine)?;
+    if stored.is_none() && record.exists() {
+        return recover(config, engine, asker, record);
+    }
+    if !config.members.is_empty() {
+        return listed(config, engine, cluster);
+    }
+    if let Some(ring) = stored {
+        if ring.seed() != seed(cluster) {
+            // `identity::start` will refuse the directory and name its cluster. Nothing is written
+            // before that.
+            tracing::warn!("the data directory is of another cluster");
+        }
+        let name = read(config, engine, META_NAME_KEY)?;
+        let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
+        return Ok(Beginning {
+            founding: ring,
+            cluster_name: name.unwrap_or_else(|| config.cluster.name.clone()),
+            stored: true,
+        });
+    }
+    if config.bootstrap {
+        tracing::info!(cluster = config.cluster.name, "founding a cluster");
+        return Ok(Beginning {
+            founding: founding_ring(config, cluster)?,
+            cluster_name: config.cluster.name.clone(),
+            stored: false,
+        });
+    }
+    if config.join.is_empty() {
+        let dir = config.data_dir.clone();
+        return Err(ServeError::NoCluster { dir });
+    }
+    let welcome = asker.ask_all(false)?;
+    tracing::info!(cluster = welcome.cluster_name, "joined");
+    joined(config, engine, welcome)
+}
+
+/// Gets the ring from another member, because the data directory is gone or not mounted.
+fn recover(
+    config: &NodeConfig,
+    engine: &mut FjallEngine,
+    asker: &Asker,
+    record: &Record,
+) -> Result<Beginning, ServeError> {
+    let dir = &config.data_dir;
+    tracing::warn!(dir = %dir.display(), "the data directory has no store, although this node is a \
+        member of the cluster: is the volume mounted? The node is rebuilt from the other members");
+    let mut through = asker.through.clone();
+    through.extend(record.addresses().filter(|at| !asker.through.contains(at)));
+    let asker = Asker {
+        credentials: asker.credentials.clone(),
+        me: asker.me.clone(),
+        through,
+        cut: Cut::of(config),
+    };
+    match asker.ask_all(true) {
+        Ok(welcome) => joined(config, engine, welcome),
+        Err(ServeError::NotJoined { problems }) => Err(ServeError::NoData {
+            dir: dir.clone(),
+            record: record.path(),
+            problems,
+        }),
+        Err(error) => Err(error),
+    }
+}
+
+fn joined(
+    config: &NodeConfig,
+    engine: &mut FjallEngine,
+    welcome: Welcome,
+) -> Result<Beginning, ServeError> {
+    let strange = |error: &dyn std::fmt::Display| ServeError::NotJoined {
+        problems: vec![format!("the answer is invalid: {error}")],
+    };
+    let founding = Ring::from_bytes(&welcome.ring).map_err(|error| strange(&error))?;
+    let cluster_config =
+        ClusterConfig::from_bytes(&welcome.config).map_err(|error| strange(&error))?;
+    let beginning = Beginning {
+        founding,
+        cluster_name: welcome.cluster_name,
+        stored: false,
+    };
+    let mut writes = beginning.writes();
+    writes.push(put(META_CATALOGUE_KEY, welcome.catalogue));
+    writes.push(put(META_MEMBERS_KEY, welcome.members));
+    if cluster_config.epoch != beginning.founding.epoch() {
+        writes.push(put(META_CONFIG_KEY, welcome.config));
+    }
+    engine
+        .commit(&writes, Persist::Now)
+        .map_err(|error| ServeError::store(&config.data_dir, &error))?;
+    Ok(Beginning {
+        stored: true,
+        ..beginning
+    })
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "the low half is the seed")]
+const fn seed(cluster: u128) -> u32 {
+    cluster as u32
+}
+
+fn founding_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeError> {
+    let members = config.members.iter().map(MemberConfig::member);
+    let mut members = members
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| ServeError::config(&error))?;
+    if members.is_empty() {
+        members.push(
+            config
+                .own_member()
+                .map_err(|error| ServeError::config(&error))?,
+        );
+    }
+    let partitions = Partitions::new(config.cluster.partitions).expect("it is validated");
+    let ring = Ring::founding(
+        members,
+        partitions,
+        seed(cluster),
+        config.cluster.replicas_max,
+    );
+    ring.map_err(|error| ServeError::config(&error))
+}
+
+/// Reads an entry of [`Table::Meta`].
+pub(super) fn read(
+    config: &NodeConfig,
+    engine: &FjallEngine,
+    key: &[u8],
+) -> Result<Option<Bytes>, ServeError> {
+    engine
+        .get(Table::Meta, key)
+        .map_err(|error| ServeError::store(&config.data_dir, &error))
+}
+
+fn stored_ring(config: &NodeConfig, engine: &FjallEngine) -> Result<Option<Ring>, ServeError> {
+    let bytes = read(config, engine, META_RING_KEY)?;
+    let ring = bytes.map(|bytes| Ring::from_bytes(&bytes)).transpose();
+    ring.map_err(|error| ServeError::store(&config.data_dir, &error))
+}
+
+/// Uses the members of the configuration. The stored ring must have the same founders.
+fn listed(
+    config: &NodeConfig,
+    engine: &FjallEngine,
+    cluster: u128,
+) -> Result<Beginning, ServeError> {
+    let founding = founding_ring(config, cluster)?;
+    let beginning = |founding, stored| Beginning {
+        founding,
+        cluster_name: config.cluster.name.clone(),
+        stored,
+    };
+    // Once the ring has changed, the configuration only tells how it began.
+    let changed = read(config, engine, META_CONFIG_KEY)?.is_some();
+    let Some(ring) = stored_ring(config, engine)?.filter(|_| !changed) else {
+        return Ok(beginning(founding, changed));
+    };
+    if ring.seed() != founding.seed() {
+        // The directory belongs to another cluster, and `identity::start` will refuse it.
+        return Ok(beginning(founding, true));
+    }
+    let mut differences = Vec::new();
+    if ring.partitions() != founding.partitions() {
+        differences.push("cluster.partitions".to_owned());
+    }
+    if ring.replicas_max() != founding.replicas_max() {
+        differences.push("cluster.replicas_max".to_owned());
+    }
+    for member in founding.members() {
+        // Addresses may change.
+        let same = |known: &Member| (&known.zone, known.weight) == (&member.zone, member.weight);
+        if !ring.member(member.id).is_some_and(same) {
+            differences.push(format!("member {}", member.name));
+        }
+    }
+    for member in ring.members() {
+        if founding.member(member.id).is_none() {
+            differences.push(format!("member {}", member.name));
+        }
+    }
+    if differences.is_empty() {
+        Ok(beginning(ring, true))
+    } else {
+        Err(ServeError::OtherRing {
+            dir: config.data_dir.clone(),
+            differences,
+        })
+    }
+}

@@ -1,0 +1,76 @@
+//! The file beside a node's configuration that records its cluster and the addresses of its members.
+//!
+//! The data directory of a node may be lost, or its volume not mounted, perhaps on all machines at
+//! once. This file tells such a node whom to ask for the ring, and that it must never found a second
+//! cluster.
+
+use std::{fs, path::PathBuf};
+
+use crate::{config::NodeConfig, files::write_durably};
+
+/// What the file says.
+#[derive(Debug)]
+pub(crate) struct Record {
+    /// None for a node without a configuration file.
+    path: Option<PathBuf>,
+    cluster: u128,
+    node: String,
+    text: Option<String>,
+}
+
+impl Record {
+    /// Reads the file. One of another cluster does not count.
+    pub(super) fn read(config: &NodeConfig, cluster: u128) -> Self {
+        let path = config.file.as_ref();
+        let path = path.map(|file| file.with_extension("joined"));
+        let text = path.as_ref().and_then(|path| fs::read_to_string(path).ok());
+        Self {
+            path,
+            cluster,
+            node: config.name.clone(),
+            text: text.filter(|text| text.contains(&format!("{cluster:032x}"))),
+        }
+    }
+
+    /// True if this node was a member of the cluster before.
+    pub(super) const fn exists(&self) -> bool {
+        self.text.is_some()
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.path.clone().unwrap_or_default()
+    }
+
+    /// The addresses of the other members when the file was written.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = String> {
+        let lines = self.text.iter().flat_map(|text| text.lines());
+        let addresses = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+        addresses.map(str::to_owned)
+    }
+
+    /// Writes the file, if that changes it. Call this only once the data directory says that the
+    /// node is a member: if a start fails earlier, the next one has to count as the first.
+    pub(crate) fn note(&mut self, others: &[String]) {
+        let Some(path) = &self.path else {
+            return;
+        };
+        let text = format!(
+            "# Node {} is a member of cluster {:032x}. If its data directory is empty, it gets the\n\
+             # ring from the members below, and founds no second cluster. If the data of all members\n\
+             # is lost for good, remove this file on one of them to found a new cluster.\n{}\n",
+            self.node,
+            self.cluster,
+            others.join("\n"),
+        );
+        if self.text.as_ref() == Some(&text) {
+            return;
+        }
+        // After a power cut, this file may be all that a node without its volume has.
+        if let Err(error) = write_durably(path, text.as_bytes(), 0o644) {
+            let path = path.display();
+            tracing::warn!(%path, %error, "cannot record the members of the cluster: without its data \
+                directory, this node does not find them");
+        }
+        self.text = Some(text);
+    }
+}

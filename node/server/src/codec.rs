@@ -1,0 +1,70 @@
+//! Turns frames into the node's inputs, and its answers into frames.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use bytes::Bytes;
+use quorate_client::transport::PACKET_BYTES_MAX;
+use quorate_core::message::{Message, wire};
+use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, frame::kind};
+
+use super::{
+    lane::{Lane, Refused},
+    metrics::Metrics,
+};
+
+/// Messages of these sizes get memory of their own. Smaller ones contain no record, and larger ones
+/// have it already, because they were put together from several packets.
+const COPIED_BYTES: Range<usize> = 80..PACKET_BYTES_MAX as usize;
+
+/// For each request that is cancelled in this batch of frames: the position of its cancel frame.
+pub(super) fn cancelled(frames: &[Frame]) -> BTreeMap<u64, usize> {
+    let cancels = (0_usize..)
+        .zip(frames)
+        .filter(|(_, frame)| frame.kind == kind::CANCEL);
+    cancels.map(|(at, frame)| (frame.id, at)).collect()
+}
+
+/// Sends an answer. If it is too large for a frame, sends an error instead.
+pub(super) fn answer(lane: &Lane, frame: u64, response: &Response) {
+    match lane.push(|buffer| response.append_to(buffer, frame)) {
+        // The client has disconnected.
+        Ok(()) | Err(Refused::Closed) => {}
+        // The client sends requests but does not read the answers. Closing the connection tells it
+        // that the outcome of the open requests is unknown.
+        Err(Refused::Full) => lane.give_up(),
+        Err(Refused::Encode(error)) => {
+            let text = format!("the answer does not fit into a frame: {error}");
+            let error = Response::Error(ErrorBody::new(ErrorCode::Internal, text));
+            let _ = lane.push(|buffer| error.append_to(buffer, frame));
+        }
+    }
+}
+
+/// Decodes a request. An invalid one is answered with an error.
+pub(super) fn decode_request(frame: &Frame, lane: &Lane) -> Option<Request> {
+    let refuse = |error| {
+        let text = format!("the request cannot be read: {error}");
+        let error = ErrorBody::new(ErrorCode::InvalidArgument, text);
+        answer(lane, frame.id, &Response::Error(error));
+    };
+    Request::decode(frame.kind, &frame.body)
+        .map_err(refuse)
+        .ok()
+}
+
+/// Decodes a message. An invalid one is counted and skipped.
+pub(super) fn decode_message(mut frame: Frame, metrics: &Metrics) -> Option<Message> {
+    // The record in a message may stay in the cache. As a slice it would keep all packets in memory
+    // that arrived with it.
+    if COPIED_BYTES.contains(&frame.body.len()) {
+        frame.body = Bytes::copy_from_slice(&frame.body);
+    }
+    match wire::decode_frame(&frame) {
+        Ok(message) => Some(message),
+        Err(error) => {
+            metrics.undecodable.inc();
+            tracing::debug!(kind = frame.kind, %error, "a message cannot be decoded");
+            None
+        }
+    }
+}

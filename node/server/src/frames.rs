@@ -1,0 +1,174 @@
+//! Reads frames from a stream, many at a time, and exchanges the hello that comes first.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
+use quorate_wire::{
+    DecodeError, ErrorBody, ErrorCode, Frame, FrameError, FrameReader, Hello, HelloError,
+    HelloReply, Response, decode_body, frame, frame::kind,
+};
+
+/// The maximum time for a handshake, and for the hello.
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of chunks read from a stream at once. Each is about a packet.
+const CHUNKS_MAX: usize = 64;
+
+/// Converts a close code to the transport's type.
+pub(super) fn code(code: u32) -> VarInt {
+    VarInt::from_u32(code)
+}
+
+/// Why no further frames can be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReceiveError {
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error("the stream ended within a frame")]
+    Torn,
+}
+
+/// Why the exchange of hellos failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HandshakeError {
+    #[error(transparent)]
+    Receive(#[from] ReceiveError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error("the hello cannot be read: {0}")]
+    Decode(#[from] DecodeError),
+    #[error("{0}")]
+    Disagree(#[from] HelloError),
+    #[error("the first message is not a hello")]
+    NoHello,
+    #[error("the other side refused: {0}")]
+    Refused(String),
+}
+
+/// The receiving half of a lane.
+pub(super) struct Frames {
+    stream: RecvStream,
+    reader: FrameReader,
+    chunks: Vec<Bytes>,
+}
+
+impl Frames {
+    pub(super) fn new(stream: RecvStream) -> Self {
+        Self {
+            stream,
+            reader: FrameReader::for_requests(),
+            chunks: vec![Bytes::new(); CHUNKS_MAX],
+        }
+    }
+
+    /// Accepts the larger frames of messages between nodes, which may carry all versions of a key.
+    pub(super) const fn allow_messages(&mut self) {
+        self.reader.allow_answers();
+    }
+
+    /// Waits for data and appends every complete frame. Returns false at the end of the stream.
+    ///
+    /// Cancel-safe: no data that was read is lost.
+    pub(super) async fn receive(&mut self, frames: &mut Vec<Frame>) -> Result<bool, ReceiveError> {
+        loop {
+            while let Some(frame) = self.reader.next_frame()? {
+                frames.push(frame);
+            }
+            if !frames.is_empty() {
+                return Ok(true);
+            }
+            let Some(count) = self.stream.read_chunks(&mut self.chunks).await? else {
+                return if self.reader.is_at_boundary() {
+                    Ok(false)
+                } else {
+                    Err(ReceiveError::Torn)
+                };
+            };
+            for chunk in &mut self.chunks[..count] {
+                self.reader.feed(std::mem::take(chunk));
+            }
+        }
+    }
+
+    pub(super) async fn one(&mut self) -> Result<Frame, HandshakeError> {
+        loop {
+            if let Some(frame) = self.reader.next_frame().map_err(ReceiveError::from)? {
+                return Ok(frame);
+            }
+            let read = self.stream.read_chunks(&mut self.chunks[..1]).await;
+            match read.map_err(ReceiveError::from)? {
+                Some(_) => self.reader.feed(std::mem::take(&mut self.chunks[0])),
+                None => return Err(HandshakeError::NoHello),
+            }
+        }
+    }
+
+    /// Sends a hello as the connecting side, and checks the reply.
+    pub(super) async fn send_hello(
+        &mut self,
+        send: &mut SendStream,
+        hello: &Hello,
+        cluster: u128,
+    ) -> Result<(), HandshakeError> {
+        write(send, kind::HELLO, hello).await?;
+        let frame = self.one().await?;
+        match frame.kind {
+            kind::HELLO_REPLY => {
+                decode_body::<HelloReply>(&frame.body)?.check(cluster)?;
+                Ok(())
+            }
+            kind::ERROR => {
+                let error: ErrorBody = decode_body(&frame.body)?;
+                Err(HandshakeError::Refused(error.message))
+            }
+            _ => Err(HandshakeError::NoHello),
+        }
+    }
+
+    /// Answers the hello of the connecting side, and returns it. If the two do not agree, tells the
+    /// other side why.
+    pub(super) async fn receive_hello(
+        &mut self,
+        send: &mut SendStream,
+        cluster: u128,
+        name: &str,
+        ring_epoch: u64,
+    ) -> Result<Hello, HandshakeError> {
+        let frame = self.one().await?;
+        if frame.kind != kind::HELLO {
+            return Err(HandshakeError::NoHello);
+        }
+        let hello: Hello = decode_body(&frame.body)?;
+        match hello.agree(cluster) {
+            Ok(proto) => {
+                let reply = HelloReply::new(proto, cluster, name, ring_epoch);
+                write(send, kind::HELLO_REPLY, &reply).await?;
+                Ok(hello)
+            }
+            Err(error) => {
+                let text = format!("node {name} refuses the connection: {error}");
+                let body = ErrorBody::new(ErrorCode::Denied, text);
+                let mut out = BytesMut::new();
+                if Response::Error(body).append_to(&mut out, frame.id).is_ok() {
+                    send.write_chunk(out.freeze()).await?;
+                }
+                // Wait until the answer has been read: the close that follows would overtake it.
+                let _ = send.finish();
+                let _ = send.stopped().await;
+                Err(error.into())
+            }
+        }
+    }
+}
+
+async fn write<T: serde::Serialize>(
+    send: &mut SendStream,
+    kind: u16,
+    body: &T,
+) -> Result<(), WriteError> {
+    let mut out = BytesMut::new();
+    frame::append(&mut out, kind, 0, body).expect("a hello is small");
+    send.write_chunk(out.freeze()).await
+}

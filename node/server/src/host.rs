@@ -1,0 +1,782 @@
+//! Drives the node: passes it every input, and carries out its outputs.
+//!
+//! Everything runs on one thread, so the node needs no queue in front of it. A task that has read a
+//! chunk from a connection passes all its frames to the node at once. The node's answers and
+//! messages are encoded directly into the buffers of lanes, and one writer per lane sends each
+//! buffer as a whole. The lock is hardly ever contended, and never held across an `await`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    path::PathBuf,
+    pin::Pin,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    task::{Context, Poll},
+};
+
+use quorate_client::tls::{Alpn, Credentials, Expiry, TlsError};
+use quorate_core::{
+    cluster::pending::Welcome,
+    message::{Message, Principal},
+    node::{
+        Node,
+        prefetch::{GROUP, Input},
+    },
+    runtime::{
+        api::{Moment, Output, RequestId, Surroundings},
+        event::Event,
+    },
+    storage::{Command, Completion},
+};
+use quorate_gossip::{Instant, State};
+use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
+use quorate_wire::{ErrorBody, Frame, Hello, Request, Response, frame::kind};
+use rustc_hash::FxHashMap;
+use tokio::{
+    sync::{Notify, mpsc, oneshot},
+    time::sleep_until,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    clients::Clients,
+    clock::Clock,
+    codec::{answer, cancelled, decode_message, decode_request},
+    feed::{Feed, Names},
+    lane::Lane,
+    link::Link,
+    metrics::{ClusterState, Metrics, Op, Snapshot},
+    process,
+    report::report,
+    store_thread::Store,
+};
+
+/// The maximum number of groups of completions processed at once.
+const GROUPS_MAX: usize = 16;
+
+/// The node, and everything that its outputs need.
+pub(super) struct Host {
+    inner: Mutex<Inner>,
+    /// Notified when the node's next timeout has become earlier.
+    sooner: Notify,
+    /// Notified when the node wants to read a page of the store.
+    pages: Notify,
+    /// Notified when writes wait for the store.
+    writes: Notify,
+    pub(super) clock: Clock,
+    pub(super) metrics: Metrics,
+    pub(super) feed: Feed,
+    pub(super) clients: Clients,
+    /// The number of connections from other nodes to this one.
+    pub(super) callers: Arc<AtomicUsize>,
+    pub(super) cluster: u128,
+    pub(super) name: String,
+    disk: Disk,
+    dialler: Dialler,
+    /// Cancelled when the node has to stop because its store failed.
+    pub(super) failed: CancellationToken,
+}
+
+struct Inner {
+    node: Node,
+    store: Store,
+    links: BTreeMap<NodeId, Arc<Link>>,
+    /// Pages of the store that the node wants to read.
+    scans: VecDeque<Command>,
+    waiting: FxHashMap<u64, Waiting>,
+    next_request: u64,
+    /// The instant for which the timer task is set.
+    armed: Option<Instant>,
+    failure: Option<String>,
+}
+
+impl Inner {
+    /// Starts a request, and returns its id.
+    fn begin(&mut self, now: Moment, asker: Asker, from: &Principal, request: Request) -> u64 {
+        self.next_request += 1;
+        let id = self.next_request;
+        let (op, since) = (Op::of(&request), now.mono);
+        self.waiting.insert(id, Waiting { asker, op, since });
+        self.node.handle_request(now, RequestId(id), from, request);
+        id
+    }
+}
+
+/// A request that has no answer yet.
+struct Waiting {
+    asker: Asker,
+    op: Op,
+    since: Instant,
+}
+
+/// The receiver of an answer.
+enum Asker {
+    Lane {
+        lane: Arc<Lane>,
+        frame: u64,
+    },
+    Task(oneshot::Sender<Response>),
+    /// The request was cancelled.
+    Nobody,
+}
+
+impl Asker {
+    /// Whether the request came as one of these frames of this lane.
+    fn is_among(&self, of: &Arc<Lane>, frames: &BTreeMap<u64, usize>) -> bool {
+        match self {
+            Self::Lane { lane, frame } => Arc::ptr_eq(lane, of) && frames.contains_key(frame),
+            Self::Task(_) | Self::Nobody => false,
+        }
+    }
+}
+
+/// The answer to a request of a task. Dropping it cancels the request.
+pub(super) struct Awaited {
+    host: Arc<Host>,
+    id: u64,
+    answer: oneshot::Receiver<Response>,
+}
+
+impl Future for Awaited {
+    /// An error means that the node stopped before it answered.
+    type Output = Result<Response, oneshot::error::RecvError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.answer).poll(context)
+    }
+}
+
+impl Drop for Awaited {
+    fn drop(&mut self) {
+        if !self.answer.is_terminated() {
+            self.host.cancel(self.id);
+        }
+    }
+}
+
+/// The arguments of `Host::new`.
+pub(super) struct Parts {
+    pub(super) node: Node,
+    pub(super) store: Store,
+    pub(super) dialler: Dialler,
+    pub(super) clock: Clock,
+    pub(super) metrics: Metrics,
+    pub(super) cluster: u128,
+    pub(super) name: String,
+    pub(super) disk: Disk,
+}
+
+/// What is needed to make links to other nodes.
+pub(super) struct Dialler {
+    pub(super) credentials: Mutex<Arc<Credentials>>,
+    pub(super) hello: Hello,
+    /// New links go to the task that runs them.
+    pub(super) links: mpsc::UnboundedSender<Arc<Link>>,
+}
+
+impl Dialler {
+    fn credentials(&self) -> Arc<Credentials> {
+        let credentials = self.credentials.lock();
+        credentials.expect("a panic ends the process").clone()
+    }
+
+    fn link(&self, member: &Member) -> Result<Link, TlsError> {
+        let (name, address) = (member.name.clone(), member.address.clone());
+        let credentials = self.credentials();
+        let dial = credentials.client_config(Alpn::Peer, Some(&name))?;
+        let cluster = credentials.identity().cluster;
+        Ok(Link::new(name, address, dial, self.hello.clone(), cluster))
+    }
+}
+
+/// The path of the data directory, and how many bytes should stay free there.
+pub(super) struct Disk {
+    pub(super) dir: PathBuf,
+    pub(super) free_min: u64,
+    /// Whether less was free when it was last checked.
+    pub(super) is_low: AtomicBool,
+}
+
+impl Disk {
+    /// The free bytes; none if the system does not tell. The store checks the free space itself,
+    /// too.
+    fn free(&self) -> Option<u64> {
+        fs4::available_space(&self.dir).ok()
+    }
+}
+
+impl Host {
+    pub(super) fn new(parts: Parts) -> Self {
+        let host = Self {
+            inner: Mutex::new(Inner {
+                node: parts.node,
+                store: parts.store,
+                links: BTreeMap::new(),
+                scans: VecDeque::new(),
+                waiting: FxHashMap::default(),
+                next_request: 0,
+                armed: None,
+                failure: None,
+            }),
+            sooner: Notify::new(),
+            pages: Notify::new(),
+            writes: Notify::new(),
+            clock: parts.clock,
+            metrics: parts.metrics,
+            feed: Feed::default(),
+            clients: Clients::default(),
+            callers: Arc::default(),
+            cluster: parts.cluster,
+            name: parts.name,
+            disk: parts.disk,
+            dialler: parts.dialler,
+            failed: CancellationToken::new(),
+        };
+        host.drain(&mut host.inner());
+        host
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().expect("a panic ends the process")
+    }
+
+    /// Passes on the requests of one client, in the order of their arrival.
+    pub(super) fn requests(&self, frames: &mut Vec<Frame>, lane: &Arc<Lane>, from: &Principal) {
+        let mut inner = self.inner();
+        let now = self.clock.now();
+        let cancelled = cancelled(frames);
+        let requests = frames.drain(..).enumerate().filter_map(|(at, frame)| {
+            let later = cancelled.get(&frame.id).is_some_and(|last| at < *last);
+            if later || frame.kind == kind::CANCEL {
+                // The request was cancelled in the same batch: it is neither started nor answered.
+                return None;
+            }
+            Some((frame.id, decode_request(&frame, lane)?))
+        });
+        self.handle_all(
+            &mut inner,
+            requests,
+            |(_, request)| Input::Request(request),
+            |inner, (frame, request)| {
+                let lane = lane.clone();
+                inner.begin(now, Asker::Lane { lane, frame }, from, request);
+            },
+        );
+        if !cancelled.is_empty() {
+            let mut ids = BTreeSet::new();
+            for (id, waiting) in &mut inner.waiting {
+                if waiting.asker.is_among(lane, &cancelled) {
+                    waiting.asker = Asker::Nobody;
+                    ids.insert(RequestId(*id));
+                }
+            }
+            self.metrics.cancels.inc_by(ids.len() as u64);
+            inner.node.handle_cancel(now, &ids);
+        }
+        self.drain(&mut inner);
+    }
+
+    /// Passes on a request that did not come over a lane, for example one from HTTP.
+    pub(super) fn ask(self: &Arc<Self>, request: Request, from: &Principal) -> Awaited {
+        let (sender, answer) = oneshot::channel();
+        let mut inner = self.inner();
+        let id = inner.begin(self.clock.now(), Asker::Task(sender), from, request);
+        self.drain(&mut inner);
+        Awaited {
+            host: self.clone(),
+            id,
+            answer,
+        }
+    }
+
+    /// Cancels a request because no task waits for its answer.
+    fn cancel(&self, id: u64) {
+        let mut inner = self.inner();
+        let Some(waiting) = inner.waiting.get_mut(&id) else {
+            return;
+        };
+        waiting.asker = Asker::Nobody;
+        self.metrics.cancels.inc();
+        let ids = BTreeSet::from([RequestId(id)]);
+        inner.node.handle_cancel(self.clock.now(), &ids);
+        self.drain(&mut inner);
+    }
+
+    /// Passes on the messages of one peer.
+    pub(super) fn messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
+        let mut inner = self.inner();
+        let now = self.clock.now();
+        let frames = frames.into_iter();
+        self.handle_all(
+            &mut inner,
+            frames.filter_map(|frame| decode_message(frame, &self.metrics)),
+            |message| Input::Message(message),
+            |inner, message| {
+                if let Message::Gossip(gossip) = &message {
+                    self.metrics.gossip.received(&gossip.kind);
+                }
+                inner.node.handle_message(now, from, message);
+            },
+        );
+        self.drain(&mut inner);
+    }
+
+    fn completions(&self, groups: &mut Vec<Vec<Completion>>) {
+        let mut inner = self.inner();
+        let now = self.clock.now();
+        self.handle_all(
+            &mut inner,
+            groups.drain(..).flatten(),
+            |completion| Input::Completion(completion),
+            |inner, completion| inner.node.handle_completion(now, completion),
+        );
+        self.drain(&mut inner);
+    }
+
+    /// Handles inputs in their order. The node prefetches the records for a group of them.
+    fn handle_all<T>(
+        &self,
+        inner: &mut Inner,
+        mut inputs: impl Iterator<Item = T>,
+        show: impl Fn(&T) -> Input<'_>,
+        mut handle: impl FnMut(&mut Inner, T),
+    ) {
+        let most = inputs.size_hint().1.unwrap_or(GROUP);
+        let mut group = Vec::with_capacity(most.min(GROUP));
+        loop {
+            group.extend(inputs.by_ref().take(GROUP));
+            match group.len() {
+                0 => return,
+                1 => {}
+                _ => inner.node.prefetch(group.iter().map(&show)),
+            }
+            for input in group.drain(..) {
+                handle(inner, input);
+                self.carry_out(inner);
+            }
+        }
+    }
+
+    fn timeout(&self) {
+        let mut inner = self.inner();
+        inner.node.handle_timeout(self.clock.now());
+        self.drain(&mut inner);
+    }
+
+    /// Carries out all outputs of the node, and wakes the tasks for its writes and its next timeout.
+    fn drain(&self, inner: &mut Inner) {
+        self.carry_out(inner);
+        if inner.store.has_waiting() {
+            self.writes.notify_one();
+        }
+        if let Some(next) = inner.node.poll_timeout()
+            && inner.armed.is_none_or(|armed| next < armed)
+        {
+            inner.armed = Some(next);
+            self.sooner.notify_one();
+        }
+    }
+
+    /// Carries out all outputs of the node. Between the inputs of a batch, their data is still in the
+    /// processor's cache.
+    fn carry_out(&self, inner: &mut Inner) {
+        let mut ring_changed = false;
+        while let Some(output) = inner.node.poll_output() {
+            match output {
+                Output::Send { to, class, message } => {
+                    if let Some(link) = inner.links.get(&to) {
+                        link.send(class, &message, &self.metrics);
+                    }
+                }
+                Output::Meet(member) => self.meet(inner, &member),
+                Output::Part(node) => {
+                    if let Some(link) = inner.links.remove(&node) {
+                        link.replace();
+                    }
+                }
+                Output::Reply { id, response } => {
+                    if let Some(waiting) = inner.waiting.remove(&id.0) {
+                        let took = self.clock.mono().since(waiting.since);
+                        match waiting.asker {
+                            Asker::Nobody => self.metrics.cancelled(waiting.op, took),
+                            Asker::Lane { lane, frame } => {
+                                self.metrics.served(waiting.op, &response, took);
+                                answer(&lane, frame, &response);
+                            }
+                            Asker::Task(task) => {
+                                self.metrics.served(waiting.op, &response, took);
+                                // An error means that the task is gone.
+                                drop(task.send(response));
+                            }
+                        }
+                    }
+                }
+                Output::Store(scan @ Command::Scan { .. }) => {
+                    inner.scans.push_back(scan);
+                    self.pages.notify_one();
+                }
+                Output::Store(command) => {
+                    if let Some(completion) = inner.store.execute(command) {
+                        let now = self.clock.now();
+                        inner.node.handle_completion(now, completion);
+                    }
+                }
+                Output::Event(event) => {
+                    ring_changed |=
+                        matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
+                    let name = |node| inner.node.view().name_of(node);
+                    report(&event, &name, &self.metrics);
+                    // Buckets are created in epochs of the ring too.
+                    if matches!(
+                        event,
+                        Event::Ready
+                            | Event::RingChanged {
+                                phase: Phase::Stable,
+                                ..
+                            }
+                    ) && let Some(short) = inner.node.view().under_replicated()
+                    {
+                        tracing::warn!("{short}");
+                    }
+                    let names = Names {
+                        node: &name,
+                        bucket: &|bucket| inner.node.view().bucket_name(bucket),
+                    };
+                    let wall_ms = || self.clock.now().wall_ms;
+                    self.feed.tell(&event, &names, &self.name, wall_ms);
+                    if let Event::StoreFailed { reason } = event {
+                        inner.failure = Some(reason);
+                        self.failed.cancel();
+                    }
+                }
+            }
+        }
+        if ring_changed {
+            self.clients
+                .tell(&Response::Ring(inner.node.view().ring_reply()));
+        }
+    }
+
+    /// Makes a link to a member, unless there is one to its current address.
+    fn meet(&self, inner: &mut Inner, member: &Member) {
+        let known = inner.links.get(&member.id);
+        if known.is_some_and(|link| link.leads_to_member(member)) {
+            return;
+        }
+        match self.dialler.link(member) {
+            Ok(link) => {
+                let link = Arc::new(link);
+                if let Some(old) = inner.links.insert(member.id, link.clone()) {
+                    old.replace();
+                }
+                // The receiver is gone only if the node is stopping.
+                let _ = self.dialler.links.send(link);
+            }
+            Err(error) => tracing::error!(node = member.name, %error, "a link cannot be created"),
+        }
+    }
+
+    /// Uses these credentials for all new connections to other nodes.
+    pub(super) fn renew(&self, credentials: Arc<Credentials>) -> Result<(), TlsError> {
+        let inner = self.inner();
+        for link in inner.links.values() {
+            link.renew(|name| credentials.client_config(Alpn::Peer, Some(name)))?;
+        }
+        let mut known = self
+            .dialler
+            .credentials
+            .lock()
+            .expect("a panic ends the process");
+        *known = credentials;
+        Ok(())
+    }
+
+    /// When this node's certificates expire.
+    pub(super) fn expiry(&self) -> Expiry {
+        self.dialler.credentials().expiry()
+    }
+
+    /// The link to a node.
+    pub(super) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+        self.inner().links.get(&node).cloned()
+    }
+
+    /// Handles the request of a node that wants to join.
+    pub(super) fn welcome(&self, member: &Member) -> Result<Welcome, ErrorBody> {
+        let mut inner = self.inner();
+        let welcome = inner.node.welcome(self.clock.now(), member);
+        self.drain(&mut inner);
+        welcome
+    }
+
+    /// Passes on a list of members and their addresses, received from another member.
+    pub(super) fn receive_members(&self, members: &[u8]) {
+        let mut inner = self.inner();
+        inner.node.handle_members(self.clock.now(), members);
+        self.drain(&mut inner);
+    }
+
+    /// Whether this node has a connection to any other node.
+    pub(super) fn reaches_anybody(&self) -> bool {
+        let inner = self.inner();
+        inner.links.values().any(|link| link.round_trip().is_some())
+    }
+
+    /// Whether any other node has a connection to this one.
+    pub(super) fn is_reached(&self) -> bool {
+        self.callers.load(Ordering::Relaxed) != 0
+    }
+
+    /// Whether this node is not yet a member of the ring, and has not left it either.
+    pub(super) fn waits_for_place(&self) -> bool {
+        let inner = self.inner();
+        let member = inner
+            .node
+            .view()
+            .config()
+            .member(NodeId::of_name(&self.name));
+        member.is_none() && !inner.node.view().has_left()
+    }
+
+    /// Calls the node at each of its timeouts.
+    pub(super) async fn run_timer(&self, stop: CancellationToken) {
+        let sleep = sleep_until(tokio::time::Instant::now());
+        tokio::pin!(sleep);
+        loop {
+            // Biased: stopping comes first, then an earlier timeout, then the timeout itself.
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                () = self.sooner.notified() => {}
+                () = sleep.as_mut() => self.timeout(),
+            }
+            let next = {
+                let mut inner = self.inner();
+                inner.armed = inner.node.poll_timeout();
+                inner.armed
+            };
+            match next {
+                Some(next) => sleep.as_mut().reset(self.clock.timer(next)),
+                None => return,
+            }
+        }
+    }
+
+    /// Submits the node's writes to the store, once every task that has input has had its turn. So
+    /// the requests of all connections share a sync, and copies leave for the other replicas first.
+    pub(super) async fn run_writes(&self) {
+        loop {
+            self.writes.notified().await;
+            tokio::task::yield_now().await;
+            self.inner().store.submit();
+        }
+    }
+
+    /// Reads the pages that the node asks for. The node handles other inputs between two pages:
+    /// otherwise a listing that finds few keys would stop everything else for minutes.
+    pub(super) async fn run_scans(&self) {
+        loop {
+            while self.scan() {
+                tokio::task::yield_now().await;
+            }
+            self.pages.notified().await;
+        }
+    }
+
+    /// Reads one page. False if there is none to read.
+    fn scan(&self) -> bool {
+        let mut inner = self.inner();
+        let Some(scan) = inner.scans.pop_front() else {
+            return false;
+        };
+        if let Some(completion) = inner.store.execute(scan) {
+            let gaps = inner.store.reader().gaps();
+            inner.node.handle_gaps(gaps);
+            inner.node.handle_completion(self.clock.now(), completion);
+            self.drain(&mut inner);
+        }
+        true
+    }
+
+    /// Passes the store's completions to the node.
+    pub(super) async fn run_completions(&self, mut completions: mpsc::Receiver<Vec<Completion>>) {
+        let mut groups = Vec::with_capacity(GROUPS_MAX);
+        while completions.recv_many(&mut groups, GROUPS_MAX).await != 0 {
+            self.completions(&mut groups);
+        }
+    }
+
+    /// The addresses of the other members.
+    pub(super) fn others(&self) -> Vec<String> {
+        let members = self.inner().node.view().members().into_iter();
+        let others = members.filter(|member| member.name != self.name);
+        others.map(|member| member.address).collect()
+    }
+
+    /// Informs the node of what it cannot observe itself: bytes on disk, free space, failed
+    /// connections, and the expiry of certificates.
+    pub(super) fn note_surroundings(&self) {
+        let free = self.disk.free();
+        let low = free.is_some_and(|free| free < self.disk.free_min);
+        if self.disk.is_low.swap(low, Ordering::Relaxed) != low {
+            let (free_mib, min_mib) = (free.unwrap_or(0) >> 20, self.disk.free_min >> 20);
+            if low {
+                tracing::warn!(
+                    free_mib,
+                    min_mib,
+                    "the disk is nearly full: this node takes no new values; delete data, free space, \
+                     or add nodes"
+                );
+            } else {
+                tracing::info!(free_mib, "the disk has space again");
+            }
+        }
+        let expiry = self.expiry();
+        let mut inner = self.inner();
+        let failures = inner.links.values().filter_map(|link| link.failure());
+        let failures = failures.collect();
+        let first = expiry.own.min(expiry.authority);
+        let store = inner.store.reader().clone();
+        if let Some(wish) = inner.node.compaction_due() {
+            store.compact(wish);
+        }
+        inner.node.handle_gaps(store.gaps());
+        inner.node.handle_surroundings(Surroundings {
+            compaction: store.compaction(),
+            disk_bytes: store.disk_bytes(),
+            disk_free: free.unwrap_or(0),
+            disk_low: low,
+            unreachable: failures,
+            certificate_expires: first,
+        });
+        self.drain(&mut inner);
+    }
+
+    /// The cluster's time in unix milliseconds. None until a majority has confirmed it.
+    pub(super) fn time_ms(&self) -> Option<u64> {
+        let inner = self.inner();
+        inner.node.view().time_ms(self.clock.now())
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.inner().node.view().is_ready()
+    }
+
+    /// The number of members of the ring, and the names of those that this node does not reach.
+    pub(super) fn reach(&self) -> (usize, Vec<String>) {
+        let inner = self.inner();
+        let view = inner.node.view();
+        let mut names: Vec<_> = view
+            .out_of_reach()
+            .into_iter()
+            .map(|id| view.name_of(id))
+            .collect();
+        names.sort_unstable();
+        (view.ring_size(), names)
+    }
+
+    pub(super) fn is_rebuilding(&self) -> bool {
+        self.inner().node.view().is_rebuilding()
+    }
+
+    /// The cluster configuration that this node knows.
+    pub(super) fn config(&self) -> Arc<ClusterConfig> {
+        self.inner().node.view().config().clone()
+    }
+
+    /// The epoch of the ring that this node has adopted.
+    pub(super) fn ring_epoch(&self) -> u64 {
+        self.inner().node.view().config().epoch.get()
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.inner().node.view().is_draining()
+    }
+
+    /// Makes the node report that it is not ready. Returns the instant from which it refuses new
+    /// requests.
+    pub(super) fn drain_requests(&self) -> tokio::time::Instant {
+        let mut inner = self.inner();
+        let refuses = inner.node.drain(self.clock.now());
+        self.drain(&mut inner);
+        self.clock.timer(refuses)
+    }
+
+    /// The number of requests that have no answer yet.
+    pub(super) fn in_flight(&self) -> usize {
+        self.inner().node.view().in_flight()
+    }
+
+    /// Why the store failed, if it did.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.inner().failure.clone()
+    }
+
+    /// Lets the store's thread flush and end.
+    pub(super) fn close_store(&self) {
+        self.inner().store.close();
+    }
+
+    /// Updates the gauges that are too expensive to update with every request.
+    fn show_cluster(&self) {
+        let inner = self.inner();
+        let node = &inner.node;
+        let (config, pairs) = (node.view().config().clone(), node.view().pairs());
+        let (replicas, progress) = (node.view().replicas_most(), node.view().progress_of_moves());
+        let rebuilding = (node.view().is_rebuilding(), node.view().rebuild_left());
+        let (quarantine, received_bytes) = (node.view().quarantine(), node.view().received_bytes());
+        let links = inner.links.values();
+        let rtt = links.filter_map(|link| link.round_trip());
+        let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
+        let (kept, most) = node.view().hints_by_owner();
+        let name = |id| node.view().name_of(id);
+        self.metrics.hints.show(&kept, most, &name);
+        drop(inner);
+        self.metrics.cluster.show(&ClusterState {
+            config: &config,
+            me: NodeId::of_name(&self.name),
+            replicas,
+            progress,
+            received_bytes,
+            rebuilding,
+            quarantine,
+            pairs: &pairs,
+            wall_ms: self.clock.now().wall_ms,
+            rtt,
+            expiry: self.expiry(),
+        });
+    }
+
+    pub(super) fn metrics_text(&self) -> String {
+        let snapshot = {
+            let inner = self.inner();
+            let mut members = [0; 3];
+            for member in inner.node.view().members() {
+                let state = inner
+                    .node
+                    .view()
+                    .member_state(member.id)
+                    .unwrap_or(State::Up);
+                members[state as usize - State::Up as usize] += 1;
+            }
+            Snapshot {
+                in_flight: inner.node.view().in_flight(),
+                epoch: inner.node.view().config().epoch.get(),
+                members,
+                out_of_reach: inner.node.view().out_of_reach().len(),
+                uptime: self.clock.mono().since(Instant::START),
+                disk_bytes: inner.store.reader().disk_bytes(),
+                disk_free: self.disk.free().unwrap_or(0),
+                share: inner.node.view().background_share(),
+                mended: inner.node.view().mended(),
+                spent: inner.node.view().background_spent(),
+                tombstones: inner.node.view().tombstones(),
+                hedging: inner.node.view().hedging(),
+            }
+        };
+        self.show_cluster();
+        process::text() + &self.metrics.encode(&snapshot)
+    }
+}

@@ -1,0 +1,168 @@
+//! Answers questions about the cluster, with the same JSON as the command line.
+//!
+//! The ring can be changed only on the command line, where the operator sees the plan first.
+
+use axum::{
+    Json,
+    extract::{Request, State},
+    http::HeaderMap,
+};
+use quorate_ring::Ring;
+use quorate_wire::{
+    BucketInfo, BucketRequest, ExplainRequest, MaintenanceRequest, RingAnswer, RingRequest,
+};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::{
+    refusal::Refusal,
+    target::Target,
+    web::{Shared, Web},
+};
+use crate::view::{
+    self,
+    cluster::{BucketsView, StatusView, SyncView},
+    data::ExplainView,
+    ring::{MovingView, PlanView, RingView, TransfersView, moving},
+};
+
+const TIMEOUT_MS: u32 = 5_000;
+
+type Answer = Result<Json<Value>, Refusal>;
+
+async fn ask(
+    web: &Web,
+    headers: &HeaderMap,
+    request: quorate_wire::Request,
+) -> Result<quorate_wire::Response, Refusal> {
+    web.ask(request, &web.principal(headers)?).await
+}
+
+/// `/v1/status`: the output of `cluster status`, and the name of this node.
+pub(super) async fn status(State(web): Shared, headers: HeaderMap) -> Answer {
+    #[derive(Serialize)]
+    struct Answered<'a> {
+        #[serde(flatten)]
+        status: StatusView<'a>,
+        answered_by: &'a str,
+    }
+    let quorate_wire::Response::Status(reply) =
+        ask(&web, &headers, quorate_wire::Request::Status).await?
+    else {
+        return Err(Refusal::odd());
+    };
+    Ok(Json(view::json(Answered {
+        status: StatusView::new(&reply),
+        answered_by: &web.host.name,
+    })))
+}
+
+/// `/v1/repair`: whether replicas agree, as at the end of `repair --wait`. Does not start a
+/// repair.
+pub(super) async fn sync(State(web): Shared, headers: HeaderMap) -> Answer {
+    let request = quorate_wire::Request::Maintenance(MaintenanceRequest {
+        verb: "roots".to_owned(),
+        timeout_ms: TIMEOUT_MS,
+        ..MaintenanceRequest::default()
+    });
+    let quorate_wire::Response::Maintenance(reply) = ask(&web, &headers, request).await? else {
+        return Err(Refusal::odd());
+    };
+    Ok(Json(view::json(SyncView::new(&reply))))
+}
+
+/// `/v1/ring`: the output of `ring show`, the largest n of any bucket, and the partitions that
+/// move.
+pub(super) async fn ring(State(web): Shared, headers: HeaderMap) -> Answer {
+    #[derive(Serialize)]
+    struct Shown<'a> {
+        #[serde(flatten)]
+        ring: RingView<'a>,
+        n: u8,
+        moving: Vec<MovingView>,
+    }
+    let quorate_wire::Response::Ring(reply) =
+        ask(&web, &headers, quorate_wire::Request::Ring).await?
+    else {
+        return Err(Refusal::odd());
+    };
+    let ring = Ring::from_bytes(&reply.ring);
+    let ring = ring.map_err(|error| Refusal::bad(error.to_string()))?;
+    // Preference lists are longer than the number of replicas of any bucket.
+    let buckets = list(&web, &headers).await?;
+    let n = buckets.iter().map(|bucket| bucket.n).max().unwrap_or(1);
+    Ok(Json(view::json(Shown {
+        ring: RingView::new(&ring, &reply.state),
+        n,
+        moving: moving(&web.host.config(), usize::from(n)),
+    })))
+}
+
+async fn list(web: &Web, headers: &HeaderMap) -> Result<Vec<BucketInfo>, Refusal> {
+    let request = quorate_wire::Request::Bucket(BucketRequest {
+        verb: "list".to_owned(),
+        timeout_ms: TIMEOUT_MS,
+        ..BucketRequest::default()
+    });
+    let quorate_wire::Response::Buckets(list) = ask(web, headers, request).await? else {
+        return Err(Refusal::odd());
+    };
+    Ok(list)
+}
+
+/// `/v1/buckets`: the output of `bucket list`.
+pub(super) async fn buckets(State(web): Shared, headers: HeaderMap) -> Answer {
+    let buckets = &list(&web, &headers).await?;
+    Ok(Json(view::json(BucketsView { buckets })))
+}
+
+/// `/v1/explain/BUCKET/KEY`: the output of `explain`.
+pub(super) async fn explain(State(web): Shared, request: Request) -> Answer {
+    let target = Target::of(request.uri(), "/v1/explain/")?;
+    let key = target.key()?;
+    let explain = quorate_wire::Request::Explain(ExplainRequest {
+        bucket: target.bucket.clone(),
+        key: key.clone(),
+        timeout_ms: TIMEOUT_MS,
+    });
+    let quorate_wire::Response::Explained(reply) = ask(&web, request.headers(), explain).await?
+    else {
+        return Err(Refusal::odd());
+    };
+    let explained = ExplainView::new(&target.bucket, &key, &reply);
+    Ok(Json(view::json(explained)))
+}
+
+async fn ask_ring(web: &Web, headers: &HeaderMap, verb: &str) -> Result<RingAnswer, Refusal> {
+    let request = quorate_wire::Request::RingChange(RingRequest {
+        verb: verb.to_owned(),
+        timeout_ms: TIMEOUT_MS,
+        ..RingRequest::default()
+    });
+    let quorate_wire::Response::RingChange(answer) = ask(web, headers, request).await? else {
+        return Err(Refusal::odd());
+    };
+    Ok(*answer)
+}
+
+/// `/v1/transfers`: the output of `ring transfers`, and the staged changes.
+pub(super) async fn transfers(State(web): Shared, headers: HeaderMap) -> Answer {
+    #[derive(Serialize)]
+    struct Staged<'a> {
+        #[serde(flatten)]
+        transfers: TransfersView<'a>,
+        staged: &'a [String],
+    }
+    let answer = ask_ring(&web, &headers, "transfers").await?;
+    Ok(Json(view::json(Staged {
+        transfers: TransfersView::new(&answer),
+        staged: &answer.staged,
+    })))
+}
+
+/// `/v1/plan`: the output of `ring plan`.
+pub(super) async fn plan(State(web): Shared, headers: HeaderMap) -> Answer {
+    let answer = ask_ring(&web, &headers, "plan").await?;
+    let plan = answer.plan.clone().unwrap_or_default();
+    Ok(Json(view::json(PlanView::new(&answer, &plan))))
+}

@@ -1,0 +1,232 @@
+//! Reads keys and lists them: `/kv/BUCKET/KEY`.
+//!
+//! A single value is sent unchanged; siblings are sent together, with status 300. Either answer has
+//! the context for the next write of the key. Quorums are parameters with the same names as on the
+//! command line.
+
+use axum::{
+    extract::Request,
+    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header},
+    response::{IntoResponse, Response},
+};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use quorate_client::{Context, Got, TextError};
+use quorate_core::message::Principal;
+use quorate_wire::{ErrorBody, ErrorCode, GetRequest, KeysReply, KeysRequest, Version};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
+use serde_json::Value;
+
+use super::{
+    accept::Wanted,
+    headers::{CONTEXT, OP_ID, set, set_context, set_siblings, set_version},
+    refusal::Refusal,
+    target::{Target, bytes_of, query, timeout_ms},
+    web::Web,
+};
+use crate::{
+    text::{hex, rfc3339},
+    view::{
+        self,
+        data::{KeyView, ReadView},
+    },
+};
+
+const EXPECT: HeaderName = HeaderName::from_static("x-quorate-expect");
+const REPLICAS: HeaderName = HeaderName::from_static("x-quorate-replicas");
+const WRITTEN_AT: HeaderName = HeaderName::from_static("x-quorate-written-at");
+const EXPIRES_AT: HeaderName = HeaderName::from_static("x-quorate-expires-at");
+const DOT: HeaderName = HeaderName::from_static("x-quorate-dot");
+const BYTES: &str = "application/octet-stream";
+const KEYS_LIMIT: u32 = 100;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct GetQuery {
+    r: Option<u8>,
+    pr: Option<u8>,
+    timeout: Option<String>,
+}
+
+pub(super) async fn get(
+    web: &Web,
+    principal: &Principal,
+    target: Target,
+    request: Request,
+) -> Result<Response, Refusal> {
+    let query: GetQuery = query(request.uri())?;
+    let key = target.key()?;
+    let headers = request.headers();
+    let got = read(web, principal, &target, &query, brought(headers)?).await?;
+    let wanted = Wanted::of(headers);
+    let as_json = |status: StatusCode| {
+        let json = view::json(ReadView::new(&target.bucket, &key, &got));
+        (status, axum::Json(json)).into_response()
+    };
+    let mut response = match got.siblings.as_slice() {
+        [] => as_json(StatusCode::NOT_FOUND),
+        [one] if wanted != Wanted::Json => single(one),
+        [_] => as_json(StatusCode::OK),
+        _ if headers.get(EXPECT).is_some_and(|expect| expect == "one") => {
+            as_json(StatusCode::PRECONDITION_FAILED)
+        }
+        many if wanted == Wanted::Multipart => multipart(many),
+        _ => as_json(StatusCode::MULTIPLE_CHOICES),
+    };
+    let headers = response.headers_mut();
+    let answered = format!("{}/{}", got.answered, got.asked);
+    set(headers, REPLICAS, &answered);
+    set_siblings(headers, &got.siblings);
+    set_version(headers, got.version);
+    if let Some(context) = &got.context {
+        set_context(headers, context);
+    }
+    Ok(response)
+}
+
+/// The contexts that the client sent. It gets nothing older than what they contain.
+fn brought(headers: &HeaderMap) -> Result<Vec<Bytes>, Refusal> {
+    let parse = |text: &HeaderValue| {
+        let context = text
+            .to_str()
+            .ok()
+            .and_then(|text| Context::from_text(text).ok());
+        let bad = || ErrorBody::new(ErrorCode::BadContext, TextError::Context.to_string());
+        context
+            .map(|context| context.as_bytes().clone())
+            .ok_or_else(bad)
+    };
+    let contexts = headers.get_all(CONTEXT).iter().map(parse);
+    Ok(contexts.collect::<Result<_, _>>()?)
+}
+
+async fn read(
+    web: &Web,
+    principal: &Principal,
+    target: &Target,
+    query: &GetQuery,
+    seen: Vec<Bytes>,
+) -> Result<Got, Refusal> {
+    let request = quorate_wire::Request::Get(GetRequest {
+        bucket: target.bucket.clone(),
+        key: target.key()?,
+        r: query.r,
+        pr: query.pr,
+        seen,
+        timeout_ms: timeout_ms(query.timeout.as_deref())?,
+        background: false,
+    });
+    let quorate_wire::Response::Got(reply) = web.ask(request, principal).await? else {
+        return Err(Refusal::odd());
+    };
+    Ok(Got::from(reply))
+}
+
+/// Reads what a delete without a context would delete.
+pub(super) async fn seen(
+    web: &Web,
+    principal: &Principal,
+    target: &Target,
+) -> Result<Got, Refusal> {
+    let query = GetQuery {
+        r: None,
+        pr: None,
+        timeout: None,
+    };
+    read(web, principal, target, &query, Vec::new()).await
+}
+
+fn single(version: &Version) -> Response {
+    let value = version.value.clone().unwrap_or_default();
+    let mut response = ([(header::CONTENT_TYPE, BYTES)], value).into_response();
+    let headers = response.headers_mut();
+    set(headers, DOT, &version.dot);
+    set(headers, WRITTEN_AT, &rfc3339(version.written_at_ms));
+    if let Some(at) = version.expires_at_ms {
+        set(headers, EXPIRES_AT, &rfc3339(at));
+    }
+    set(headers, OP_ID, &hex(&version.op_id));
+    response
+}
+
+fn multipart(versions: &[Version]) -> Response {
+    let mut hash = blake3::Hasher::new();
+    for version in versions {
+        hash.update(version.value.as_deref().unwrap_or_default());
+    }
+    // No value can contain the hash of itself.
+    let boundary = format!("quorate-{}", &hash.finalize().to_hex()[..32]);
+    let mut body = Vec::new();
+    for version in versions {
+        let head = format!(
+            "--{boundary}\r\nContent-Type: {BYTES}\r\n{DOT}: {}\r\n{WRITTEN_AT}: {}\r\n\
+             {OP_ID}: {}\r\n\r\n",
+            version.dot,
+            rfc3339(version.written_at_ms),
+            hex(&version.op_id),
+        );
+        body.extend(head.as_bytes());
+        body.extend(version.value.as_deref().unwrap_or_default());
+        body.extend(b"\r\n");
+    }
+    body.extend(format!("--{boundary}--\r\n").as_bytes());
+    let kind = format!("multipart/mixed; boundary={boundary}");
+    (
+        StatusCode::MULTIPLE_CHOICES,
+        [(header::CONTENT_TYPE, kind)],
+        body,
+    )
+        .into_response()
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct KeysQuery {
+    /// Parsed separately by `bytes_of`, because a prefix need not be text.
+    #[serde(default, rename = "prefix")]
+    _prefix: IgnoredAny,
+    #[serde(default)]
+    cursor: String,
+    limit: Option<u32>,
+    timeout: Option<String>,
+}
+
+pub(super) async fn keys(
+    web: &Web,
+    principal: &Principal,
+    bucket: String,
+    uri: &Uri,
+) -> Result<Response, Refusal> {
+    let query: KeysQuery = query(uri)?;
+    let cursor = URL_SAFE_NO_PAD.decode(&query.cursor);
+    let request = quorate_wire::Request::Keys(KeysRequest {
+        bucket: bucket.clone(),
+        prefix: bytes_of(uri, "prefix")?,
+        cursor: cursor
+            .map_err(|_| Refusal::bad("that is not a cursor"))?
+            .into(),
+        limit: query.limit.unwrap_or(KEYS_LIMIT),
+        r: None,
+        timeout_ms: timeout_ms(query.timeout.as_deref())?,
+    });
+    let quorate_wire::Response::Keys(reply) = web.ask(request, principal).await? else {
+        return Err(Refusal::odd());
+    };
+    Ok(axum::Json(page(&bucket, &reply)).into_response())
+}
+
+fn page(bucket: &str, reply: &KeysReply) -> Value {
+    #[derive(Serialize)]
+    struct Page<'a> {
+        bucket: &'a str,
+        items: Vec<KeyView<'a>>,
+        cursor: Option<String>,
+    }
+    let items = reply.items.iter().map(|item| KeyView::new(&item.key));
+    let cursor = reply.cursor.as_ref();
+    view::json(Page {
+        bucket,
+        items: items.collect(),
+        cursor: cursor.map(|cursor| URL_SAFE_NO_PAD.encode(cursor)),
+    })
+}

@@ -1,0 +1,100 @@
+//! Streams the node's events as server-sent events.
+//!
+//! Each reader fetches new entries from the feed at most five times per second. Events that repeat
+//! faster arrive as one entry with a count. A reader that stops reading is disconnected.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use axum::{
+    Extension, Json,
+    body::Body,
+    extract::State,
+    http::{HeaderMap, header},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use http_body_util::channel::{Channel, Sender};
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    connections::Activity,
+    refusal::Refusal,
+    web::{Shared, Web},
+};
+use crate::feed::Feed;
+
+/// The number of entries that may wait for a reader.
+const QUEUE: usize = 16;
+/// The interval of comments that show both sides that the connection is alive.
+const BEAT: Duration = Duration::from_secs(5);
+/// The pause between two reads of the feed.
+const PAUSE: Duration = Duration::from_millis(200);
+/// A reader that accepts no data for this time is disconnected.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// Checks that the client may read, by sending a harmless request to the node.
+async fn permit(web: &Web, headers: &HeaderMap) -> Result<(), Refusal> {
+    let principal = web.principal(headers)?;
+    web.ask(quorate_wire::Request::Ring, &principal)
+        .await
+        .map(|_| ())
+}
+
+/// `/v1/events`: the latest events.
+pub(super) async fn recent(State(web): Shared, headers: HeaderMap) -> Result<Json<Value>, Refusal> {
+    permit(&web, &headers).await?;
+    let kept = web.host.feed.since(0).into_iter();
+    let entries: Vec<Value> = kept.map(|entry| entry.json).collect();
+    Ok(Json(json!({ "events": entries })))
+}
+
+/// `/events`: the latest events, followed by new ones as they happen.
+pub(super) async fn stream(
+    State(web): Shared,
+    Extension(activity): Extension<Arc<Activity>>,
+    headers: HeaderMap,
+) -> Result<Response, Refusal> {
+    permit(&web, &headers).await?;
+    let place = web.streams.clone().try_acquire_owned();
+    let Ok(place) = place else {
+        web.host.metrics.refused("http_event_streams");
+        return Err(Refusal::overloaded("http_event_streams"));
+    };
+    let after = headers.get("last-event-id");
+    let after = after.and_then(|after| after.to_str().ok()?.parse().ok());
+    let (sender, body) = Channel::<Bytes, Infallible>::new(QUEUE);
+    let (host, stop) = (web.host.clone(), web.stop.clone());
+    // The connection must not count as idle while there are no events.
+    let busy = activity.begin();
+    web.tasks.spawn(async move {
+        let told = Box::pin(tell(sender, &host.feed, after.unwrap_or(0)));
+        let _ = stop.run_until_cancelled(told).await;
+        drop((place, busy));
+    });
+    let kind = [(header::CONTENT_TYPE, "text/event-stream")];
+    Ok((kind, Body::new(body)).into_response())
+}
+
+/// Sends entries until the reader is gone.
+async fn tell(mut sender: Sender<Bytes, Infallible>, feed: &Feed, mut after: u64) -> Option<()> {
+    let mut news = feed.watch();
+    send(&mut sender, "retry: 1000\n\n".to_owned()).await?;
+    loop {
+        news.mark_unchanged();
+        for entry in feed.since(after) {
+            after = entry.number;
+            let text = format!("id: {after}\ndata: {}\n\n", entry.json);
+            send(&mut sender, text).await?;
+        }
+        sleep(PAUSE).await;
+        while timeout(BEAT, news.changed()).await.is_err() {
+            send(&mut sender, ": still here\n\n".to_owned()).await?;
+        }
+    }
+}
+
+async fn send(sender: &mut Sender<Bytes, Infallible>, text: String) -> Option<()> {
+    let sent = timeout(PATIENCE, sender.send_data(text.into())).await;
+    sent.ok()?.ok()
+}

@@ -1,0 +1,37 @@
+//! The headers that accompany keys and values.
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use quorate_client::Context;
+use quorate_wire::Version;
+
+pub(super) const CONTEXT: HeaderName = HeaderName::from_static("x-quorate-context");
+pub(super) const OP_ID: HeaderName = HeaderName::from_static("x-quorate-op-id");
+const SIBLINGS: HeaderName = HeaderName::from_static("x-quorate-siblings");
+
+const VERSION: HeaderName = HeaderName::from_static("x-quorate-version");
+
+pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: &str) {
+    if let Ok(value) = HeaderValue::from_str(value) {
+        headers.insert(name, value);
+    }
+}
+
+/// Sets the context as a header, and also as the entity tag.
+pub(super) fn set_context(headers: &mut HeaderMap, context: &Context) {
+    let text = context.to_text();
+    set(headers, CONTEXT, &text);
+    set(headers, header::ETAG, &format!("\"{text}\""));
+}
+
+/// Sets the number of values in the answer, without tombstones.
+pub(super) fn set_siblings(headers: &mut HeaderMap, versions: &[Version]) {
+    let values = versions.iter().filter(|version| !version.tombstone);
+    set(headers, SIBLINGS, &values.count().to_string());
+}
+
+/// Sets the version of a strong key.
+pub(super) fn set_version(headers: &mut HeaderMap, version: Option<u64>) {
+    if let Some(version) = version {
+        set(headers, VERSION, &version.to_string());
+    }
+}

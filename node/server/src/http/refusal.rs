@@ -1,0 +1,111 @@
+//! Turns errors into HTTP answers: a status, a JSON body and headers.
+//!
+//! The body is the same as on the command line, so that scripts need to know only one form. Status
+//! 503 means that the client may try again. The code in the body tells whether the request may have
+//! been applied: only `unknown_outcome` means that it may.
+
+use axum::{
+    http::{HeaderName, HeaderValue, StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use quorate_wire::{ErrorBody, ErrorCode};
+use serde_json::{Value, json};
+
+use crate::view::failure::Failure;
+
+/// An error as an HTTP answer.
+#[derive(Debug)]
+pub(super) struct Refusal {
+    status: StatusCode,
+    json: Value,
+    headers: Vec<(HeaderName, HeaderValue)>,
+}
+
+impl Refusal {
+    pub(super) fn new(status: StatusCode, code: &str, message: &str) -> Self {
+        Self {
+            status,
+            json: json!({ "error": { "code": code, "message": message } }),
+            headers: Vec::new(),
+        }
+    }
+
+    /// A request that is invalid, and would fail again.
+    pub(super) fn bad(message: impl Into<String>) -> Self {
+        Self::from(ErrorBody::new(ErrorCode::InvalidArgument, message))
+    }
+
+    /// A limit of the HTTP interface, by name.
+    pub(super) fn overloaded(limit: &'static str) -> Self {
+        let message = format!("limit {limit} is reached on this node; nothing was applied");
+        Self::from(ErrorBody::overloaded(limit, message))
+    }
+
+    /// The node stopped before it answered.
+    pub(super) fn stopping() -> Self {
+        let message = "the node stopped before it knew the outcome";
+        Self::from(ErrorBody::new(ErrorCode::UnknownOutcome, message))
+    }
+
+    /// The node sent an answer of the wrong kind, which is a bug.
+    pub(super) fn odd() -> Self {
+        let message = "the node sent an answer of the wrong kind";
+        Self::from(ErrorBody::new(ErrorCode::Internal, message))
+    }
+
+    pub(super) fn with(mut self, name: HeaderName, value: &str) -> Self {
+        if let Ok(value) = HeaderValue::from_str(value) {
+            self.headers.push((name, value));
+        }
+        self
+    }
+
+    /// Uses the status that HTTP defines for a failed condition in the headers.
+    pub(super) fn conditional(mut self) -> Self {
+        if self.status == StatusCode::CONFLICT && self.json["error"]["code"] == "conflict" {
+            self.status = StatusCode::PRECONDITION_FAILED;
+        }
+        self
+    }
+}
+
+pub(super) const fn status(code: ErrorCode) -> StatusCode {
+    match code {
+        ErrorCode::InvalidArgument | ErrorCode::BadContext => StatusCode::BAD_REQUEST,
+        ErrorCode::UnknownBucket | ErrorCode::NotFound => StatusCode::NOT_FOUND,
+        ErrorCode::NotAvailableYet => StatusCode::NOT_IMPLEMENTED,
+        ErrorCode::UnknownOutcome
+        | ErrorCode::Unavailable
+        | ErrorCode::Overloaded
+        | ErrorCode::Stale => StatusCode::SERVICE_UNAVAILABLE,
+        ErrorCode::Conflict | ErrorCode::TooManySiblings | ErrorCode::OpIdReused => {
+            StatusCode::CONFLICT
+        }
+        ErrorCode::Denied => StatusCode::FORBIDDEN,
+        ErrorCode::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+impl From<ErrorBody> for Refusal {
+    fn from(error: ErrorBody) -> Self {
+        let status = status(error.code);
+        let refusal = Self {
+            status,
+            json: Failure::from(error).to_json(),
+            headers: Vec::new(),
+        };
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            refusal.with(header::RETRY_AFTER, "1")
+        } else {
+            refusal
+        }
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        let mut response = (self.status, axum::Json(self.json)).into_response();
+        response.headers_mut().extend(self.headers);
+        response
+    }
+}

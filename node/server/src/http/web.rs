@@ -1,0 +1,65 @@
+//! The state that all handlers of HTTP requests share.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use quorate_core::message::Principal;
+use tokio::sync::Semaphore;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::refusal::Refusal;
+use crate::{host::Host, reload::Revoked, token::TokenKey};
+
+/// The maximum number of bytes of request bodies in memory, over all connections.
+const BODY_BYTES_BUDGET: usize = 64 << 20;
+/// The maximum number of readers of `/events`.
+const STREAMS_MAX: usize = 32;
+
+/// The node, and the limits of its HTTP interface.
+pub(crate) struct Web {
+    pub(super) host: Arc<Host>,
+    pub(super) tokens: TokenKey,
+    pub(super) revoked: Revoked,
+    /// The names that are allowed as `Host`.
+    pub(super) names: Vec<String>,
+    pub(super) tasks: TaskTracker,
+    pub(super) stop: CancellationToken,
+    pub(super) body_bytes: Arc<Semaphore>,
+    pub(super) streams: Arc<Semaphore>,
+}
+
+pub(super) type Shared = State<Arc<Web>>;
+
+impl Web {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        (tokens, revoked): (TokenKey, Revoked),
+        names: Vec<String>,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) -> Self {
+        Self {
+            host,
+            tokens,
+            revoked,
+            names,
+            tasks,
+            stop,
+            body_bytes: Arc::new(Semaphore::new(BODY_BYTES_BUDGET)),
+            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+        }
+    }
+
+    /// Sends a request to the node, as any client may.
+    pub(super) async fn ask(
+        &self,
+        request: quorate_wire::Request,
+        from: &Principal,
+    ) -> Result<quorate_wire::Response, Refusal> {
+        match self.host.ask(request, from).await {
+            Ok(quorate_wire::Response::Error(error)) => Err(Refusal::from(error)),
+            Ok(response) => Ok(response),
+            Err(_) => Err(Refusal::stopping()),
+        }
+    }
+}

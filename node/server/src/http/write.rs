@@ -1,0 +1,343 @@
+//! Translates HTTP puts and deletes into requests to the node.
+//!
+//! The context comes in its own header, or as the entity tag in `If-Match`; then it is also a
+//! condition. A client may set the id of its operation, and can then safely repeat it. Otherwise
+//! the answer contains the id that was assigned, even if the outcome is unknown.
+
+use std::time::Duration;
+
+use axum::{
+    body::Body,
+    extract::Request,
+    http::{HeaderMap, HeaderName, Method, StatusCode, header},
+    response::{IntoResponse as _, Response},
+};
+use bytes::{Bytes, BytesMut};
+use http_body_util::BodyExt as _;
+use quorate_client::{Context, OpId};
+use quorate_core::message::Principal;
+use quorate_wire::{Condition, ErrorBody, ErrorCode, Update, WriteRequest, frame};
+use serde::Deserialize;
+use tokio::{sync::OwnedSemaphorePermit, task::yield_now, time::timeout};
+
+use super::{
+    data::seen,
+    headers::{CONTEXT, OP_ID, set, set_context, set_siblings, set_version},
+    refusal::Refusal,
+    target::{Target, query, timeout_ms},
+    web::Web,
+};
+use crate::{
+    error::ServeError,
+    random::random,
+    text::{hex, parse_duration},
+    view,
+    view::data::WriteView,
+};
+
+/// The maximum size of a body, which is that of a value.
+const BODY_BYTES_MAX: usize = frame::VALUE_BYTES_MAX;
+/// How long a body may take to arrive.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WriteQuery {
+    w: Option<u8>,
+    pw: Option<u8>,
+    sloppy: Option<bool>,
+    ttl: Option<String>,
+    timeout: Option<String>,
+    #[serde(default)]
+    blind: bool,
+    op: Option<UpdateName>,
+    /// What an increment adds.
+    by: Option<i64>,
+    if_version: Option<u64>,
+}
+
+/// An update that only strong buckets know.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum UpdateName {
+    Increment,
+    Append,
+}
+
+pub(super) async fn put(
+    web: &Web,
+    principal: &Principal,
+    target: Target,
+    request: Request,
+) -> Result<Response, Refusal> {
+    let query: WriteQuery = query(request.uri())?;
+    if query.blind {
+        return Err(Refusal::bad("a put without a context is blind anyway"));
+    }
+    if query.op.is_some() && request.method() != Method::POST {
+        return Err(Refusal::bad(
+            "op needs POST: a repeated PUT must not change anything",
+        ));
+    }
+    if query.by.is_some() && !matches!(query.op, Some(UpdateName::Increment)) {
+        return Err(Refusal::bad("by is what op=increment adds"));
+    }
+    let mut write = prepare(web, &target, &query, request.headers())?;
+    // Keep the memory reserved until the node has answered.
+    let (body, _held) = receive(web, request).await?;
+    (write.update, write.value) = match query.op {
+        None => (Update::Set, Some(body)),
+        Some(UpdateName::Append) => (Update::Append, Some(body)),
+        Some(UpdateName::Increment) => {
+            let by = query.by.unwrap_or(1).to_string();
+            (Update::Increment, Some(by.into()))
+        }
+    };
+    send(web, principal, quorate_wire::Request::Put, write).await
+}
+
+pub(super) async fn delete(
+    web: &Web,
+    principal: &Principal,
+    target: Target,
+    request: Request,
+) -> Result<Response, Refusal> {
+    let query: WriteQuery = query(request.uri())?;
+    if query.ttl.is_some() || query.op.is_some() || query.by.is_some() {
+        return Err(Refusal::bad("a delete has no ttl, op or by"));
+    }
+    let mut write = prepare(web, &target, &query, request.headers())?;
+    if write.context.is_none()
+        && !query.blind
+        && write.condition == Condition::None
+        && write.if_version.is_none()
+    {
+        let seen = seen(web, principal, &target).await?;
+        // In a strong bucket, a delete deletes whatever is there.
+        if seen.version.is_none() {
+            if write.retry {
+                return Err(Refusal::bad(
+                    "a delete with an operation id needs a context, or blind=true: if it is \
+                     repeated, it could delete a newer value",
+                ));
+            }
+            write.context = seen.context.map(|context| context.as_bytes().clone());
+        }
+    }
+    send(web, principal, quorate_wire::Request::Delete, write).await
+}
+
+fn prepare(
+    web: &Web,
+    target: &Target,
+    query: &WriteQuery,
+    headers: &HeaderMap,
+) -> Result<WriteRequest, Refusal> {
+    let (context, condition) = context(headers)?;
+    let named = text(headers, &OP_ID)?;
+    let op_id = match named {
+        Some(text) => text
+            .parse::<OpId>()
+            .map_err(|error| Refusal::bad(error.to_string()))?,
+        None => new_op_id(web.host.time_ms()).map_err(|error| internal(&error))?,
+    };
+    let ttl = query.ttl.as_deref().map(parse_duration);
+    let ttl = ttl.transpose().map_err(Refusal::bad)?;
+    Ok(WriteRequest {
+        bucket: target.bucket.clone(),
+        key: target.key()?,
+        context,
+        w: query.w,
+        pw: query.pw,
+        sloppy: query.sloppy,
+        op_id: Bytes::copy_from_slice(op_id.as_bytes()),
+        // A client that sets the operation's id may be repeating the operation.
+        retry: named.is_some(),
+        ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+        condition,
+        if_version: query.if_version,
+        timeout_ms: timeout_ms(query.timeout.as_deref())?,
+        ..WriteRequest::default()
+    })
+}
+
+/// An id that contains the cluster's time, so that a repetition is recognised also on busy strong keys.
+pub(super) fn new_op_id(time_ms: Option<u64>) -> Result<OpId, ServeError> {
+    Ok(OpId::from_parts(time_ms.unwrap_or(0), random()?))
+}
+
+fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Refusal> {
+    let value = headers.get(name).map(|value| value.to_str());
+    let value = value.transpose();
+    value.map_err(|_| Refusal::bad(format!("the header {name} is not text")))
+}
+
+fn context(headers: &HeaderMap) -> Result<(Option<Bytes>, Condition), Refusal> {
+    let parse = |text: &str| {
+        let context = Context::from_text(text);
+        let context = context.map(|context| context.as_bytes().clone());
+        context.map_err(|error| {
+            Refusal::from(ErrorBody::new(ErrorCode::BadContext, error.to_string()))
+        })
+    };
+    // Programs send an empty one for a key that they have not found.
+    let plain = text(headers, &CONTEXT)?.filter(|context| !context.is_empty());
+    let matching = text(headers, &header::IF_MATCH)?;
+    let absent = text(headers, &header::IF_NONE_MATCH)?;
+    match (plain, matching, absent) {
+        (None, None, None) => Ok((None, Condition::None)),
+        (Some(context), None, None) => Ok((Some(parse(context)?), Condition::None)),
+        (None, Some(tag), None) => {
+            // Proxies that compress answers mark entity tags as weak. The context in them is
+            // unchanged.
+            let tag = tag.trim();
+            let tag = tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"');
+            let tag = tag.and_then(|tag| tag.strip_suffix('"'));
+            let message = "If-Match takes one entity tag, in quotes, as a get has shown it";
+            let tag = tag.ok_or_else(|| Refusal::bad(message))?;
+            Ok((Some(parse(tag)?), Condition::IfMatch))
+        }
+        (None, None, Some("*")) => Ok((None, Condition::IfAbsent)),
+        (None, None, Some(_)) => Err(Refusal::bad("If-None-Match takes only *")),
+        _ => Err(Refusal::bad(
+            "give one of X-Quorate-Context, If-Match and If-None-Match",
+        )),
+    }
+}
+
+/// Reserves memory for more bytes of request bodies.
+fn reserve(web: &Web, bytes: usize) -> Result<OwnedSemaphorePermit, Refusal> {
+    let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+    let held = web.body_bytes.clone().try_acquire_many_owned(bytes);
+    held.map_err(|_| {
+        web.host.metrics.refused("http_body_bytes");
+        Refusal::overloaded("http_body_bytes")
+    })
+}
+
+fn too_long() -> Refusal {
+    let message = format!("a body has at most {BODY_BYTES_MAX} bytes");
+    Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "invalid_argument", &message)
+        .with(header::CONNECTION, "close")
+}
+
+/// Receives the body of a request, and reserves memory for it.
+pub(super) async fn receive(
+    web: &Web,
+    request: Request,
+) -> Result<(Bytes, OwnedSemaphorePermit), Refusal> {
+    let length = request.headers().get(header::CONTENT_LENGTH);
+    let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
+    if length.is_some_and(|length: usize| length > BODY_BYTES_MAX) {
+        return Err(too_long());
+    }
+    let received = timeout(BODY_TIMEOUT, collect(web, request.into_body())).await;
+    received.unwrap_or_else(|_| {
+        let message = "the body took too long to arrive; nothing was applied";
+        let refusal = Refusal::new(StatusCode::REQUEST_TIMEOUT, "unavailable", message);
+        Err(refusal.with(header::CONNECTION, "close"))
+    })
+}
+
+/// Reserves memory for the bytes that have arrived, not for the length that a client announces.
+async fn collect(web: &Web, mut body: Body) -> Result<(Bytes, OwnedSemaphorePermit), Refusal> {
+    let mut held = reserve(web, 0)?;
+    let mut whole = BytesMut::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|_| Refusal::bad("the body ended early"))?;
+        // Ignore trailers.
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
+        if BODY_BYTES_MAX < whole.len() + data.len() {
+            return Err(too_long());
+        }
+        held.merge(reserve(web, data.len())?);
+        whole.extend_from_slice(&data);
+    }
+    Ok((whole.freeze(), held))
+}
+
+/// Ends the request here if its client has already disconnected, as far as the node can tell.
+///
+/// After a pause of the whole process, the node finds requests whose clients have given up long
+/// ago. Reading a request does not reveal that its connection has been closed; only the next poll
+/// of the sockets does, and then the connection drops this future. So wait for that poll, in a
+/// separate task, because this task is also woken by parts of its body.
+pub(super) async fn client_is_there(web: &Web) {
+    // An error means that the node is stopping.
+    let _ = web.tasks.spawn(yield_now()).await;
+}
+
+fn internal(error: &dyn std::fmt::Display) -> Refusal {
+    Refusal::from(ErrorBody::new(ErrorCode::Internal, error.to_string()))
+}
+
+async fn send(
+    web: &Web,
+    principal: &Principal,
+    wrap: fn(WriteRequest) -> quorate_wire::Request,
+    write: WriteRequest,
+) -> Result<Response, Refusal> {
+    let op_id = hex(&write.op_id);
+    let (bucket, key) = (write.bucket.clone(), write.key.clone());
+    let conditional = write.condition != Condition::None || write.if_version.is_some();
+    client_is_there(web).await;
+    let answer = web.ask(wrap(write), principal).await;
+    let refused = |refusal: Refusal| {
+        let refusal = refusal.with(OP_ID, &op_id);
+        if conditional {
+            refusal.conditional()
+        } else {
+            refusal
+        }
+    };
+    let quorate_wire::Response::Written(reply) = answer.map_err(refused)? else {
+        return Err(Refusal::odd());
+    };
+    let json = view::json(WriteView::of_reply(&bucket, &key, &reply));
+    let mut response = axum::Json(json).into_response();
+    let headers = response.headers_mut();
+    set_version(headers, reply.version);
+    set_siblings(headers, &reply.siblings);
+    set_context(headers, &Context::from_bytes(reply.context));
+    set(headers, OP_ID, &op_id);
+    Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for (name, value) in pairs {
+            set(&mut headers, HeaderName::from_static(name), value);
+        }
+        headers
+    }
+
+    #[test]
+    fn a_context_comes_in_one_of_three_ways() {
+        let got = |pairs: &[(&'static str, &str)]| context(&headers(pairs)).ok();
+        let bytes = Some(Bytes::from_static(&[0, 1, 2]));
+        assert_eq!(got(&[]), Some((None, Condition::None)));
+        let plain = got(&[("x-quorate-context", "AAEC")]);
+        assert_eq!(plain, Some((bytes.clone(), Condition::None)));
+        for tag in ["\"AAEC\"", "W/\"AAEC\""] {
+            let tag = got(&[("if-match", tag)]);
+            assert_eq!(tag, Some((bytes.clone(), Condition::IfMatch)));
+        }
+        let absent = got(&[("if-none-match", "*")]);
+        assert_eq!(absent, Some((None, Condition::IfAbsent)));
+        for bad in [
+            &[("x-quorate-context", "!")][..],
+            &[("if-match", "AAEC")],
+            &[("if-match", "*")],
+            &[("if-none-match", "\"AAEC\"")],
+            &[("if-match", "\"AAEC\""), ("x-quorate-context", "AAEC")],
+        ] {
+            assert_eq!(got(bad), None, "{bad:?}");
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! Joins a cluster by asking one of its members, and answers other nodes that ask.
+//!
+//! Each request has its own connection, and uses the first stream after the hello. The node decides
+//! whether a member may join; `boot` handles the answer.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::BytesMut;
+use quinn::SendStream;
+use quorate_client::{
+    tls::{Alpn, Credentials},
+    transport::{ConnectFailure, close, connect, dialler},
+};
+use quorate_core::{
+    cluster::pending::{MemberRecord, Welcome},
+    message::wire::kind,
+};
+use quorate_ring::Member;
+use quorate_wire::{ErrorBody, ErrorCode, Hello, Response, decode_body, frame};
+use tokio::{
+    runtime::Builder,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    cut::Cut,
+    error::ServeError,
+    frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
+    host::Host,
+};
+
+/// How long a joining node looks for a member that answers.
+const ASK_MAX: Duration = Duration::from_secs(15);
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// How often a node without a place in the ring checks that the cluster knows it.
+const REMIND_EVERY: Duration = Duration::from_secs(10);
+
+/// What a node needs to ask for admission.
+pub(super) struct Asker {
+    pub(super) credentials: Arc<Credentials>,
+    pub(super) me: Member,
+    /// The addresses of members, asked in this order.
+    pub(super) through: Vec<String>,
+    pub(super) cut: Option<Cut>,
+}
+
+/// Why a request to join failed.
+#[derive(Debug, thiserror::Error)]
+enum AskError {
+    #[error(transparent)]
+    Start(#[from] std::io::Error),
+    #[error(transparent)]
+    Tls(#[from] quorate_client::tls::TlsError),
+    #[error(transparent)]
+    Connect(#[from] ConnectFailure),
+    #[error(transparent)]
+    Connection(#[from] quinn::ConnectionError),
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error(transparent)]
+    Write(#[from] quinn::WriteError),
+    #[error("its answer cannot be read: {0}")]
+    Answer(#[from] quorate_wire::DecodeError),
+    #[error("{}", .0.message)]
+    Refused(ErrorBody),
+    #[error("it does not answer")]
+    Silent,
+}
+
+impl AskError {
+    /// Whether another attempt is pointless. If this node was a `member` before, a conflict is not
+    /// final: the cluster may still take it for its previous process, at another address.
+    fn is_final(&self, member: bool) -> bool {
+        match self {
+            Self::Refused(error) if error.code == ErrorCode::Conflict => !member,
+            Self::Refused(error) => error.code != ErrorCode::Unavailable,
+            Self::Tls(_)
+            | Self::Handshake(HandshakeError::Refused(_) | HandshakeError::Disagree(_)) => true,
+            Self::Connection(error) | Self::Connect(ConnectFailure::Connection(error)) => {
+                is_of_certificates(error)
+            }
+            Self::Start(_)
+            | Self::Connect(_)
+            | Self::Handshake(_)
+            | Self::Write(_)
+            | Self::Answer(_)
+            | Self::Silent => false,
+        }
+    }
+}
+
+/// Whether either side has refused the other's certificate. TLS alerts are transport errors with
+/// these numbers (RFC 9001, section 4.8).
+fn is_of_certificates(error: &quinn::ConnectionError) -> bool {
+    let code = match error {
+        quinn::ConnectionError::TransportError(error) => u64::from(error.code),
+        quinn::ConnectionError::ConnectionClosed(close) => u64::from(close.error_code),
+        quinn::ConnectionError::VersionMismatch
+        | quinn::ConnectionError::ApplicationClosed(_)
+        | quinn::ConnectionError::Reset
+        | quinn::ConnectionError::TimedOut
+        | quinn::ConnectionError::LocallyClosed
+        | quinn::ConnectionError::CidsExhausted => return false,
+    };
+    (0x100..0x200).contains(&code)
+}
+
+impl Asker {
+    /// Asks all members in turn until one answers. Blocks, because the server's runtime does not
+    /// exist yet. `member` says that this node was a member before.
+    pub(super) fn ask_all(&self, member: bool) -> Result<Welcome, ServeError> {
+        if self.through.is_empty() {
+            let problems = Vec::new();
+            return Err(ServeError::NotJoined { problems });
+        }
+        let runtime = Builder::new_current_thread().enable_all().build();
+        runtime.map_err(ServeError::Start)?.block_on(async {
+            let deadline = Instant::now() + ASK_MAX;
+            let mut told = false;
+            loop {
+                let mut problems = Vec::new();
+                for address in &self.through {
+                    match self.ask(address).await {
+                        Ok(welcome) => return Ok(welcome),
+                        Err(error) => {
+                            // Log this only in the first round. The error contains the last
+                            // answers.
+                            if !told {
+                                tracing::warn!(%address, %error, "cannot join through this member");
+                            }
+                            let stop = error.is_final(member);
+                            problems.push(format!("{address}: {error}"));
+                            if stop {
+                                return Err(ServeError::NotJoined { problems });
+                            }
+                        }
+                    }
+                }
+                if deadline < Instant::now() {
+                    return Err(ServeError::NotJoined { problems });
+                }
+                told = true;
+                sleep(ASK_EVERY).await;
+            }
+        })
+    }
+
+    async fn ask(&self, address: &str) -> Result<Welcome, AskError> {
+        let asked = Box::pin(self.converse(address));
+        timeout(HANDSHAKE_TIMEOUT, asked)
+            .await
+            .unwrap_or(Err(AskError::Silent))
+    }
+
+    async fn converse(&self, address: &str) -> Result<Welcome, AskError> {
+        // This connection has a socket of its own, which would get around a cut.
+        if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
+            && cut.hides(address)
+        {
+            return std::future::pending().await;
+        }
+        let endpoint = dialler()?;
+        let dial = self.credentials.client_config(Alpn::Peer, None)?;
+        let connection = connect(&endpoint, &dial, address).await?;
+        let (mut send, recv) = connection.open_bi().await?;
+        let mut frames = Frames::new(recv);
+        let cluster = self.credentials.identity().cluster;
+        let mut hello = Hello::new(cluster, &self.me.name, 0);
+        hello.joins = true;
+        frames.send_hello(&mut send, &hello, cluster).await?;
+        write(&mut send, kind::JOIN, &MemberRecord::from(&self.me)).await?;
+        let answer = frames.one().await?;
+        connection.close(code(close::SHUTDOWN), b"answered");
+        endpoint.wait_idle().await;
+        match answer.kind {
+            kind::WELCOME => Ok(decode_body(&answer.body)?),
+            frame::kind::ERROR => Err(AskError::Refused(decode_body(&answer.body)?)),
+            _ => Err(AskError::Handshake(HandshakeError::NoHello)),
+        }
+    }
+
+    /// Asks a member again from time to time, in three cases:
+    ///
+    /// - The node waits for its place in the ring. The member that it asked first may have failed
+    ///   before it informed the others.
+    /// - The node has no connection to any other node, and needs their present addresses.
+    /// - No other node connects to this one. They may use an outdated address, which this node
+    ///   corrects when it learns of it.
+    pub(super) async fn remind(self, host: Arc<Host>, ended: CancellationToken) {
+        let turns = self.through.iter().cycle();
+        for address in turns {
+            let rest = sleep(REMIND_EVERY);
+            if ended.run_until_cancelled(rest).await.is_none() {
+                return;
+            }
+            if !host.waits_for_place() && host.reaches_anybody() && host.is_reached() {
+                continue;
+            }
+            match self.ask(address).await {
+                Ok(welcome) => host.receive_members(&welcome.members),
+                Err(error) => {
+                    tracing::info!(%address, %error, "this node cannot be announced to the member");
+                }
+            }
+        }
+    }
+}
+
+/// Answers a node that wants to join. `name` is the one in its certificate.
+pub(super) async fn answer(
+    host: &Host,
+    name: &str,
+    (mut send, mut frames): (SendStream, Frames),
+) -> Result<(), HandshakeError> {
+    let question = frames.one().await?;
+    if question.kind != kind::JOIN {
+        return Err(HandshakeError::NoHello);
+    }
+    let record: MemberRecord = decode_body(&question.body)?;
+    let member = record
+        .member()
+        .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));
+    let answer = member.and_then(|member| {
+        if member.name == name {
+            host.welcome(&member)
+        } else {
+            let text = format!("the certificate names {name:?}, not {:?}", member.name);
+            Err(ErrorBody::new(ErrorCode::Denied, text))
+        }
+    });
+    match answer {
+        Ok(welcome) => write(&mut send, kind::WELCOME, &welcome).await?,
+        Err(error) => {
+            let mut out = BytesMut::new();
+            if Response::Error(error)
+                .append_to(&mut out, question.id)
+                .is_ok()
+            {
+                send.write_chunk(out.freeze()).await?;
+            }
+        }
+    }
+    // Wait until the answer has been read: a close would overtake it.
+    let _ = send.finish();
+    let _ = timeout(HANDSHAKE_TIMEOUT, send.stopped()).await;
+    Ok(())
+}
+
+async fn write<T: serde::Serialize>(
+    send: &mut SendStream,
+    kind: u16,
+    body: &T,
+) -> Result<(), quinn::WriteError> {
+    let mut out = BytesMut::new();
+    frame::append(&mut out, kind, 0, body).expect("rings and member lists are bounded");
+    send.write_chunk(out.freeze()).await
+}

@@ -1,0 +1,507 @@
+//! The server: connects the node to sockets, files, clocks, threads and signals.
+//!
+//! The server decides nothing about the protocols. It passes inputs to the
+//! [`Node`](quorate_core::node::Node), a state machine, and carries out its outputs. One thread
+//! runs the network and the node, so a request passes no queue between its packet and that of its
+//! answer. A second thread runs the store, whose commits block. So two processors are busy, and no
+//! request waits for a lock.
+//!
+//! | task | its end means |
+//! |---|---|
+//! | acceptor, links, timer, http | the node is stopping |
+//! | a connection's reader or writer | that connection is over |
+//! | completions | the store's thread has ended |
+//! | the store's thread | the node is stopping, or its disk failed: exit 1 |
+//!
+//! A panic in any of them ends the process.
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "only the server does IO and reads clocks"
+)]
+
+mod accept;
+mod boot;
+mod clients;
+mod clock;
+mod codec;
+pub mod config;
+pub mod cut;
+mod error;
+mod feed;
+mod files;
+mod frames;
+mod host;
+mod http;
+mod join;
+mod lane;
+mod link;
+mod listener;
+mod metrics;
+mod process;
+mod random;
+mod redis;
+mod reload;
+mod report;
+mod store_thread;
+pub mod telemetry;
+pub mod text;
+pub mod token;
+pub mod view;
+
+use std::{
+    net::{SocketAddr, TcpListener, UdpSocket},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize},
+    },
+    time::Duration,
+};
+
+use quinn::{Endpoint, Runtime as _, TokioRuntime};
+use quorate_client::{transport, transport::close};
+use quorate_ring::NodeId;
+use quorate_wire::Hello;
+use tokio::{
+    runtime::Builder,
+    signal::unix::{SignalKind, signal},
+    sync::{mpsc, watch},
+    task::JoinHandle,
+    time::{Instant, interval, sleep, sleep_until, timeout},
+};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use self::{
+    accept::Acceptor,
+    boot::{Booted, record::Record},
+    clock::Clock,
+    cut::Cut,
+    frames::code,
+    host::{Dialler, Disk, Host, Parts},
+    http::Web,
+    join::Asker,
+    link::Link,
+    metrics::Metrics,
+    redis::Front,
+    reload::{Reload, Revoked},
+    store_thread::{StoreJoin, StoreThread},
+    token::TokenKey,
+};
+use crate::config::NodeConfig;
+
+pub use self::{
+    error::ServeError,
+    files::{LoadError, load_config},
+};
+
+const LOG: &str = "info,fjall=warn,lsm_tree=warn";
+const LOG_VERBOSE: &str = "info,fjall=warn,lsm_tree=warn,quorate_server=debug,quorate_client=debug";
+/// How long a graceful stop waits for requests in progress.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a graceful stop waits for peers and clients to receive the close.
+const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
+const SURROUNDINGS_EVERY: Duration = Duration::from_secs(2);
+
+/// How a node stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExitReason {
+    /// The node answered all requests in progress.
+    Drained,
+    /// The node stopped before it had answered all requests: after a second signal, or a timeout.
+    Cut,
+}
+
+/// Stops a node from within its process, as signals do.
+#[derive(Clone, Debug, Default)]
+pub struct Stop {
+    gently: CancellationToken,
+    now: CancellationToken,
+}
+
+impl Stop {
+    /// Finishes the requests in progress, then stops.
+    pub fn gently(&self) {
+        self.gently.cancel();
+    }
+
+    /// Stops at once.
+    pub fn now(&self) {
+        self.gently.cancel();
+        self.now.cancel();
+    }
+}
+
+/// Runs a node as this process. Logs to standard error (debug lines too if `verbose`), stops at
+/// SIGTERM or SIGINT, and aborts at a panic.
+pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
+    telemetry::init(if verbose { LOG_VERBOSE } else { LOG });
+    run(config, &Stop::default(), Process::Own)
+}
+
+/// Runs a node within a process that also does other things, until `stop` is used.
+pub fn serve_within(config: &NodeConfig, stop: &Stop) -> Result<ExitReason, ServeError> {
+    run(config, stop, Process::Shared)
+}
+
+/// Whether the node has the process to itself. Only then may it handle signals and panics.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Process {
+    Own,
+    Shared,
+}
+
+fn run(config: &NodeConfig, stop: &Stop, process: Process) -> Result<ExitReason, ServeError> {
+    let clock = Clock::start();
+    let booted = boot::boot(config, clock)?;
+    if process == Process::Own {
+        telemetry::abort_on_panic();
+    }
+    let sockets = Sockets::bind(config)?;
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(ServeError::Start)?;
+    let reason = runtime.block_on(Box::pin(live(
+        config, booted, sockets, clock, stop, process,
+    )))?;
+    // This ends the connections that did not end by themselves.
+    runtime.shutdown_timeout(GOODBYE_TIMEOUT);
+    tracing::info!(?reason, "stopped");
+    Ok(reason)
+}
+
+/// Both sockets, bound before the node sends anything.
+struct Sockets {
+    quic: UdpSocket,
+    http: TcpListener,
+    redis: Option<TcpListener>,
+}
+
+impl Sockets {
+    fn bind(config: &NodeConfig) -> Result<Self, ServeError> {
+        let refused = |address: &str, key| {
+            let address = address.to_owned();
+            move |source| ServeError::Bind {
+                address,
+                key,
+                source,
+            }
+        };
+        let parse = |address: &str| address.parse::<SocketAddr>().map_err(std::io::Error::other);
+        let quic = parse(&config.listen)
+            .and_then(transport::bind)
+            .map_err(refused(&config.listen, "listen"))?;
+        let listen = |address: &String, key| {
+            let listener = parse(address).and_then(|address| {
+                let listener = TcpListener::bind(address)?;
+                listener.set_nonblocking(true)?;
+                Ok(listener)
+            });
+            listener.map_err(refused(address, key))
+        };
+        Ok(Self {
+            quic,
+            http: listen(&config.http, "http")?,
+            redis: config
+                .redis
+                .as_ref()
+                .map(|at| listen(at, "redis"))
+                .transpose()?,
+        })
+    }
+}
+
+/// All parts of a running node, before its tasks start.
+struct Server {
+    host: Arc<Host>,
+    endpoint: Endpoint,
+    http: tokio::net::TcpListener,
+    redis: Option<(tokio::net::TcpListener, redis::Settings)>,
+    redis_tls: watch::Sender<TlsAcceptor>,
+    tokens: TokenKey,
+    revoked: Revoked,
+    /// The host names under which HTTP requests may address this node.
+    names: Vec<String>,
+    links: mpsc::UnboundedReceiver<Arc<Link>>,
+    asker: Option<Asker>,
+    me: NodeId,
+    record: Record,
+    store: StoreThread,
+}
+
+async fn live(
+    config: &NodeConfig,
+    booted: Booted,
+    sockets: Sockets,
+    clock: Clock,
+    stop: &Stop,
+    process: Process,
+) -> Result<ExitReason, ServeError> {
+    let server = assemble(config, booted, sockets, clock)?;
+    let (host, endpoint) = (server.host.clone(), server.endpoint.clone());
+    let tasks = TaskTracker::new();
+    let ended = CancellationToken::new();
+    if process == Process::Own {
+        tasks.spawn(signals(stop.clone()));
+        if let Some(file) = config.file.clone() {
+            let reload = Reload {
+                file,
+                name: config.name.clone(),
+                host: host.clone(),
+                endpoint: endpoint.clone(),
+                redis_tls: server.redis_tls.clone(),
+                revoked: server.revoked.clone(),
+            };
+            tasks.spawn(reload.run(ended.clone()));
+        }
+    }
+    let (completing, thread) = server.spawn(&tasks, &ended);
+    tracing::info!(
+        name = config.name,
+        listen = config.listen,
+        http = config.http,
+        "serving"
+    );
+    let reason = until_stopped(&host, stop).await;
+    endpoint.close(code(close::SHUTDOWN), b"the node stops");
+    let _ = timeout(GOODBYE_TIMEOUT, endpoint.wait_idle()).await;
+    ended.cancel();
+    host.close_store();
+    // The completions end once the thread has flushed and dropped its end of the channel.
+    let _ = completing.await;
+    let flushed = thread.join().expect("a panic ends the process");
+    let flush_failure = || flushed.err().map(|error| error.to_string());
+    if let Some(reason) = host.failure().or_else(flush_failure) {
+        let error = ServeError::store(&config.data_dir, &reason);
+        tracing::error!("{error}");
+        return Err(error);
+    }
+    Ok(reason)
+}
+
+fn endpoint(config: &NodeConfig, booted: &Booted, udp: UdpSocket) -> Result<Endpoint, ServeError> {
+    let socket = TokioRuntime
+        .wrap_udp_socket(udp)
+        .map_err(ServeError::Start)?;
+    let socket = match Cut::of(config) {
+        Some(cut) => cut.around(socket),
+        None => socket,
+    };
+    Endpoint::new_with_abstract_socket(
+        booted.keys.endpoint_config(),
+        Some(booted.credentials.server_config()?),
+        socket,
+        Arc::new(TokioRuntime),
+    )
+    .map_err(ServeError::Start)
+}
+
+fn assemble(
+    config: &NodeConfig,
+    booted: Booted,
+    sockets: Sockets,
+    clock: Clock,
+) -> Result<Server, ServeError> {
+    let endpoint = endpoint(config, &booted, sockets.quic)?;
+    let http = tokio::net::TcpListener::from_std(sockets.http).map_err(ServeError::Start)?;
+    let (redis_tls, tls) = watch::channel(files::redis_tls(config)?);
+    let redis = match sockets.redis {
+        Some(listener) => {
+            let listener = tokio::net::TcpListener::from_std(listener);
+            let buckets = config.redis_databases();
+            let seed = u64::from_le_bytes(random::random()?);
+            Some((
+                listener.map_err(ServeError::Start)?,
+                redis::Settings { tls, buckets, seed },
+            ))
+        }
+        None => None,
+    };
+    let cluster = booted.credentials.identity().cluster;
+    let (links, made) = mpsc::unbounded_channel();
+    let dialler = Dialler {
+        hello: Hello::new(cluster, &config.name, booted.ring.epoch().get()),
+        credentials: booted.credentials.into(),
+        links,
+    };
+    let metrics = Metrics::new(&config.name);
+    let durability = config.store_durability();
+    let (commands, store) = store_thread::start(booted.engine, durability, metrics.syncs.clone())
+        .map_err(ServeError::Start)?;
+    let host = Arc::new(Host::new(Parts {
+        node: booted.node,
+        store: commands,
+        dialler,
+        clock,
+        metrics,
+        cluster,
+        name: config.name.clone(),
+        disk: Disk {
+            dir: config.data_dir.clone(),
+            free_min: config.disk_free_min,
+            is_low: AtomicBool::new(false),
+        },
+    }));
+    Ok(Server {
+        host,
+        endpoint,
+        http,
+        redis,
+        redis_tls,
+        tokens: booted.tokens,
+        revoked: Revoked::new(&config.revoked_tokens),
+        names: config.http_allowed_hosts.clone(),
+        links: made,
+        asker: booted.asker,
+        me: booted.me,
+        record: booted.record,
+        store,
+    })
+}
+
+impl Server {
+    /// Starts every task. Returns the two that have to end last.
+    fn spawn(self, tasks: &TaskTracker, ended: &CancellationToken) -> (JoinHandle<()>, StoreJoin) {
+        let host = self.host;
+        let running = run_links(
+            self.links,
+            self.endpoint.clone(),
+            tasks.clone(),
+            ended.clone(),
+        );
+        tasks.spawn(running);
+        if let Some(asker) = self.asker {
+            tasks.spawn(asker.remind(host.clone(), ended.clone()));
+        }
+        let acceptor = Acceptor {
+            host: host.clone(),
+            me: self.me,
+            tasks: tasks.clone(),
+            stop: ended.clone(),
+            connections: Arc::new(AtomicUsize::new(0)),
+            handshakes: Arc::new(AtomicUsize::new(0)),
+        };
+        tasks.spawn(acceptor.run(self.endpoint));
+        let tokens = (self.tokens, self.revoked);
+        if let Some((listener, settings)) = self.redis {
+            let (tokens, tasks, ended) = (tokens.clone(), tasks.clone(), ended.clone());
+            let front = Front::new(host.clone(), tokens, settings, tasks.clone(), ended);
+            tasks.spawn(redis::serve(Arc::new(front), listener));
+        }
+        let web = Web::new(
+            host.clone(),
+            tokens,
+            self.names,
+            tasks.clone(),
+            ended.clone(),
+        );
+        tasks.spawn(http::serve(web, self.http));
+        tasks.spawn(surroundings_ticker(
+            host.clone(),
+            self.record,
+            ended.clone(),
+        ));
+        tasks.spawn(reload::watch_expiry(host.clone(), ended.clone()));
+        let (scanning, stop) = (host.clone(), ended.clone());
+        tasks.spawn(async move { stop.run_until_cancelled(scanning.run_scans()).await });
+        let (writing, stop) = (host.clone(), ended.clone());
+        tasks.spawn(async move { stop.run_until_cancelled(writing.run_writes()).await });
+        let (timing, ended) = (host.clone(), ended.clone());
+        tasks.spawn(async move { timing.run_timer(ended).await });
+        let completions = self.store.completions;
+        let completing = tasks.spawn(async move { host.run_completions(completions).await });
+        (completing, self.store.thread)
+    }
+}
+
+/// Runs every link until another one replaces it, or the node stops.
+async fn run_links(
+    mut links: mpsc::UnboundedReceiver<Arc<Link>>,
+    endpoint: Endpoint,
+    tasks: TaskTracker,
+    ended: CancellationToken,
+) {
+    while let Some(Some(link)) = ended.run_until_cancelled(links.recv()).await {
+        let (endpoint, ended) = (endpoint.clone(), ended.clone());
+        tasks.spawn(async move {
+            // Biased: stopping comes first.
+            tokio::select! {
+                biased;
+                () = ended.cancelled() => {}
+                () = link.is_replaced() => {}
+                () = link.run(endpoint) => {}
+            }
+        });
+    }
+}
+
+/// Waits for a stop, then for the requests in progress.
+async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
+    // Biased: a failed store stops the node at once.
+    tokio::select! {
+        biased;
+        () = host.failed.cancelled() => return ExitReason::Cut,
+        () = stop.gently.cancelled() => {}
+    }
+    let refuses = host.drain_requests();
+    tracing::info!(
+        in_flight = host.in_flight(),
+        grace_seconds = (refuses - Instant::now()).as_secs_f32().ceil(),
+        "stopping; a second signal ends the node at once"
+    );
+    // The node is no longer ready, but still accepts requests, so that load balancers can notice
+    // and send their requests elsewhere.
+    tokio::select! {
+        biased;
+        () = host.failed.cancelled() => return ExitReason::Cut,
+        () = stop.now.cancelled() => return ExitReason::Cut,
+        () = sleep_until(refuses) => {}
+    }
+    let drained = async {
+        while host.in_flight() != 0 {
+            sleep(Duration::from_millis(5)).await;
+        }
+        // Give the sockets time to send the last answers.
+        sleep(Duration::from_millis(20)).await;
+    };
+    tokio::select! {
+        biased;
+        () = host.failed.cancelled() => ExitReason::Cut,
+        () = stop.now.cancelled() => ExitReason::Cut,
+        drained = timeout(DRAIN_TIMEOUT, drained) => match drained {
+            Ok(()) => ExitReason::Drained,
+            Err(_) => ExitReason::Cut,
+        },
+    }
+}
+
+async fn surroundings_ticker(host: Arc<Host>, mut record: Record, ended: CancellationToken) {
+    let mut ticks = interval(SURROUNDINGS_EVERY);
+    while ended.run_until_cancelled(ticks.tick()).await.is_some() {
+        host.note_surroundings();
+        let others = host.others();
+        if !others.is_empty() {
+            record.note(&others);
+        }
+    }
+}
+
+/// The first signal stops the node gracefully, the second at once.
+async fn signals(stop: Stop) {
+    let (Ok(mut terminate), Ok(mut interrupt)) = (
+        signal(SignalKind::terminate()),
+        signal(SignalKind::interrupt()),
+    ) else {
+        tracing::warn!("signals cannot be watched: a graceful stop is not possible");
+        return;
+    };
+    for then in [Stop::gently, Stop::now] {
+        tokio::select! {
+            biased;
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        then(&stop);
+    }
+}

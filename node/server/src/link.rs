@@ -1,0 +1,336 @@
+//! A link: the outgoing connection to one peer, with one lane per class of messages.
+//!
+//! A link reconnects for as long as it exists. It only sends; the peer has its own link back to
+//! this node. Without a connection, messages are dropped: the protocols tolerate any loss, and old
+//! messages would only delay new ones. The link does not decide whether the peer is alive.
+
+use std::{
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use quinn::{Connection, Endpoint};
+use quorate_client::{
+    tls::TlsError,
+    transport::{ConnectFailure, close, connect},
+};
+use quorate_core::message::{Class, Message, wire};
+use quorate_ring::Member;
+use quorate_wire::Hello;
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
+    lane::{Lane, Refused},
+    metrics::Metrics,
+};
+
+/// The buffer for control messages, which are small and few.
+const CONTROL_BYTES_MAX: usize = 4 << 20;
+/// The buffer for requests. If a slow peer fills it, requests use other replicas.
+const DATA_BYTES_MAX: usize = 32 << 20;
+/// The buffer for background copies.
+const BULK_BYTES_MAX: usize = 16 << 20;
+/// A data message larger than this uses the bulk lane, so that small ones need not wait behind it.
+const LARGE_BYTES: usize = 128 << 10;
+const BACKOFF_FIRST: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// The connection to one peer, as seen by senders.
+#[derive(Debug)]
+pub(super) struct Link {
+    name: String,
+    address: String,
+    config: Mutex<quinn::ClientConfig>,
+    hello: Hello,
+    cluster: u128,
+    control: Lane,
+    data: Lane,
+    bulk: Lane,
+    connection: Mutex<Option<Connection>>,
+    /// Why the last attempt to connect failed.
+    failure: Mutex<Option<String>>,
+    back: Notify,
+    /// Cancelled when another link to this peer replaces this one.
+    replaced: CancellationToken,
+}
+
+/// Why an attempt to connect failed.
+#[derive(Debug, thiserror::Error)]
+enum DialError {
+    #[error(transparent)]
+    Connect(#[from] ConnectFailure),
+    #[error(transparent)]
+    Connection(#[from] quinn::ConnectionError),
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error("no handshake within {HANDSHAKE_TIMEOUT:?}")]
+    Silent,
+}
+
+impl Link {
+    pub(super) fn new(
+        name: String,
+        address: String,
+        config: quinn::ClientConfig,
+        hello: Hello,
+        cluster: u128,
+    ) -> Self {
+        Self {
+            name,
+            address,
+            config: Mutex::new(config),
+            hello,
+            cluster,
+            control: Lane::new(CONTROL_BYTES_MAX),
+            data: Lane::new(DATA_BYTES_MAX),
+            bulk: Lane::new(BULK_BYTES_MAX),
+            connection: Mutex::new(None),
+            failure: Mutex::new(None),
+            back: Notify::new(),
+            replaced: CancellationToken::new(),
+        }
+    }
+
+    /// Whether this link leads to the current address of that member.
+    pub(super) fn leads_to_member(&self, member: &Member) -> bool {
+        self.name == member.name && self.address == member.address
+    }
+
+    /// Uses other credentials for new connections. An existing connection stays.
+    pub(super) fn renew(
+        &self,
+        config: impl FnOnce(&str) -> Result<quinn::ClientConfig, TlsError>,
+    ) -> Result<(), TlsError> {
+        let config = config(&self.name)?;
+        *self.config.lock().unwrap_or_else(PoisonError::into_inner) = config;
+        Ok(())
+    }
+
+    fn config(&self) -> quinn::ClientConfig {
+        let config = self.config.lock();
+        config.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Ends this link permanently.
+    pub(super) fn replace(&self) {
+        self.replaced.cancel();
+    }
+
+    /// Waits until `replace` is called.
+    pub(super) async fn is_replaced(&self) {
+        self.replaced.cancelled().await;
+    }
+
+    /// Whether this link leads to the node with that name.
+    pub(super) fn leads_to(&self, name: &str) -> bool {
+        self.name == name
+    }
+
+    /// Sends a message. If that is not possible, drops and counts it.
+    pub(super) fn send(&self, class: Class, message: &Message, metrics: &Metrics) {
+        let (lane, name) = match class {
+            Class::Gossip => return self.send_gossip(message, metrics),
+            Class::Control => (&self.control, "control"),
+            Class::Data => (&self.data, "data"),
+            Class::Bulk => (&self.bulk, "bulk"),
+        };
+        let mut large = None;
+        let pushed = lane.push(|buffer| {
+            let start = buffer.len();
+            wire::append(message, buffer)?;
+            if class == Class::Data && LARGE_BYTES < buffer.len() - start {
+                large = Some(buffer.split_off(start));
+            }
+            Ok(())
+        });
+        let pushed = match large {
+            Some(frame) => self.bulk.push(|buffer| {
+                buffer.unsplit(frame);
+                Ok(())
+            }),
+            None => pushed,
+        };
+        match pushed {
+            Ok(()) => drop(metrics.sent.inc()),
+            Err(Refused::Closed | Refused::Full) => metrics.dropped(name),
+            Err(Refused::Encode(error)) => {
+                metrics.dropped(name);
+                tracing::error!(to = self.name, %error, "a message cannot be sent");
+            }
+        }
+    }
+
+    /// Sends gossip as a datagram; if the queue is full, the oldest datagrams are dropped. A
+    /// message that is too large for a datagram uses the control lane.
+    fn send_gossip(&self, message: &Message, metrics: &Metrics) {
+        if let Message::Gossip(gossip) = message {
+            metrics.gossip.sent(&gossip.kind);
+        }
+        let connection = self
+            .connection
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let Some(connection) = connection.as_ref() else {
+            return metrics.dropped("gossip");
+        };
+        let Ok(frame) = wire::encode(message) else {
+            return metrics.dropped("gossip");
+        };
+        let fits = connection
+            .max_datagram_size()
+            .is_some_and(|size| frame.len() <= size);
+        if fits && connection.send_datagram(frame.clone()).is_ok() {
+            return;
+        }
+        self.send_control(&frame, metrics);
+    }
+
+    fn send_control(&self, frame: &Bytes, metrics: &Metrics) {
+        let pushed = self.control.push(|buffer| {
+            buffer.extend_from_slice(frame);
+            Ok(())
+        });
+        if pushed.is_err() {
+            metrics.dropped("gossip");
+        }
+    }
+
+    /// The peer's name and the round-trip time. None without a connection.
+    pub(super) fn round_trip(&self) -> Option<(String, Duration)> {
+        let connection = self.connection.lock();
+        let connection = connection.unwrap_or_else(PoisonError::into_inner);
+        let rtt = connection.as_ref().map(Connection::rtt)?;
+        Some((self.name.clone(), rtt))
+    }
+
+    /// The peer's name and the reason, if the last attempt to connect failed.
+    pub(super) fn failure(&self) -> Option<(String, String)> {
+        let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        Some((self.name.clone(), failure.clone()?))
+    }
+
+    fn set_failure(&self, why: Option<String>) {
+        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = why;
+    }
+
+    /// Reconnects at once, because the peer has just connected to this node.
+    pub(super) fn note_back(&self) {
+        self.back.notify_one();
+    }
+
+    /// Keeps the link connected. Never returns; drop it when the node stops.
+    pub(super) async fn run(&self, endpoint: Endpoint) {
+        let mut backoff = BACKOFF_FIRST;
+        let mut told = false;
+        loop {
+            match self.dial(&endpoint).await {
+                Ok((connection, control)) => {
+                    self.set_failure(None);
+                    tracing::info!(peer = self.name, address = self.address, "connected");
+                    let since = Instant::now();
+                    let reason = self.serve(connection, control).await;
+                    tracing::info!(peer = self.name, %reason, "disconnected");
+                    told = false;
+                    if since.elapsed() > BACKOFF_MAX {
+                        backoff = BACKOFF_FIRST;
+                    }
+                }
+                Err(error) => {
+                    // Log the first failure only; the following ones are usually the same.
+                    if told {
+                        tracing::debug!(peer = self.name, %error, "no link");
+                    } else {
+                        tracing::info!(peer = self.name, address = self.address, %error, "no link");
+                    }
+                    told = true;
+                    self.set_failure(Some(format!("{}: {error}", self.address)));
+                }
+            }
+            let jitter = backoff.mul_f64(spread(Instant::now()));
+            // Notifications are cancel-safe.
+            tokio::select! {
+                biased;
+                () = self.back.notified() => {}
+                () = sleep(jitter) => {}
+            }
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    async fn dial(
+        &self,
+        endpoint: &Endpoint,
+    ) -> Result<(Connection, (quinn::SendStream, Frames)), DialError> {
+        let dialled = async {
+            let connection = connect(endpoint, &self.config(), &self.address).await?;
+            let (mut send, recv) = connection.open_bi().await?;
+            let mut frames = Frames::new(recv);
+            frames
+                .send_hello(&mut send, &self.hello, self.cluster)
+                .await?;
+            Ok((connection, (send, frames)))
+        };
+        timeout(HANDSHAKE_TIMEOUT, dialled)
+            .await
+            .unwrap_or(Err(DialError::Silent))
+    }
+
+    /// Writes the lanes until the connection ends. Returns why it ended.
+    async fn serve(
+        &self,
+        connection: Connection,
+        (mut control, mut frames): (quinn::SendStream, Frames),
+    ) -> String {
+        let (Ok(mut data), Ok(mut bulk)) =
+            (connection.open_uni().await, connection.open_uni().await)
+        else {
+            return "no streams".to_owned();
+        };
+        // Gossip and control messages first, then requests, then background copies.
+        let _ = control.set_priority(2);
+        let _ = data.set_priority(1);
+        self.set_connection(Some(connection.clone()));
+        let nothing = async {
+            let mut unexpected = Vec::new();
+            match frames.receive(&mut unexpected).await {
+                Ok(_) => "the peer sent data on a one-way link".to_owned(),
+                Err(error) => error.to_string(),
+            }
+        };
+        let reason = tokio::select! {
+            biased;
+            error = self.control.write_to(&mut control) => error.to_string(),
+            error = self.data.write_to(&mut data) => error.to_string(),
+            error = self.bulk.write_to(&mut bulk) => error.to_string(),
+            reason = nothing => reason,
+            reason = connection.closed() => reason.to_string(),
+        };
+        self.set_connection(None);
+        for lane in [&self.control, &self.data, &self.bulk] {
+            lane.close();
+        }
+        connection.close(code(close::REPLACED), b"another connection follows");
+        reason
+    }
+
+    fn set_connection(&self, connection: Option<Connection>) {
+        *self
+            .connection
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = connection;
+    }
+}
+
+/// A factor from 0.5 to 1.5, so that nodes that lost each other do not reconnect simultaneously.
+fn spread(now: Instant) -> f64 {
+    let noise = xxhash_rust::xxh3::xxh3_64(format!("{now:?}").as_bytes()) % 1_000;
+    #[expect(clippy::cast_precision_loss, reason = "below a thousand")]
+    let fraction = noise as f64 / 1_000.0;
+    0.5 + fraction
+}

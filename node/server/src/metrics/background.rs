@@ -1,0 +1,145 @@
+//! Metrics of background work: synchronisation of replicas, the scrub, and garbage collection.
+
+use std::{sync::atomic::AtomicU64, time::Duration};
+
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    registry::Registry,
+};
+
+use super::family::{Label, family, single};
+
+/// The series about background work.
+#[derive(Debug)]
+pub(crate) struct Background {
+    compared: [Counter; 2],
+    moved_keys: Counter,
+    moved_bytes: Counter,
+    tree_corrections: Counter,
+    scrub_passes: Counter,
+    scrub_records: Counter,
+    scrub_bytes: Counter,
+    mended: Gauge,
+    tombstones: [Gauge; 3],
+    compacted: Counter,
+    dropped: Counter,
+    share: Gauge,
+    spent: Family<Label, Counter<f64, AtomicU64>>,
+}
+
+impl Background {
+    pub(super) fn new(registry: &mut Registry) -> Self {
+        let spent = Family::default();
+        let help = "Time used by background jobs";
+        registry.register("background_seconds", help, spent.clone());
+        let sessions = family::<Counter>(
+            registry,
+            "antientropy_rounds",
+            "Completed comparisons with peers",
+        );
+        let outcome = |outcome| sessions.get_or_create(&[("outcome", outcome)]).clone();
+        Self {
+            spent,
+            compared: [outcome("failed"), outcome("agreed")],
+            moved_keys: single(
+                registry,
+                "antientropy_keys_repaired",
+                "Records sent or received to repair differences",
+            ),
+            moved_bytes: single(
+                registry,
+                "antientropy_bytes",
+                "Bytes sent and received by comparisons",
+            ),
+            tree_corrections: single(
+                registry,
+                "antientropy_tree_corrections",
+                "Leaves of the Merkle tree that did not match the stored records",
+            ),
+            scrub_passes: single(registry, "scrub_passes", "Completed scrub passes"),
+            scrub_records: single(registry, "scrub_records", "Read by passes that ended"),
+            scrub_bytes: single(registry, "scrub_bytes", "Read by passes that ended"),
+            mended: single(
+                registry,
+                "storage_mended_records",
+                "Damaged records repaired since the start",
+            ),
+            tombstones: {
+                let family = family::<Gauge>(
+                    registry,
+                    "tombstones",
+                    "Tombstones at the last scan, waiting for garbage collection, and collected \
+                     since the start",
+                );
+                let state = |state| family.get_or_create(&[("state", state)]).clone();
+                [state("live"), state("waiting"), state("collected")]
+            },
+            compacted: single(
+                registry,
+                "clocks_compacted",
+                "Clocks from which entries of closed epochs were removed",
+            ),
+            dropped: single(
+                registry,
+                "dropped_bucket_records_removed",
+                "Records removed because their bucket was dropped",
+            ),
+            share: single(
+                registry,
+                "background_share_thousandths",
+                "Share of time for background work, in thousandths",
+            ),
+        }
+    }
+
+    pub(crate) fn compared(&self, agreed: bool, keys: u64, bytes: u64) {
+        self.compared[usize::from(agreed)].inc();
+        self.moved_keys.inc_by(keys);
+        self.moved_bytes.inc_by(bytes);
+    }
+
+    pub(crate) fn corrected(&self, leaves: u64) {
+        self.tree_corrections.inc_by(leaves);
+    }
+
+    pub(crate) fn scrubbed(&self, records: u64, bytes: u64) {
+        self.scrub_passes.inc();
+        self.scrub_records.inc_by(records);
+        self.scrub_bytes.inc_by(bytes);
+    }
+
+    pub(super) fn show_mended(&self, records: u64) {
+        self.mended.set(i64::try_from(records).unwrap_or(i64::MAX));
+    }
+
+    /// Updates the time that each job has used since the start.
+    pub(super) fn show_spent(&self, jobs: &[(&'static str, Duration)]) {
+        for (job, spent) in jobs {
+            let series = self.spent.get_or_create(&[("job", *job)]);
+            let more = spent.as_secs_f64() - series.get();
+            series.inc_by(more.max(0.0));
+        }
+    }
+
+    /// Counts a garbage collection: of a whole tombstone if `gone`, else of parts of a clock.
+    pub(crate) fn collected(&self, gone: bool) {
+        if gone {
+            self.tombstones[2].inc();
+        } else {
+            self.compacted.inc();
+        }
+    }
+
+    pub(crate) fn dropped(&self, records: u64) {
+        self.dropped.inc_by(records);
+    }
+
+    pub(super) fn show_tombstones(&self, live: u64, waiting: usize) {
+        self.tombstones[0].set(i64::try_from(live).unwrap_or(i64::MAX));
+        self.tombstones[1].set(i64::try_from(waiting).unwrap_or(i64::MAX));
+    }
+
+    pub(super) fn show_share(&self, thousandths: u32) {
+        self.share.set(i64::from(thousandths));
+    }
+}

@@ -1,0 +1,298 @@
+//! Metrics of the node's place in the cluster: partitions, transfers, synchronised replicas, links.
+//!
+//! The gauges are updated when the metrics are requested. Counting the partitions of a large ring
+//! is slow, so this happens only once for each ring.
+
+use std::sync::{
+    Mutex,
+    atomic::{AtomicU64, Ordering},
+};
+
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    registry::{Registry, Unit},
+};
+use quorate_client::tls::Expiry;
+use quorate_core::message::{ring::Progress, sync::PairReport};
+use quorate_ring::{ClusterConfig, NodeId, Phase, Ring};
+
+use super::family::{Label, family, single};
+
+type Peer = [(&'static str, String); 1];
+
+/// The series about the node's place in its cluster.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    owned: Family<Label, Gauge>,
+    transfers: Gauge,
+    transfer_bytes: Counter,
+    pairs: Family<Label, Gauge>,
+    behind_keys: Gauge,
+    rebuilding: Gauge,
+    rebuild_left: Gauge,
+    quarantine: [Gauge; 2],
+    agreed: Gauge<f64, AtomicU64>,
+    rtt: Family<Peer, Gauge<f64, AtomicU64>>,
+    expiry: Family<Label, Gauge>,
+    counted: Mutex<(u64, usize)>,
+}
+
+/// The values for these series.
+pub(crate) struct ClusterState<'a> {
+    pub(crate) config: &'a ClusterConfig,
+    pub(crate) me: NodeId,
+    /// The largest number of replicas of any bucket.
+    pub(crate) replicas: usize,
+    pub(crate) progress: Progress,
+    /// The bytes of all transfers since the start.
+    pub(crate) received_bytes: u64,
+    /// Whether this node is being rebuilt, and how many transfers are left.
+    pub(crate) rebuilding: (bool, usize),
+    /// The number of quarantined records, and their bytes.
+    pub(crate) quarantine: (u64, u64),
+    pub(crate) pairs: &'a [PairReport],
+    pub(crate) wall_ms: u64,
+    /// The round-trip time in seconds, by the name of the peer.
+    pub(crate) rtt: Vec<(String, f64)>,
+    pub(crate) expiry: Expiry,
+}
+
+impl Cluster {
+    pub(super) fn new(registry: &mut Registry) -> Self {
+        let transfers =
+            family::<Gauge>(registry, "transfers_active", "Transfers not completed yet");
+        let moved = family::<Counter>(
+            registry,
+            "transfer_bytes",
+            "Bytes received for changes of the ring",
+        );
+        let rtt = Family::default();
+        registry.register_with_unit(
+            "quic_rtt",
+            "Round-trip time to each peer",
+            Unit::Seconds,
+            rtt.clone(),
+        );
+        let expiry = Family::default();
+        registry.register_with_unit(
+            "certificate_expiry_timestamp",
+            "When this node's certificate and its authority's expire",
+            Unit::Seconds,
+            expiry.clone(),
+        );
+        let agreed = Gauge::default();
+        registry.register_with_unit(
+            "antientropy_last_success_timestamp",
+            "When the pair of replicas that has waited longest last agreed; 0 if one never has",
+            Unit::Seconds,
+            agreed.clone(),
+        );
+        Self {
+            owned: family(registry, "ring_partitions_owned", "Partitions of this node"),
+            transfers: transfers.get_or_create(&[("direction", "in")]).clone(),
+            transfer_bytes: moved.get_or_create(&[("direction", "in")]).clone(),
+            pairs: family(
+                registry,
+                "antientropy_pairs",
+                "Peers, by the result of the last comparison",
+            ),
+            behind_keys: single(
+                registry,
+                "antientropy_keys_behind",
+                "Keys known to differ from a peer's",
+            ),
+            rebuilding: single(
+                registry,
+                "rebuilding",
+                "1 while the copies of this node do not count for reads",
+            ),
+            rebuild_left: single(
+                registry,
+                "rebuild_transfers_left",
+                "Transfers left until this node is rebuilt",
+            ),
+            quarantine: [
+                single(
+                    registry,
+                    "quarantined_records",
+                    "Records in quarantine; see quorate salvage",
+                ),
+                single(
+                    registry,
+                    "quarantined_bytes",
+                    "Size of the records in quarantine",
+                ),
+            ],
+            agreed,
+            rtt,
+            expiry,
+            counted: Mutex::new((0, 0)),
+        }
+    }
+
+    pub(crate) fn show(&self, now: &ClusterState<'_>) {
+        let ring = (now.config.epoch.get(), now.replicas);
+        let mut counted = self.counted.lock().expect("a panic ends the process");
+        if *counted != ring {
+            *counted = ring;
+            let owned = partitions(now.config, now.me, now.replicas);
+            for (state, count) in ["stable", "incoming", "outgoing"].into_iter().zip(owned) {
+                self.owned.get_or_create(&[("state", state)]).set(count);
+            }
+        }
+        drop(counted);
+        let (rebuilding, left) = now.rebuilding;
+        self.rebuilding.set(i64::from(rebuilding));
+        self.rebuild_left
+            .set(i64::try_from(left).unwrap_or(i64::MAX));
+        let (records, bytes) = now.quarantine;
+        for (gauge, value) in self.quarantine.iter().zip([records, bytes]) {
+            gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
+        let Progress { done, total, .. } = now.progress;
+        self.transfers.set(i64::from(total.saturating_sub(done)));
+        let total_bytes = self.transfer_bytes.inner();
+        total_bytes.fetch_max(now.received_bytes, Ordering::Relaxed);
+        self.show_pairs(now);
+        let Expiry { own, authority } = now.expiry;
+        for (certificate, end) in [("node", own), ("authority", authority)] {
+            let end = i64::try_from(end).unwrap_or(i64::MAX);
+            self.expiry
+                .get_or_create(&[("certificate", certificate)])
+                .set(end);
+        }
+        self.rtt.clear();
+        for (peer, seconds) in &now.rtt {
+            self.rtt
+                .get_or_create(&[("peer", peer.clone())])
+                .set(*seconds);
+        }
+    }
+
+    fn show_pairs(&self, now: &ClusterState<'_>) {
+        let gauge = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
+        let count = |state, is: fn(&PairReport) -> bool| {
+            let pairs = now.pairs.iter().filter(|pair| is(pair)).count();
+            let series = self.pairs.get_or_create(&[("state", state)]);
+            series.set(gauge(pairs as u64));
+        };
+        count("agreed", |pair| {
+            pair.behind_keys == 0 && pair.trouble.is_empty()
+        });
+        count("behind", |pair| pair.behind_keys != 0);
+        count("failed", |pair| {
+            pair.behind_keys == 0 && !pair.trouble.is_empty()
+        });
+        let behind = now.pairs.iter().map(|pair| pair.behind_keys).sum();
+        self.behind_keys.set(gauge(behind));
+        let agreed = |pair: &PairReport| {
+            pair.agreed_ms_ago
+                .map_or(0, |ago| now.wall_ms.saturating_sub(ago))
+        };
+        let oldest = now.pairs.iter().map(agreed).min().unwrap_or(0);
+        #[expect(clippy::cast_precision_loss, reason = "milliseconds of our times fit")]
+        self.agreed.set(oldest as f64 / 1e3);
+    }
+}
+
+/// Counts the partitions that a node keeps, receives and gives up. While the number of partitions
+/// changes, those of the finer ring are counted.
+fn partitions(config: &ClusterConfig, me: NodeId, replicas: usize) -> [i64; 3] {
+    let reading = config.reading();
+    let other = config.other().unwrap_or_else(|| reading.clone());
+    let (before, after) = match config.phase {
+        Phase::Switched => (&other, &reading),
+        Phase::Stable | Phase::Moving => (&reading, &other),
+    };
+    let finer = if before.partitions().count() < after.partitions().count() {
+        after
+    } else {
+        before
+    };
+    let mut counts = [0; 3];
+    for partition in 0..finer.partitions().count() {
+        let first = *finer
+            .partitions()
+            .tokens(quorate_ring::Partition(partition))
+            .start();
+        let owns = |ring: &Ring| {
+            let list = ring.preference(quorate_ring::Token::new(first));
+            list.owners(replicas).contains(&me)
+        };
+        match (owns(before), owns(after)) {
+            (true, true) => counts[0] += 1,
+            (false, true) => counts[1] += 1,
+            (true, false) => counts[2] += 1,
+            (false, false) => {}
+        }
+    }
+    counts
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus_client::encoding::text;
+    use quorate_ring::{Member, NodeUuid, Partitions};
+
+    use super::*;
+
+    fn ring(names: &[&str], partitions: u32) -> Ring {
+        let members = names
+            .iter()
+            .map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
+        let partitions = Partitions::new(partitions).unwrap();
+        Ring::founding(members.collect(), partitions, 1, 1).unwrap()
+    }
+
+    #[test]
+    fn partitions_are_kept_or_on_their_way() {
+        let (old, new) = (NodeId::of_name("n1"), NodeId::of_name("n2"));
+        let uuid = |_| NodeUuid::new(1);
+        let stable = ClusterConfig::founding(ring(&["n1"], 64));
+        assert_eq!(partitions(&stable, old, 1), [64, 0, 0]);
+        let moving = stable.moving(ring(&["n2"], 128), Vec::new(), String::new(), uuid);
+        for config in [&moving, &moving.switched(uuid)] {
+            assert_eq!(partitions(config, old, 1), [0, 0, 128]);
+            assert_eq!(partitions(config, new, 1), [0, 128, 0]);
+        }
+    }
+
+    #[test]
+    fn bytes_received_only_rise_and_peers_that_left_are_forgotten() {
+        let mut registry = Registry::with_prefix("quorate");
+        let cluster = Cluster::new(&mut registry);
+        let config = ClusterConfig::founding(ring(&["n1"], 64));
+        let mut now = ClusterState {
+            config: &config,
+            me: NodeId::of_name("n1"),
+            replicas: 3,
+            rebuilding: (false, 0),
+            quarantine: (0, 0),
+            progress: Progress::default(),
+            received_bytes: 0,
+            pairs: &[],
+            wall_ms: 0,
+            rtt: vec![("n2".to_owned(), 0.5)],
+            expiry: Expiry {
+                own: 1,
+                authority: 2,
+            },
+        };
+        for bytes in [100, 170] {
+            now.received_bytes = bytes;
+            cluster.show(&now);
+        }
+        now.rtt = vec![("n3".to_owned(), 0.25)];
+        cluster.show(&now);
+        let mut out = String::new();
+        text::encode(&mut out, &registry).unwrap();
+        for line in [
+            "quorate_transfer_bytes_total{direction=\"in\"} 170",
+            "quorate_ring_partitions_owned{state=\"stable\"} 64",
+            "quorate_quic_rtt_seconds{peer=\"n3\"} 0.25",
+        ] {
+            assert!(out.contains(line), "{line} is missing in\n{out}");
+        }
+        assert!(!out.contains("n2"), "{out}");
+    }
+}

@@ -1,0 +1,85 @@
+//! Metrics of hints: how many this node keeps, and how many were delivered or lost.
+
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    registry::{Registry, Unit},
+};
+use quorate_core::message::hint::HintTotals;
+use quorate_ring::NodeId;
+
+use super::family::{family, single};
+
+type Target = [(&'static str, String); 1];
+
+/// The series about hints.
+#[derive(Debug)]
+pub(crate) struct Hints {
+    pending: Family<Target, Gauge>,
+    bytes: Family<Target, Gauge>,
+    oldest: Family<Target, Gauge>,
+    most: Gauge,
+    stored: Counter,
+    replayed: [Counter; 2],
+}
+
+impl Hints {
+    pub(super) fn new(registry: &mut Registry) -> Self {
+        let outcomes = family::<Counter>(registry, "hints_replayed", "Hints delivered or lost");
+        let outcome = |outcome| outcomes.get_or_create(&[("outcome", outcome)]).clone();
+        let mut gauges = |name, help| {
+            let gauges = Family::<Target, Gauge>::default();
+            registry.register(name, help, gauges.clone());
+            gauges
+        };
+        let pending = gauges("hints_pending", "Hints kept, by target");
+        let bytes = gauges("hints_pending_bytes", "Size of the hints kept, by target");
+        let oldest = Family::<Target, Gauge>::default();
+        registry.register_with_unit(
+            "hint_oldest_age",
+            "Age of the oldest hint, as far as known",
+            Unit::Seconds,
+            oldest.clone(),
+        );
+        Self {
+            pending,
+            bytes,
+            oldest,
+            most: single(registry, "hint_bytes_limit", "Maximum size of all hints"),
+            stored: single(
+                registry,
+                "hints_stored",
+                "Times a fallback was asked to keep a hint",
+            ),
+            replayed: [outcome("lost"), outcome("delivered")],
+        }
+    }
+
+    pub(crate) fn stored(&self) {
+        self.stored.inc();
+    }
+
+    pub(crate) fn replayed(&self, well: bool) {
+        self.replayed[usize::from(well)].inc();
+    }
+
+    /// Updates the gauges. Owners that are not in `kept` have no hints here.
+    pub(crate) fn show(
+        &self,
+        kept: &[(NodeId, HintTotals)],
+        most: usize,
+        name: &dyn Fn(NodeId) -> String,
+    ) {
+        let value = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
+        for family in [&self.pending, &self.bytes, &self.oldest] {
+            family.clear();
+        }
+        for (owner, kept) in kept {
+            let target = [("target", name(*owner))];
+            self.pending.get_or_create(&target).set(value(kept.count));
+            self.bytes.get_or_create(&target).set(value(kept.bytes));
+            let seconds = value(kept.oldest_ms / 1_000);
+            self.oldest.get_or_create(&target).set(seconds);
+        }
+        self.most.set(i64::try_from(most).unwrap_or(i64::MAX));
+    }
+}

@@ -1,0 +1,214 @@
+//! What clients ask about the connection and the server before they begin.
+
+use bytes::Bytes;
+use quorate_redis::{
+    command::{COMMANDS, Command, Scope},
+    env::no_time,
+    glob,
+    resp::Reply,
+};
+
+use crate::host::Host;
+
+/// What a client has said of itself.
+pub(super) struct Who {
+    pub(super) id: u64,
+    pub(super) name: Bytes,
+    /// The version of the protocol.
+    pub(super) version: u8,
+    pub(super) database: u32,
+}
+
+/// The release of Redis whose answers these are. Clients choose their commands by it.
+const REDIS_VERSION: &str = "7.2.0";
+
+/// Settings that clients read.
+const SETTINGS: [(&str, &str); 8] = [
+    ("appendfsync", "always"),
+    ("appendonly", "yes"),
+    ("databases", "16"),
+    ("maxmemory", "0"),
+    ("maxmemory-policy", "noeviction"),
+    ("proto-max-bulk-len", "67108864"),
+    ("save", ""),
+    ("timeout", "0"),
+];
+
+/// Parts of the names of settings that only choose how Redis keeps values in memory. Setting them
+/// changes nothing here, and clients cannot tell.
+const ENCODINGS: [&str; 5] = [
+    "-listpack-",
+    "-ziplist-",
+    "-intset-",
+    "list-compress",
+    "lazyfree",
+];
+
+/// The answer to a command that needs no keys; none if this command does.
+pub(super) fn answer(
+    (who, host): (&mut Who, &Host),
+    name: &str,
+    rest: &[Bytes],
+) -> Option<Result<Reply, Reply>> {
+    Some(match name {
+        "ping" => match rest {
+            [] => Ok(Reply::Simple("PONG")),
+            [text] => Ok(Reply::Bulk(text.clone())),
+            _ => Err(Reply::wrong_number("ping")),
+        },
+        "echo" => Ok(Reply::Bulk(rest[0].clone())),
+        "time" => host.time_ms().ok_or_else(no_time).map(|now_ms| {
+            let (seconds, micros) = (now_ms / 1_000, now_ms % 1_000 * 1_000);
+            let parts = [seconds, micros].map(|part| Reply::text(part.to_string()));
+            Reply::Array(parts.into())
+        }),
+        "client" => client(who, rest),
+        "command" => commands(rest),
+        "config" => config(rest),
+        "info" => Ok(Reply::text(info(host, rest))),
+        // There are none, so none are left.
+        "function" if rest[0].eq_ignore_ascii_case(b"flush") => Ok(Reply::OK),
+        "function" => Err(Reply::error("functions and scripts are not supported")),
+        _ => return None,
+    })
+}
+
+/// The answer to `HELLO`.
+pub(super) fn greeting(who: &Who) -> Reply {
+    let id = i64::try_from(who.id).unwrap_or(i64::MAX);
+    let pair = |name: &str, value| (Reply::text(name), value);
+    Reply::Map(vec![
+        pair("server", Reply::text("redis")),
+        pair("version", Reply::text(REDIS_VERSION)),
+        pair("proto", Reply::Integer(who.version.into())),
+        pair("id", Reply::Integer(id)),
+        pair("mode", Reply::text("standalone")),
+        pair("role", Reply::text("master")),
+        pair("modules", Reply::Array(Vec::new())),
+    ])
+}
+
+fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
+    let id = i64::try_from(who.id).unwrap_or(i64::MAX);
+    let described = |who: &Who| {
+        format!(
+            "id={id} name={} db={} resp={}",
+            String::from_utf8_lossy(&who.name),
+            who.database,
+            who.version
+        )
+    };
+    match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
+        (b"id", []) => Ok(Reply::Integer(id)),
+        (b"getname", []) if who.name.is_empty() => Ok(Reply::Nil),
+        (b"getname", []) => Ok(Reply::Bulk(who.name.clone())),
+        (b"setname", [name]) if name.iter().any(|byte| !(b'!'..=b'~').contains(byte)) => {
+            let message = "Client names cannot contain spaces, newlines or special characters.";
+            Err(Reply::error(message))
+        }
+        (b"setname", [name]) => {
+            who.name = name.clone();
+            Ok(Reply::OK)
+        }
+        // The library's name and version, which nobody reads here.
+        (b"setinfo", [_, _]) => Ok(Reply::OK),
+        (b"info", []) => Ok(Reply::text(described(who))),
+        _ => {
+            let name = String::from_utf8_lossy(&rest[0]);
+            Err(Reply::error(&format!("CLIENT {name} is not supported")))
+        }
+    }
+}
+
+fn described(command: &Command) -> Reply {
+    let (first, last, step) = match command.scope {
+        Scope::Key(_) => (1, 1, 1),
+        Scope::Each(_, step, _) => (1, -1, i64::try_from(step).unwrap_or(1)),
+        Scope::Several => (1, 2, 1),
+        Scope::Server => (0, 0, 0),
+    };
+    let flag = if command.writes { "write" } else { "readonly" };
+    Reply::Array(vec![
+        Reply::text(command.name),
+        Reply::Integer(command.arity.into()),
+        Reply::Set(vec![Reply::Simple(flag)]),
+        Reply::Integer(first),
+        Reply::Integer(last),
+        Reply::Integer(step),
+    ])
+}
+
+fn commands(rest: &[Bytes]) -> Result<Reply, Reply> {
+    let Some((what, names)) = rest.split_first() else {
+        return Ok(Reply::Array(COMMANDS.iter().map(described).collect()));
+    };
+    let of = |name: &Bytes| {
+        let mut all = COMMANDS.iter();
+        let found = all.find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()));
+        found.map_or(Reply::NilArray, described)
+    };
+    match &what.to_ascii_lowercase()[..] {
+        b"count" => Ok(Reply::count(COMMANDS.len())),
+        b"info" => Ok(Reply::Array(names.iter().map(of).collect())),
+        b"list" => {
+            let names = COMMANDS.iter().map(|command| Reply::text(command.name));
+            Ok(Reply::Array(names.collect()))
+        }
+        b"docs" => Ok(Reply::Map(Vec::new())),
+        _ => Err(Reply::error(
+            "only COMMAND COUNT, DOCS, INFO and LIST are supported",
+        )),
+    }
+}
+
+fn config(rest: &[Bytes]) -> Result<Reply, Reply> {
+    match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
+        (b"get", patterns @ [_, ..]) => {
+            let wanted = |name: &str| {
+                let mut patterns = patterns.iter();
+                patterns.any(|p| glob::matches(&p.to_ascii_lowercase(), name.as_bytes()))
+            };
+            let found = SETTINGS.iter().filter(|(name, _)| wanted(name));
+            let pairs = found.map(|(name, value)| (Reply::text(*name), Reply::text(*value)));
+            Ok(Reply::Map(pairs.collect()))
+        }
+        (b"set", [name, value]) => {
+            let name = String::from_utf8_lossy(name).to_lowercase();
+            let is_so = |set: &(&str, &str)| set.0 == name && set.1.as_bytes() == value;
+            if SETTINGS.iter().any(is_so) || ENCODINGS.iter().any(|part| name.contains(part)) {
+                return Ok(Reply::OK);
+            }
+            let message = format!("'{name}' cannot be set by clients: see node.toml");
+            Err(Reply::error(&message))
+        }
+        (b"resetstat", []) => Ok(Reply::OK),
+        _ => Err(Reply::error(
+            "only CONFIG GET, RESETSTAT and SET are supported",
+        )),
+    }
+}
+
+/// The sections with these names, or all.
+fn info(host: &Host, names: &[Bytes]) -> String {
+    let all = format!(
+        "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\n\
+         server_name:quorate\r\nquorate_version:{}\r\nnode:{}\r\n\r\n\
+         # Persistence\r\nloading:{}\r\n\r\n\
+         # Replication\r\nrole:master\r\nconnected_slaves:0\r\nring_epoch:{}\r\n",
+        env!("CARGO_PKG_VERSION"),
+        host.name,
+        u8::from(!host.is_ready()),
+        host.ring_epoch(),
+    );
+    let is_wanted = |section: &&str| {
+        names.is_empty()
+            || names.iter().any(|name| {
+                let title = section.get(2..2 + name.len()).unwrap_or_default();
+                let is_all = ["all", "default", "everything"].map(str::as_bytes);
+                let name = name.to_ascii_lowercase();
+                is_all.contains(&&name[..]) || title.as_bytes().eq_ignore_ascii_case(&name)
+            })
+    };
+    let sections: Vec<&str> = all.split("\r\n\r\n").filter(is_wanted).collect();
+    sections.join("\r\n\r\n")
+}

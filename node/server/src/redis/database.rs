@@ -1,0 +1,423 @@
+//! Commands about all keys of a database, or about several.
+
+use std::sync::Arc;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use quorate_client::Context;
+use quorate_redis::{
+    command::{self, Scope, Step},
+    glob,
+    queue::{TIMEOUT_MS, conflicting, reply_of},
+    resp::Reply,
+};
+use quorate_wire::{
+    Condition, ErrorCode, GetReply, GetRequest, KeysRequest, Request, Response, WriteRequest,
+};
+
+use super::{
+    awaited::one,
+    keys::{Database, unexpected},
+    session::Session,
+};
+use crate::config::REDIS_DATABASES;
+
+/// Most keys in one page of a listing.
+const PAGE: u32 = 1_000;
+/// Fewest keys in one page. Each page asks all nodes, whatever its size.
+const PAGE_MIN: u32 = 100;
+/// How many keys are deleted or read at the same time.
+const AT_ONCE: usize = 64;
+
+/// Keys in the order of their tokens, and where the next page begins. Zero at the end.
+struct Page {
+    keys: Vec<Bytes>,
+    next: u64,
+}
+
+/// The position in a listing from this token on, as the cluster knows it.
+fn cursor(token: u64) -> Bytes {
+    let mut cursor = BytesMut::with_capacity(8);
+    if token != 0 {
+        cursor.put_u64(token);
+    }
+    cursor.freeze()
+}
+
+fn syntax() -> Reply {
+    Reply::error("syntax error")
+}
+
+fn number(text: &Bytes) -> Option<u64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+fn is(option: &[u8], word: &str) -> bool {
+    option.eq_ignore_ascii_case(word.as_bytes())
+}
+
+/// How Redis frees the memory of a database, which makes no difference here.
+fn is_pace(option: &Bytes) -> bool {
+    is(option, "async") || is(option, "sync")
+}
+
+impl Session {
+    /// Carries out a command after all earlier ones.
+    pub(super) async fn whole(&self, name: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let database = self.database().await?;
+        match name {
+            "dbsize" => Ok(Reply::count(self.all(&database, b"*").await?.len())),
+            "keys" => Ok(Reply::strings(&self.all(&database, &rest[0]).await?)),
+            "scan" => self.scan(&database, rest).await,
+            "randomkey" => self.random_key(&database).await,
+            "flushdb" | "flushall" if !matches!(rest, [] | [_]) || !rest.iter().all(is_pace) => {
+                Err(syntax())
+            }
+            "flushdb" => self.flush(&database).await,
+            "flushall" => {
+                for number in self.front.keys.used().await? {
+                    let database = self.numbered(number).await?;
+                    self.flush(&database).await?;
+                }
+                Ok(Reply::OK)
+            }
+            "copy" => self.copy(&database, rest).await,
+            "memory" => self.memory(&database, rest).await,
+            "object" => self.object(&database, rest).await,
+            "sdiff" | "sinter" | "sunion" => self.unite(&database, name, rest, usize::MAX).await,
+            "sintercard" => self.count_common(&database, rest).await,
+            "quorate.get" => self.get_all(&database, rest[0].clone()).await,
+            "quorate.put" => self.put_merged(&database, rest).await,
+            _ => Err(Reply::error(&format!("'{name}' is not supported"))),
+        }
+    }
+
+    async fn page(&self, database: &Database, from: u64, limit: u32) -> Result<Page, Reply> {
+        let request = Request::Keys(KeysRequest {
+            bucket: database.bucket.clone(),
+            cursor: cursor(from),
+            limit: limit.clamp(PAGE_MIN, PAGE),
+            timeout_ms: TIMEOUT_MS,
+            ..KeysRequest::default()
+        });
+        let answer = self.front.keys.ask(request).await;
+        let Response::Keys(reply) = answer.map_err(|error| reply_of(&error))? else {
+            return Err(unexpected());
+        };
+        // A cursor with a key begins after that key, one without begins at its token.
+        let next = |cursor: &Bytes| {
+            let token = u64::from_be_bytes(*cursor.first_chunk()?);
+            Some(if cursor.len() == 8 {
+                token
+            } else {
+                token.wrapping_add(1)
+            })
+        };
+        Ok(Page {
+            next: reply.cursor.as_ref().and_then(next).unwrap_or(0),
+            keys: reply.items.into_iter().map(|item| item.key).collect(),
+        })
+    }
+
+    async fn matching(&self, mut keys: Vec<Bytes>, pattern: &[u8]) -> Vec<Bytes> {
+        let pattern = pattern.to_vec();
+        let matching = move || {
+            keys.retain(|key| glob::matches(&pattern, key));
+            keys
+        };
+        self.front.keys.compute(matching).await
+    }
+
+    /// All keys that match a pattern.
+    async fn all(&self, database: &Database, pattern: &[u8]) -> Result<Vec<Bytes>, Reply> {
+        let (mut found, mut from) = (Vec::new(), 0);
+        loop {
+            let page = self.page(database, from, PAGE).await?;
+            found.extend(self.matching(page.keys, pattern).await);
+            if page.next == 0 {
+                return Ok(found);
+            }
+            from = page.next;
+        }
+    }
+
+    async fn scan(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let from = number(&rest[0]).ok_or_else(|| Reply::error("invalid cursor"))?;
+        let (mut limit, mut pattern, mut kind) = (10, None, None);
+        for option in rest[1..].chunks(2) {
+            let [name, value] = option else {
+                return Err(syntax());
+            };
+            if is(name, "match") {
+                pattern = Some(value);
+            } else if is(name, "count") {
+                let count = number(value).filter(|count| *count != 0);
+                let invalid = || Reply::error("value is not an integer or out of range");
+                limit = u32::try_from(count.ok_or_else(invalid)?).unwrap_or(PAGE);
+            } else if is(name, "type") {
+                kind = Some(value.to_ascii_lowercase());
+            } else {
+                return Err(syntax());
+            }
+        }
+        let page = self.page(database, from, limit).await?;
+        let mut keys = self
+            .matching(page.keys, pattern.map_or(b"*", |pattern| pattern))
+            .await;
+        if let Some(kind) = kind {
+            let kinds = self.each(database, "type", &keys).await;
+            let is_it =
+                |reply: &Reply| matches!(reply, Reply::Simple(found) if found.as_bytes() == kind);
+            let mut kinds = kinds.iter().map(is_it);
+            keys.retain(|_| kinds.next() == Some(true));
+        }
+        let next = Reply::text(page.next.to_string());
+        Ok(Reply::Array(vec![next, Reply::strings(&keys)]))
+    }
+
+    /// Carries out a command without further arguments on each key.
+    async fn each(&self, database: &Database, name: &str, keys: &[Bytes]) -> Vec<Reply> {
+        let words = [Bytes::copy_from_slice(name.as_bytes()), Bytes::new()];
+        let found = command::find(&words).map(|command| (command, command.scope));
+        let Ok((command, Scope::Key(apply) | Scope::Each(apply, ..))) = found else {
+            return Vec::new();
+        };
+        let mut replies = Vec::with_capacity(keys.len());
+        for some in keys.chunks(AT_ONCE) {
+            let submit = |key| {
+                let steps = vec![Step::new(command, apply, Vec::new())];
+                self.front.keys.submit(database, key, steps, None)
+            };
+            let waiting: Vec<_> = some.iter().map(submit).collect();
+            for receiver in waiting {
+                replies.push(one(receiver).await);
+            }
+        }
+        replies
+    }
+
+    async fn random_key(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
+        let somewhere = self.front.keys.random();
+        for mut from in [somewhere, 0] {
+            // A page can be empty although keys follow, if other buckets have many records.
+            loop {
+                let page = self.page(database, from, PAGE).await?;
+                let any = usize::try_from(somewhere % page.keys.len().max(1) as u64).unwrap_or(0);
+                match (page.keys.get(any), page.next) {
+                    (Some(key), _) => return Ok(Reply::Bulk(key.clone())),
+                    (None, 0) => break,
+                    (None, next) => from = next,
+                }
+            }
+        }
+        Ok(Reply::Nil)
+    }
+
+    async fn flush(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
+        let keys = self.all(database, b"*").await?;
+        let replies = self.each(database, "del", &keys).await;
+        let error = replies
+            .into_iter()
+            .find(|reply| matches!(reply, Reply::Error(_)));
+        error.map_or(Ok(Reply::OK), Err)
+    }
+
+    async fn read(&self, database: &Database, key: Bytes) -> Result<GetReply, Reply> {
+        let get = Request::Get(GetRequest {
+            bucket: database.bucket.clone(),
+            key,
+            timeout_ms: TIMEOUT_MS,
+            ..GetRequest::default()
+        });
+        let answer = self.front.keys.ask(get).await;
+        let Response::Got(reply) = answer.map_err(|error| reply_of(&error))? else {
+            return Err(unexpected());
+        };
+        Ok(reply)
+    }
+
+    /// Writes outside of the queues. The error of a condition that does not hold is a zero.
+    async fn write(&self, write: WriteRequest) -> Result<Reply, Reply> {
+        let write = WriteRequest {
+            op_id: self.front.keys.op_id(),
+            timeout_ms: TIMEOUT_MS,
+            ..write
+        };
+        match self.front.keys.ask(Request::Put(write)).await {
+            Ok(_) => Ok(Reply::Integer(1)),
+            Err(error) if error.code == ErrorCode::Conflict => Ok(Reply::Integer(0)),
+            Err(error) => Err(reply_of(&error)),
+        }
+    }
+
+    /// `COPY FROM TO [DB N] [REPLACE]`: one atomic step on each of the two keys.
+    async fn copy(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let (mut target, mut replaces) = (database.clone(), false);
+        let mut options = rest[2..].iter();
+        while let Some(option) = options.next() {
+            if is(option, "replace") {
+                replaces = true;
+            } else if is(option, "db") {
+                let number = options.next().and_then(number);
+                let number = number.and_then(|number| u32::try_from(number).ok());
+                let invalid = || Reply::error("value is not an integer or out of range");
+                let number = number.ok_or_else(invalid)?;
+                if number >= REDIS_DATABASES {
+                    return Err(Reply::error("DB index is out of range"));
+                }
+                target = self.numbered(number).await?;
+            } else {
+                return Err(syntax());
+            }
+        }
+        if rest[0] == rest[1] && target.bucket == database.bucket {
+            return Err(Reply::error("source and destination objects are the same"));
+        }
+        let found = self.read(database, rest[0].clone()).await?.siblings;
+        let version = match &found[..] {
+            [] => return Ok(Reply::Integer(0)),
+            [version] => version,
+            more => return Err(conflicting(more.len())),
+        };
+        let condition = if replaces {
+            Condition::None
+        } else {
+            Condition::IfAbsent
+        };
+        self.write(WriteRequest {
+            bucket: target.bucket.clone(),
+            key: rest[1].clone(),
+            value: version.value.clone(),
+            expires_at_ms: version.expires_at_ms,
+            condition,
+            ..WriteRequest::default()
+        })
+        .await
+    }
+
+    /// `MEMORY USAGE KEY`: the bytes that each replica stores for a key.
+    async fn memory(&self, database: &Database, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let (true, Some(key)) = (is(&rest[0], "usage"), rest.get(1)) else {
+            return Err(Reply::error("only MEMORY USAGE is supported"));
+        };
+        let found = self.read(database, key.clone()).await?.siblings;
+        let bytes = |value: Bytes| Reply::count(key.len() + value.len());
+        let mut values = found.into_iter().filter_map(|version| version.value);
+        Ok(values.next().map_or(Reply::Nil, bytes))
+    }
+
+    async fn object(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let [what, key] = rest else {
+            return Err(Reply::wrong_number("object"));
+        };
+        if !is(what, "encoding") && !is(what, "refcount") {
+            let message = "only OBJECT ENCODING and OBJECT REFCOUNT are supported";
+            return Err(Reply::error(message));
+        }
+        let kind = self.each(database, "type", std::slice::from_ref(key)).await;
+        let encoding = match kind.first() {
+            None | Some(Reply::Simple("none")) => return Ok(Reply::Nil),
+            Some(Reply::Simple("string")) => "raw",
+            Some(Reply::Simple("hash" | "set")) => "hashtable",
+            Some(Reply::Simple("zset")) => "skiplist",
+            Some(Reply::Simple(_)) => "quicklist",
+            Some(error) => return Err(error.clone()),
+        };
+        Ok(if is(what, "encoding") {
+            Reply::text(encoding)
+        } else {
+            Reply::Integer(1)
+        })
+    }
+
+    async fn unite(
+        &self,
+        database: &Arc<Database>,
+        name: &str,
+        keys: &[Bytes],
+        most: usize,
+    ) -> Result<Reply, Reply> {
+        // One set after the other, so that only two are in memory.
+        let mut sets = Vec::new();
+        for (count, key) in (1..).zip(keys.chunks(1)) {
+            sets.extend(self.each(database, "smembers", key).await);
+            let most = if count == keys.len() {
+                most
+            } else {
+                usize::MAX
+            };
+            let name = name.to_owned();
+            let united = self
+                .front
+                .keys
+                .compute(move || command::unite(&name, sets, most));
+            sets = vec![united.await?];
+        }
+        sets.pop().ok_or_else(unexpected)
+    }
+
+    /// `SINTERCARD COUNT KEY... [LIMIT N]`.
+    async fn count_common(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let count = number(&rest[0]).and_then(|count| usize::try_from(count).ok());
+        let positive = || Reply::error("numkeys should be greater than 0");
+        let count = count.filter(|count| *count > 0).ok_or_else(positive)?;
+        if rest.len() - 1 < count {
+            let message = "Number of keys can't be greater than number of args";
+            return Err(Reply::error(message));
+        }
+        let (keys, options) = rest[1..].split_at(count);
+        let most = match options {
+            [] => usize::MAX,
+            [name, limit] if is(name, "limit") => {
+                let limit = number(limit).and_then(|limit| usize::try_from(limit).ok());
+                match limit.ok_or_else(|| Reply::error("LIMIT can't be negative"))? {
+                    0 => usize::MAX,
+                    limit => limit,
+                }
+            }
+            _ => return Err(syntax()),
+        };
+        let common = self.unite(database, "sinter", keys, most).await?;
+        let Reply::Set(members) = common else {
+            return Err(unexpected());
+        };
+        Ok(Reply::count(members.len()))
+    }
+
+    /// `QUORATE.GET KEY`: all values, and the context that a write needs to replace them.
+    async fn get_all(&self, database: &Database, key: Bytes) -> Result<Reply, Reply> {
+        let found = self.read(database, key).await?;
+        let values: Vec<Bytes> = found.siblings.into_iter().filter_map(|v| v.value).collect();
+        let context = found
+            .context
+            .map(|context| Context::from_bytes(context).to_text());
+        let context = context.map(Bytes::from);
+        let context = context.as_ref();
+        Ok(Reply::Array(vec![
+            Reply::strings(&values),
+            Reply::maybe(context),
+        ]))
+    }
+
+    /// `QUORATE.PUT KEY VALUE [CONTEXT]`: replaces the values that the context covers.
+    async fn put_merged(&self, database: &Database, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let (key, value, context) = match rest {
+            [key, value] => (key, value, None),
+            [key, value, text] => {
+                let context = std::str::from_utf8(text)
+                    .ok()
+                    .and_then(|t| Context::from_text(t).ok());
+                let context = context.ok_or_else(|| Reply::error("that is no context"))?;
+                (key, value, Some(context.as_bytes().clone()))
+            }
+            _ => return Err(syntax()),
+        };
+        self.write(WriteRequest {
+            bucket: database.bucket.clone(),
+            key: key.clone(),
+            value: Some(value.clone()),
+            context,
+            ..WriteRequest::default()
+        })
+        .await
+    }
+}

@@ -1,0 +1,290 @@
+//! The queues of all keys that commands wait for.
+
+use std::{
+    collections::{BTreeMap, HashMap, hash_map::Entry},
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_core::message::{Principal, Role};
+use quorate_redis::{
+    command::Step,
+    env::Env,
+    queue::{Answers, Job, Queue, TIMEOUT_MS, reply_of},
+    resp::Reply,
+};
+use quorate_wire::{
+    BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Request, Response,
+    frame::VALUE_BYTES_MAX,
+};
+use tokio::{
+    sync::{Semaphore, oneshot},
+    task::spawn_blocking,
+    time::Instant,
+};
+use tokio_util::task::TaskTracker;
+
+use crate::host::Host;
+
+/// How long a bucket's settings are believed.
+const FRESH: Duration = Duration::from_secs(5);
+/// Most threads that compute for Redis clients at a time.
+const THREADS_MAX: usize = 4;
+
+/// A database, which is a bucket.
+#[derive(Debug)]
+pub(super) struct Database {
+    pub(super) bucket: String,
+    pub(super) is_strong: bool,
+    /// True if the bucket gives every value an expiry.
+    pub(super) has_ttl: bool,
+}
+
+type Place = (Arc<str>, Bytes);
+type Waiter = oneshot::Sender<Answers>;
+
+/// The error if the node answers something else than it was asked.
+pub(super) fn unexpected() -> Reply {
+    Reply::error("the node gave an unexpected answer")
+}
+
+/// The queues, and the databases that clients have used lately.
+pub(super) struct Keys {
+    host: Arc<Host>,
+    tasks: TaskTracker,
+    /// The bucket of each database.
+    names: Vec<String>,
+    threads: Semaphore,
+    inner: Mutex<Inner>,
+    /// The queues ask for all clients together, whose roles are checked before.
+    principal: Principal,
+}
+
+struct Inner {
+    /// For each key that has a task: the jobs that the task has not taken yet.
+    arrived: HashMap<Place, Vec<Job<Waiter>>>,
+    databases: BTreeMap<u32, (Instant, Arc<Database>)>,
+    env: Env,
+}
+
+impl Keys {
+    pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, names: Vec<String>, seed: u64) -> Self {
+        Self {
+            host,
+            tasks,
+            names,
+            threads: Semaphore::new(THREADS_MAX),
+            inner: Mutex::new(Inner {
+                arrived: HashMap::new(),
+                databases: BTreeMap::new(),
+                env: Env::new(seed),
+            }),
+            principal: Principal {
+                name: "redis".to_owned(),
+                role: Role::Write,
+            },
+        }
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().expect("a panic ends the process")
+    }
+
+    /// Asks the node for all clients.
+    pub(super) async fn ask(&self, request: Request) -> Result<Response, ErrorBody> {
+        self.ask_as(&self.principal, request).await
+    }
+
+    async fn ask_as(&self, user: &Principal, request: Request) -> Result<Response, ErrorBody> {
+        match self.host.ask(request, user).await {
+            Ok(Response::Error(error)) => Err(error),
+            Ok(response) => Ok(response),
+            Err(_) => {
+                let message = "the node stops; the command may have been carried out";
+                Err(ErrorBody::new(ErrorCode::UnknownOutcome, message))
+            }
+        }
+    }
+
+    /// Carries out steps on a key together. They begin in the order of these calls.
+    pub(super) fn submit(
+        self: &Arc<Self>,
+        database: &Database,
+        key: &Bytes,
+        steps: Vec<Step>,
+        watched: Option<u64>,
+    ) -> oneshot::Receiver<Answers> {
+        let (waiter, answers) = oneshot::channel();
+        let job = Job {
+            waiter,
+            steps,
+            watched,
+        };
+        let place = (Arc::from(&*database.bucket), key.clone());
+        match self.inner().arrived.entry(place) {
+            Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
+            Entry::Vacant(vacant) => {
+                let place = vacant.key().clone();
+                let bucket = database.bucket.clone();
+                let queue = Queue::new(bucket, key.clone(), database.is_strong);
+                vacant.insert(vec![job]);
+                self.tasks.spawn(self.clone().carry_out(place, queue));
+            }
+        }
+        answers
+    }
+
+    /// Does work that may take long on another thread. The node has only one, and would look dead.
+    pub(super) async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let _thread = self.threads.acquire().await;
+        spawn_blocking(work)
+            .await
+            .expect("a panic ends the process")
+    }
+
+    /// Runs a queue until nobody waits any more.
+    async fn carry_out(self: Arc<Self>, place: Place, mut queue: Queue<Waiter>) {
+        let (mut env, mut answer) = (Env::new(self.random()), None);
+        while let Some(jobs) = self.take(&place, answer.is_none()) {
+            for job in jobs {
+                queue.push(job);
+            }
+            let (is_light, keys) = (queue.is_light(answer.as_ref()), self.clone());
+            let advance = move || {
+                env.time_ms = keys.host.time_ms();
+                (queue.advance(answer, &mut env), queue, env)
+            };
+            let turn;
+            (turn, queue, env) = if is_light {
+                advance()
+            } else {
+                self.compute(advance).await
+            };
+            for (waiter, answers) in turn.done {
+                // An error means that the client is gone.
+                drop(waiter.send(answers));
+            }
+            answer = match turn.ask {
+                Some(request) => Some(self.ask(request).await.unwrap_or_else(Response::Error)),
+                None => None,
+            };
+        }
+    }
+
+    /// The new jobs for a key. None if an idle queue has none: then its task has to end.
+    fn take(&self, place: &Place, is_idle: bool) -> Option<Vec<Job<Waiter>>> {
+        let mut inner = self.inner();
+        let jobs = std::mem::take(inner.arrived.get_mut(place)?);
+        if is_idle && jobs.is_empty() {
+            inner.arrived.remove(place);
+            return None;
+        }
+        Some(jobs)
+    }
+
+    /// The bucket of a database. If there is none, it is created as a strong one in the name of
+    /// the user, who needs the role for that.
+    pub(super) async fn database(
+        &self,
+        user: &Principal,
+        number: u32,
+    ) -> Result<Arc<Database>, Reply> {
+        if let Some((since, database)) = self.inner().databases.get(&number)
+            && since.elapsed() < FRESH
+        {
+            return Ok(database.clone());
+        }
+        let name = self.names[number as usize].clone();
+        let info = match self.bucket(user, "show", &name).await {
+            Err(error) if error.code == ErrorCode::UnknownBucket => {
+                match self.bucket(user, "create", &name).await {
+                    // Another client was faster.
+                    Err(error) if error.code == ErrorCode::Conflict => {
+                        self.bucket(user, "show", &name).await
+                    }
+                    // Not an empty database: a node that was cut off may only not know of it.
+                    Err(error) if error.code == ErrorCode::Denied => {
+                        return Err(Reply::Error(format!(
+                            "NOPERM database {number} does not exist yet, and only the role admin \
+                             may create it: quorate bucket create {name} --mode strong \
+                             --value-bytes-max 4MiB"
+                        )));
+                    }
+                    created => created,
+                }
+            }
+            shown => shown,
+        };
+        let info = info.map_err(|error| reply_of(&error))?;
+        let database = Arc::new(Database {
+            bucket: name,
+            is_strong: info.mode == "strong",
+            has_ttl: info.ttl_ms != 0,
+        });
+        let entry = (Instant::now(), database.clone());
+        self.inner().databases.insert(number, entry);
+        Ok(database)
+    }
+
+    /// The databases that exist.
+    pub(super) async fn used(&self) -> Result<Vec<u32>, Reply> {
+        let request = Request::Bucket(BucketRequest {
+            verb: "list".to_owned(),
+            timeout_ms: TIMEOUT_MS,
+            ..BucketRequest::default()
+        });
+        let answer = self.ask(request).await.map_err(|error| reply_of(&error))?;
+        let Response::Buckets(buckets) = answer else {
+            return Err(unexpected());
+        };
+        let exists = |name: &String| buckets.iter().any(|info| info.name == *name);
+        let used = (0..).zip(&self.names).filter(|(_, name)| exists(name));
+        Ok(used.map(|(number, _)| number).collect())
+    }
+
+    /// A new operation id.
+    pub(super) fn op_id(&self) -> Bytes {
+        let time_ms = self.host.time_ms();
+        let mut inner = self.inner();
+        inner.env.time_ms = time_ms;
+        inner.env.op_id()
+    }
+
+    pub(super) fn random(&self) -> u64 {
+        self.inner().env.random()
+    }
+
+    async fn bucket(
+        &self,
+        user: &Principal,
+        verb: &str,
+        name: &str,
+    ) -> Result<BucketInfo, ErrorBody> {
+        let options = BucketOptions {
+            mode: Some("strong".to_owned()),
+            value_bytes_max: u32::try_from(VALUE_BYTES_MAX).ok(),
+            ..BucketOptions::default()
+        };
+        let options = if verb == "create" {
+            options
+        } else {
+            BucketOptions::default()
+        };
+        let request = Request::Bucket(BucketRequest {
+            verb: verb.to_owned(),
+            name: name.to_owned(),
+            options,
+            timeout_ms: TIMEOUT_MS,
+        });
+        let missing = || ErrorBody::new(ErrorCode::Internal, "the bucket cannot be read");
+        if let Response::Buckets(buckets) = self.ask_as(user, request).await? {
+            buckets.into_iter().next().ok_or_else(missing)
+        } else {
+            Err(missing())
+        }
+    }
+}

@@ -1,0 +1,419 @@
+//! What a connection has chosen: its user, database, protocol and transaction.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_core::{
+    message::{Principal, Role},
+    request::KEY_BYTES_MAX,
+};
+use quorate_redis::{
+    command::{Command, Scope, Step, find},
+    queue::{TIMEOUT_MS, reply_of},
+    resp::{Reply, Words, held_by},
+};
+use quorate_wire::{GetRequest, Request, Response};
+use tokio::{sync::oneshot, time::Instant};
+
+use super::{
+    about::{self, Who},
+    awaited::{Answering, Awaited},
+    front::Front,
+    keys::{Database, unexpected},
+};
+use crate::config::REDIS_DATABASES;
+
+/// How long a token is believed.
+const CHECKED_FOR: Duration = Duration::from_secs(10);
+
+/// The connection is over.
+pub(super) struct Over;
+
+/// A transaction that is being collected.
+#[derive(Default)]
+struct Transaction {
+    key: Option<Bytes>,
+    steps: Vec<Step>,
+    /// Of all steps together.
+    bytes: usize,
+    /// True if a command was refused.
+    is_broken: bool,
+}
+
+/// A key whose change prevents the next transaction.
+struct Watched {
+    database: u32,
+    key: Bytes,
+    version: u64,
+}
+
+/// One client.
+pub(super) struct Session {
+    pub(super) front: Arc<Front>,
+    answering: Answering,
+    who: Who,
+    user: Option<Principal>,
+    token: Bytes,
+    /// When the token was last checked.
+    checked: Instant,
+    transaction: Option<Transaction>,
+    watched: Option<Watched>,
+}
+
+fn error(message: &str) -> Reply {
+    Reply::Error(message.to_owned())
+}
+
+fn unknown_user() -> Reply {
+    error("NOAUTH Authentication required.")
+}
+
+fn crossing() -> Reply {
+    error("CROSSSLOT Keys in request don't hash to the same slot: only one key changes at a time")
+}
+
+impl Session {
+    pub(super) fn new(front: Arc<Front>, answering: Answering) -> Self {
+        Self {
+            who: Who {
+                id: front.next_session(),
+                name: Bytes::new(),
+                version: 2,
+                database: 0,
+            },
+            front,
+            answering,
+            user: None,
+            token: Bytes::new(),
+            checked: Instant::now(),
+            transaction: None,
+            watched: None,
+        }
+    }
+
+    /// The bytes of a transaction that is being collected.
+    pub(super) fn held(&self) -> usize {
+        self.transaction.as_ref().map_or(0, |open| open.bytes)
+    }
+
+    /// How many earlier commands have no written answer yet.
+    pub(super) fn waiting(&self) -> usize {
+        self.answering.max_capacity() - self.answering.capacity()
+    }
+
+    /// True once the client has given a token.
+    pub(super) const fn is_known(&self) -> bool {
+        self.user.is_some()
+    }
+
+    /// Lets the writer answer, after all earlier commands.
+    pub(super) async fn answer(&self, awaited: Awaited) -> Result<(), Over> {
+        let answer = (self.who.version, awaited);
+        self.answering.send(answer).await.map_err(|_| Over)
+    }
+
+    /// Waits until all earlier commands are done.
+    pub(super) async fn settle(&self) -> Result<(), Over> {
+        let (sender, settled) = oneshot::channel();
+        self.answer(Awaited::Settled(sender)).await?;
+        settled.await.map_err(|_| Over)
+    }
+
+    /// Carries out a command.
+    pub(super) async fn handle(&mut self, words: Words) -> Result<(), Over> {
+        if self.checked.elapsed() > CHECKED_FOR {
+            // Tokens expire and are revoked, and clients keep their connections for days.
+            self.checked = Instant::now();
+            self.user = self.front.principal(&self.token);
+        }
+        let command = match find(&words).and_then(|command| self.permitted(command)) {
+            Ok(command) => command,
+            Err(refusal) => {
+                self.break_transaction();
+                return self.answer(Awaited::Ready(refusal)).await;
+            }
+        };
+        let awaited = if self.transaction.is_some() && !is_immediate(command.name) {
+            let queued = self.collect(command, words);
+            if queued.is_err() {
+                self.break_transaction();
+            }
+            Awaited::Ready(queued.unwrap_or_else(|refusal| refusal))
+        } else {
+            match self.begin(command, words).await? {
+                Ok(awaited) => awaited,
+                Err(refusal) => Awaited::Ready(refusal),
+            }
+        };
+        self.answer(awaited).await?;
+        if command.name == "quit" {
+            return Err(Over);
+        }
+        Ok(())
+    }
+
+    fn break_transaction(&mut self) {
+        if let Some(transaction) = &mut self.transaction {
+            transaction.is_broken = true;
+        }
+    }
+
+    fn permitted(&self, command: &'static Command) -> Result<&'static Command, Reply> {
+        let needs_nothing = matches!(command.name, "auth" | "hello" | "quit" | "reset");
+        let host = &self.front.host;
+        if !needs_nothing && !host.is_ready() && !host.is_draining() {
+            return Err(error(
+                "LOADING the node has just started and is not ready yet",
+            ));
+        }
+        match &self.user {
+            None if needs_nothing => Ok(command),
+            None => Err(unknown_user()),
+            Some(user) if command.writes && user.role == Role::Read => Err(Reply::Error(format!(
+                "NOPERM User {} has no permissions to run the '{}' command",
+                user.name, command.name
+            ))),
+            Some(_) => Ok(command),
+        }
+    }
+
+    /// Begins a command outside of a transaction.
+    async fn begin(
+        &mut self,
+        command: &Command,
+        words: Words,
+    ) -> Result<Result<Awaited, Reply>, Over> {
+        let (apply, step, joined) = match command.scope {
+            Scope::Key(apply) => (apply, words.len() - 1, None),
+            Scope::Each(apply, step, joined) => (apply, step, Some(joined)),
+            Scope::Several => return Ok(Err(crossing())),
+            Scope::Server => return self.serve(command.name, words).await,
+        };
+        // If one of several keys is refused later, the others have changed.
+        let is_wrong = |key: &Bytes| key.is_empty() || key.len() > KEY_BYTES_MAX;
+        if words[1..].iter().step_by(step).any(is_wrong) {
+            let message = format!("a key has 1 to {KEY_BYTES_MAX} bytes");
+            return Ok(Err(Reply::error(&message)));
+        }
+        let database = match self.database().await {
+            Ok(database) => database,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        if database.has_ttl && command.name == "persist" {
+            let message = format!("bucket {} has a ttl, so every key expires", database.bucket);
+            return Ok(Err(Reply::error(&message)));
+        }
+        let submit = |words: &[Bytes]| {
+            let steps = vec![Step::new(command, apply, words[1..].to_vec())];
+            self.front.keys.submit(&database, &words[0], steps, None)
+        };
+        let mut receivers: Vec<_> = words[1..].chunks(step).map(submit).collect();
+        Ok(Ok(match joined {
+            Some(joined) => Awaited::Many(receivers, joined, command.writes),
+            None => Awaited::One(receivers.remove(0)),
+        }))
+    }
+
+    /// The bucket of the chosen database.
+    pub(super) async fn database(&self) -> Result<Arc<Database>, Reply> {
+        self.numbered(self.who.database).await
+    }
+
+    /// The bucket of any database.
+    pub(super) async fn numbered(&self, number: u32) -> Result<Arc<Database>, Reply> {
+        let user = self.user.as_ref().ok_or_else(unknown_user)?;
+        self.front.keys.database(user, number).await
+    }
+
+    /// Adds a command to the transaction.
+    fn collect(&mut self, command: &Command, mut words: Words) -> Result<Reply, Reply> {
+        let apply = match command.scope {
+            Scope::Key(apply) => apply,
+            Scope::Each(apply, step, _) if words.len() == 1 + step => apply,
+            Scope::Each(..) | Scope::Several => return Err(crossing()),
+            Scope::Server => {
+                let message = format!("'{}' is not possible in a transaction", command.name);
+                return Err(Reply::error(&message));
+            }
+        };
+        let rest = words.split_off(2);
+        let key = words.remove(1);
+        let watched = self.watched.as_ref();
+        let is_other = watched.is_some_and(|w| w.key != key || w.database != self.who.database);
+        let Some(transaction) = &mut self.transaction else {
+            return Err(Reply::error("EXEC without MULTI"));
+        };
+        if is_other || transaction.key.as_ref().is_some_and(|known| *known != key) {
+            return Err(crossing());
+        }
+        transaction.key = Some(key);
+        transaction.bytes += held_by(&rest);
+        transaction.steps.push(Step::whole(command, apply, rest));
+        Ok(Reply::Simple("QUEUED"))
+    }
+
+    /// Carries out a command that is not about one key.
+    async fn serve(&mut self, name: &str, words: Words) -> Result<Result<Awaited, Reply>, Over> {
+        let rest = &words[1..];
+        let reply = match name {
+            "exec" => return Ok(self.execute().await),
+            "watch" => {
+                self.settle().await?;
+                self.watch(rest).await
+            }
+            "multi" if self.transaction.is_some() => {
+                Err(Reply::error("MULTI calls can not be nested"))
+            }
+            "multi" => {
+                self.transaction = Some(Transaction::default());
+                Ok(Reply::OK)
+            }
+            "discard" => {
+                self.watched = None;
+                let transaction = self.transaction.take();
+                transaction.map_or(Err(Reply::error("DISCARD without MULTI")), |_| {
+                    Ok(Reply::OK)
+                })
+            }
+            "unwatch" => {
+                self.watched = None;
+                Ok(Reply::OK)
+            }
+            "auth" => self.authenticate(rest),
+            "hello" => self.hello(rest),
+            "select" => self.select(&rest[0]),
+            "quit" => Ok(Reply::OK),
+            "reset" => {
+                let (front, answering) = (self.front.clone(), self.answering.clone());
+                *self = Self::new(front, answering);
+                Ok(Reply::Simple("RESET"))
+            }
+            _ => match about::answer((&mut self.who, &self.front.host), name, rest) {
+                Some(reply) => reply,
+                None => {
+                    self.settle().await?;
+                    self.whole(name, rest).await
+                }
+            },
+        };
+        Ok(reply.map(Awaited::Ready))
+    }
+
+    async fn execute(&mut self) -> Result<Awaited, Reply> {
+        let watched = self.watched.take();
+        let transaction = self.transaction.take();
+        let transaction = transaction.ok_or_else(|| Reply::error("EXEC without MULTI"))?;
+        if transaction.is_broken {
+            let message = "EXECABORT Transaction discarded because of previous errors.";
+            return Err(error(message));
+        }
+        let key = transaction
+            .key
+            .or_else(|| Some(watched.as_ref()?.key.clone()));
+        let Some(key) = key else {
+            return Ok(Awaited::Ready(Reply::Array(Vec::new())));
+        };
+        let database = self.database().await?;
+        let version = watched.map(|watched| watched.version);
+        let keys = &self.front.keys;
+        Ok(Awaited::All(keys.submit(
+            &database,
+            &key,
+            transaction.steps,
+            version,
+        )))
+    }
+
+    async fn watch(&mut self, keys: &[Bytes]) -> Result<Reply, Reply> {
+        if self.transaction.is_some() {
+            return Err(Reply::error("WATCH inside MULTI is not allowed"));
+        }
+        let key = keys[0].clone();
+        let is_other = |w: &Watched| w.key != key || w.database != self.who.database;
+        if keys.iter().any(|other| *other != key) || self.watched.as_ref().is_some_and(is_other) {
+            return Err(crossing());
+        }
+        if self.watched.is_some() {
+            return Ok(Reply::OK);
+        }
+        let get = Request::Get(GetRequest {
+            bucket: self.database().await?.bucket.clone(),
+            key: key.clone(),
+            timeout_ms: TIMEOUT_MS,
+            ..GetRequest::default()
+        });
+        let answer = self.front.keys.ask(get).await;
+        let Response::Got(found) = answer.map_err(|error| reply_of(&error))? else {
+            return Err(unexpected());
+        };
+        let needs = || Reply::error("WATCH needs a bucket in strong mode");
+        self.watched = Some(Watched {
+            database: self.who.database,
+            version: found.version.ok_or_else(needs)?,
+            key,
+        });
+        Ok(Reply::OK)
+    }
+
+    /// `AUTH TOKEN`, or `AUTH NAME TOKEN` with any name.
+    fn authenticate(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let ([token] | [_, token]) = rest else {
+            return Err(Reply::error("syntax error"));
+        };
+        let wrong = || error("WRONGPASS invalid username-password pair or user is disabled.");
+        self.user = Some(self.front.principal(token).ok_or_else(wrong)?);
+        (self.token, self.checked) = (token.clone(), Instant::now());
+        Ok(Reply::OK)
+    }
+
+    fn hello(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let mut version = self.who.version;
+        let mut rest = rest.iter();
+        if let Some(wanted) = rest.next() {
+            version = match &wanted[..] {
+                b"2" => 2,
+                b"3" => 3,
+                _ => return Err(error("NOPROTO unsupported protocol version")),
+            };
+        }
+        while let Some(option) = rest.next() {
+            match (&option.to_ascii_lowercase()[..], rest.next()) {
+                (b"auth", Some(_)) => {
+                    let token = rest.next().ok_or_else(|| Reply::wrong_number("hello"))?;
+                    self.authenticate(std::slice::from_ref(token))?;
+                }
+                (b"setname", Some(name)) => self.who.name = name.clone(),
+                _ => return Err(Reply::error("Syntax error in HELLO")),
+            }
+        }
+        if self.user.is_none() {
+            let message = "NOAUTH HELLO must be called with the client already authenticated, \
+                           otherwise the HELLO <proto> AUTH <user> <pass> option can be used to \
+                           authenticate the client and select the RESP protocol version at the same \
+                           time";
+            return Err(error(message));
+        }
+        self.who.version = version;
+        Ok(about::greeting(&self.who))
+    }
+
+    fn select(&mut self, number: &Bytes) -> Result<Reply, Reply> {
+        let number = std::str::from_utf8(number)
+            .ok()
+            .and_then(|text| text.parse().ok());
+        let number = number.ok_or_else(|| Reply::error("invalid DB index"))?;
+        if number >= REDIS_DATABASES {
+            return Err(Reply::error("DB index is out of range"));
+        }
+        self.who.database = number;
+        Ok(Reply::OK)
+    }
+}
+
+/// Whether a command is carried out at once although a transaction is being collected.
+fn is_immediate(name: &str) -> bool {
+    matches!(
+        name,
+        "exec" | "discard" | "multi" | "watch" | "quit" | "reset"
+    )
+}

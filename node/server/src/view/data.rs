@@ -1,0 +1,304 @@
+//! Keys, values and versions as JSON, and the answers to reads, writes and `explain`.
+
+use std::{collections::BTreeMap, ops::Not};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quorate_client::{Context, Got, Written};
+use quorate_wire::{AgreementReport, ExplainReply, Version, WriteReply};
+use serde::Serialize;
+
+use crate::text::{hex, rfc3339};
+
+/// A key: the field `key` if it is UTF-8, else `key_base64`.
+#[derive(Debug, Serialize)]
+pub enum KeyView<'a> {
+    #[serde(rename = "key")]
+    Text(&'a str),
+    #[serde(rename = "key_base64")]
+    Base64(String),
+}
+
+impl<'a> KeyView<'a> {
+    pub fn new(key: &'a [u8]) -> Self {
+        match std::str::from_utf8(key) {
+            Ok(text) => Self::Text(text),
+            Err(_) => Self::Base64(STANDARD.encode(key)),
+        }
+    }
+}
+
+/// A value: the field `value` if it is UTF-8, else `value_base64`.
+#[derive(Debug, Serialize)]
+pub enum ValueView<'a> {
+    #[serde(rename = "value")]
+    Text(&'a str),
+    #[serde(rename = "value_base64")]
+    Base64(String),
+}
+
+impl<'a> ValueView<'a> {
+    pub fn new(value: &'a [u8]) -> Self {
+        match std::str::from_utf8(value) {
+            Ok(text) => Self::Text(text),
+            Err(_) => Self::Base64(STANDARD.encode(value)),
+        }
+    }
+}
+
+/// The fields that name a key in its bucket.
+#[derive(Debug, Serialize)]
+pub struct BucketKeyView<'a> {
+    bucket: &'a str,
+    #[serde(flatten)]
+    key: KeyView<'a>,
+}
+
+impl<'a> BucketKeyView<'a> {
+    pub fn new(bucket: &'a str, key: &'a [u8]) -> Self {
+        Self {
+            bucket,
+            key: KeyView::new(key),
+        }
+    }
+}
+
+/// One version of a key.
+#[derive(Debug, Serialize)]
+pub struct VersionView<'a> {
+    dot: &'a str,
+    written_at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at: Option<String>,
+    op_id: String,
+    #[serde(flatten)]
+    value: Option<ValueView<'a>>,
+    #[serde(skip_serializing_if = "Not::not")]
+    tombstone: bool,
+}
+
+impl<'a> VersionView<'a> {
+    pub fn new(version: &'a Version) -> Self {
+        Self {
+            dot: &version.dot,
+            written_at: rfc3339(version.written_at_ms),
+            expires_at: version.expires_at_ms.map(rfc3339),
+            op_id: hex(&version.op_id),
+            value: version.value.as_deref().map(ValueView::new),
+            tombstone: version.tombstone,
+        }
+    }
+
+    fn all(versions: &'a [Version]) -> Vec<Self> {
+        versions.iter().map(Self::new).collect()
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Replicas {
+    asked: u8,
+    answered: u8,
+    #[serde(skip_serializing_if = "is_none")]
+    fallbacks: u8,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
+const fn is_none(count: &u8) -> bool {
+    *count == 0
+}
+
+/// The answer to a read.
+#[derive(Debug, Serialize)]
+pub struct ReadView<'a> {
+    #[serde(flatten)]
+    key: BucketKeyView<'a>,
+    found: bool,
+    siblings: Vec<VersionView<'a>>,
+    replicas: Replicas,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    context: Option<String>,
+}
+
+impl<'a> ReadView<'a> {
+    pub fn new(bucket: &'a str, key: &'a [u8], got: &'a Got) -> Self {
+        Self {
+            key: BucketKeyView::new(bucket, key),
+            found: !got.siblings.is_empty(),
+            siblings: VersionView::all(&got.siblings),
+            replicas: Replicas {
+                asked: got.asked,
+                answered: got.answered,
+                fallbacks: got.fallbacks,
+            },
+            version: got.version,
+            context: got.context.as_ref().map(Context::to_text),
+        }
+    }
+}
+
+/// The answer to a write.
+#[derive(Debug, Serialize)]
+pub struct WriteView<'a> {
+    #[serde(flatten)]
+    key: BucketKeyView<'a>,
+    context: String,
+    durable_on: &'a [String],
+    stored_on: &'a [String],
+    primaries: u8,
+    hinted: u8,
+    op_id: String,
+    siblings: Vec<VersionView<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
+    /// The sum after an increment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<i64>,
+}
+
+impl<'a> WriteView<'a> {
+    pub fn new(bucket: &'a str, key: &'a [u8], written: &'a Written) -> Self {
+        Self {
+            key: BucketKeyView::new(bucket, key),
+            context: written.context.to_text(),
+            durable_on: &written.durable_on,
+            stored_on: &written.stored_on,
+            primaries: written.primaries,
+            hinted: written.hinted,
+            op_id: written.op_id.to_string(),
+            siblings: VersionView::all(&written.siblings),
+            version: written.version,
+            value: written.number,
+        }
+    }
+
+    /// The view of an answer that did not pass through the client library.
+    pub fn of_reply(bucket: &'a str, key: &'a [u8], reply: &'a WriteReply) -> Self {
+        Self {
+            key: BucketKeyView::new(bucket, key),
+            context: Context::from_bytes(reply.context.clone()).to_text(),
+            durable_on: &reply.durable_on,
+            stored_on: &reply.stored_on,
+            primaries: reply.primaries,
+            hinted: reply.hinted,
+            op_id: hex(&reply.op_id),
+            siblings: VersionView::all(&reply.siblings),
+            version: reply.version,
+            value: reply.number,
+        }
+    }
+}
+
+/// The version vector of one copy: a counter for each actor.
+type Clock<'a> = BTreeMap<&'a str, u64>;
+
+fn clock(entries: &[(String, u64)]) -> Clock<'_> {
+    let entries = entries.iter().map(|(actor, n)| (actor.as_str(), *n));
+    entries.collect()
+}
+
+#[derive(Debug, Serialize)]
+struct ReplicaView<'a> {
+    node: &'a str,
+    role: &'a str,
+    state: &'a str,
+    versions: Vec<VersionView<'a>>,
+    clock: Clock<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    agreement: Option<&'a AgreementReport>,
+}
+
+#[derive(Debug, Serialize)]
+struct HintView<'a> {
+    holder: &'a str,
+    owner: &'a str,
+    versions: Vec<VersionView<'a>>,
+    clock: Clock<'a>,
+}
+
+/// The answer to `explain`: where a key lives, and what each replica holds.
+#[derive(Debug, Serialize)]
+pub struct ExplainView<'a> {
+    #[serde(flatten)]
+    key: BucketKeyView<'a>,
+    token: String,
+    partition: u32,
+    replicas: Vec<ReplicaView<'a>>,
+    fallbacks: &'a [String],
+    hints: Vec<HintView<'a>>,
+}
+
+impl<'a> ExplainView<'a> {
+    pub fn new(bucket: &'a str, key: &'a [u8], reply: &'a ExplainReply) -> Self {
+        let replicas = reply.replicas.iter().map(|replica| ReplicaView {
+            node: &replica.node,
+            role: &replica.role,
+            state: &replica.state,
+            versions: VersionView::all(&replica.versions),
+            clock: clock(&replica.clock),
+            agreement: replica.agreement.as_ref(),
+        });
+        let hints = reply.hints.iter().map(|hint| HintView {
+            holder: &hint.holder,
+            owner: &hint.owner,
+            versions: VersionView::all(&hint.versions),
+            clock: clock(&hint.clock),
+        });
+        Self {
+            key: BucketKeyView::new(bucket, key),
+            token: format!("0x{:016x}", reply.token),
+            partition: reply.partition,
+            replicas: replicas.collect(),
+            fallbacks: &reply.fallbacks,
+            hints: hints.collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::view;
+
+    #[test]
+    fn bytes_are_text_if_possible_and_fields_are_absent_where_there_is_nothing() {
+        let version = |value: Option<&'static [u8]>| Version {
+            dot: "a:1".to_owned(),
+            value: value.map(Into::into),
+            tombstone: value.is_none(),
+            ..Version::default()
+        };
+        let got = Got {
+            siblings: vec![
+                Version {
+                    expires_at_ms: Some(1_000),
+                    ..version(Some(b"v"))
+                },
+                version(Some(b"\xff")),
+                version(None),
+            ],
+            context: None,
+            asked: 3,
+            answered: 2,
+            fallbacks: 0,
+            version: None,
+            share: None,
+        };
+        let at = "1970-01-01T00:00:00.000Z";
+        let expected = json!({
+            "bucket": "b", "key_base64": "/w==", "found": true,
+            "siblings": [
+                {
+                    "dot": "a:1", "written_at": at, "expires_at": "1970-01-01T00:00:01.000Z",
+                    "op_id": "", "value": "v",
+                },
+                { "dot": "a:1", "written_at": at, "op_id": "", "value_base64": "/w==" },
+                { "dot": "a:1", "written_at": at, "op_id": "", "tombstone": true },
+            ],
+            "replicas": { "asked": 3, "answered": 2 },
+        });
+        assert_eq!(view::json(ReadView::new("b", b"\xff", &got)), expected);
+    }
+}

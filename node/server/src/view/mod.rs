@@ -1,0 +1,19 @@
+//! The JSON that the command line and HTTP have in common.
+//!
+//! Each answer of a node has one view: a struct that derives `Serialize` and borrows from the
+//! answer. Both `--output json` and HTTP print it, so that scripts need to know only one form, and a
+//! new field is added in one place. Views know neither axum nor the terminal; `cli` turns answers
+//! into tables.
+
+pub mod cluster;
+pub mod data;
+pub mod failure;
+pub mod ring;
+
+use serde::Serialize;
+use serde_json::Value;
+
+/// Converts a view to a JSON value.
+pub fn json(view: impl Serialize) -> Value {
+    serde_json::to_value(view).expect("names of fields are text")
+}

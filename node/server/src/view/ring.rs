@@ -1,0 +1,278 @@
+//! The ring as JSON, its staged changes, and the progress of a change.
+
+use std::collections::BTreeSet;
+
+use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Ring, Token};
+use quorate_wire::{PlanMove, PlanReply, RingAnswer, TransferRow};
+use serde::Serialize;
+
+/// The answer to `ring show`: the replicas of every partition.
+#[derive(Debug, Serialize)]
+pub struct RingView<'a> {
+    pub epoch: u64,
+    pub state: &'a str,
+    pub partitions: Vec<ReplicasView>,
+    nodes: Vec<MemberView<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct ReplicasView {
+    pub partition: u32,
+    pub replicas: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct MemberView<'a> {
+    name: &'a str,
+    address: &'a str,
+    zone: &'a str,
+    weight: u32,
+}
+
+impl<'a> RingView<'a> {
+    pub fn new(ring: &'a Ring, state: &'a str) -> Self {
+        let partitions = (0..ring.partitions().count()).map(|partition| ReplicasView {
+            partition,
+            replicas: replicas(ring, Partition(partition), usize::from(ring.replicas_max())),
+        });
+        let nodes = ring.members().iter().map(|member| MemberView {
+            name: &member.name,
+            address: &member.address,
+            zone: &member.zone,
+            weight: member.weight,
+        });
+        Self {
+            epoch: ring.epoch().get(),
+            state,
+            partitions: partitions.collect(),
+            nodes: nodes.collect(),
+        }
+    }
+}
+
+/// One partition, or the partition of one key, with its first `n` nodes and the fallbacks.
+#[derive(Debug, Serialize)]
+pub struct PartitionView {
+    pub partition: u32,
+    pub replicas: Vec<String>,
+    pub fallbacks: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
+}
+
+impl PartitionView {
+    pub fn new(ring: &Ring, partition: Partition, n: usize) -> Self {
+        let fallbacks = ring.fallbacks(partition, n);
+        Self {
+            partition: partition.0,
+            replicas: replicas(ring, partition, n),
+            fallbacks: fallbacks.map(|node| name(ring, node)).collect(),
+            token: None,
+        }
+    }
+
+    pub fn of_token(ring: &Ring, token: Token, n: usize) -> Self {
+        Self {
+            token: Some(token.to_string()),
+            ..Self::new(ring, ring.partitions().of(token), n)
+        }
+    }
+}
+
+fn replicas(ring: &Ring, partition: Partition, n: usize) -> Vec<String> {
+    let owners = ring.list(partition).owners(n).iter();
+    owners.map(|node| name(ring, *node)).collect()
+}
+
+fn name(ring: &Ring, node: NodeId) -> String {
+    ring.member(node)
+        .map_or_else(|| node.to_string(), |member| member.name.clone())
+}
+
+/// A partition whose owners change: the nodes that give it up, and the nodes that receive it.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub struct MovingView {
+    partition: u32,
+    from: Vec<String>,
+    to: Vec<String>,
+}
+
+/// All partitions whose owners change. Empty unless a change is in progress. Uses the partitions of
+/// the ring for reads, and the first `n` nodes of each list.
+pub fn moving(config: &ClusterConfig, n: usize) -> Vec<MovingView> {
+    let Some(other) = config.other() else {
+        return Vec::new();
+    };
+    let reading = config.reading();
+    let name = |node: &NodeId| {
+        let member = config.member(*node);
+        member.map_or_else(|| node.to_string(), |member| member.name.clone())
+    };
+    // The names of the nodes in `all` that are not in `without`.
+    let only = |all: &BTreeSet<NodeId>, without: &BTreeSet<NodeId>| -> Vec<String> {
+        all.difference(without).map(name).collect()
+    };
+    let count = reading.partitions().count();
+    let differing = (0..count).filter_map(|partition| {
+        let here = owners(&reading, partition, count, n);
+        let there = owners(&other, partition, count, n);
+        let (mut from, mut to) = (only(&here, &there), only(&there, &here));
+        if config.phase == Phase::Switched {
+            std::mem::swap(&mut from, &mut to);
+        }
+        (from != to).then_some(MovingView {
+            partition,
+            from,
+            to,
+        })
+    });
+    differing.collect()
+}
+
+/// The first `n` owners, in `ring`, of the token range that is partition number `partition` in a
+/// ring of `count` partitions.
+fn owners(ring: &Ring, partition: u32, count: u32, n: usize) -> BTreeSet<NodeId> {
+    let own = u64::from(ring.partitions().count());
+    let (at, count) = (u64::from(partition), u64::from(count));
+    let covered = at * own / count..=((at + 1) * own - 1) / count;
+    let lists = covered.map(|part| {
+        let part = Partition(u32::try_from(part).expect("below the number of partitions"));
+        ring.list(part).owners(n)
+    });
+    lists.flatten().copied().collect()
+}
+
+/// The answer to `ring plan`: the effects and the cost of the staged changes.
+#[derive(Debug, Serialize)]
+pub struct PlanView<'a> {
+    epoch: u64,
+    staged: &'a [String],
+    digest: &'a str,
+    partitions: u32,
+    moves: &'a [PlanMove],
+    bytes: u64,
+    nodes: Vec<PlanNodeView<'a>>,
+    balance_before: f64,
+    balance_after: f64,
+    moved_share: f64,
+    minimum_share: f64,
+    warnings: &'a [String],
+    commit: &'a str,
+}
+
+#[derive(Debug, Serialize)]
+struct PlanNodeView<'a> {
+    name: &'a str,
+    zone: &'a str,
+    before: u64,
+    after: u64,
+    #[serde(rename = "in")]
+    moves_in: u32,
+    #[serde(rename = "out")]
+    moves_out: u32,
+}
+
+impl<'a> PlanView<'a> {
+    pub fn new(answer: &'a RingAnswer, plan: &'a PlanReply) -> Self {
+        let nodes = plan.nodes.iter().map(|node| PlanNodeView {
+            name: &node.name,
+            zone: &node.zone,
+            before: node.before,
+            after: node.after,
+            moves_in: node.moves_in,
+            moves_out: node.moves_out,
+        });
+        Self {
+            epoch: answer.epoch,
+            staged: &answer.staged,
+            digest: &plan.digest,
+            partitions: plan.partitions,
+            moves: &plan.moves,
+            bytes: plan.moves.iter().map(|step| step.bytes).sum(),
+            nodes: nodes.collect(),
+            balance_before: fraction(plan.balance_before_ppm),
+            balance_after: fraction(plan.balance_after_ppm),
+            moved_share: fraction(plan.moved_share_ppm),
+            minimum_share: fraction(plan.minimum_share_ppm),
+            warnings: &plan.warnings,
+            commit: &plan.commit,
+        }
+    }
+}
+
+/// Converts millionths to a fraction.
+#[expect(clippy::cast_precision_loss, reason = "millionths are small numbers")]
+pub fn fraction(ppm: u64) -> f64 {
+    ppm as f64 / 1e6
+}
+
+/// The answer to `ring transfers`: the progress of each member.
+#[derive(Debug, Serialize)]
+pub struct TransfersView<'a> {
+    epoch: u64,
+    state: &'a str,
+    note: &'a str,
+    transfers: &'a [TransferRow],
+}
+
+impl<'a> TransfersView<'a> {
+    pub fn new(answer: &'a RingAnswer) -> Self {
+        Self {
+            epoch: answer.epoch,
+            state: &answer.state,
+            note: &answer.note,
+            transfers: &answer.transfers,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{Member, NodeUuid, Partitions};
+
+    use super::*;
+
+    fn ring(names: &[&str], partitions: u32) -> Ring {
+        let members = names
+            .iter()
+            .map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
+        let partitions = Partitions::new(partitions).unwrap();
+        Ring::founding(members.collect(), partitions, 1, 1).unwrap()
+    }
+
+    #[test]
+    fn the_receivers_are_the_same_before_and_after_reads_switch() {
+        let uuid = |_| NodeUuid::new(1);
+        let stable = ClusterConfig::founding(ring(&["n1"], 64));
+        assert!(moving(&stable, 1).is_empty());
+        let under_way = stable.moving(ring(&["n2"], 64), Vec::new(), String::new(), uuid);
+        let before = moving(&under_way, 1);
+        assert_eq!(before.len(), 64);
+        assert_eq!(
+            before[0],
+            MovingView {
+                partition: 0,
+                from: vec!["n1".to_owned()],
+                to: vec!["n2".to_owned()],
+            }
+        );
+        let switched = under_way.switched(uuid);
+        assert_eq!(moving(&switched, 1), before);
+        assert!(moving(&switched.settled(uuid), 1).is_empty());
+    }
+
+    #[test]
+    fn rings_of_different_numbers_of_partitions_are_compared_by_what_they_cover() {
+        let (coarse, fine) = (ring(&["n1", "n2"], 64), ring(&["n1", "n2"], 128));
+        for partition in 0..64 {
+            let halves = [2 * partition, 2 * partition + 1];
+            let both = halves.map(|half| owners(&fine, half, 128, 1));
+            let both: BTreeSet<NodeId> = both.into_iter().flatten().collect();
+            assert_eq!(owners(&fine, partition, 64, 1), both);
+            assert_eq!(
+                owners(&coarse, 2 * partition + 1, 128, 1),
+                owners(&coarse, partition, 64, 1)
+            );
+        }
+    }
+}
