@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_sim::{Options, history::Seen, nemesis::Fault, story::Story};
+use quorate_sim::{Options, clients::history::Seen, faults::nemesis::Fault, story::Story};
 use quorate_wire::Condition;
 
 const KEY: u32 = 0;

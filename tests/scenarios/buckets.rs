@@ -4,7 +4,11 @@
 use std::time::Duration;
 
 use quorate_ring::Phase;
-use quorate_sim::{Options, disk::Disk, steer::commit, story::Story};
+use quorate_sim::{
+    Options,
+    story::{Story, admin::commit},
+    world::disk::Disk,
+};
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode};
 
 type Told = Result<Vec<BucketInfo>, Option<ErrorBody>>;

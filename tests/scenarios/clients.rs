@@ -1,7 +1,7 @@
 //! What clients do: forge contexts, create siblings, overload nodes, and set short deadlines.
 
 use bytes::Bytes;
-use quorate_sim::{Options, history::OpIndex, story::Story};
+use quorate_sim::{Options, clients::history::OpIndex, story::Story};
 use quorate_wire::{Condition, ErrorCode};
 
 const KEY: u32 = 0;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use quorate_sim::{Options, history::OpIndex, nemesis::Fault, story::Story};
+use quorate_sim::{Options, clients::history::OpIndex, faults::nemesis::Fault, story::Story};
 use quorate_wire::{Condition, ErrorCode, Request, Response, WriteRequest};
 
 const MS: u64 = 1_000_000;

@@ -10,8 +10,10 @@ use quorate_core::{
 use quorate_ring::{Phase, RingEpoch};
 use quorate_sim::{
     Options,
-    steer::{commit, say},
-    story::Story,
+    story::{
+        Story,
+        admin::{commit, say},
+    },
     world::{Event, Payload},
 };
 use quorate_wire::{

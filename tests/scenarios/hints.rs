@@ -1,7 +1,7 @@
 //! Hints for replicas that are down: they count only when they are on disk, and are deleted only
 //! when they have been delivered. Fallbacks never mint a dot twice.
 
-use quorate_sim::{Options, history::Seen, story::Story};
+use quorate_sim::{Options, clients::history::Seen, story::Story};
 use quorate_wire::Condition;
 
 const KEY: u32 = 0;

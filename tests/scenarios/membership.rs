@@ -109,7 +109,8 @@ fn who_has_no_place_is_forgotten_after_a_while() {
     let left: Vec<usize> = (0..5).filter(|by| knows(&story, *by)).collect();
     assert!(left.is_empty(), "all have forgotten it: {left:?}");
     let moment = story.world.processes[0].clock.moment(story.world.now);
-    let member = quorate_sim::layout::Layout::member(&story.world.processes[spare].name.clone());
+    let member =
+        quorate_sim::world::layout::Layout::member(&story.world.processes[spare].name.clone());
     let machine = story.world.processes[0].machine.as_mut().expect("it lives");
     machine
         .welcome(moment, &member)

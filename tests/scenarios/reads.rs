@@ -1,6 +1,6 @@
 //! Reads of large values, which are sent at most once; listings of them; reads from slow replicas.
 
-use quorate_sim::{Options, answers::Answers, story::Story};
+use quorate_sim::{Options, oracle::observe::digests::Answers, story::Story};
 
 const KEY: u32 = 0;
 const LARGE: usize = 64 << 10;

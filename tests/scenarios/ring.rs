@@ -4,8 +4,10 @@
 use quorate_ring::Phase;
 use quorate_sim::{
     Options,
-    steer::{commit, say},
-    story::Story,
+    story::{
+        Story,
+        admin::{commit, say},
+    },
 };
 use quorate_wire::{ErrorCode, RingRequest};
 

@@ -7,8 +7,10 @@ use quorate_ring::{ClusterConfig, NodeId, Phase, Token};
 use quorate_sim::{
     Options,
     process::Process,
-    steer::{commit, say},
-    story::Story,
+    story::{
+        Story,
+        admin::{commit, say},
+    },
 };
 use quorate_store::memory::Image;
 use quorate_wire::{ErrorCode, GetRequest, Request, Response, RingRequest, Update, WriteRequest};

@@ -14,16 +14,19 @@ use std::{
 
 use clap::{Parser, Subcommand};
 use quorate_sim::{
-    course::Report,
-    options::{Extras, Generation},
-    replay::Plan,
-    search, shrink,
-    soak::{Soak, Summary, hashes, soak},
-    strength::{
+    mutation::{
         Strength, Verdict,
         mechanical::{Kind, Mechanical, mechanical},
         strength, table,
     },
+    options::{Extras, Generation},
+    run::{
+        Report,
+        replay::Plan,
+        shrink,
+        soak::{Soak, Summary, hashes, soak},
+    },
+    search,
 };
 
 #[global_allocator]

@@ -16,7 +16,7 @@ use quorate_core::{cluster::buckets::DEFAULT_BUCKET, runtime::limits::Limits};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::{changes::Loss, extras::Extras, generation::Generation, strong::StrongOptions};
-use crate::rng::{Rng, nanos};
+use crate::world::rng::{Rng, nanos};
 
 /// The classes of fault a run may contain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -24,13 +24,10 @@ use quorate_gossip::Config as GossipConfig;
 use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
 
 use crate::{
-    clock::Clock,
-    disk::Disk,
-    layout,
+    clients::workload::Attempt,
     options::{Options, TreeOptions},
     oracle::bounds::Level,
-    rng::Rng,
-    workload::Attempt,
+    world::{clock::Clock, disk::Disk, layout, rng::Rng},
 };
 
 /// The secret under which contexts are sealed.

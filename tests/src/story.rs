@@ -3,13 +3,17 @@
 //! Every oracle stays on. A story names nodes by their place in the key's preference list:
 //! `owner(key, 0)` coordinates, and the others hold copies.
 
+pub mod admin;
+
 use quorate_wire::{Condition, ErrorCode, Response};
 
 use crate::{
-    history::{Op, OpIndex, Seen},
+    clients::{
+        history::{Op, OpIndex, Seen},
+        workload::{Heard, versions},
+    },
     options::Options,
     process::Process,
-    workload::{Heard, versions},
     world::World,
 };
 
@@ -106,7 +110,7 @@ impl Story {
     /// The node at a place of a key's preference list.
     #[must_use]
     pub fn owner(&self, key: u32, place: usize) -> usize {
-        self.world.layout.owners[crate::history::place(key)][place]
+        self.world.layout.owners[crate::clients::history::place(key)][place]
     }
 
     /// Lets this many milliseconds pass.

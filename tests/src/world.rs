@@ -2,7 +2,16 @@
 //!
 //! Each step takes the next event, advances the time, passes the event to its node or client, and
 //! carries out the outputs. `observe` decides which answers are right, the nemesis decides what goes
-//! wrong, and `course` describes a whole run.
+//! wrong, and `run` describes a whole run.
+
+pub mod clock;
+pub mod disk;
+mod disk_answers;
+pub mod event_queue;
+pub mod layout;
+pub mod net;
+pub mod rng;
+pub mod trace;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,29 +33,43 @@ use quorate_wire::{
 };
 
 use crate::{
-    answers::Answers,
-    bucket_changes::BucketChanges,
-    clock::Clock,
-    disk::Disk,
-    event_queue::EventQueue,
-    history::{History, Seen},
-    kept::{Asked, Counts},
-    layout::Layout,
-    maintenance::Drains,
-    message_oracle::MessageOracle,
-    nemesis::{Fault, Nemesis},
-    net::Network,
-    node_loss::NodeLoss,
-    operator::Operator,
+    clients::{
+        bucket_changes::BucketChanges,
+        history::{History, Seen},
+        operator::Operator,
+        redis::Fronts,
+        strong::StrongClients,
+        workload::{Attempt, Call, Heard, Workload},
+    },
+    faults::{
+        nemesis::{Fault, Nemesis},
+        node_loss::NodeLoss,
+    },
     options::Options,
-    oracle::{Broken, bounds, causality::Causality, ring::Rings, session::Session, stamps::Stamps},
+    oracle::{
+        Broken, bounds,
+        causality::Causality,
+        health::Reach,
+        messages::MessageOracle,
+        observe::{
+            digests::Answers,
+            hints::{Asked, Counts},
+        },
+        ring::Rings,
+        session::Session,
+        stamps::Stamps,
+    },
     process::{Doom, Input, Process, Waiting},
-    reach::Reach,
-    redis_clients::Fronts,
-    rng::Rng,
-    strong_clients::StrongClients,
-    trace::{Trace, fingerprint, weight},
-    workload::{Attempt, Call, Heard, Workload},
+    run::maintenance::Drains,
+    world::{
+        clock::Clock,
+        disk::Disk,
+        event_queue::EventQueue,
+        layout::Layout,
+        net::Network,
+        rng::Rng,
+        trace::{Trace, fingerprint, weight},
+    },
 };
 
 /// What can happen.

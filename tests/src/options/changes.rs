@@ -3,7 +3,7 @@
 use quorate_ring::Phase;
 
 use super::{Classes, Extras, MS, Options};
-use crate::rng::Rng;
+use crate::world::rng::Rng;
 
 /// When a node dies for good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_core::runtime::limits::Limits;
 
 use super::{Classes, Extras, MS, Options, Scans, US};
-use crate::rng::Rng;
+use crate::world::rng::Rng;
 
 impl Options {
     /// In some runs, a directory is lost while writes wait for another replica, or a process dies

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_core::runtime::limits::Limits;
 
 use super::{Classes, Extras, MS, Options};
-use crate::rng::Rng;
+use crate::world::rng::Rng;
 
 /// What clients of strong keys do, and what happens to their votes. Times are in nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]

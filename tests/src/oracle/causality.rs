@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::versions::{Clock, Dot};
 
 use super::{Broken, Listing, Ruling, excuse_if, idempotence::FORGOTTEN};
-use crate::history::{History, OpIndex, place};
+use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "causality (P2, W1, W4)";
 

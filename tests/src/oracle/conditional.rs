@@ -16,7 +16,7 @@ use super::{
     Broken, Listing, Ruling, excuse_if, expiry,
     session::{MOOT, Session},
 };
-use crate::history::{History, OpIndex, place};
+use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "conditional writes (P6)";
 

@@ -6,7 +6,7 @@
 use quorate_wire::ErrorCode;
 
 use super::{Broken, Ruling};
-use crate::history::{History, OpIndex};
+use crate::clients::history::{History, OpIndex};
 
 const PROMISE: &str = "contexts (P1, P2, W20)";
 

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use super::{Broken, Ruling};
-use crate::history::{History, OpIndex, Outcome};
+use crate::clients::history::{History, OpIndex, Outcome};
 
 pub(crate) const PROMISE: &str = "durability (P1, W2)";
 

@@ -8,7 +8,7 @@
 use quorate_core::versions::{Container, SEEN_MAX};
 
 use super::{Broken, Listing, Ruling, excuse_if};
-use crate::history::{History, Op, OpIndex, Reuse};
+use crate::clients::history::{History, Op, OpIndex, Reuse};
 
 const PROMISE: &str = "expiry (P4)";
 /// How late a node may learn of other clocks: as long as it waits for an answer.

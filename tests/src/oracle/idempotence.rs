@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use quorate_wire::ErrorCode;
 
 use super::{Broken, Listing, Ruling, excuse_if};
-use crate::history::{History, OpIndex, Reuse, place};
+use crate::clients::history::{History, OpIndex, Reuse, place};
 
 pub(crate) const PROMISE: &str = "idempotence (P6, W5)";
 

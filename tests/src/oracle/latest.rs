@@ -13,7 +13,7 @@ use super::{
     Broken, Listing, Ruling, excuse_if,
     session::{Established, MOOT, Read, Session},
 };
-use crate::history::{History, OpIndex, Outcome, place};
+use crate::clients::history::{History, OpIndex, Outcome, place};
 
 const PROMISE: &str = "last write wins (P1, P3)";
 

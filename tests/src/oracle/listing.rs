@@ -8,7 +8,7 @@ use super::{
     Broken, Ruling, excuse_if,
     session::{MOOT, Read, Session},
 };
-use crate::history::{History, OpIndex, place};
+use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "listing (P1)";
 

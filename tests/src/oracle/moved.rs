@@ -4,7 +4,7 @@
 //! acknowledged before data began to move, unless no old owner has it either.
 
 use super::Broken;
-use crate::history::OpIndex;
+use crate::clients::history::OpIndex;
 
 pub(crate) const PROMISE: &str = "moved (P1, W8)";
 

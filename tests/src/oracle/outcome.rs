@@ -6,7 +6,7 @@
 use quorate_wire::ErrorCode;
 
 use super::{Broken, Listing, Ruling};
-use crate::history::{History, OpIndex, Outcome};
+use crate::clients::history::{History, OpIndex, Outcome};
 
 const PROMISE: &str = "unknown outcome (P6, W17)";
 

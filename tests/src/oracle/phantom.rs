@@ -6,7 +6,7 @@
 use quorate_wire::Version;
 
 use super::{Broken, Ruling};
-use crate::history::{History, OpIndex, Reuse};
+use crate::clients::history::{History, OpIndex, Reuse};
 
 const PROMISE: &str = "no phantom (P8)";
 

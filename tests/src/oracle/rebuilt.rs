@@ -7,7 +7,7 @@
 //! owner later.
 
 use super::Broken;
-use crate::history::OpIndex;
+use crate::clients::history::OpIndex;
 
 pub(crate) const PROMISE: &str = "rebuilt (P3)";
 

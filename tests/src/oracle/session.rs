@@ -11,7 +11,7 @@
 use quorate_core::versions::{SEEN_MAX, Stamp};
 
 use super::{Broken, Listing, Ruling, excuse_if, idempotence::FORGOTTEN, latest::Latest};
-use crate::history::{History, OpIndex, place};
+use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "session (P3, P4)";
 

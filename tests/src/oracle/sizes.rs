@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_wire::{Version, WriteReply};
 
 use super::{Broken, Ruling};
-use crate::history::Op;
+use crate::clients::history::Op;
 
 /// A write was acknowledged.
 pub fn acknowledged(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> Ruling {

@@ -9,7 +9,7 @@
 use quorate_core::versions::Stamp;
 
 use super::{Broken, Ruling};
-use crate::history::{History, OpIndex, Outcome, Reuse, place};
+use crate::clients::history::{History, OpIndex, Outcome, Reuse, place};
 
 const PROMISE: &str = "stamps (P1)";
 /// A write that begins so long after it was sent counts as a late one.

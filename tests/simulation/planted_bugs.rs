@@ -1,0 +1,20 @@
+//! Every planted bug must still match its lines: whoever moves these lines must update the bug.
+//!
+//! `quorate-sim strength` checks that each bug is found, which takes too long for a test.
+
+use std::path::Path;
+
+use quorate_sim::mutation::mutant;
+
+#[test]
+fn every_planted_bug_still_has_its_place() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mutants = mutant::all(&root).expect("the bugs can be read");
+    assert!(mutants.len() >= 20, "there are {}", mutants.len());
+    let lost: Vec<String> = mutants
+        .iter()
+        .filter_map(|mutant| mutant::plant(std::slice::from_ref(mutant), &root).err())
+        .map(|error| error.to_string())
+        .collect();
+    assert!(lost.is_empty(), "{}", lost.join("\n"));
+}

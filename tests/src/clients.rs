@@ -1,0 +1,10 @@
+//! Everybody who sends requests to the simulated cluster, and the [`history`] of these requests.
+
+mod behaviour;
+pub(crate) mod bucket_changes;
+pub mod history;
+mod listings;
+pub mod operator;
+pub mod redis;
+pub mod strong;
+pub mod workload;

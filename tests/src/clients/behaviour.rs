@@ -1,0 +1,82 @@
+//! Client behaviour: decides when clients send the contexts they have seen, and when they cancel
+//! requests.
+//!
+//! Both come from a separate random stream, so that older seeds keep their meaning. A cancelled
+//! request is answered and checked like any other: what the node says about it must be true.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_core::{
+    runtime::api::RequestId,
+    versions::{Clock, ContextKey},
+};
+use quorate_wire::{GetReply, Request};
+
+use crate::{
+    clients::workload::{Attempt, Call},
+    oracle::{Ruling, covers},
+    process::{CLUSTER, CONTEXT_SECRET, Input},
+    world::{Event, World},
+};
+
+impl World {
+    /// Some clients cancel a request after a while.
+    pub(crate) fn plan_take_back(&mut self, attempt: &Attempt) {
+        if let Some(pause) = self.workload.take_back_after(attempt) {
+            let event = Event::TakeBack(attempt.target, attempt.serial);
+            self.queue.plan(self.now + pause, event);
+        }
+    }
+
+    /// A node learns that a request is cancelled.
+    pub(crate) fn take_back(&mut self, node: usize, serial: u64) {
+        self.trace.mix(self.now, node as u64, serial);
+        self.reach.take_back(serial);
+        self.feed(node, Input::TakeBack(serial));
+    }
+
+    /// The requests of a node that belong to the attempt with this serial number.
+    pub(crate) fn requests_of(&self, node: usize, serial: u64) -> BTreeSet<RequestId> {
+        let waiting = self.processes[node].waiting.iter();
+        let same = waiting.filter(|(_, waiting)| waiting.attempt.serial == serial);
+        same.map(|(id, _)| RequestId(*id)).collect()
+    }
+
+    /// Checks that an answer covers the contexts that the reader sent.
+    pub(crate) fn check_cover(&self, attempt: &Attempt, reply: &GetReply) -> Ruling {
+        let (Request::Get(get), Call::Read(read)) = (&attempt.request, &attempt.call) else {
+            return Ok(());
+        };
+        if get.seen.is_empty() {
+            return Ok(());
+        }
+        let open = |sealed: &Bytes| {
+            let secret = ContextKey::new(CONTEXT_SECRET);
+            let opened = secret.open(CLUSTER, self.layout.bucket.0, &get.key, sealed);
+            opened.map(|context| context.clock)
+        };
+        let mut seen = Clock::new();
+        for sealed in &get.seen {
+            // Clients only send contexts that nodes gave them.
+            seen.join(&open(sealed).expect("a context that a node gave out"));
+        }
+        let shown = reply.context.as_ref().and_then(|sealed| open(sealed).ok());
+        // While a ring grows, reads ask the old ring, which may have fewer than n members.
+        let newest = self.rings.newest();
+        let rings = newest.old.iter().chain([&newest.ring]);
+        let owners = rings.map(|ring| {
+            self.owners_in(ring, crate::clients::history::place(read.key))
+                .len()
+        });
+        let owners = owners.min().unwrap_or_default();
+        let answer = covers::Answer {
+            key: read.key,
+            seen: &seen,
+            shown: shown.as_ref(),
+            answered: reply.answered,
+            replicas: u8::try_from(owners).unwrap_or(u8::MAX),
+        };
+        covers::answered(&answer, self.now)
+    }
+}

@@ -1,0 +1,60 @@
+//! Clients that list keys while faults are on, as `export` and `backup` do.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use quorate_ring::Token;
+use quorate_wire::{KeysReply, KeysRequest, Request};
+
+use crate::{
+    clients::{
+        history::place,
+        workload::{Call, R_DEFAULT},
+    },
+    oracle::{Ruling, listing, session::Read},
+    world::{Event, World, layout::TOKEN_SEED, rng::Rng},
+};
+
+const TIMEOUT_MS: u32 = 1_000;
+
+impl World {
+    /// Asks some node for the first page of keys, and plans the next listing.
+    pub(crate) fn list_some(&mut self) {
+        let Some(interval) = self.options.listing_interval.filter(|_| self.faulty) else {
+            return;
+        };
+        let mut rng = Rng::new(self.options.seed ^ self.now, 0x1158);
+        let keys = (0..).take(self.options.workload.keys);
+        let reads: Rc<[Read]> = keys
+            .map(|key| self.session.read(key, R_DEFAULT, self.now))
+            .collect();
+        let request = Request::Keys(KeysRequest {
+            bucket: self.options.bucket().to_owned(),
+            limit: *rng.pick(&[10, 1_000, 1_000]),
+            timeout_ms: TIMEOUT_MS,
+            ..KeysRequest::default()
+        });
+        let target = rng.index(self.processes.len());
+        let budget = u64::from(TIMEOUT_MS) * 1_000_000;
+        let attempt = self
+            .workload
+            .attempt(0, target, budget, Call::List(reads), request);
+        self.send_request(attempt);
+        self.queue
+            .plan(self.now + 1 + rng.exponential(interval), Event::List);
+    }
+
+    /// Checks each key that lies within a page and is not listed.
+    pub(crate) fn check_page(&self, reads: &[Read], page: &KeysReply) -> Ruling {
+        for read in reads {
+            let name = &self.workload.keys()[place(read.key)];
+            let token = Token::of(TOKEN_SEED, self.options.bucket(), name);
+            let cursor = Bytes::from([&token.get().to_be_bytes(), &name[..]].concat());
+            let is_within = page.cursor.as_ref().is_none_or(|end| cursor <= end);
+            if is_within && !page.items.iter().any(|item| item.key == name) {
+                listing::left_out(&self.history, &self.session, read, self.now)?;
+            }
+        }
+        Ok(())
+    }
+}

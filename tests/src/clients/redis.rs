@@ -1,0 +1,195 @@
+//! Clients of strong keys that speak the Redis protocol. Their commands wait in the queues that every
+//! node keeps, as in the server.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_redis::{
+    command::{Scope, Step, find},
+    env::Env,
+    queue::{Answers, Job, Queue, TIMEOUT_MS},
+    resp::{Reply, Words},
+};
+use quorate_wire::{Request, Response};
+
+use crate::{
+    clients::{
+        strong::name,
+        workload::{Attempt, Call},
+    },
+    options::STRONG_BUCKET,
+    oracle::linear::{Deed, Told, Wanted},
+    process::Input,
+    world::{Event, World},
+};
+
+/// How long a client waits for the answer to a command, in nanoseconds.
+const PATIENCE: u64 = 6_000_000_000;
+
+/// The client of a command, and the number of its operation.
+type Waiter = (usize, u32);
+
+/// The queues of all nodes.
+#[derive(Debug)]
+pub struct Fronts {
+    queues: BTreeMap<(usize, usize), Queue<Waiter>>,
+    env: Env,
+    serial: u64,
+}
+
+impl Fronts {
+    /// No queues.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self {
+            queues: BTreeMap::new(),
+            env: Env::new(seed),
+            // Other attempts count from one.
+            serial: 1 << 63,
+        }
+    }
+
+    /// A node has died, and its queues with it.
+    pub(crate) fn forget(&mut self, node: usize) {
+        self.queues.retain(|(of, _), _| *of != node);
+    }
+}
+
+/// What can be said in the Redis protocol. There, conditions are about the value only.
+pub(crate) fn sayable(mut deed: Deed) -> Deed {
+    match &mut deed {
+        Deed::Set(None, _) => return Deed::Drop,
+        Deed::Set(Some(_), wanted) if *wanted != Wanted::Absent => *wanted = Wanted::Any,
+        Deed::Set(..)
+        | Deed::Get
+        | Deed::Lend(_)
+        | Deed::Drop
+        | Deed::Increment(_)
+        | Deed::Append(_) => {}
+    }
+    deed
+}
+
+fn words(deed: &Deed) -> Words {
+    let number = |number: i64| Bytes::from(number.to_string());
+    let text = |text: &'static str| Bytes::from_static(text.as_bytes());
+    let key = Bytes::new();
+    match deed {
+        Deed::Get => vec![text("get"), key],
+        Deed::Drop | Deed::Set(None, _) => vec![text("del"), key],
+        Deed::Set(Some(value), Wanted::Absent) => vec![text("set"), key, value.clone(), text("nx")],
+        Deed::Set(Some(value), _) => vec![text("set"), key, value.clone()],
+        Deed::Lend(value) => vec![text("set"), key, value.clone(), text("px"), number(70)],
+        Deed::Increment(by) => vec![text("incrby"), key, number(*by)],
+        Deed::Append(more) => vec![text("append"), key, more.clone()],
+    }
+}
+
+fn step(deed: &Deed) -> Step {
+    let words = words(deed);
+    let command = find(&words).expect("the command exists");
+    let (Scope::Key(apply) | Scope::Each(apply, ..)) = command.scope else {
+        unreachable!("{} is about one key", command.name)
+    };
+    Step::new(command, apply, words[2..].to_vec())
+}
+
+/// What an answer means for the order of operations. None if it says nothing.
+fn told(deed: &Deed, reply: Reply) -> Option<Told> {
+    match (deed, reply) {
+        (Deed::Get, Reply::Bulk(value)) => Some(Told::Value(Some(value), None)),
+        (Deed::Get, Reply::Nil) => Some(Told::Value(None, None)),
+        (Deed::Increment(_), Reply::Integer(sum)) => Some(Told::Done(None, Some(sum))),
+        (_, Reply::Nil) => Some(Told::Refused),
+        (_, Reply::Error(error)) if error.starts_with("ERR") => Some(Told::Refused),
+        (_, Reply::Error(_)) => None,
+        _ => Some(Told::Done(None, None)),
+    }
+}
+
+impl World {
+    /// A client sends an operation as a command to some node.
+    pub(crate) fn send_command(&mut self, waiter: Waiter, key: usize) {
+        let node = self.strong.some_node(self.processes.len());
+        if let Some(at) = self.network.client_send(self.now) {
+            self.queue.plan(at, Event::Command(node, key, waiter));
+        }
+        let gives_up = Event::GiveUp(waiter);
+        self.queue.plan(self.now + PATIENCE, gives_up);
+    }
+
+    /// A command arrives at a node.
+    pub(crate) fn command(&mut self, node: usize, key: usize, waiter: Waiter) {
+        let Some(deed) = self.strong.deed(waiter) else {
+            return;
+        };
+        if self.processes[node].machine.is_none() {
+            return self.strong_end(waiter, None, true);
+        }
+        let job = Job {
+            waiter,
+            steps: vec![step(&deed)],
+            watched: None,
+        };
+        let mut is_new = false;
+        let queue = self.fronts.queues.entry((node, key)).or_insert_with(|| {
+            is_new = true;
+            Queue::new(STRONG_BUCKET.to_owned(), name(key), true)
+        });
+        queue.push(job);
+        if is_new {
+            self.advance_queue(node, key, None);
+        }
+    }
+
+    /// A queue has got an answer from its node, and asks the next question.
+    pub(crate) fn advance_queue(&mut self, node: usize, key: usize, answer: Option<Response>) {
+        let process = &self.processes[node];
+        let Some(machine) = &process.machine else {
+            return;
+        };
+        self.fronts.env.time_ms = machine.view().time_ms(process.clock.moment(self.now));
+        let Fronts { queues, env, .. } = &mut self.fronts;
+        let Some(queue) = queues.get_mut(&(node, key)) else {
+            return;
+        };
+        let turn = queue.advance(answer, env);
+        if turn.ask.is_none() {
+            queues.remove(&(node, key));
+        }
+        for (waiter, answers) in turn.done {
+            self.command_done(waiter, answers);
+        }
+        if let Some(request) = turn.ask {
+            self.ask_for_queue(node, key, request);
+        }
+    }
+
+    fn ask_for_queue(&mut self, node: usize, key: usize, request: Request) {
+        self.fronts.serial += 1;
+        let attempt = Attempt {
+            serial: self.fronts.serial,
+            client: self.options.workload.clients,
+            target: node,
+            budget: u64::from(TIMEOUT_MS) * 1_000_000,
+            call: Call::Queue(key, self.processes[node].life),
+            request,
+        };
+        self.feed(node, Input::Request(Box::new(attempt)));
+    }
+
+    fn command_done(&mut self, waiter: Waiter, answers: Answers) {
+        let Some(deed) = self.strong.deed(waiter) else {
+            return;
+        };
+        let reply = match answers {
+            Ok(replies) => replies
+                .and_then(|mut replies| replies.pop())
+                .unwrap_or(Reply::Nil),
+            Err(error) => error,
+        };
+        let is_unknown = reply.is_unknown();
+        let told = told(&deed, reply);
+        self.strong_end(waiter, told, !is_unknown);
+    }
+}

@@ -1,0 +1,538 @@
+//! Clients of a strong bucket. They read, write, count and compare, each one operation after the other,
+//! and send what got no answer again through another node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_wire::{Condition, ErrorCode, GetRequest, Request, Response, Update, WriteRequest};
+
+use quorate_core::{
+    message::{BucketId, Message},
+    storage::{Table, format},
+};
+
+use crate::{
+    clients::{
+        redis::sayable,
+        workload::{Attempt, Call, Heard},
+    },
+    options::{Options, STRONG_BUCKET, StrongOptions},
+    oracle::{
+        Broken, Ruling,
+        linear::{Deed, Register, Told, Wanted},
+        strong_availability,
+    },
+    world::{Event, World, clock::unix_ms, rng::Rng},
+};
+
+/// Errors that do not say whether the operation takes effect, or that it does not.
+const EXPECTED: [ErrorCode; 4] = [
+    ErrorCode::Conflict,
+    ErrorCode::UnknownOutcome,
+    ErrorCode::Unavailable,
+    ErrorCode::Overloaded,
+];
+const ATTEMPTS_MAX: u32 = 4;
+/// Keys that are read after all faults.
+const LAST_KEYS: usize = 3;
+/// An impatient client waits so long, in nanoseconds.
+const IMPATIENCE: (u64, u64) = (2_000_000, 80_000_000);
+const TTL_MAX_MS: u64 = 300;
+/// The ttl of a lease: longer than any run, and shorter than the error of some wrong clocks. So a
+/// lease that ends is a write that was lost.
+const LEASE_MS: u64 = 240_000;
+/// How long the same nodes hear of votes late, in nanoseconds.
+const DEAF_MAX: u64 = 400_000_000;
+/// First half of every operation id.
+const ID_TAG: u128 = 0x5374_726f_6e67_2121 << 64;
+
+/// An operation that its client waits for.
+#[derive(Clone, Debug)]
+struct Open {
+    op: u32,
+    key: usize,
+    deed: Deed,
+    request: Request,
+    attempts: u32,
+    /// The last attempt.
+    serial: u64,
+    /// An attempt may still take effect.
+    doubtful: bool,
+    answered: bool,
+    /// The client pauses before the next attempt.
+    rests: bool,
+}
+
+/// The clients of the strong bucket, and what they were told.
+#[derive(Debug)]
+pub struct StrongClients {
+    registers: Vec<Register>,
+    /// The keys in use, each with the number of operations that it may still get.
+    keys: Vec<(usize, u32)>,
+    open: Vec<Option<Open>>,
+    /// The version that each client has last seen of each key.
+    versions: BTreeMap<(usize, usize), u64>,
+    next: u32,
+    options: StrongOptions,
+    bucket: Option<BucketId>,
+    /// Nodes on whose disks strong keys were damaged.
+    pub(crate) harmed: BTreeSet<usize>,
+    /// The node that takes all requests, instead of a random one.
+    target: Option<usize>,
+    rng: Rng,
+    delays: Rng,
+    /// The nodes that hear of votes late, one bit each, and until when.
+    deaf: u64,
+    deaf_until: u64,
+    /// Operations that were answered.
+    pub answered: u64,
+    /// Answers that were owed, and given, during ring changes.
+    pub owed_in_changes: u64,
+}
+
+impl StrongClients {
+    /// The clients of a run; none if it has no strong keys.
+    #[must_use]
+    pub fn new(options: &Options, bucket: Option<BucketId>) -> Self {
+        let strong = options.strong.clone();
+        let keys = 0..strong.keys;
+        Self {
+            registers: keys.clone().map(|_| Register::default()).collect(),
+            keys: keys.map(|key| (key, strong.key_life)).collect(),
+            open: vec![None; strong.clients],
+            versions: BTreeMap::new(),
+            next: 0,
+            options: strong,
+            bucket,
+            harmed: BTreeSet::new(),
+            target: None,
+            rng: Rng::new(options.seed, 0x5317),
+            delays: Rng::new(options.seed, 0x5318),
+            deaf: 0,
+            deaf_until: 0,
+            answered: 0,
+            owed_in_changes: 0,
+        }
+    }
+
+    /// Checks that the history of every key is linearizable.
+    pub(crate) fn check(&self) -> Ruling {
+        self.registers.iter().try_for_each(Register::check)
+    }
+
+    /// Ends all misbehaviour of clients and votes.
+    pub(crate) const fn calm_down(&mut self) {
+        self.options.late = 0;
+        self.options.impatient = 0;
+        self.options.timeout_ms = 1_500;
+    }
+
+    /// The extra delay of a message to a node. For a while, the same nodes hear of all votes late, so
+    /// that together they miss what a majority agrees on.
+    pub(crate) fn delay(&mut self, now: u64, to: usize, message: &Message) -> u64 {
+        let is_ours = if let Message::Fetch { bucket, .. } = message {
+            Some(*bucket) == self.bucket
+        } else {
+            matches!(message, Message::Strong { .. })
+        };
+        if self.options.late == 0 || !is_ours {
+            return 0;
+        }
+        if self.deaf_until <= now {
+            self.deaf_until = now + self.delays.below(DEAF_MAX);
+            self.deaf = self.delays.word() & self.delays.word();
+        }
+        let is_deaf = self.deaf >> (to % 64) & 1 == 1;
+        if is_deaf || self.delays.chance(self.options.late) {
+            self.delays.below(self.options.late_max)
+        } else {
+            0
+        }
+    }
+
+    /// A node for the next command.
+    pub(crate) fn some_node(&mut self, count: usize) -> usize {
+        self.rng.index(count)
+    }
+
+    /// The operation that a client waits for, unless it has another one by now.
+    pub(crate) fn deed(&self, (client, op): (usize, u32)) -> Option<Deed> {
+        let open = self.open[client].as_ref().filter(|open| open.op == op)?;
+        Some(open.deed.clone())
+    }
+
+    /// Makes these nodes hear of votes late until then.
+    pub(crate) fn deafen(&mut self, nodes: impl Iterator<Item = usize>, until: u64) {
+        self.deaf = nodes.fold(0, |deaf, node| deaf | 1 << (node % 64));
+        self.deaf_until = until;
+    }
+
+    /// The name of one of the keys in use; none if there are no strong keys.
+    pub(crate) fn first_key(&self) -> Option<Bytes> {
+        let (key, _) = self.keys.first()?;
+        self.bucket.map(|_| name(*key))
+    }
+
+    /// The key of the next operation. A key with a long history, or one whose order of operations has
+    /// become too uncertain, is replaced by a new one.
+    fn some_key(&mut self) -> usize {
+        let place = self.rng.index(self.keys.len());
+        let (key, left) = self.keys[place];
+        if left == 0 || self.registers[key].is_uncertain() {
+            self.registers.push(Register::default());
+            self.keys[place] = (self.registers.len() - 1, self.options.key_life);
+        }
+        self.keys[place].1 -= 1;
+        self.keys[place].0
+    }
+
+    fn some_deed(&mut self, client: usize, key: usize) -> Deed {
+        let seen = self.versions.get(&(client, key)).copied();
+        let text = Bytes::from(format!("v{}", self.next));
+        let deletes = self.rng.chance(self.options.deletes);
+        // Every third key is a counter.
+        if key.is_multiple_of(3) {
+            return match self.rng.below(10) {
+                0..3 => Deed::Get,
+                _ if deletes => Deed::Set(None, Wanted::Any),
+                _ => Deed::Increment(1 + self.rng.below(3).cast_signed()),
+            };
+        }
+        let wanted = match (self.rng.below(6), seen) {
+            (0..3, Some(0)) | (3, _) => Wanted::Absent,
+            (0..3, Some(seen)) => Wanted::Version(seen),
+            _ => Wanted::Any,
+        };
+        match self.rng.below(10) {
+            0..4 => Deed::Get,
+            _ if deletes => Deed::Set(None, wanted),
+            4 => Deed::Append(text),
+            _ if self.rng.chance(self.options.mortal) => Deed::Lend(text),
+            _ => Deed::Set(Some(text), wanted),
+        }
+    }
+}
+
+/// The name of a strong key.
+pub(crate) fn name(key: usize) -> Bytes {
+    Bytes::from(format!("strong-{key}"))
+}
+
+fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32) -> Request {
+    let (bucket, key) = (STRONG_BUCKET.to_owned(), name(key));
+    if *deed == Deed::Get {
+        return Request::Get(GetRequest {
+            bucket,
+            key,
+            timeout_ms,
+            ..GetRequest::default()
+        });
+    }
+    let mut write = WriteRequest {
+        bucket,
+        key,
+        op_id: Bytes::copy_from_slice(&(ID_TAG + u128::from(op)).to_be_bytes()),
+        timeout_ms,
+        ..WriteRequest::default()
+    };
+    match deed {
+        Deed::Get | Deed::Drop => {}
+        Deed::Increment(by) => {
+            write.update = Update::Increment;
+            write.value = Some(by.to_string().into());
+        }
+        Deed::Append(more) => {
+            write.update = Update::Append;
+            write.value = Some(more.clone());
+        }
+        Deed::Lend(value) => {
+            write.value = Some(value.clone());
+            write.ttl_ms = Some(1 + u64::from(op) * 7 % TTL_MAX_MS);
+        }
+        Deed::Set(value, wanted) => {
+            write.value.clone_from(value);
+            write.ttl_ms = op.is_multiple_of(3).then_some(LEASE_MS);
+            match wanted {
+                Wanted::Any => {}
+                Wanted::Absent => write.condition = Condition::IfAbsent,
+                Wanted::Version(version) => write.if_version = Some(*version),
+            }
+            if value.is_none() {
+                return Request::Delete(write);
+            }
+        }
+    }
+    Request::Put(write)
+}
+
+impl World {
+    /// Plans the first operation of every client of strong keys.
+    pub(crate) fn plan_strong(&mut self) {
+        for client in 0..self.strong.options.clients {
+            let pause = self.strong.rng.exponential(self.strong.options.interval);
+            self.queue
+                .plan(self.now + 200_000_000 + pause, Event::Strong(client));
+        }
+    }
+
+    /// A client begins an operation on a strong key, or repeats one.
+    pub(crate) fn strong_operation(&mut self, client: usize) {
+        if !self.faulty {
+            return;
+        }
+        if let Some(open) = &mut self.strong.open[client] {
+            if std::mem::take(&mut open.rests) {
+                self.strong_attempt(client);
+            }
+            return;
+        }
+        let key = self.strong.some_key();
+        let deed = self.strong.some_deed(client, key);
+        self.strong_begin(client, key, deed);
+        if self.strong.rng.chance(self.strong.options.harm) {
+            let (owners, stored) = self.layout.strong_place(&name(key), self.options.replicas);
+            let node = owners[key % owners.len()];
+            self.trace.line(
+                self.now,
+                format_args!("fault: strong key {key} rots on {node}"),
+            );
+            self.processes[node].disk.rot(&stored);
+            self.strong.harmed.insert(node);
+        }
+    }
+
+    pub(crate) fn strong_begin(&mut self, client: usize, key: usize, deed: Deed) {
+        self.strong.next += 1;
+        let op = self.strong.next;
+        let speaks_redis = self.strong.options.redis && client.is_multiple_of(2) && self.faulty;
+        let deed = if speaks_redis { sayable(deed) } else { deed };
+        let open = Open {
+            op,
+            key,
+            deed: deed.clone(),
+            request: request(op, key, &deed, self.strong.options.timeout_ms),
+            attempts: 0,
+            serial: 0,
+            doubtful: false,
+            answered: false,
+            rests: false,
+        };
+        self.strong.registers[key].begins(op, deed);
+        self.strong.open[client] = Some(open);
+        if speaks_redis {
+            self.send_command((client, op), key);
+        } else {
+            self.strong_attempt(client);
+        }
+    }
+
+    /// A Redis command has ended for its client: it was told something, or nothing. `is_certain` says
+    /// that then it had no effect, and will have none.
+    pub(crate) fn strong_end(
+        &mut self,
+        (client, op): (usize, u32),
+        told: Option<Told>,
+        is_certain: bool,
+    ) {
+        let Some(open) = self.strong.open[client].take_if(|open| open.op == op) else {
+            return;
+        };
+        let register = &mut self.strong.registers[open.key];
+        match told {
+            Some(told) => {
+                self.strong.answered += 1;
+                register.told(op, told, self.now);
+            }
+            None => register.failed(op, is_certain),
+        }
+        let pause = self.strong.rng.exponential(self.strong.options.interval);
+        self.queue.plan(self.now + pause, Event::Strong(client));
+    }
+
+    fn strong_attempt(&mut self, client: usize) {
+        let target = self.strong.rng.index(self.processes.len());
+        let target = self.strong.target.unwrap_or(target);
+        let Some(open) = &mut self.strong.open[client] else {
+            return;
+        };
+        if let Request::Put(write) | Request::Delete(write) = &mut open.request {
+            write.retry = open.attempts > 0;
+            // Some clients do not know the cluster's time.
+            if open.attempts == 0 && !client.is_multiple_of(3) {
+                let time_ms = unix_ms(self.now);
+                write.issued_ms = time_ms.saturating_add_signed(self.options.wall_shift_ms);
+            }
+        }
+        open.attempts += 1;
+        let budget = u64::from(self.strong.options.timeout_ms) * 1_000_000;
+        let call = Call::Strong(client, open.op);
+        let auditor = self.options.workload.clients;
+        let request = open.request.clone();
+        let attempt = self
+            .workload
+            .attempt(auditor, target, budget, call, request);
+        if let Some(open) = &mut self.strong.open[client] {
+            open.serial = attempt.serial;
+        }
+        if self.strong.rng.chance(self.strong.options.impatient) {
+            let (least, most) = IMPATIENCE;
+            let silence = Event::Hear(attempt.serial, Heard::Silence);
+            let pause = self.strong.rng.between(least, most);
+            self.queue.plan(self.now + pause, silence);
+        }
+        self.send_request(attempt);
+    }
+
+    /// A node answers an operation on a strong key.
+    pub(crate) fn check_strong(
+        &mut self,
+        attempt: &Attempt,
+        (client, op): (usize, u32),
+        response: &Response,
+    ) -> Ruling {
+        let Some(open) = self.strong.open[client]
+            .as_mut()
+            .filter(|open| open.op == op)
+        else {
+            return Ok(());
+        };
+        let is_last = open.serial == attempt.serial && !open.rests;
+        let told = match response {
+            Response::Got(reply) => {
+                let value = reply.siblings.first().and_then(|only| only.value.clone());
+                Told::Value(value, reply.version)
+            }
+            Response::Written(reply) => Told::Done(reply.version, reply.number),
+            // Of several attempts, only the last one can say that it was refused.
+            Response::Error(error) if error.code == ErrorCode::Conflict && is_last => Told::Refused,
+            Response::Error(error) if EXPECTED.contains(&error.code) => return Ok(()),
+            Response::Error(error) => {
+                let detail = format!("operation {op} was answered {error}");
+                return Err(Broken::new("no phantom (P8)", self.now, detail));
+            }
+            Response::Keys(_)
+            | Response::Explained(_)
+            | Response::Buckets(_)
+            | Response::Ring(_)
+            | Response::Status(_)
+            | Response::Maintenance(_)
+            | Response::RingChange(_) => return Ok(()),
+        };
+        if open.answered {
+            return Ok(());
+        }
+        open.answered = true;
+        let key = open.key;
+        if let Told::Value(_, Some(version)) | Told::Done(Some(version), _) = told {
+            self.strong.versions.insert((client, key), version);
+        }
+        self.strong.answered += 1;
+        // Several Redis commands may be one write, so nobody can say how far versions rise.
+        let told = if self.strong.options.redis {
+            told.without_version()
+        } else {
+            told
+        };
+        self.strong.registers[key].told(op, told, self.now);
+        Ok(())
+    }
+
+    /// A client hears of its operation, or gives up waiting.
+    pub(crate) fn strong_heard(&mut self, (client, op): (usize, u32), serial: u64, heard: &Heard) {
+        let Some(open) = self.strong.open[client]
+            .as_mut()
+            .filter(|open| open.op == op)
+        else {
+            return;
+        };
+        if open.serial != serial {
+            return;
+        }
+        let certain = match heard {
+            Heard::Refused => true,
+            Heard::Silence => false,
+            Heard::Answer(response, _) => {
+                !matches!(&**response, Response::Error(error) if error.code == ErrorCode::UnknownOutcome)
+            }
+        };
+        open.doubtful |= !certain;
+        let (key, answered, doubtful) = (open.key, open.answered, open.doubtful);
+        let is_read = matches!(open.request, Request::Get(_));
+        if !answered {
+            let options = &self.strong.options;
+            if !is_read && open.attempts < ATTEMPTS_MAX && self.strong.rng.chance(options.retry) {
+                open.rests = true;
+                let pause = self.strong.rng.below(options.linger);
+                return self.queue.plan(self.now + pause, Event::Strong(client));
+            }
+            self.strong.registers[key].failed(op, !doubtful);
+        }
+        self.strong.open[client] = None;
+        let pause = self.strong.rng.exponential(self.strong.options.interval);
+        self.queue.plan(self.now + pause, Event::Strong(client));
+    }
+
+    /// After all faults, every strong key in use can be read and written.
+    pub(crate) fn read_strong(&mut self) -> Ruling {
+        if self.strong.open.is_empty() {
+            return Ok(());
+        }
+        let keys = self.strong.keys.iter().take(LAST_KEYS);
+        for key in keys.map(|(key, _)| *key).collect::<Vec<_>>() {
+            for deed in [Deed::Get, Deed::Append(Bytes::from_static(b"0")), Deed::Get] {
+                let before = self.strong.answered;
+                for _ in 0..ATTEMPTS_MAX {
+                    if self.strong.answered != before || self.broken.is_some() {
+                        break;
+                    }
+                    // An order to drain may have arrived late.
+                    self.let_back();
+                    self.strong_alone(key, deed.clone());
+                }
+                if self.broken.is_none() && self.strong.answered == before {
+                    return Err(strong_availability::silent(key, self.now));
+                }
+            }
+        }
+        self.read_unlisted();
+        Ok(())
+    }
+
+    /// Reads each key of which no owner has a version, on the owner that cannot list its records. A
+    /// promise may have rotted there, and no comparison can tell that node the name of the key.
+    fn read_unlisted(&mut self) {
+        for node in self.strong.harmed.clone() {
+            if self.processes[node].disk.objects().is_some() {
+                continue;
+            }
+            self.strong.target = Some(node);
+            for key in 0..self.strong.registers.len() {
+                let (owners, stored) = self.layout.strong_place(&name(key), self.options.replicas);
+                let has_version = |owner: &usize| {
+                    let bytes = self.processes[*owner].disk.synced(Table::Objects, &stored);
+                    let decode = |(bytes, bucket): (Bytes, BucketId)| {
+                        format::decode(bucket.0, &name(key), &bytes).ok()
+                    };
+                    let record = bytes.zip(self.layout.strong).and_then(decode);
+                    *owner != node
+                        && record.is_some_and(|record| !record.container.clock().is_empty())
+                };
+                if owners[key % owners.len()] == node && !owners.iter().any(has_version) {
+                    self.strong_alone(key, Deed::Get);
+                }
+            }
+        }
+        self.strong.target = None;
+    }
+
+    /// Runs one operation until it ends, or for eight seconds.
+    fn strong_alone(&mut self, key: usize, deed: Deed) {
+        self.strong_begin(0, key, deed);
+        for _ in 0..400 {
+            if self.strong.open[0].is_none() || self.broken.is_some() {
+                break;
+            }
+            self.run_until(self.now + 20_000_000);
+        }
+    }
+}

@@ -1,0 +1,695 @@
+//! The workload: what clients ask for, and how they react to answers.
+//!
+//! Each client keeps the contexts of its latest answers and uses them in later writes, however old
+//! they are. After no answer or an unknown outcome, it may send the same operation again, to any
+//! node. It may also do so after an answer, because networks duplicate requests. Some clients
+//! misbehave: they send contexts that are damaged, forged or of another key, or use an operation id
+//! twice.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use bytes::Bytes;
+use quorate_core::storage::trie::leaf_of;
+use quorate_ring::Token;
+use quorate_wire::{Condition, ErrorCode, GetRequest, Request, Response, Version, WriteRequest};
+
+use crate::{
+    clients::history::{History, Op, OpIndex, Outcome, Reuse, Seen, op_id, place},
+    options::{Options, WorkloadOptions},
+    oracle::session::{Read, Session},
+    world::{
+        clock::unix_ms,
+        layout::TOKEN_SEED,
+        rng::{Rng, nanos},
+    },
+};
+
+pub(crate) const R_DEFAULT: u8 = 2;
+const W_DEFAULT: u8 = 2;
+const ATTEMPTS_MAX: u32 = 4;
+/// The largest value that the bucket allows.
+const VALUE_BYTES_MAX: usize = 1 << 20;
+
+/// Moves the keys to the front that share a leaf of the Merkle trees with another one.
+fn neighbours_first(keys: &mut [Bytes], bucket: &str) {
+    let leaf = |key: &Bytes| leaf_of(Token::of(TOKEN_SEED, bucket, key).get());
+    let mut count: BTreeMap<u32, u32> = BTreeMap::new();
+    for key in &*keys {
+        *count.entry(leaf(key)).or_default() += 1;
+    }
+    keys.sort_by_cached_key(|key| {
+        let leaf = leaf(key);
+        let is_alone = count[&leaf] == 1;
+        (is_alone, if is_alone { 0 } else { leaf })
+    });
+}
+
+/// The operation behind a request.
+#[derive(Clone, Debug)]
+pub enum Call {
+    /// A get.
+    Read(Read),
+    /// A listing of keys, with what a read of each key would have to see.
+    List(Rc<[Read]>),
+    /// A put or delete.
+    Write(OpIndex),
+    /// Another put under the operation id of this one, which was acknowledged.
+    Reuse(OpIndex),
+    /// An operator's request.
+    Operate,
+    /// A change of a bucket, with its unique mark.
+    Define(u32),
+    /// An operation on a strong key: its client, and its number.
+    Strong(usize, u32),
+    /// A question of the queue for a strong key, in this run of its node's process.
+    Queue(usize, u32),
+}
+
+/// One request of one client to one node.
+#[derive(Clone, Debug)]
+pub struct Attempt {
+    /// Unique in the run.
+    pub serial: u64,
+    /// The client.
+    pub client: usize,
+    /// The node.
+    pub target: usize,
+    /// Nanoseconds that the node may take, by the budget in the request.
+    pub budget: u64,
+    /// The operation behind it.
+    pub call: Call,
+    /// What is sent.
+    pub request: Request,
+}
+
+/// How an attempt ends for its client.
+#[derive(Clone, Debug)]
+pub enum Heard {
+    /// The node answered. With a read or an acknowledged write come the operations that the context
+    /// covers.
+    Answer(Box<Response>, Option<Seen>),
+    /// The node could not be reached, so it certainly did not receive the request.
+    Refused,
+    /// No answer before the client gave up.
+    Silence,
+}
+
+/// Numbers for the summary.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WorkCounts {
+    /// Operations started.
+    pub operations: u64,
+    /// Operations that succeeded.
+    pub acknowledged: u64,
+    /// Retries.
+    pub retries: u64,
+    /// Retries that went to another node than the attempt before.
+    pub elsewhere: u64,
+    /// Retries that were sent before the first attempt could be answered.
+    pub impatient: u64,
+    /// Operation ids used again for another write.
+    pub reused: u64,
+    /// Writes with a precondition.
+    pub conditional: u64,
+    /// Writes with a forged context.
+    pub forged: u64,
+    /// Requests with almost no time budget.
+    pub hasty: u64,
+    /// Writes of values near the size limit.
+    pub huge: u64,
+    /// Writes that filled a key with siblings.
+    pub uploads: u64,
+    /// Gets that carried a context.
+    pub sessions: u64,
+    /// Cancelled requests.
+    pub taken_back: u64,
+}
+
+impl WorkCounts {
+    /// Counts of misbehaviour and of special requests, by name.
+    #[must_use]
+    pub const fn faults(&self) -> [(&'static str, u64); 10] {
+        [
+            ("elsewhere", self.elsewhere),
+            ("impatient", self.impatient),
+            ("reused_id", self.reused),
+            ("conditional", self.conditional),
+            ("forged", self.forged),
+            ("hasty", self.hasty),
+            ("huge", self.huge),
+            ("uploads", self.uploads),
+            ("sessions", self.sessions),
+            ("taken_back", self.taken_back),
+        ]
+    }
+}
+
+/// All clients.
+#[derive(Debug)]
+pub struct Workload {
+    options: WorkloadOptions,
+    nodes: usize,
+    replicas: u8,
+    bucket: &'static str,
+    sloppy: bool,
+    keys: Vec<Bytes>,
+    contexts: Vec<BTreeMap<u32, Seen>>,
+    waiting: BTreeMap<u64, Attempt>,
+    serial: u64,
+    rng: Rng,
+    /// The key of all operations at present, if one is fixed.
+    aim: Option<u32>,
+    /// Quorums of writes are drawn from a separate random stream.
+    demands: Rng,
+    /// Sessions and cancelled requests are drawn from a separate random stream too.
+    behaviour: Rng,
+    /// Difference between the cluster's time, which nodes tell to clients, and the true time.
+    pub time_offset_ms: i64,
+    /// For the summary.
+    pub counts: WorkCounts,
+}
+
+impl Workload {
+    /// Fixes the key of all further operations, or ends that.
+    pub const fn aim(&mut self, key: Option<u32>) {
+        self.aim = key;
+    }
+
+    /// The clients of a run.
+    #[must_use]
+    pub fn new(options: &Options) -> Self {
+        let work = options.workload.clone();
+        let mut names: Vec<_> = (0..4_000)
+            .map(|key| Bytes::from(format!("key-{key:04}")))
+            .collect();
+        if work.neighbours {
+            neighbours_first(&mut names, options.bucket());
+        }
+        names.truncate(work.keys);
+        Self {
+            aim: None,
+            contexts: vec![BTreeMap::new(); work.clients],
+            nodes: options.nodes + options.spare,
+            replicas: options.replicas,
+            bucket: options.bucket(),
+            sloppy: options.sloppy,
+            options: work,
+            keys: names,
+            waiting: BTreeMap::new(),
+            serial: 0,
+            rng: Rng::new(options.seed, 0x3042),
+            demands: Rng::new(options.seed, 0x3048),
+            behaviour: Rng::new(options.seed, 0x3053),
+            time_offset_ms: options.wall_shift_ms,
+            counts: WorkCounts::default(),
+        }
+    }
+
+    /// The bytes of every key.
+    #[must_use]
+    pub fn keys(&self) -> &[Bytes] {
+        &self.keys
+    }
+
+    /// Time until the next operation.
+    pub fn pause(&mut self) -> u64 {
+        self.rng.exponential(self.options.interval)
+    }
+
+    /// Attempts that have not been answered or given up.
+    #[must_use]
+    pub fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// The operation on a strong key behind an attempt that waits.
+    pub(crate) fn strong(&self, serial: u64) -> Option<(usize, u32)> {
+        if let Call::Strong(client, op) = self.waiting.get(&serial)?.call {
+            Some((client, op))
+        } else {
+            None
+        }
+    }
+
+    /// Ends all misbehaviour of clients.
+    pub fn calm_down(&mut self) {
+        self.options.hasty = 0;
+        self.options.impatient = 0;
+        self.options.reuse = 0;
+        self.options.forged = 0;
+        self.options.huge = 0;
+        self.options.fickle = 0;
+    }
+
+    /// How long a client waits before it gives up.
+    #[must_use]
+    pub fn patience(&self) -> u64 {
+        self.options.patience()
+    }
+
+    /// The next operation of some client.
+    pub fn next_op(&mut self, now: u64, history: &mut History, session: &Session) -> Attempt {
+        self.counts.operations += 1;
+        let client = self.rng.index(self.options.clients);
+        let key = self.some_key();
+        let key = self.aim.unwrap_or(key);
+        if self.rng.chance(self.options.gets) {
+            let r = if self.rng.chance(self.options.own_quorum) {
+                Some(self.quorum(1))
+            } else {
+                None
+            };
+            let read = session.read(key, r.unwrap_or(R_DEFAULT), now);
+            let attempt = self.get(client, read, r);
+            return self.within_session(attempt);
+        }
+        let op = self.some_write(now, client, key, session);
+        let op = history.push(op);
+        self.write(client, op, history)
+    }
+
+    /// Some gets carry the context that their client has of the key.
+    fn within_session(&mut self, attempt: Attempt) -> Attempt {
+        let Call::Read(read) = &attempt.call else {
+            return attempt;
+        };
+        if self.options.sessions == 0 || !self.behaviour.chance(self.options.sessions) {
+            return attempt;
+        }
+        match self.contexts[attempt.client].get(&read.key).cloned() {
+            Some(seen) => self.having_seen(attempt, &seen),
+            None => attempt,
+        }
+    }
+
+    /// Adds a context to a get.
+    pub fn having_seen(&mut self, mut attempt: Attempt, seen: &Seen) -> Attempt {
+        if let Request::Get(get) = &mut attempt.request {
+            get.seen = vec![seen.context.clone()];
+            self.counts.sessions += 1;
+            self.waiting.insert(attempt.serial, attempt.clone());
+        }
+        attempt
+    }
+
+    /// After how many nanoseconds a client cancels an attempt, if it does.
+    pub fn take_back_after(&mut self, attempt: &Attempt) -> Option<u64> {
+        let may = matches!(attempt.call, Call::Read(_) | Call::Write(_));
+        if self.options.fickle == 0 || !may || !self.behaviour.chance(self.options.fickle) {
+            return None;
+        }
+        self.counts.taken_back += 1;
+        let longest = *self.behaviour.pick(&[1, 4, 32]);
+        Some(self.behaviour.below(longest * 1_000_000))
+    }
+
+    fn some_key(&mut self) -> u32 {
+        let keys = if self.rng.chance(500_000) {
+            self.options.hot_keys
+        } else {
+            self.options.keys
+        };
+        u32::try_from(self.rng.index(keys)).expect("a run has few keys")
+    }
+
+    fn quorum(&mut self, least: u8) -> u8 {
+        let span = self.rng.between(u64::from(least), u64::from(self.replicas));
+        u8::try_from(span).expect("between two bytes")
+    }
+
+    fn some_write(&mut self, now: u64, client: usize, key: u32, session: &Session) -> Op {
+        let delete = self.rng.chance(self.options.deletes);
+        let contextual = self.rng.chance(self.options.contextual);
+        let seen = self.contexts[client]
+            .get(&key)
+            .filter(|_| contextual)
+            .cloned();
+        let w = if self.rng.chance(self.options.own_quorum) {
+            self.quorum(self.options.w_min)
+        } else {
+            W_DEFAULT
+        };
+        let condition = match &seen {
+            _ if !self.rng.chance(self.options.conditional) => Condition::None,
+            Some(_) => Condition::IfMatch,
+            None => Condition::IfAbsent,
+        };
+        let mut op = Op {
+            value_bytes: 4 + self.rng.index(self.options.value_max),
+            seen,
+            w,
+            condition,
+            ..Op::new(key, delete, now)
+        };
+        if !delete && self.rng.chance(self.options.mortal) {
+            op.ttl_ms = self.rng.between(1, self.options.ttl_max_ms);
+        }
+        if op.condition != Condition::None {
+            self.counts.conditional += 1;
+            op.front = session.read(key, w, now).front;
+        }
+        self.demand(&mut op);
+        if self.rng.chance(self.options.huge) {
+            self.counts.huge += 1;
+            op.value_bytes = VALUE_BYTES_MAX - 1 + self.rng.index(3);
+        }
+        if self.rng.chance(self.options.forged) {
+            self.counts.forged += 1;
+            op.forged = Some(self.forge(client, key, op.seen.take()));
+        }
+        op
+    }
+
+    /// A put by somebody who has seen nothing of its key.
+    pub fn upload(&mut self, now: u64, key: u32, bytes: usize, history: &mut History) -> Attempt {
+        self.counts.operations += 1;
+        self.counts.uploads += 1;
+        let mut op = Op {
+            value_bytes: bytes,
+            ..Op::new(key, false, now)
+        };
+        self.demand(&mut op);
+        let client = self.demands.index(self.options.clients);
+        let op = history.push(op);
+        self.write(client, op, history)
+    }
+
+    /// Chooses whether fallbacks are allowed, and how many replicas must hold the write themselves.
+    fn demand(&mut self, op: &mut Op) {
+        op.sloppy = self.sloppy && !self.demands.chance(self.options.strict);
+        if self.demands.chance(self.options.primary) {
+            let pw = self.demands.between(1, u64::from(op.w));
+            op.pw = u8::try_from(pw).expect("between two bytes");
+        }
+    }
+
+    /// After how many nanoseconds a client sends a write to a second node as well, if it does.
+    pub fn impatience(&mut self, attempt: &Attempt) -> Option<u64> {
+        let hurries = matches!(attempt.call, Call::Write(_));
+        (hurries && self.rng.chance(self.options.impatient))
+            .then(|| self.rng.below(nanos(self.options.timeout) / 8))
+    }
+
+    /// A client that is still waiting for an attempt sends the write to another node too.
+    pub fn again(&mut self, serial: u64, history: &mut History) -> Option<Attempt> {
+        let Attempt {
+            client,
+            target,
+            call: Call::Write(index),
+            ..
+        } = *self.waiting.get(&serial)?
+        else {
+            return None;
+        };
+        self.counts.retries += 1;
+        self.counts.impatient += 1;
+        self.counts.elsewhere += 1;
+        let next = self.write(client, index, history);
+        let elsewhere = (target + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
+        Some(self.retarget(next, elsewhere))
+    }
+
+    /// A client uses the id of an acknowledged put for another put.
+    fn reuse(&mut self, client: usize, index: OpIndex, history: &mut History) -> Attempt {
+        self.counts.reused += 1;
+        let timeout_ms = self.timeout_ms();
+        let op = &mut history.ops[index.at()];
+        if op.reuse == Reuse::No {
+            op.reuse = Reuse::Tried;
+        }
+        let request = Request::Put(WriteRequest {
+            bucket: self.bucket.to_owned(),
+            key: self.key(op.key),
+            value: Some(Bytes::from_static(b"another value under the same id")),
+            w: (op.w != W_DEFAULT).then_some(op.w),
+            // With fallbacks, the second write might not meet the replicas that hold the first.
+            sloppy: (self.sloppy && !op.sloppy).then_some(false),
+            op_id: op_id(index),
+            retry: true,
+            timeout_ms,
+            ..WriteRequest::default()
+        });
+        let target = self.rng.index(self.nodes);
+        let budget = u64::from(timeout_ms) * 1_000_000;
+        self.attempt(client, target, budget, Call::Reuse(index), request)
+    }
+
+    /// A context that no node issued for this key.
+    fn forge(&mut self, client: usize, key: u32, seen: Option<Seen>) -> Bytes {
+        let foreign = self.contexts[client].iter().find(|(of, _)| **of != key);
+        let foreign = foreign.map(|(_, seen)| seen.context.clone());
+        let made_up = || Bytes::from_static(b"no node ever said this, whatever it may mean");
+        let own = seen.map(|seen| seen.context);
+        match (self.rng.below(3), own, foreign) {
+            (0, Some(own), _) => {
+                let mut bytes = own.to_vec();
+                let at = self.rng.index(bytes.len());
+                bytes[at] ^= 1 << self.rng.below(8);
+                Bytes::from(bytes)
+            }
+            (1, Some(own), _) => own.slice(..self.rng.index(own.len())),
+            (_, _, Some(foreign)) => foreign,
+            (_, _, None) => made_up(),
+        }
+    }
+
+    /// Sends a read that the caller has chosen.
+    pub fn get(&mut self, client: usize, read: Read, r: Option<u8>) -> Attempt {
+        let timeout_ms = self.timeout_ms();
+        let request = Request::Get(GetRequest {
+            bucket: self.bucket.to_owned(),
+            key: self.key(read.key),
+            r,
+            pr: None,
+            seen: Vec::new(),
+            timeout_ms,
+            background: false,
+        });
+        let target = self.rng.index(self.nodes);
+        let budget = u64::from(timeout_ms) * 1_000_000;
+        self.attempt(client, target, budget, Call::Read(read), request)
+    }
+
+    /// Sends a write, for the first time or as a retry.
+    pub fn write(&mut self, client: usize, index: OpIndex, history: &mut History) -> Attempt {
+        let timeout_ms = self.timeout_ms();
+        let op = &mut history.ops[index.at()];
+        let retry = op.refused < op.attempts;
+        op.attempts += 1;
+        if op.outcome == Outcome::NotApplied {
+            op.outcome = Outcome::Unknown;
+        }
+        let write = WriteRequest {
+            bucket: self.bucket.to_owned(),
+            key: self.key(op.key),
+            value: op.value.clone(),
+            context: context(op),
+            w: (op.w != W_DEFAULT).then_some(op.w),
+            pw: (op.pw > 0).then_some(op.pw),
+            sloppy: (self.sloppy && !op.sloppy).then_some(false),
+            op_id: op_id(index),
+            retry,
+            issued_ms: unix_ms(op.started).saturating_add_signed(self.time_offset_ms),
+            ttl_ms: (op.ttl_ms > 0).then_some(op.ttl_ms),
+            condition: op.condition,
+            timeout_ms,
+            ..WriteRequest::default()
+        };
+        let request = if op.delete {
+            Request::Delete(write)
+        } else {
+            Request::Put(write)
+        };
+        let target = self.rng.index(self.nodes);
+        let budget = u64::from(timeout_ms) * 1_000_000;
+        self.attempt(client, target, budget, Call::Write(index), request)
+    }
+
+    fn key(&self, key: u32) -> Bytes {
+        self.keys[place(key)].clone()
+    }
+
+    fn timeout_ms(&mut self) -> u32 {
+        if self.rng.chance(self.options.hasty) {
+            self.counts.hasty += 1;
+            return u32::try_from(self.rng.below(20)).expect("below 20");
+        }
+        u32::try_from(self.options.timeout.as_millis()).expect("budgets are short")
+    }
+
+    pub(crate) fn attempt(
+        &mut self,
+        client: usize,
+        target: usize,
+        budget: u64,
+        call: Call,
+        request: Request,
+    ) -> Attempt {
+        self.serial += 1;
+        let attempt = Attempt {
+            serial: self.serial,
+            client,
+            target,
+            budget,
+            call,
+            request,
+        };
+        self.waiting.insert(self.serial, attempt.clone());
+        attempt
+    }
+
+    /// A client receives the result of an attempt. Returns its next attempt, if any.
+    pub fn heard(&mut self, serial: u64, heard: Heard, history: &mut History) -> Option<Attempt> {
+        let attempt = self.waiting.remove(&serial)?;
+        let again = match heard {
+            Heard::Answer(response, seen) => {
+                let well = !matches!(*response, Response::Error(_));
+                if let Some(seen) = seen {
+                    self.remember(&attempt, seen, history);
+                }
+                if well {
+                    self.counts.acknowledged += 1;
+                    if self.may_reuse(&attempt, history) {
+                        let Call::Write(index) = attempt.call else {
+                            return None;
+                        };
+                        return Some(self.reuse(attempt.client, index, history));
+                    }
+                    self.options.needless_retry
+                } else {
+                    self.after_error(&response)
+                }
+            }
+            Heard::Refused | Heard::Silence => self.options.retry,
+        };
+        let Call::Write(index) = attempt.call else {
+            return None;
+        };
+        if history.op(index).attempts >= ATTEMPTS_MAX || !self.rng.chance(again) {
+            return None;
+        }
+        self.counts.retries += 1;
+        let mut next = self.write(attempt.client, index, history);
+        if self.rng.chance(300_000) {
+            next = self.retarget(next, attempt.target);
+        }
+        self.counts.elsewhere += u64::from(next.target != attempt.target);
+        Some(next)
+    }
+
+    /// Whether a client now uses the operation id for another write. The first must be a put
+    /// without a context, so that only the values differ.
+    fn may_reuse(&mut self, attempt: &Attempt, history: &History) -> bool {
+        let Call::Write(index) = attempt.call else {
+            return false;
+        };
+        let op = history.op(index);
+        op.seen.is_none() && !op.delete && self.rng.chance(self.options.reuse)
+    }
+
+    fn retarget(&mut self, mut attempt: Attempt, target: usize) -> Attempt {
+        attempt.target = target;
+        self.waiting.insert(attempt.serial, attempt.clone());
+        attempt
+    }
+
+    /// Clients retry when the outcome is unknown or the node was unavailable or overloaded.
+    fn after_error(&self, response: &Response) -> u32 {
+        let Response::Error(error) = response else {
+            return 0;
+        };
+        let worth = matches!(
+            error.code,
+            ErrorCode::UnknownOutcome | ErrorCode::Unavailable | ErrorCode::Overloaded
+        );
+        if worth { self.options.retry } else { 0 }
+    }
+
+    fn remember(&mut self, attempt: &Attempt, seen: Seen, history: &History) {
+        let key = match &attempt.call {
+            Call::Read(read) => read.key,
+            Call::Write(index) => history.op(*index).key,
+            Call::Operate
+            | Call::Define(_)
+            | Call::Reuse(_)
+            | Call::List(_)
+            | Call::Strong(..)
+            | Call::Queue(..) => {
+                return;
+            }
+        };
+        // The reads at the end of a run belong to no client.
+        if let Some(contexts) = self.contexts.get_mut(attempt.client) {
+            contexts.insert(key, seen);
+        }
+    }
+}
+
+/// What a write carries as its context.
+fn context(op: &Op) -> Option<Bytes> {
+    let seen = op.seen.as_ref().map(|seen| seen.context.clone());
+    op.forged.clone().or(seen)
+}
+
+/// The versions of an answer, if it has any.
+#[must_use]
+pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
+    match response {
+        Response::Got(reply) => Some((&reply.siblings, reply.context.as_ref())),
+        Response::Written(reply) => Some((&reply.siblings, Some(&reply.context))),
+        Response::Keys(_)
+        | Response::Explained(_)
+        | Response::Buckets(_)
+        | Response::Ring(_)
+        | Response::Status(_)
+        | Response::Maintenance(_)
+        | Response::RingChange(_)
+        | Response::Error(_) => None,
+    }
+}
+
+impl Op {
+    /// A write that was not sent yet.
+    #[must_use]
+    pub fn new(key: u32, delete: bool, started: u64) -> Self {
+        Self {
+            key,
+            delete,
+            value_bytes: 16,
+            value: None,
+            seen: None,
+            ttl_ms: 0,
+            w: W_DEFAULT,
+            pw: 0,
+            sloppy: false,
+            condition: Condition::None,
+            front: Vec::new(),
+            forged: None,
+            started,
+            deaths: 0,
+            ids_before: 0,
+            prompt: false,
+            lent: false,
+            attempts: 0,
+            refused: 0,
+            outcome: Outcome::Unknown,
+            reuse: Reuse::No,
+            dots: Vec::new(),
+            expires: None,
+            stamps: Vec::new(),
+            settled: false,
+            replaced: None,
+            visited: 0,
+        }
+    }
+
+    /// The same write by an author who had seen these operations.
+    #[must_use]
+    pub fn having_seen(self, context: Bytes, ops: &[OpIndex]) -> Self {
+        let ops = Rc::from(ops);
+        Self {
+            seen: Some(Seen { context, ops }),
+            ..self
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Disk loss at the worst moment: decides when a node loses its data directory.
+//!
+//! Either writes are waiting for one more replica when another holder loses its directory. Or a
+//! member is down while a directory is replaced, and learns of the new one only after a further
+//! restart. The choices come from a separate random stream, and only runs with these fault classes
+//! have them.
+
+use quorate_ring::ClusterConfig;
+
+use crate::{
+    faults::nemesis::{Fault, Harm},
+    process::Doom,
+    world::{Event, World},
+};
+
+const MS: u64 = 1_000_000;
+/// Requests for the affected key, and the time between two of them.
+const LAST: u64 = 40;
+const LAST_PACE: u64 = MS / 2;
+/// How long the disk is slow after its node has lost the directory.
+const MOURNS: u64 = 1_500 * MS;
+
+impl World {
+    /// A node loses its directory.
+    pub(crate) fn lose_disk(&mut self, node: usize) {
+        if self.options.classes.unheard && self.losses.chance(250_000) {
+            self.lose_disk_unheard(node);
+        } else {
+            self.lose_disk_before_copy(node);
+        }
+    }
+
+    /// Cuts off one owner of a key, except from `node`, so that writes wait for it. Then `node`
+    /// loses its directory. When the cluster knows of the loss, the other owner is reachable again.
+    /// By then, what the lost directory acknowledged must no longer count.
+    fn lose_disk_before_copy(&mut self, node: usize) {
+        let Some((key, other)) = self.some_key_of(node) else {
+            return;
+        };
+        let (lasts, down) = (self.losses.between(30, 260), self.losses.between(5, 40));
+        let mut all: Vec<usize> = (0..self.processes.len()).collect();
+        all.retain(|from| *from != node && *from != other);
+        self.keep_apart_from(other, &all, lasts * MS);
+        self.ask_for(key);
+        self.lose_directory(node, LAST * LAST_PACE + 5 * MS, down * MS);
+    }
+
+    /// Crashes a member while `node` gets a new directory. The member returns after the new
+    /// directory has been opened a second time.
+    fn lose_disk_unheard(&mut self, node: usize) {
+        let mut others: Vec<usize> = (0..self.processes.len()).collect();
+        others.retain(|other| *other != node);
+        if others.is_empty() {
+            return;
+        }
+        let other = *self.losses.pick(&others);
+        let [down, anew, again, after] = [(5, 40), (200, 2_500), (5, 40), (50, 500)]
+            .map(|(a, b)| self.losses.between(a, b) * MS);
+        self.inject(Fault::Crash(vec![(other, down + anew + again + after)]));
+        self.inject(Fault::Harm(Harm::Wipe(node, down)));
+        let opened_again = Fault::Crash(vec![(node, again)]);
+        self.queue
+            .plan(self.now + down + anew, Event::Fault(opened_again));
+    }
+
+    /// A key that the node owns, and another owner of it.
+    fn some_key_of(&mut self, node: usize) -> Option<(usize, usize)> {
+        let owned = |key: &usize| self.layout.owners[*key].contains(&node);
+        let keys: Vec<usize> = (0..self.layout.owners.len()).filter(owned).collect();
+        if keys.is_empty() {
+            return None;
+        }
+        let key = *self.losses.pick(&keys);
+        let mut others = self.layout.owners[key].clone();
+        others.retain(|owner| *owner != node);
+        (!others.is_empty()).then(|| (key, *self.losses.pick(&others)))
+    }
+
+    /// Cuts the links between a node and some others for a while, in both directions.
+    fn keep_apart_from(&mut self, node: usize, others: &[usize], lasts: u64) {
+        let links = others
+            .iter()
+            .flat_map(|&from| [(from, node), (node, from)])
+            .collect();
+        self.inject(Fault::Cut(links, lasts));
+    }
+
+    fn ask_for(&mut self, key: usize) {
+        let number = u32::try_from(key).expect("a run has few keys");
+        for request in 0..LAST {
+            let when = self.now + request * LAST_PACE;
+            self.queue.plan(when, Event::Fault(Fault::Wanted(number)));
+        }
+    }
+
+    fn lose_directory(&mut self, node: usize, after: u64, down: u64) {
+        let lost = self.now + after;
+        let wipe = Fault::Harm(Harm::Wipe(node, down));
+        self.queue.plan(lost, Event::Fault(wipe));
+        let slow = Event::Fault(Fault::SlowDisk(node, MOURNS));
+        self.queue.plan(lost + 1, slow);
+    }
+
+    /// A node has learned that its directory counts as lost. It quarantines what it has stored
+    /// since, and may crash while doing so.
+    pub(crate) fn break_off(&mut self, node: usize, config: &ClusterConfig) {
+        let aims = self.options.classes.broken_off && self.faulty;
+        if !aims || !config.suspends(self.processes[node].id) || !self.losses.chance(600_000) {
+            return;
+        }
+        let down = self.losses.between(10, 300) * MS;
+        self.processes[node].doom.get_or_insert(Doom::InStep(down));
+    }
+}

@@ -1,0 +1,564 @@
+//! Fault injection: carries out the faults that the nemesis chooses, and ends them.
+//!
+//! Faults that destroy data are reported to the oracles here, so that these expect only what is
+//! left.
+
+use bytes::Bytes;
+use quorate_core::{
+    identity::{
+        META_IDENTITY_KEY,
+        table::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_better},
+    },
+    storage::{
+        Table,
+        gap::{Gap, token_of},
+    },
+};
+use quorate_ring::{NodeUuid, Phase, Voter};
+use quorate_store::memory::Image;
+
+use crate::{
+    clients::{history::place, workload::Heard},
+    faults::nemesis::{Fault, Harm},
+    oracle::session::Session,
+    process::{Doom, Input},
+    world::{Event, REFUSAL, RESTART, Relief, World},
+};
+
+/// Time between two of the last requests before a power cut.
+const BROWNOUT_PACE: u64 = 500_000;
+/// Disks are cleared by people, who take their time.
+const SPACE_MIN: u64 = 4_000_000_000;
+/// So many blind writes of so many bytes meet the limit of a key's bytes, or of its siblings.
+const LARGE: (u64, usize) = (10, 1 << 20);
+const SMALL: (u64, usize) = (110, 40);
+const UPLOAD_PACE: u64 = 20_000_000;
+
+impl World {
+    pub(crate) fn strike(&mut self) {
+        if !self.faulty {
+            return;
+        }
+        if let Some(fault) = self.nemesis.strike() {
+            self.trace.line(self.now, format_args!("fault: {fault:?}"));
+            self.inject(fault);
+        }
+        self.fill_a_disk();
+        self.crowd_a_key();
+        if let Some(pause) = self.nemesis.pause() {
+            self.queue.plan(self.now + pause, Event::Strike);
+        }
+    }
+
+    /// Now and then a disk is nearly full, whatever else happens.
+    fn fill_a_disk(&mut self) {
+        if !self.options.classes.disk_low || !self.space.chance(250_000) {
+            return;
+        }
+        let node = self.space.index(self.processes.len());
+        let longest = self.options.nemesis.lasts_max.max(SPACE_MIN);
+        let lasts = self.space.between(longest / 4, longest * 3);
+        self.inject(Fault::DiskLow(node, lasts));
+    }
+
+    /// Now and then somebody fills a key with siblings up to a limit, many small or few large ones.
+    fn crowd_a_key(&mut self) {
+        if !self.space.chance(self.options.workload.crowds) {
+            return;
+        }
+        let key = self.space.index(self.options.workload.hot_keys);
+        let key = u32::try_from(key).expect("a run has few keys");
+        // Large ones take long to simulate, and longer on narrow links.
+        let large = self.options.net.bandwidth == 0 && !self.has_large;
+        self.has_large |= large;
+        let (count, bytes) = if large { LARGE } else { SMALL };
+        for number in 0..count {
+            let upload = Event::Fault(Fault::Upload(key, bytes));
+            self.queue.plan(self.now + number * UPLOAD_PACE, upload);
+        }
+    }
+
+    /// Carries out a fault.
+    pub fn inject(&mut self, fault: Fault) {
+        self.carry_out(fault);
+        self.note_reach();
+    }
+
+    fn carry_out(&mut self, fault: Fault) {
+        match fault {
+            Fault::Crash(nodes) => {
+                for (node, lasts) in nodes {
+                    self.crash(node, Some(lasts));
+                }
+            }
+            Fault::CrashInStep(node, lasts) => {
+                self.processes[node].doom = Some(Doom::InStep(lasts));
+            }
+            Fault::CrashAfter(node, inputs, lasts) => {
+                self.processes[node].doom = Some(Doom::AfterInputs(inputs, lasts));
+            }
+            Fault::Pause(node, lasts) => {
+                if self.processes[node].is_up() {
+                    self.pause(node);
+                    let relief = Relief::Resume(node, self.processes[node].life);
+                    self.queue.plan(self.now + lasts, Event::Relief(relief));
+                }
+            }
+            Fault::Cut(links, lasts) => {
+                for &(from, to) in &links {
+                    self.network.set_cut(from, to, true);
+                }
+                let relief = Relief::Mend(links);
+                self.queue.plan(self.now + lasts, Event::Relief(relief));
+            }
+            Fault::Clock(node, offset_ms) => {
+                if self.options.may_be_wrong(node) {
+                    self.processes[node].clock.set_offset(offset_ms);
+                }
+            }
+            Fault::SlowDisk(node, lasts) => {
+                self.processes[node].disk.set_slow(true);
+                self.queue
+                    .plan(self.now + lasts, Event::Relief(Relief::Disk(node)));
+            }
+            Fault::FsyncError(node, lasts) => {
+                if self.processes[node].machine.is_some() {
+                    self.processes[node].disk.fail_next_sync();
+                    self.processes[node].doom = Some(Doom::OnStoreFailure(lasts));
+                }
+            }
+            Fault::DiskFull(node, lasts) => {
+                self.processes[node].disk.set_full(true);
+                self.queue
+                    .plan(self.now + lasts, Event::Relief(Relief::Space(node)));
+            }
+            Fault::DiskLow(node, lasts) => {
+                self.processes[node].set_low(true);
+                self.queue
+                    .plan(self.now + lasts, Event::Relief(Relief::Room(node)));
+            }
+            Fault::Clog(links, lasts) => {
+                for (from, to) in links {
+                    self.network.clog(from, to, self.now + lasts);
+                }
+            }
+            Fault::Swizzle(cuts) => self.swizzle(cuts),
+            Fault::Overload(requests) => {
+                for _ in 0..requests {
+                    self.one_operation();
+                }
+            }
+            Fault::Wanted(key) => {
+                self.workload.aim(Some(key));
+                self.one_operation();
+                self.workload.aim(None);
+            }
+            Fault::Upload(key, bytes) => {
+                let attempt = self
+                    .workload
+                    .upload(self.now, key, bytes, &mut self.history);
+                self.send_request(attempt);
+            }
+            Fault::Ambush(key, lasts) => self.ambush(key, lasts),
+            Fault::LoseDisk(node) => self.lose_disk(node),
+            Fault::LoseNode => self.lose_node(),
+            Fault::Brownout(down, lasts, requests) => self.brownout(down, lasts, requests),
+            Fault::Harm(harm) => self.harm(harm),
+        }
+    }
+
+    fn swizzle(&mut self, cuts: Vec<(usize, u64, u64)>) {
+        for (node, after, lasts) in cuts {
+            self.cut_off(node, after, lasts);
+        }
+    }
+
+    pub(crate) fn cut_off(&mut self, node: usize, after: u64, lasts: u64) {
+        let others = (0..self.processes.len()).filter(|other| *other != node);
+        let links = others.flat_map(|other| [(node, other), (other, node)]);
+        let cut = Fault::Cut(links.collect(), lasts);
+        self.queue.plan(self.now + after, Event::Fault(cut));
+    }
+
+    /// Slows the disks before a power cut, so that many writes are in flight when it comes.
+    fn brownout(&mut self, down: Vec<(usize, u64)>, lasts: u64, requests: u32) {
+        let at = self.now + lasts;
+        for &(node, _) in &down {
+            self.processes[node].disk.set_slow(true);
+            self.queue.plan(at, Event::Relief(Relief::Disk(node)));
+        }
+        // Spread over the last commits, so that clients read what others have just written. In
+        // every other brownout, all requests are for one key whose replicas all lose power.
+        let goes = |node: &usize| down.iter().any(|(other, _)| other == node);
+        let doomed = |owners: &Vec<usize>| owners.iter().all(goes);
+        let key = self.layout.owners.iter().position(doomed);
+        let key = key.filter(|_| requests.is_multiple_of(2));
+        for number in 0..u64::from(requests) {
+            let before = number * BROWNOUT_PACE;
+            let burst = key.map_or(Fault::Overload(1), |key| {
+                Fault::Wanted(u32::try_from(key).expect("a run has few keys"))
+            });
+            let when = at.saturating_sub(before).max(self.now);
+            self.queue.plan(when, Event::Fault(burst));
+        }
+        self.queue.plan(at, Event::Fault(Fault::Crash(down)));
+    }
+
+    fn ambush(&mut self, key: usize, lasts: u64) {
+        let owners = &self.layout.owners[key];
+        let next = |by: usize| owners[(key + by) % owners.len()];
+        let (first, second) = (next(1), next(2));
+        self.cut_off(first, 0, lasts);
+        self.cut_off(second, lasts, lasts);
+        let rot = Fault::Harm(Harm::BitRot(key));
+        self.queue.plan(self.now + lasts, Event::Fault(rot));
+    }
+
+    fn harm(&mut self, harm: Harm) {
+        match harm {
+            Harm::BitRot(key) => {
+                if let Some((node, key)) = self.damageable(key) {
+                    self.damage(node, key);
+                }
+            }
+            Harm::SilentLoss(key) => {
+                if let Some((node, key)) = self.damageable(key) {
+                    self.lose(node, key);
+                }
+            }
+            Harm::Misdirected(key) => {
+                if let Some((node, key)) = self.damageable(key) {
+                    self.misdirect(node, key);
+                }
+            }
+            Harm::Wipe(node, lasts) => {
+                if self.directories_may_go() {
+                    self.replace_directory(node, Some(lasts), Image::default());
+                }
+            }
+            Harm::Restore(node, lasts) => self.restore(node, lasts),
+            Harm::LyingDisk(node) => {
+                self.distrust(node);
+                self.weaken(node, Session::weakened);
+                self.touched.insert(node);
+                self.processes[node].disk.lie_about_next_put();
+            }
+            Harm::DamagedJournal(node, lasts) => {
+                if self.directories_may_go() {
+                    self.distrust(node);
+                    self.displaced.insert(node);
+                    self.touched.insert(node);
+                    self.processes[node].disk.damage_journal();
+                    self.crash(node, Some(lasts));
+                }
+            }
+            Harm::Clone(node, other, lasts) => {
+                if self.directories_may_go() {
+                    let image = self.processes[other].disk.snapshot();
+                    self.touched.insert(other);
+                    self.replace_directory(node, Some(lasts), image);
+                }
+            }
+        }
+    }
+
+    /// Saves a node's directory, or restores the saved state. A restore needs enough members that
+    /// know a newer incarnation, so that the cluster always recognises the old state.
+    fn restore(&mut self, node: usize, lasts: u64) {
+        let Some(image) = self.backups.remove(&node) else {
+            let image = self.processes[node].disk.snapshot();
+            self.backups.insert(node, image);
+            return;
+        };
+        let may = self.options.workload.w_min > 1 || self.holds_nothing_alone(node);
+        if may && self.is_recognised(node, &image) && self.directories_may_go() {
+            self.weaken(node, Session::put_back);
+            self.replace_directory(node, Some(lasts), image);
+            if self.options.classes.late_word {
+                self.say_it_late(node, lasts);
+            }
+        } else {
+            self.backups.insert(node, image);
+        }
+    }
+
+    /// Whether the other members will recognise this image as an old state of the node's directory.
+    pub fn is_recognised(&self, node: usize, image: &Image) -> bool {
+        let Some(old) = image.meta(META_IDENTITY_KEY) else {
+            return false;
+        };
+        let voters = self.rings.newest().voters.iter();
+        let members: Vec<_> = voters.map(|voter| voter.node).collect();
+        let is_member = |node: usize| members.contains(&self.processes[node].id);
+        let others = (0..self.processes.len()).filter(|other| *other != node && is_member(*other));
+        let knows = |other: &usize| {
+            let disk = &self.processes[*other].disk;
+            let incarnations = disk.synced(Table::Meta, META_INCARNATIONS_KEY);
+            incarnations.is_some_and(|incarnations| knows_better(&incarnations, old))
+        };
+        // A process counts once this many others have heard it. One of them must know the newer
+        // incarnation.
+        let heard_by = if is_member(node) {
+            members.len() / 2
+        } else {
+            members.len() / 2 + 1
+        };
+        let count = others.clone().count();
+        count - heard_by < others.filter(knows).count()
+    }
+
+    /// Whether other nodes hold everything that is on a node's disk.
+    fn holds_nothing_alone(&self, node: usize) -> bool {
+        let others = |key| {
+            let others = (0..self.processes.len()).filter(|other| *other != node);
+            others.filter_map(move |other| self.record(other, key))
+        };
+        (0_u32..).zip(&self.layout.owners).all(|(key, _)| {
+            self.hints_of(node, key).next().is_none()
+                && self.record(node, key).is_none_or(|own| {
+                    let clock = own.container.clock();
+                    others(key).any(|other| other.container.clock().dominates(clock))
+                })
+        })
+    }
+
+    /// Whether a node may lose its directory. The configuration must name the directory of every
+    /// member, or nobody could tell that it was replaced; and other nodes must hold copies.
+    fn directories_may_go(&self) -> bool {
+        let newest = self.rings.newest();
+        let named = |voter: &Voter| voter.uuid != NodeUuid::ANY;
+        self.copies_are_spread() && newest.voters.iter().all(named)
+    }
+
+    /// Whether every key has more than one owner. In a ring of one, that node has all copies.
+    fn copies_are_spread(&self) -> bool {
+        let newest = self.rings.newest();
+        let old = newest.old.as_ref();
+        let old = old.filter(|_| newest.phase != Phase::Stable);
+        let mut rings = old.into_iter().chain([&newest.ring]);
+        rings.all(|ring| ring.members().len() > 1)
+    }
+
+    /// Tells the session oracle that a node may have lost its copies.
+    fn weaken(&mut self, node: usize, how: fn(&mut Session, u32, u64)) {
+        let moves = self.options.ring_interval.is_some();
+        for key in 0..self.layout.owners.len() {
+            if moves || self.layout.owners[key].contains(&node) {
+                let key = u32::try_from(key).expect("a run has few keys");
+                how(&mut self.session, key, self.now);
+            }
+        }
+    }
+
+    /// The one replica of a key that may be damaged; none if it is the only one.
+    fn damageable(&self, key: usize) -> Option<(usize, u32)> {
+        let owners = &self.layout.owners[key];
+        let number = u32::try_from(key).expect("a run has few keys");
+        let spread = self.copies_are_spread();
+        spread.then_some((owners[key % owners.len()], number))
+    }
+
+    /// Kills a node and gives it another directory. It restarts after `lasts` nanoseconds, if
+    /// given.
+    pub fn replace_directory(&mut self, node: usize, lasts: Option<u64>, image: Image) {
+        self.distrust(node);
+        self.displaced.insert(node);
+        self.processes[node].directories += 1;
+        let is_forgotten = self.processes[node].directories > DIRECTORIES_MAX;
+        if is_forgotten || image.meta(META_IDENTITY_KEY).is_some() {
+            self.touched.insert(node);
+        }
+        self.crash(node, lasts);
+        self.processes[node].disk.restore(image);
+    }
+
+    /// From now on, the oracles expect nothing of what a node's disk holds.
+    fn distrust(&mut self, node: usize) {
+        self.message_oracle.lost(node, self.now);
+        // Includes keys that it no longer owns, or does not own yet.
+        for key in 0..self.layout.owners.len() {
+            let key = u32::try_from(key).expect("a run has few keys");
+            self.rotted.insert((node, key));
+            self.causality.forget(node, key);
+        }
+    }
+
+    /// Ends a fault.
+    pub fn relieve(&mut self, relief: Relief) {
+        match relief {
+            Relief::Start(node) => {
+                if self.processes[node].machine.is_none() {
+                    self.start(node);
+                }
+            }
+            Relief::Resume(node, life) => {
+                if self.processes[node].life == life && self.processes[node].paused {
+                    self.resume(node);
+                }
+            }
+            Relief::Mend(links) => {
+                for (from, to) in links {
+                    self.network.set_cut(from, to, false);
+                }
+            }
+            Relief::Disk(node) => self.processes[node].disk.set_slow(false),
+            Relief::Space(node) => self.processes[node].disk.set_full(false),
+            Relief::Room(node) => self.processes[node].set_low(false),
+        }
+        self.note_reach();
+    }
+
+    /// Starts a node that is down, unless it is lost for good.
+    pub fn start(&mut self, node: usize) {
+        if self.node_loss.dead == Some(node) {
+            return;
+        }
+        if self.processes[node].disk.is_full() {
+            // Without a durable lease, a process cannot start. Try again later.
+            let relief = Event::Relief(Relief::Start(node));
+            self.queue.plan(self.now + RESTART, relief);
+            return;
+        }
+        self.trace
+            .line(self.now, format_args!("n{} starts", node + 1));
+        // Only the first node knows the pending members; the others learn of them by gossip.
+        let known = if node == 0 { &self.known[..] } else { &[] };
+        self.processes[node].start(self.now, &self.ring, &self.options, known);
+        self.check_stored_tree(node);
+        self.begin_life(node);
+        self.note_reach();
+        self.drain(node);
+        self.feed(node, Input::Timeout);
+    }
+
+    /// Kills a node. It restarts after `lasts` nanoseconds, if given.
+    pub fn crash(&mut self, node: usize, lasts: Option<u64>) {
+        if self.processes[node].machine.is_none() {
+            return;
+        }
+        self.trace
+            .line(self.now, format_args!("n{} dies", node + 1));
+        self.deaths += 1;
+        let lost = self.processes[node].crash();
+        self.fronts.forget(node);
+        self.note_reach();
+        self.check_hints(node);
+        for waiting in lost {
+            // The connection breaks, and the client notices soon.
+            let serial = waiting.attempt.serial;
+            self.queue
+                .plan(self.now + REFUSAL, Event::Hear(serial, Heard::Silence));
+        }
+        if let Some(lasts) = lasts {
+            let relief = Relief::Start(node);
+            self.queue.plan(self.now + lasts, Event::Relief(relief));
+        }
+    }
+
+    /// Pauses a node.
+    pub fn pause(&mut self, node: usize) {
+        self.trace
+            .line(self.now, format_args!("n{} stands still", node + 1));
+        self.processes[node].paused = true;
+        self.note_reach();
+    }
+
+    /// Lets a paused node continue.
+    pub fn resume(&mut self, node: usize) {
+        self.trace
+            .line(self.now, format_args!("n{} goes on", node + 1));
+        let process = &mut self.processes[node];
+        process.paused = false;
+        for waiting in process.waiting.values_mut() {
+            waiting.deadline = waiting.deadline.max(self.now);
+        }
+        let backlog = std::mem::take(&mut process.backlog);
+        self.note_reach();
+        // In reality timers and queued messages race. Here timers come first.
+        self.feed(node, Input::Timeout);
+        for input in backlog {
+            self.feed(node, input);
+        }
+    }
+
+    /// Sets all wall clocks to this offset, in milliseconds.
+    pub fn set_clocks(&mut self, offset_ms: i64) {
+        self.clocks_were_wrong = true;
+        for process in &mut self.processes {
+            process.clock.set_offset(offset_ms);
+        }
+    }
+
+    /// Damages a node's record of a key; false if there is none.
+    pub fn damage(&mut self, node: usize, key: u32) -> bool {
+        let stored = &self.layout.store_keys[place(key)];
+        let damaged = self.processes[node].disk.rot(stored);
+        if damaged {
+            self.rotted.insert((node, key));
+            self.causality.forget(node, key);
+        }
+        damaged
+    }
+
+    /// Loses a block of a node's disk that held the record of this key, and no other.
+    pub fn lose_block(&mut self, node: usize, key: u32) {
+        let token = token_of(&self.layout.store_keys[place(key)]);
+        let process = &mut self.processes[node];
+        process.disk.lose_block(Gap {
+            first: token,
+            last: token,
+        });
+        if let Some(machine) = &mut process.machine {
+            machine.handle_gaps(process.disk.gaps());
+        }
+        self.rotted.insert((node, key));
+        self.causality.forget(node, key);
+    }
+
+    /// Replaces a node's record of a key by that of another key; false if it holds none.
+    pub fn misdirect(&mut self, node: usize, key: u32) -> bool {
+        let stored = &self.layout.store_keys[place(key)];
+        let damaged = self.processes[node].disk.misdirect(stored);
+        if damaged {
+            self.rotted.insert((node, key));
+            self.causality.forget(node, key);
+        }
+        damaged
+    }
+
+    /// The bytes of a key on a node's synced disk.
+    #[must_use]
+    pub fn stored(&self, node: usize, key: u32) -> Option<Bytes> {
+        self.bytes(node, key)
+    }
+
+    /// Silently puts an old record of a key back onto a node's disk.
+    pub fn go_back(&mut self, node: usize, key: u32, old: Bytes) {
+        let stored = &self.layout.store_keys[place(key)];
+        self.processes[node].disk.overwrite(stored, old);
+        self.rotted.insert((node, key));
+        self.causality.forget(node, key);
+        self.session.weakened(key, self.now);
+    }
+
+    /// Silently removes a key from a node's disk; false if it is not there.
+    pub fn lose(&mut self, node: usize, key: u32) -> bool {
+        let stored = &self.layout.store_keys[place(key)];
+        let lost = self.processes[node].disk.lose(stored);
+        if lost {
+            self.rotted.insert((node, key));
+            self.causality.forget(node, key);
+            self.session.weakened(key, self.now);
+        }
+        lost
+    }
+
+    /// Cuts every link from and to a node.
+    pub fn isolate(&mut self, node: usize) {
+        for other in 0..self.processes.len() {
+            self.network.set_cut(node, other, true);
+            self.network.set_cut(other, node, true);
+        }
+        self.note_reach();
+    }
+}

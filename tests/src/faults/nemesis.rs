@@ -1,0 +1,353 @@
+//! The nemesis decides, from the seed, which fault strikes and when.
+//!
+//! Faults always leave one good copy of each acknowledged write, so that every loss is a
+//! bug. Damage to single records (bit rot, silent loss, misdirected writes) always strikes the
+//! same replica of a key, and only in runs whose writes ask for at least two. Damage to whole
+//! directories strikes only one node of a run, and never together with the former. A disk that
+//! failed a sync keeps what it synced before.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    options::{Classes, Extras, Options},
+    world::rng::Rng,
+};
+
+/// How long disks are slow before a power cut: a few slow commits.
+const BROWNOUT_MIN: u64 = 10_000_000;
+const BROWNOUT_MAX: u64 = 300_000_000;
+
+/// One fault. Nodes and keys are indexes; times are in nanoseconds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// These processes die at once; each restarts after its time.
+    Crash(Vec<(usize, u64)>),
+    /// This process dies when its disk ends a commit.
+    CrashInStep(usize, u64),
+    /// This process dies after so many further inputs.
+    CrashAfter(usize, u32, u64),
+    /// This process pauses for so long.
+    Pause(usize, u64),
+    /// These directed links are cut for so long.
+    Cut(Vec<(usize, usize)>, u64),
+    /// A wall clock jumps to this offset in milliseconds.
+    Clock(usize, i64),
+    /// A disk is slow for so long.
+    SlowDisk(usize, u64),
+    /// The next sync of this disk fails.
+    FsyncError(usize, u64),
+    /// Something stored is damaged.
+    Harm(Harm),
+    /// This disk takes no writes for so long.
+    DiskFull(usize, u64),
+    /// This disk is nearly full for so long.
+    DiskLow(usize, u64),
+    /// These directed links hold all messages back for so long.
+    Clog(Vec<(usize, usize)>, u64),
+    /// These nodes are cut off, each after its delay and for its time.
+    Swizzle(Vec<(usize, u64, u64)>),
+    /// So many requests arrive at one instant.
+    Overload(u32),
+    /// A value of so many bytes for this key, by somebody who has seen nothing.
+    Upload(u32, usize),
+    /// A request for this key.
+    Wanted(u32),
+    /// One replica of this key is cut off for so long. When it returns, another is cut off, and the
+    /// record of the third is damaged.
+    Ambush(usize, u64),
+    /// These disks are slow for so long. Then their processes die at once, just after so many
+    /// requests; each restarts after its time.
+    Brownout(Vec<(usize, u64)>, u64, u32),
+    /// This node loses its directory at the worst moment.
+    LoseDisk(usize),
+    /// Some node dies for good.
+    LoseNode,
+}
+
+/// Damage to what is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Harm {
+    /// One replica of this key is damaged; which one follows from the key.
+    BitRot(usize),
+    /// The same replica of this key silently loses it.
+    SilentLoss(usize),
+    /// The same replica of this key holds the record of another key.
+    Misdirected(usize),
+    /// This node restarts with an empty disk.
+    Wipe(usize, u64),
+    /// This node's directory is saved, or restored to the saved state.
+    Restore(usize, u64),
+    /// This disk acknowledges the next write and does not carry it out.
+    LyingDisk(usize),
+    /// This node loses power, and with it the end of its journal.
+    DamagedJournal(usize, u64),
+    /// This node restarts on a copy of the other node's directory.
+    Clone(usize, usize, u64),
+}
+
+/// The classes that act through [`Fault`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Class {
+    Crash,
+    PowerCut,
+    Pause,
+    Partition,
+    Clock,
+    SlowDisk,
+    FsyncError,
+    BitRot,
+    SilentLoss,
+    Misdirected,
+    DiskFull,
+    Clog,
+    Bridge,
+    Swizzle,
+    Overload,
+    Ambush,
+    Brownout,
+    Wipe,
+    Restore,
+    LyingDisk,
+    DamagedJournal,
+    Clone,
+    Straggler,
+    DiskLoss,
+}
+
+/// Draws faults.
+#[derive(Debug)]
+pub struct Nemesis {
+    classes: Vec<Class>,
+    interval: u64,
+    lasts_max: u64,
+    nodes: usize,
+    keys: usize,
+    hot_keys: usize,
+    hot: u32,
+    /// The one node whose whole directory may be damaged.
+    victim: usize,
+    muted: Vec<&'static str>,
+    rng: Rng,
+    /// Faults so far, by class.
+    pub counts: BTreeMap<&'static str, u64>,
+}
+
+impl Nemesis {
+    /// The nemesis of a run.
+    #[must_use]
+    pub fn new(options: &Options) -> Self {
+        Self {
+            classes: enabled(&options.classes, options.extras),
+            interval: options.nemesis.interval,
+            lasts_max: options.nemesis.lasts_max,
+            nodes: options.nodes + options.spare,
+            keys: options.workload.keys,
+            hot_keys: options.workload.hot_keys,
+            hot: options.nemesis.hot,
+            victim: if options.classes.lost_joiner {
+                options.nodes
+            } else {
+                Rng::new(options.seed, 0x0e32).index(options.nodes)
+            },
+            muted: options.muted.clone(),
+            rng: Rng::new(options.seed, 0x0e31),
+            counts: BTreeMap::new(),
+        }
+    }
+
+    /// Time until the next fault; none if no class is enabled.
+    pub fn pause(&mut self) -> Option<u64> {
+        (!self.classes.is_empty()).then(|| self.rng.exponential(self.interval))
+    }
+
+    /// The next fault; none if it is muted.
+    pub fn strike(&mut self) -> Option<Fault> {
+        let class = *self.rng.pick(&self.classes);
+        let node = self.rng.index(self.nodes);
+        let lasts = self.rng.between(self.lasts_max / 20, self.lasts_max);
+        let (name, fault) = match class {
+            Class::Crash => ("crash", self.crash(node, lasts)),
+            Class::PowerCut => ("power_cut", Fault::Crash(self.several())),
+            Class::Brownout => {
+                let slow = self.rng.between(BROWNOUT_MIN, BROWNOUT_MAX);
+                let requests = u32::try_from(self.rng.below(80)).expect("below 80");
+                ("brownout", Fault::Brownout(self.several(), slow, requests))
+            }
+            Class::Pause => ("pause", Fault::Pause(node, lasts)),
+            Class::Partition => ("partition", Fault::Cut(self.cut(node), lasts)),
+            Class::Clock => {
+                let offset = i64::try_from(self.rng.below(600_000)).expect("a small number");
+                ("clock", Fault::Clock(node, offset - 300_000))
+            }
+            Class::SlowDisk => ("slow_disk", Fault::SlowDisk(node, lasts)),
+            Class::FsyncError => ("fsync_error", Fault::FsyncError(node, lasts)),
+            Class::DiskFull => ("disk_full", Fault::DiskFull(node, lasts)),
+            Class::Clog => ("clog", Fault::Clog(self.cut(node), lasts)),
+            Class::Bridge => ("bridge", Fault::Cut(self.bridge(node), lasts)),
+            Class::Swizzle => ("swizzle", self.swizzle()),
+            Class::Overload => {
+                let requests = u32::try_from(self.rng.between(20, 600)).expect("a small number");
+                ("overload", Fault::Overload(requests))
+            }
+            Class::Straggler => ("straggler", self.straggler(node)),
+            Class::DiskLoss => ("disk_loss", Fault::LoseDisk(self.victim)),
+            Class::Ambush => ("ambush", Fault::Ambush(self.some_key(), lasts)),
+            Class::BitRot
+            | Class::SilentLoss
+            | Class::Misdirected
+            | Class::Wipe
+            | Class::Restore
+            | Class::LyingDisk
+            | Class::DamagedJournal
+            | Class::Clone => {
+                let (name, harm) = self.harm(class, lasts);
+                (name, Fault::Harm(harm))
+            }
+        };
+        if self.muted.contains(&name) {
+            return None;
+        }
+        *self.counts.entry(name).or_default() += 1;
+        Some(fault)
+    }
+
+    fn harm(&mut self, class: Class, lasts: u64) -> (&'static str, Harm) {
+        let victim = self.victim;
+        if class == Class::SilentLoss {
+            ("silent_loss", Harm::SilentLoss(self.some_key()))
+        } else if class == Class::Misdirected {
+            ("misdirected", Harm::Misdirected(self.some_key()))
+        } else if class == Class::Wipe {
+            ("wipe", Harm::Wipe(victim, lasts))
+        } else if class == Class::Restore {
+            ("restore", Harm::Restore(victim, lasts))
+        } else if class == Class::LyingDisk {
+            ("lying_disk", Harm::LyingDisk(victim))
+        } else if class == Class::DamagedJournal {
+            ("damaged_journal", Harm::DamagedJournal(victim, lasts))
+        } else if class == Class::Clone {
+            let other = (victim + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
+            ("clone", Harm::Clone(victim, other, lasts))
+        } else {
+            ("bit_rot", Harm::BitRot(self.some_key()))
+        }
+    }
+
+    /// One link holds messages back, for longer than garbage collection of a key takes.
+    fn straggler(&mut self, node: usize) -> Fault {
+        let other = (node + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
+        let lasts = self.rng.between(self.lasts_max / 2, self.lasts_max * 2);
+        Fault::Clog(vec![(node, other)], lasts)
+    }
+
+    fn some_key(&mut self) -> usize {
+        let hot = self.rng.chance(self.hot);
+        self.rng.index(if hot { self.hot_keys } else { self.keys })
+    }
+
+    /// Two sides, connected only through one node.
+    fn bridge(&mut self, node: usize) -> Vec<(usize, usize)> {
+        let side: Vec<bool> = (0..self.nodes).map(|_| self.rng.chance(500_000)).collect();
+        let pairs = (0..self.nodes).flat_map(|from| (0..self.nodes).map(move |to| (from, to)));
+        pairs
+            .filter(|&(from, to)| from != node && to != node && side[from] != side[to])
+            .collect()
+    }
+
+    /// Some nodes are cut off one after the other, and return in another order.
+    fn swizzle(&mut self) -> Fault {
+        let mut cuts = Vec::new();
+        for node in 0..self.nodes {
+            if self.rng.chance(500_000) {
+                let after = self.rng.below(self.lasts_max);
+                let lasts = self.rng.between(self.lasts_max / 20, self.lasts_max);
+                cuts.push((node, after, lasts));
+            }
+        }
+        Fault::Swizzle(cuts)
+    }
+
+    fn crash(&mut self, node: usize, lasts: u64) -> Fault {
+        match self.rng.below(3) {
+            0 => Fault::Crash(vec![(node, lasts)]),
+            1 => Fault::CrashInStep(node, lasts),
+            _ => {
+                let inputs = u32::try_from(self.rng.below(40)).expect("below 40");
+                Fault::CrashAfter(node, inputs, lasts)
+            }
+        }
+    }
+
+    /// All nodes or about half of them, each with the time for which it stays down.
+    fn several(&mut self) -> Vec<(usize, u64)> {
+        let all = self.rng.chance(500_000);
+        (0..self.nodes)
+            .filter_map(|node| {
+                let lasts = self.rng.between(self.lasts_max / 20, self.lasts_max);
+                (all || self.rng.chance(500_000)).then_some((node, lasts))
+            })
+            .collect()
+    }
+
+    /// The links of a partition: one node isolated, two sides, one direction only, or a single
+    /// link.
+    fn cut(&mut self, node: usize) -> Vec<(usize, usize)> {
+        let kind = self.rng.below(4);
+        let side: Vec<bool> = (0..self.nodes)
+            .map(|other| {
+                if kind == 0 {
+                    other == node
+                } else {
+                    self.rng.chance(500_000)
+                }
+            })
+            .collect();
+        let other = self.rng.index(self.nodes);
+        let mut links = Vec::new();
+        for from in 0..self.nodes {
+            for to in 0..self.nodes {
+                let cut = match kind {
+                    0 | 1 => side[from] != side[to],
+                    2 => side[from] && !side[to],
+                    _ => from == node && to == other,
+                };
+                if cut && from != to {
+                    links.push((from, to));
+                }
+            }
+        }
+        links
+    }
+}
+
+fn enabled(classes: &Classes, extras: Extras) -> Vec<Class> {
+    [
+        (classes.crash, Class::Crash),
+        (classes.power_cut, Class::PowerCut),
+        (classes.pause, Class::Pause),
+        (classes.partition, Class::Partition),
+        (classes.clock, Class::Clock),
+        (classes.slow_disk, Class::SlowDisk),
+        (classes.fsync_error, Class::FsyncError),
+        (classes.bit_rot, Class::BitRot),
+        (classes.silent_loss, Class::SilentLoss),
+        (classes.misdirected, Class::Misdirected),
+        (classes.disk_full, Class::DiskFull),
+        (classes.clog, Class::Clog),
+        (classes.odd_partitions, Class::Bridge),
+        (classes.odd_partitions, Class::Swizzle),
+        (classes.overload, Class::Overload),
+        (classes.ambush, Class::Ambush),
+        (classes.brownout, Class::Brownout),
+        (extras.wipe, Class::Wipe),
+        (extras.restore, Class::Restore),
+        (extras.lying_disk, Class::LyingDisk),
+        (extras.damaged_journal, Class::DamagedJournal),
+        (extras.clone, Class::Clone),
+        (classes.straggler, Class::Straggler),
+        (classes.disk_loss, Class::DiskLoss),
+    ]
+    .into_iter()
+    .filter_map(|(on, class)| on.then_some(class))
+    .collect()
+}

@@ -1,0 +1,121 @@
+//! A node that dies for good, and the operator who gives it up.
+//!
+//! In some runs, one node of the ring dies and never starts again: at a step of a ring change, or at
+//! any time. The operator stages `remove --dead` for it until that is agreed on, also after all other
+//! faults have ended. Writes of such a run need two copies and no other disk loses data, so every
+//! oracle holds without an excuse.
+
+use quorate_ring::{ClusterConfig, Phase, Ring};
+use quorate_store::memory::Image;
+
+use crate::{
+    faults::nemesis::Fault,
+    options::{Loss, Options},
+    process::Process,
+    world::{Event, World, rng::Rng},
+};
+
+const MS: u64 = 1_000_000;
+/// A smaller ring has no majority without one of its members.
+const MEMBERS_MIN: usize = 3;
+
+/// The node that is lost in a run.
+#[derive(Debug)]
+pub(crate) struct NodeLoss {
+    rng: Rng,
+    /// The node, once it is dead.
+    pub(crate) dead: Option<usize>,
+    /// The step of the ring change in which it was given up first.
+    given_up_in: Option<Phase>,
+}
+
+impl NodeLoss {
+    pub(crate) fn new(options: &Options) -> Self {
+        Self {
+            rng: Rng::new(options.seed, 0xdead),
+            dead: None,
+            given_up_in: None,
+        }
+    }
+
+    /// The counts by name, for the summary.
+    pub(crate) fn named(&self) -> [(&'static str, u64); 3] {
+        let count = |phase| u64::from(self.given_up_in == Some(phase));
+        [
+            ("given_up", count(Phase::Stable)),
+            ("given_up_while_moving", count(Phase::Moving)),
+            ("given_up_when_switched", count(Phase::Switched)),
+        ]
+    }
+}
+
+impl World {
+    /// Plans the death of a node, if it dies at any time.
+    pub(crate) fn plan_loss(&mut self) {
+        if self.options.loss == Some(Loss::AnyTime) {
+            let at = self.node_loss.rng.below(self.options.duration);
+            self.queue.plan(at, Event::Fault(Fault::LoseNode));
+        }
+    }
+
+    /// The first node has adopted a configuration. A node may die in this step of a change.
+    pub(crate) fn aim_loss(&mut self, config: &ClusterConfig) {
+        let rng = &mut self.node_loss.rng;
+        if self.options.loss == Some(Loss::In(config.phase)) && rng.chance(500_000) {
+            let after = *rng.pick(&[1, MS, 20 * MS]);
+            self.queue
+                .plan(self.now + after, Event::Fault(Fault::LoseNode));
+        }
+    }
+
+    /// A node of the present or the previous ring dies for good, unless one has died already.
+    pub(crate) fn lose_node(&mut self) {
+        let config = self.rings.newest();
+        let is_small = |ring: &Ring| ring.members().len() < MEMBERS_MIN;
+        if self.node_loss.dead.is_some() || config.old.iter().chain([&config.ring]).any(is_small) {
+            return;
+        }
+        let id = *self.node_loss.rng.pick(&config.concerned());
+        let Some(node) = self.number(id) else {
+            return;
+        };
+        self.trace
+            .line(self.now, format_args!("n{} is lost for good", node + 1));
+        self.node_loss.dead = Some(node);
+        self.crash(node, None);
+    }
+
+    /// The name of the dead node, while the cluster still waits for it.
+    pub(crate) fn awaited_dead(&self) -> Option<String> {
+        let dead = &self.processes[self.node_loss.dead?];
+        let is_awaited = self.rings.newest().concerned().contains(&dead.id);
+        is_awaited.then(|| dead.name.clone())
+    }
+
+    /// The operator asks to give the dead node up. Returns false if there is no need.
+    pub(crate) fn give_up(&mut self) -> bool {
+        let Some(name) = self.awaited_dead() else {
+            return false;
+        };
+        self.node_loss
+            .given_up_in
+            .get_or_insert(self.rings.newest().phase);
+        let request = self.operator.give_up(name);
+        self.ask_ring(request);
+        true
+    }
+
+    /// The operator throws the disk of the dead node away, so that the last oracles do not look at it.
+    pub(crate) fn discard_dead_disk(&mut self) {
+        if let Some(node) = self.node_loss.dead {
+            self.processes[node].disk.restore(Image::default());
+        }
+    }
+
+    /// The processes that are not lost for good.
+    pub(crate) fn survivors(&self) -> impl Iterator<Item = &Process> {
+        let dead = self.node_loss.dead;
+        let all = self.processes.iter().enumerate();
+        all.filter_map(move |(node, process)| (dead != Some(node)).then_some(process))
+    }
+}

@@ -1,0 +1,199 @@
+//! Faults aimed at moments that chance rarely meets: the steps of a ring change, and the first
+//! messages after a directory was restored.
+//!
+//! When a ring begins to change, an owner with a slow disk learns of it late, accepts writes under
+//! the old ring, and loses power. Or a member that is about to leave keeps hints, because it alone
+//! cannot reach their owner. When a ring has changed, a member that left is cut off before it has
+//! delivered its records. A joining member loses its directory. The choices come from a separate
+//! random stream, and only some runs have these faults.
+
+use std::sync::Arc;
+
+use quorate_core::storage::format;
+use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Ring, Token};
+
+use crate::{
+    faults::nemesis::{Fault, Harm},
+    options::STRONG_BUCKET,
+    world::{Event, World},
+};
+
+const MS: u64 = 1_000_000;
+/// Requests for the key that gets new owners, before the power cut and after it.
+const WANTED: u64 = 60;
+const WANTED_AFTER: u64 = 3_000 * MS;
+/// How long an owner is unreachable, so that other nodes keep hints for it.
+const AWAY: u64 = 2_500 * MS;
+/// How long the other disks are slow after a directory was restored.
+const LATE: u64 = 900 * MS;
+/// Requests for each key that only the restored directory holds, and the time between two.
+const HAUNTED: u64 = 12;
+const HAUNTED_PACE: u64 = 15 * MS;
+/// How long an owner hears of votes late after a ring change.
+const DEAF: u64 = 500 * MS;
+
+impl World {
+    /// The first node has adopted a configuration: perhaps aims a fault at this step of a ring
+    /// change.
+    pub(crate) fn turn(&mut self, config: &Arc<ClusterConfig>) {
+        self.aim_loss(config);
+        if self.options.classes.lost_joiner && self.faulty {
+            self.wipe_joiner(config);
+        }
+        if !self.options.classes.turning || !self.faulty {
+            return;
+        }
+        let Some(old) = &config.old else {
+            return;
+        };
+        self.divide_votes(config.phase, old, &config.ring);
+        let left = old.members().iter().map(|member| member.id);
+        let left = left.filter(|id| config.ring.member(*id).is_none());
+        let left: Vec<usize> = left.filter_map(|id| self.number(id)).collect();
+        let kind = self.turns.below(3);
+        match config.phase {
+            Phase::Moving if kind == 0 => self.overtake(old, &config.ring),
+            Phase::Moving if !left.is_empty() => self.keep_apart(left[0], old, &config.ring),
+            Phase::Stable if kind != 0 && !left.is_empty() => {
+                let lasts = self.turns.between(3_000, 12_000) * MS;
+                self.cut_off(left[0], 0, lasts);
+            }
+            Phase::Moving | Phase::Switched | Phase::Stable => {}
+        }
+    }
+
+    /// If the first pending node is joining, it may soon lose its directory, and its votes with it.
+    fn wipe_joiner(&mut self, config: &ClusterConfig) {
+        let node = self.options.nodes;
+        let id = self.processes[node].id;
+        let joins = config.phase == Phase::Moving
+            && config.ring.member(id).is_some()
+            && config.directory(id).is_none();
+        if joins && self.turns.chance(600_000) {
+            let (after, down) = (self.turns.between(1, 200), self.turns.between(1, 100));
+            let wipe = Fault::Harm(Harm::Wipe(node, down * MS));
+            self.queue.plan(self.now + after * MS, Event::Fault(wipe));
+        }
+    }
+
+    pub(crate) fn number(&self, id: NodeId) -> Option<usize> {
+        self.processes.iter().position(|process| process.id == id)
+    }
+
+    /// The owners of a key in some ring.
+    pub(crate) fn owners_in(&self, ring: &Ring, key: usize) -> Vec<usize> {
+        let stored = &self.layout.store_keys[key];
+        let (token, ..) = format::parse_object_key(stored).expect("made by the layout");
+        let preference = ring.preference(Token::new(token));
+        let owners = preference.owners(usize::from(self.options.replicas));
+        owners.iter().filter_map(|id| self.number(*id)).collect()
+    }
+
+    /// A strong key gets new owners. While it does, all but one of those that will own it hear of votes
+    /// late; then only that one does.
+    fn divide_votes(&mut self, phase: Phase, old: &Ring, new: &Ring) {
+        let Some(name) = self.strong.first_key() else {
+            return;
+        };
+        let token = Token::of(new.seed(), STRONG_BUCKET, &name);
+        let owners = |ring: &Ring| {
+            let preference = ring.preference(token);
+            let owners = preference.owners(usize::from(self.options.replicas));
+            owners.iter().filter_map(|id| self.number(*id)).collect()
+        };
+        let (before, after): (Vec<usize>, Vec<usize>) = (owners(old), owners(new));
+        let Some(alone) = after.iter().find(|node| before.contains(node)) else {
+            return;
+        };
+        let is_over = phase == Phase::Stable;
+        let deaf = after.iter().filter(|node| (*node == alone) == is_over);
+        let lasts = if is_over { DEAF } else { DEAF * 10 };
+        self.strong.deafen(deaf.copied(), self.now + lasts);
+    }
+
+    /// A key gets new owners. One owner that stays has a slow disk, so it learns of this late. Then
+    /// it loses power, with the writes that it has accepted meanwhile.
+    fn overtake(&mut self, old: &Ring, new: &Ring) {
+        let first = self.turns.index(self.options.workload.keys);
+        for at in 0..self.options.workload.keys {
+            let key = (first + at) % self.options.workload.keys;
+            let (before, after) = (self.owners_in(old, key), self.owners_in(new, key));
+            let stays: Vec<usize> = before
+                .iter()
+                .copied()
+                .filter(|o| after.contains(o))
+                .collect();
+            if stays.is_empty() || stays.len() == before.len() {
+                continue;
+            }
+            let node = *self.turns.pick(&stays);
+            let lasts = self.turns.between(10, 150) * MS;
+            let down = self.turns.between(10, 300) * MS;
+            let number = u32::try_from(key).expect("a run has few keys");
+            self.inject(Fault::SlowDisk(node, lasts));
+            let crash = Fault::Crash(vec![(node, down)]);
+            self.queue.plan(self.now + lasts, Event::Fault(crash));
+            for request in 0..WANTED {
+                let early = self.now + request * (lasts / WANTED);
+                let late = self.now + lasts + request * (WANTED_AFTER / WANTED);
+                for when in [early, late] {
+                    let wanted = Event::Fault(Fault::Wanted(number));
+                    self.queue.plan(when, wanted);
+                }
+            }
+            return;
+        }
+    }
+
+    /// Cuts an owner off for a while, so that other nodes keep hints for it. Then only the leaving
+    /// member cannot reach it, for long.
+    fn keep_apart(&mut self, leaver: usize, old: &Ring, new: &Ring) {
+        let mut others: Vec<usize> = (0..self.processes.len()).collect();
+        others.retain(|other| *other != leaver && self.takes_nothing(*other, old, new));
+        if others.is_empty() {
+            return;
+        }
+        let owner = *self.turns.pick(&others);
+        let lasts = self.turns.between(9_000, 18_000) * MS;
+        self.cut_off(owner, 0, AWAY);
+        let links = vec![(leaver, owner), (owner, leaver)];
+        let apart = Event::Fault(Fault::Cut(links, lasts));
+        self.queue.plan(self.now + AWAY + 1, apart);
+    }
+
+    /// Whether a member needs no data from others before reads switch to the new ring.
+    fn takes_nothing(&self, node: usize, old: &Ring, new: &Ring) -> bool {
+        let id = self.processes[node].id;
+        let place = |ring: &Ring, partition| {
+            let owners = ring.list(partition).owners(usize::MAX);
+            owners.iter().position(|owner| *owner == id)
+        };
+        let count = old.partitions().count();
+        count == new.partitions().count()
+            && old.member(id).is_some()
+            && (0..count).map(Partition).all(|partition| {
+                let after = place(new, partition);
+                after.is_none_or(|after| place(old, partition).is_some_and(|old| old <= after))
+            })
+    }
+
+    /// A directory was restored. The other nodes have slow disks, so they report late that it is
+    /// old. Meanwhile clients ask for keys that only this directory holds: elsewhere they were
+    /// garbage-collected.
+    pub(crate) fn say_it_late(&mut self, node: usize, after: u64) {
+        for other in (0..self.processes.len()).filter(|other| *other != node) {
+            let slow = Event::Fault(Fault::SlowDisk(other, LATE));
+            self.queue.plan(self.now + after, slow);
+        }
+        for key in 0..u32::try_from(self.options.workload.keys).expect("a run has few keys") {
+            let mut others = (0..self.processes.len()).filter(|other| *other != node);
+            if self.bytes(node, key).is_none() || others.any(|o| self.bytes(o, key).is_some()) {
+                continue;
+            }
+            for request in 0..HAUNTED {
+                let when = self.now + after + request * HAUNTED_PACE;
+                self.queue.plan(when, Event::Fault(Fault::Wanted(key)));
+            }
+        }
+    }
+}

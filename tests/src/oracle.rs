@@ -1,0 +1,95 @@
+//! The oracles, one file for each promise: they decide whether a run has broken it.
+//!
+//! An oracle knows what clients learn, which dots nodes mint, what nodes say to each other, and,
+//! for promises about disks, what is synced there. It never asks a state machine for its opinion,
+//! except for the ring that it has adopted and the clocks that it has heard. Each oracle is
+//! incremental: the cost of an event does not grow with the length of the run.
+
+pub mod age;
+pub mod availability;
+pub mod bounds;
+pub mod buckets;
+pub mod causality;
+pub mod conditional;
+pub mod contexts;
+pub mod convergence;
+pub mod covers;
+pub mod durability;
+mod excuses;
+pub mod expiry;
+pub mod gc;
+pub mod handover;
+pub mod health;
+pub mod hints;
+pub mod idempotence;
+pub mod identity;
+pub mod latest;
+pub mod linear;
+pub mod listing;
+pub mod maintenance;
+pub mod merkle;
+pub mod messages;
+pub mod moved;
+pub mod observe;
+pub mod outcome;
+pub mod outside;
+pub mod phantom;
+pub mod rebuilt;
+pub mod receipts;
+pub mod ring;
+pub mod session;
+pub mod sizes;
+pub mod stamps;
+pub mod strong_availability;
+pub mod votes;
+
+use std::fmt;
+
+pub use self::excuses::Excuses;
+pub(crate) use self::excuses::{excuse, excuse_if};
+use crate::clients::history::OpIndex;
+
+/// A broken promise.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Broken {
+    /// The oracle and the promise, for example `durability (P1)`.
+    pub promise: &'static str,
+    /// When it was found, in simulated nanoseconds.
+    pub at: u64,
+    /// What happened.
+    pub detail: String,
+}
+
+impl Broken {
+    pub(crate) fn new(promise: &'static str, at: u64, detail: String) -> Self {
+        Self {
+            promise,
+            at,
+            detail,
+        }
+    }
+}
+
+impl fmt::Display for Broken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (seconds, nanos) = (self.at / 1_000_000_000, self.at % 1_000_000_000);
+        let Self {
+            promise, detail, ..
+        } = self;
+        write!(f, "{promise} broken at {seconds}.{nanos:09}: {detail}")
+    }
+}
+
+/// The verdict of an oracle.
+pub type Ruling = Result<(), Broken>;
+
+/// The versions that an answer lists, by operation.
+#[derive(Clone, Debug)]
+pub struct Listing {
+    /// The key.
+    pub key: u32,
+    /// When the answer was sent.
+    pub at: u64,
+    /// One entry per sibling.
+    pub ops: Vec<OpIndex>,
+}

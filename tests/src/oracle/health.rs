@@ -1,0 +1,439 @@
+//! Since when each node has been well, and each link open: what the promise of answers rests on.
+
+mod strong;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_ring::Phase;
+use quorate_wire::{Condition, ErrorBody, ErrorCode, Response};
+
+use crate::{
+    clients::{history::place, workload::Call},
+    oracle::{
+        availability::{Count, is_refusal, refused, stalled, unreadable},
+        excuse,
+        idempotence::WINDOW,
+        session::Read,
+    },
+    process::Waiting,
+    world::World,
+};
+
+/// After so long everybody has learnt that a node is back, or that a link is.
+const SETTLED: u64 = 8_000_000_000;
+/// A request with less time may be refused: it takes a while to notice who is silent.
+const BUDGET_MIN: u64 = 2_500_000_000;
+
+/// After so long every node has learnt whom it cannot reach.
+const NOTICED: u64 = 3_000_000_000;
+
+/// What the bucket allows.
+const SIBLINGS_MAX: usize = 100;
+
+/// Since when a node has been well, in three degrees; none if it is not.
+#[derive(Clone, Copy, Debug, Default)]
+struct Wellness {
+    /// It runs, and its disk is as fast as usual.
+    runs: Option<u64>,
+    /// Its disk takes what it is given as well.
+    stores: Option<u64>,
+    /// There is plenty of space.
+    has_room: Option<u64>,
+    /// Until when it was up with a full or slow disk; `u64::MAX` while it is.
+    ails_until: u64,
+}
+
+/// What is known of nodes and links.
+#[derive(Debug)]
+pub struct Reach {
+    nodes: Vec<Wellness>,
+    /// By sender and receiver.
+    links: Vec<Vec<Option<u64>>>,
+    /// When each node last met one of its limits.
+    refused_at: Vec<Option<u64>>,
+    /// When a node or a link last became well, or ceased to be.
+    changed: u64,
+    /// When the ring last changed.
+    ring_changed: u64,
+    /// Requests that their clients took back.
+    taken_back: BTreeSet<u64>,
+    /// Answers that were owed, and given.
+    pub owed: u64,
+}
+
+/// How well a node has to be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Degree {
+    Runs,
+    Stores,
+    HasRoom,
+}
+
+impl Wellness {
+    const fn since(self, degree: Degree) -> Option<u64> {
+        match degree {
+            Degree::Runs => self.runs,
+            Degree::Stores => self.stores,
+            Degree::HasRoom => self.has_room,
+        }
+    }
+}
+
+impl Reach {
+    /// Nobody has started yet.
+    #[must_use]
+    pub fn new(nodes: usize) -> Self {
+        Self {
+            nodes: vec![Wellness::default(); nodes],
+            links: vec![vec![None; nodes]; nodes],
+            refused_at: vec![None; nodes],
+            changed: 0,
+            ring_changed: 0,
+            taken_back: BTreeSet::new(),
+            owed: 0,
+        }
+    }
+
+    /// A node met one of its limits.
+    pub fn refuses(&mut self, node: usize, now: u64) {
+        self.refused_at[node] = Some(now);
+    }
+
+    /// A client takes a request back.
+    pub fn take_back(&mut self, serial: u64) {
+        self.taken_back.insert(serial);
+    }
+
+    /// There is another ring.
+    pub const fn ring_changed(&mut self, now: u64) {
+        self.ring_changed = now;
+    }
+}
+
+impl World {
+    /// Takes note of who is well; to be called whenever that may have changed.
+    pub(crate) fn note_reach(&mut self) {
+        let now = self.now;
+        let count = self.processes.len();
+        for node in 0..count {
+            let process = &self.processes[node];
+            let runs = process.is_up() && !process.disk.is_slow();
+            let stores = runs && !process.disk.is_full();
+            let has_room = stores && !process.is_low;
+            let known = &mut self.reach.nodes[node];
+            known.ails_until = if process.is_up() && !has_room {
+                u64::MAX
+            } else {
+                known.ails_until.min(now)
+            };
+            for (well, since) in [
+                (runs, &mut known.runs),
+                (stores, &mut known.stores),
+                (has_room, &mut known.has_room),
+            ] {
+                if well != since.is_some() {
+                    self.reach.changed = now;
+                }
+                *since = well.then(|| since.unwrap_or(now));
+            }
+            for other in 0..count {
+                let open = self.network.open_from(node, other);
+                let since = &mut self.reach.links[node][other];
+                let before = *since;
+                *since = open.map(|from| since.unwrap_or(now).max(from));
+                if *since != before {
+                    self.reach.changed = self.reach.changed.max(since.unwrap_or(now));
+                }
+            }
+        }
+    }
+
+    /// Whether two nodes have heard each other since then.
+    fn hear_each_other(&self, one: usize, other: usize, since: u64) -> bool {
+        let hears = |from: usize, to: usize| {
+            let open = self.reach.links[from][to];
+            from == to || open.is_some_and(|at| at <= since)
+        };
+        hears(one, other) && hears(other, one)
+    }
+
+    fn is_well(&self, node: usize, degree: Degree, since: u64) -> bool {
+        let well = self.reach.nodes[node].since(degree);
+        let machine = self.processes[node].machine.as_ref();
+        well.is_some_and(|at| at <= since)
+            && machine.is_none_or(|machine| {
+                // One that was away when the ring changed does not know who owns what.
+                machine.view().is_authoritative()
+                    && machine.view().config().epoch == self.rings.newest().epoch
+            })
+    }
+
+    /// Nodes that have been running, and that heard this one and each other, since then; the
+    /// key's replicas before others.
+    fn healthy_around(&self, node: usize, key: u32, since: u64) -> Vec<usize> {
+        let owners = &self.layout.owners[place(key)];
+        let others = (0..self.processes.len()).filter(|other| !owners.contains(other));
+        let mut healthy: Vec<usize> = Vec::new();
+        for other in [node]
+            .into_iter()
+            .chain(owners.iter().copied())
+            .chain(others)
+        {
+            let hears = |known: &usize| self.hear_each_other(*known, other, since);
+            if !healthy.contains(&other)
+                && self.is_well(other, Degree::Runs, since)
+                && healthy.iter().all(hears)
+            {
+                healthy.push(other);
+            }
+        }
+        healthy
+    }
+
+    /// A node answers a request: may it refuse, if it does?
+    pub(crate) fn check_refusal_of(&mut self, node: usize, waiting: &Waiting, response: &Response) {
+        let is_read = matches!(waiting.attempt.call, Call::Read(_));
+        let error = if let Response::Error(error) = response {
+            if is_read && !self.faulty {
+                return self.check_unread(node, waiting, error);
+            }
+            if !is_refusal(error) {
+                return;
+            }
+            Some(error)
+        } else {
+            None
+        };
+        let Some((key, healthy, needed)) = self.promised(node, waiting) else {
+            let is_plain = is_read || matches!(waiting.attempt.call, Call::Write(_));
+            if error.is_some() && is_plain {
+                excuse(
+                    "availability",
+                    "refused in a lossy network, under load, or just after a change",
+                );
+            }
+            return;
+        };
+        match error {
+            Some(error) if self.is_lost_in_a_crowd(&waiting.attempt.call, error) => {
+                excuse("availability", "the key has too many siblings or writes");
+            }
+            Some(error) => {
+                let name = &self.processes[node].name;
+                let ruling = refused((name, key), healthy, needed, error, self.now);
+                self.rule(ruling);
+            }
+            None if healthy.suffices(needed) => {
+                self.reach.owed += 1;
+                self.check_stall(node, key, waiting);
+            }
+            None => {}
+        }
+    }
+
+    /// A request was answered. If nothing has changed for a while, it has not waited for nodes that
+    /// are dead or cut off.
+    fn check_stall(&mut self, node: usize, key: u32, waiting: &Waiting) {
+        let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
+        let ails = |well: &Wellness| began < well.ails_until;
+        if self.reach.changed + NOTICED <= began
+            && !self.reach.nodes.iter().any(ails)
+            && !self.network.has_slow_links()
+        {
+            let name = &self.processes[node].name;
+            self.rule(stalled((name, key), began, self.now));
+        }
+    }
+
+    /// Whether a replica cannot answer a node, because it is dead or cut off in
+    /// either direction.
+    fn is_away(&self, node: usize, replica: usize) -> bool {
+        let is_cut = |from, to| self.network.is_cut(from, to);
+        !self.processes[replica].is_up() || is_cut(node, replica) || is_cut(replica, node)
+    }
+
+    /// The nodes that a read can count on: replicas that this node hears, whether or not they hear
+    /// each other, and in a sloppy bucket one other member for each replica that is away.
+    fn readers(&self, node: usize, read: &Read, began: u64) -> Count {
+        let since = began - SETTLED;
+        // A read of a majority brings replicas up to date before it answers.
+        let owners = &self.layout.owners[place(read.key)];
+        let degree = if owners.len() < 2 * usize::from(read.r) {
+            Degree::Stores
+        } else {
+            Degree::Runs
+        };
+        let answers = |other: usize| {
+            self.hear_each_other(node, other, since) && self.is_well(other, degree, since)
+        };
+        let is_sound =
+            |owner: &&usize| answers(**owner) && !self.rotted.contains(&(**owner, read.key));
+        let replicas = owners.iter().filter(is_sound).count();
+        let ring = &self.rings.newest().ring;
+        let fallbacks = (0..self.processes.len()).filter(|other| {
+            let is_member = ring.member(self.processes[*other].id).is_some();
+            self.options.sloppy && is_member && !owners.contains(other) && answers(*other)
+        });
+        let away = owners.iter().filter(|owner| self.is_away(node, **owner));
+        let away = away.count() * usize::from(self.reach.changed <= began);
+        Count {
+            nodes: replicas + fallbacks.count().min(away),
+            replicas,
+        }
+    }
+
+    /// Whether a write meets a limit of its key: it would be one sibling too many, which is *unknown*
+    /// if another coordinator is silent; or so many were written since it was first sent that nobody
+    /// remembers whether it was applied.
+    fn is_lost_in_a_crowd(&self, call: &Call, error: &ErrorBody) -> bool {
+        let Call::Write(index) = call else {
+            return false;
+        };
+        let key = self.history.op(*index).key;
+        let since = self.history.ops[index.at()..].iter();
+        let since = since.filter(|op| op.key == key).count();
+        error.code == ErrorCode::UnknownOutcome && (since > WINDOW || self.is_crowded(key))
+    }
+
+    /// Whether a replica of a key holds so many siblings, or so large ones, that another may be
+    /// refused.
+    fn is_crowded(&self, key: u32) -> bool {
+        let mut owners = self.layout.owners[place(key)].iter();
+        owners.any(|&node| {
+            let record = self.record(node, key);
+            let record = record.as_ref();
+            let values = record
+                .into_iter()
+                .flat_map(|record| record.container.siblings());
+            let sizes = values.filter_map(|(_, version)| version.value.as_ref().map(Bytes::len));
+            let (count, bytes) =
+                sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
+            SIBLINGS_MAX / 2 < count || self.options.limits.siblings_bytes_max / 2 < bytes
+        })
+    }
+
+    /// All faults are over, and a key was not read. One of which a copy was damaged or lost may need
+    /// to be asked for before anybody notices.
+    fn check_unread(&mut self, node: usize, waiting: &Waiting, error: &ErrorBody) {
+        let Call::Read(read) = &waiting.attempt.call else {
+            return;
+        };
+        let is_auditor = waiting.attempt.client == self.options.workload.clients;
+        let owners = &self.layout.owners[place(read.key)];
+        let harmed = |node: &usize| self.rotted.contains(&(*node, read.key));
+        // Nodes do not connect again in the moment when a partition ends.
+        let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
+        let hears = |owner: &usize| self.hear_each_other(node, *owner, began);
+        // A node outside the ring is not known to all members in the moment when it starts.
+        let id = self.processes[node].id;
+        let is_member = self.rings.newest().ring.member(id).is_some();
+        let may_refuse = !self.options.has_usual_limits();
+        if is_auditor
+            && is_member
+            && !may_refuse
+            && !owners.iter().any(harmed)
+            && owners.iter().all(hears)
+            && error.code != ErrorCode::Overloaded
+        {
+            let name = &self.processes[node].name;
+            let broken = unreadable(name, read.key, error, self.now);
+            self.rule(Err(broken));
+        }
+    }
+
+    /// The nodes that were healthy during a request, and how many an answer needs. None if no answer
+    /// is promised.
+    fn promised(&self, node: usize, waiting: &Waiting) -> Option<(u32, Count, Count)> {
+        let attempt = &waiting.attempt;
+        let began = waiting.deadline.saturating_sub(attempt.budget);
+        let newest = self.rings.newest();
+        let settled = newest.phase == Phase::Stable && self.reach.ring_changed + SETTLED < began;
+        if !self.options.delivers_in_time()
+            || !self.options.has_usual_limits()
+            || attempt.budget < BUDGET_MIN
+            || began < SETTLED
+            || !settled
+            || self.reach.taken_back.contains(&attempt.serial)
+        {
+            return None;
+        }
+        let since = began - SETTLED;
+        let key = match &attempt.call {
+            Call::Read(read) => read.key,
+            Call::Write(index) => self.history.op(*index).key,
+            Call::Reuse(_)
+            | Call::Operate
+            | Call::List(_)
+            | Call::Define(_)
+            | Call::Strong(..)
+            | Call::Queue(..) => return None,
+        };
+        let all = self.healthy_around(node, key, since);
+        // Overload is no fault: one that met a limit meanwhile may have been needed.
+        let busy = |node: &usize| self.reach.refused_at[*node].is_some_and(|at| began <= at);
+        let mut heard =
+            (0..self.processes.len()).filter(|at| self.hear_each_other(node, *at, since));
+        if !all.contains(&node) || heard.any(|node| busy(&node)) {
+            return None;
+        }
+        if let Call::Read(read) = &attempt.call {
+            let needed = Count {
+                nodes: usize::from(read.r).min(self.layout.owners[place(key)].len()),
+                replicas: 1,
+            };
+            return Some((key, self.readers(node, read, began), needed));
+        }
+        let members = newest.ring.members();
+        let is_member = |node: usize| {
+            let id = self.processes[node].id;
+            members.iter().any(|member| member.id == id)
+        };
+        let owners = &self.layout.owners[place(key)];
+        let replicas = |degree: Degree| {
+            let sound = |node: &&usize| {
+                owners.contains(node)
+                    && !self.rotted.contains(&(**node, key))
+                    && self.is_well(**node, degree, since)
+            };
+            all.iter().filter(sound).count()
+        };
+        let Call::Write(index) = attempt.call else {
+            return None;
+        };
+        let op = self.history.op(index);
+        if op.condition != Condition::None {
+            // Whether it holds is asked of a quorum, which takes time.
+            return None;
+        }
+        let [w, pw] = [op.w.max(op.pw), op.pw].map(|count| owners.len().min(count.into()));
+        let (stored, roomy) = (replicas(Degree::Stores), replicas(Degree::HasRoom));
+        let others = all.iter().filter(|node| {
+            !owners.contains(node)
+                && is_member(**node)
+                && self.is_well(**node, Degree::HasRoom, since)
+        });
+        let others = others.count();
+        // A node with plenty of space has to coordinate: a replica, or a fallback for one that is away.
+        let is_away = |node: &usize| !self.processes[*node].is_up();
+        let stands_in = op.sloppy && others > 0 && owners.iter().any(is_away);
+        if roomy == 0 && !stands_in && !op.delete {
+            return None;
+        }
+        // A fallback keeps a hint for a replica that is away, but not for one that answers and refuses.
+        let is_there = |owner: usize| {
+            self.processes[owner].is_up() && began < self.reach.nodes[owner].ails_until
+        };
+        let absent = owners.iter().filter(|owner| !all.contains(owner));
+        let away = absent.filter(|owner| !is_there(**owner)).count();
+        let healthy = Count {
+            nodes: stored + others.min(away),
+            replicas: stored,
+        };
+        let needed = Count {
+            nodes: w,
+            replicas: if op.sloppy { pw } else { w },
+        };
+        Some((key, healthy, needed))
+    }
+}

@@ -1,0 +1,104 @@
+//! Decides whether a request for a strong key was owed an answer.
+
+use bytes::Bytes;
+use quorate_ring::{NodeId, Token};
+use quorate_wire::{Request, Response};
+
+use super::{BUDGET_MIN, Degree, SETTLED};
+use crate::{
+    clients::workload::Call,
+    options::STRONG_BUCKET,
+    oracle::{
+        availability::is_refusal,
+        excuse_if,
+        strong_availability::{PROMISE, has_majorities, refused},
+    },
+    process::Waiting,
+    world::{World, layout::TOKEN_SEED},
+};
+
+/// A write that takes so long may be sent to a second owner, as a retry.
+const LATE: u64 = 250_000_000;
+
+impl World {
+    /// A node answers a request. If that is for a strong key, it may refuse only for a reason.
+    pub(crate) fn check_strong_refusal(
+        &mut self,
+        node: usize,
+        waiting: &Waiting,
+        response: &Response,
+    ) {
+        let attempt = &waiting.attempt;
+        if !matches!(attempt.call, Call::Strong(..) | Call::Queue(..)) {
+            return;
+        }
+        let (key, is_retry) = if let Request::Get(get) = &attempt.request {
+            (&get.key, false)
+        } else if let Request::Put(write) | Request::Delete(write) = &attempt.request {
+            (&write.key, write.retry)
+        } else {
+            return;
+        };
+        let began = waiting.deadline.saturating_sub(attempt.budget);
+        if attempt.budget < BUDGET_MIN || !self.is_strong_answer_owed(node, key, began) {
+            return;
+        }
+        let Response::Error(error) = response else {
+            self.strong.owed_in_changes += u64::from(!self.rings.is_stable());
+            return;
+        };
+        let is_busy = self
+            .reach
+            .refused_at
+            .iter()
+            .flatten()
+            .any(|at| *at >= began);
+        let is_forgotten = error.limit.as_deref() == Some("remembered_operations")
+            && (is_retry || self.now > began + LATE);
+        if is_refusal(error)
+            && !excuse_if(
+                is_forgotten,
+                PROMISE,
+                "a key may have forgotten a repeated or slow write",
+            )
+            && !excuse_if(is_busy, PROMISE, "a node has met one of its limits")
+        {
+            let (name, config) = (&self.processes[node].name, self.rings.newest());
+            let broken = refused(name, key, config, error, self.now);
+            self.rule(Err(broken));
+        }
+    }
+
+    /// Whether the key had its majorities under every configuration that a node may have followed since
+    /// the request `began`.
+    fn is_strong_answer_owed(&self, node: usize, key: &Bytes, began: u64) -> bool {
+        let options = &self.options;
+        let is_prompt = options.delivers_in_time() && options.strong.late == 0;
+        let Some(since) = began.checked_sub(SETTLED).filter(|_| is_prompt) else {
+            return false;
+        };
+        let healthy = self.voters_around(node, since);
+        let token = Token::of(TOKEN_SEED, STRONG_BUCKET, key);
+        let mut configs = self.rings.since(since);
+        healthy.contains(&self.processes[node].id)
+            && configs.all(|config| has_majorities(config, token, options.replicas, &healthy))
+    }
+
+    /// Nodes that have been well, and have heard this one and each other, since then. A node that has
+    /// lost its directory, or has damaged records, does not vote for some time.
+    fn voters_around(&self, node: usize, since: u64) -> Vec<NodeId> {
+        let mut healthy: Vec<usize> = Vec::new();
+        for other in [node].into_iter().chain(0..self.processes.len()) {
+            let well = self.reach.nodes[other].since(Degree::HasRoom);
+            let hears = |known: &usize| self.hear_each_other(*known, other, since);
+            if well.is_some_and(|at| at <= since)
+                && !self.message_oracle.lost_at.contains_key(&other)
+                && !self.strong.harmed.contains(&other)
+                && healthy.iter().all(hears)
+            {
+                healthy.push(other);
+            }
+        }
+        healthy.iter().map(|at| self.processes[*at].id).collect()
+    }
+}

@@ -1,0 +1,529 @@
+//! The message oracle: checks what nodes say to each other, without any client.
+//!
+//! It compares each message with what the sender was told before, or with what is on its disk. So
+//! it finds a mistake long before a client misses a value. This file also keeps the history that
+//! these checks need.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use quorate_core::{
+    message::{
+        Message, ReplicaState, RpcId, Verdict,
+        gc::{GcMessage, GcReadiness},
+        ring::{Progress, RingMessage},
+    },
+    node::Node,
+    runtime::event::Event as NodeEvent,
+    storage::{Table, format, quarantine::META_QUARANTINE_KEY},
+};
+use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, Token};
+use quorate_wire::Response;
+
+use crate::{
+    clients::{
+        history::{OpIndex, Outcome, place},
+        workload::{Attempt, Call},
+    },
+    options::Extras,
+    oracle::{Ruling, age, excuse_if, handover, outside, rebuilt, receipts, votes::Votes},
+    world::{World, rng::nanos},
+};
+
+/// A replica write that a node has received, perhaps several times.
+#[derive(Clone, Copy, Debug)]
+struct Taken {
+    /// The newest epoch that the sender or the receiver knew at that time.
+    known: RingEpoch,
+    token: u64,
+    /// Set if the directory was being rebuilt and the write was older than this generation, the
+    /// least that it may accept.
+    too_old: Option<u64>,
+    /// How often the write arrived and was acceptable, minus the acknowledgements sent.
+    sound: u32,
+}
+
+/// One run of a node's process.
+#[derive(Debug, Default)]
+struct Life {
+    began: u64,
+    /// Another node has answered its announcement.
+    heard: bool,
+    /// It started on a directory whose quarantine is not finished.
+    quarantining: bool,
+    taken: BTreeMap<(NodeId, RpcId), Taken>,
+    /// The latest generation under which each request was sent.
+    sent: BTreeMap<RpcId, u64>,
+}
+
+/// What the message oracle remembers.
+#[derive(Debug, Default)]
+pub struct MessageOracle {
+    lives: BTreeMap<usize, Life>,
+    votes: Votes,
+    /// The node that minted each operation; none if several did.
+    minters: BTreeMap<OpIndex, Option<usize>>,
+    /// When a node last lost its directory, or the identity in it.
+    pub(crate) lost_at: BTreeMap<usize, u64>,
+}
+
+impl MessageOracle {
+    fn life(&mut self, node: usize) -> &mut Life {
+        self.lives.entry(node).or_default()
+    }
+
+    /// A node has lost its directory, or the identity in it.
+    pub fn lost(&mut self, node: usize, at: u64) {
+        self.lost_at.insert(node, at);
+    }
+
+    /// A node has minted a version for an operation.
+    pub fn minted(&mut self, node: usize, index: OpIndex) {
+        let minter = self.minters.entry(index).or_insert(Some(node));
+        *minter = minter.filter(|known| *known == node);
+    }
+
+    /// An epoch is decided: older votes no longer matter.
+    pub fn decided(&mut self, epoch: u64) {
+        self.votes.decided(epoch);
+    }
+
+    /// Notes events that concern a node's directory.
+    pub fn note(&mut self, node: usize, event: &NodeEvent, at: u64) {
+        if let NodeEvent::Quarantined { .. } = event {
+            self.life(node).quarantining = false;
+        }
+        if let NodeEvent::Fenced { .. } = event {
+            self.lost(node, at);
+        }
+    }
+}
+
+impl World {
+    /// A process starts.
+    pub(crate) fn begin_life(&mut self, node: usize) {
+        let disk = &self.processes[node].disk;
+        let life = Life {
+            began: self.now,
+            quarantining: disk.synced(Table::Meta, META_QUARANTINE_KEY).is_some(),
+            ..Life::default()
+        };
+        self.message_oracle.lives.insert(node, life);
+    }
+
+    /// A node receives a message.
+    pub(crate) fn note_told(&mut self, node: usize, from: NodeId, message: &Message) {
+        if let Message::Announced { .. } = message {
+            self.message_oracle.life(node).heard = true;
+        }
+        let Message::Replicate {
+            id,
+            epoch,
+            token,
+            generation,
+            ..
+        } = message
+        else {
+            return;
+        };
+        let process = &self.processes[node];
+        let Some(config) = process
+            .machine
+            .as_ref()
+            .map(|machine| machine.view().config())
+        else {
+            return;
+        };
+        if *epoch < config.epoch && !config.admits(*epoch, Token::new(*token)) {
+            return;
+        }
+        // With `clone`, the directory may be a copy from a node that never agreed to refuse old
+        // generations.
+        let lost = self
+            .rings
+            .lost(process.id)
+            .filter(|_| !self.options.extras.clone);
+        let least = lost.map(|lost| lost.epoch << 32);
+        let least = least.filter(|least| config.suspends(process.id) && generation < least);
+        let known = config.epoch.max(*epoch);
+        let new = Taken {
+            known,
+            token: *token,
+            too_old: None,
+            sound: 0,
+        };
+        let taken = self
+            .message_oracle
+            .life(node)
+            .taken
+            .entry((from, *id))
+            .or_insert(new);
+        taken.known = taken.known.max(known);
+        taken.too_old = taken.too_old.or(least);
+        taken.sound += u32::from(least.is_none());
+    }
+
+    /// A node has adopted a cluster configuration.
+    pub(crate) fn adopted(&mut self, node: usize, config: &Arc<ClusterConfig>) {
+        self.check_ring(config);
+        self.break_off(node, config);
+    }
+
+    /// A node sends a message: check it, then put it on the network.
+    pub(crate) fn say(&mut self, from: usize, machine: &Node, to: NodeId, message: Message) {
+        self.check_said(from, machine, to, &message);
+        self.send(from, to, message);
+    }
+
+    /// Checks a message that a node sends.
+    fn check_said(&mut self, node: usize, machine: &Node, to: NodeId, what: &Message) {
+        #[expect(
+            clippy::wildcard_enum_match_arm,
+            reason = "the rest is nothing that a node has to stand by"
+        )]
+        let ruling = match what {
+            Message::Replicated {
+                id,
+                verdict: Verdict::Durable | Verdict::Stored,
+            } => self.receipt(node, machine.view().config(), (to, *id)),
+            Message::Replicate { .. } => self.sends(node, machine.view().config(), what),
+            Message::Fetched {
+                state: ReplicaState::Present(_),
+                ..
+            } => self.has_quarantined(node, machine.view().config(), "shows a record"),
+            Message::Gc {
+                body:
+                    GcMessage::Voted {
+                        readiness: GcReadiness::Good,
+                        ..
+                    },
+                ..
+            } => self.speaks(node, machine.view().config(), "agrees to collect"),
+            Message::Ring {
+                message:
+                    RingMessage::Voted {
+                        epoch,
+                        ballot,
+                        vote,
+                    },
+                ..
+            } => {
+                let name = &self.processes[node].name;
+                let (voter, about) = ((node, &name[..]), (epoch.get(), *ballot));
+                self.message_oracle
+                    .votes
+                    .voted(voter, about, vote, self.now)
+            }
+            Message::Ring {
+                message: RingMessage::Beat(progress),
+                ..
+            } => self.says_how_far(node, machine.view().config(), progress),
+            _ => Ok(()),
+        };
+        self.rule(ruling);
+    }
+
+    fn receipt(&mut self, node: usize, config: &ClusterConfig, asked: (NodeId, RpcId)) -> Ruling {
+        self.speaks(node, config, "gives a receipt")?;
+        let known = &mut self.message_oracle.life(node).taken;
+        let Some(taken) = known.get(&asked).copied() else {
+            return Ok(());
+        };
+        if taken.sound <= 1 {
+            known.remove(&asked);
+        } else if let Some(taken) = known.get_mut(&asked) {
+            taken.sound -= 1;
+        }
+        let name = &self.processes[node].name;
+        if taken.known < config.epoch && config.fences(Token::new(taken.token)) {
+            return Err(receipts::across(
+                name,
+                (taken.known, config.epoch),
+                self.now,
+            ));
+        }
+        match taken.too_old.filter(|_| taken.sound == 0) {
+            Some(least) => Err(age::too_old(name, least, self.now)),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that this process may acknowledge anything yet.
+    fn speaks(&mut self, node: usize, config: &ClusterConfig, what: &str) -> Ruling {
+        let me = self.processes[node].id;
+        let life = self.message_oracle.life(node);
+        // After this time, a node may serve although nobody has answered its announcement.
+        let patience = nanos(self.options.limits.ready_wait) / 10 * 9;
+        let is_new = self.now < life.began + patience;
+        let unheard = is_new && !life.heard && config.concerned().iter().any(|other| *other != me);
+        if unheard {
+            let name = &self.processes[node].name;
+            return Err(receipts::unheard(name, what, self.now));
+        }
+        self.has_quarantined(node, config, what)
+    }
+
+    fn has_quarantined(&mut self, node: usize, config: &ClusterConfig, what: &str) -> Ruling {
+        if self.message_oracle.life(node).quarantining && config.voters.len() != 1 {
+            let name = &self.processes[node].name;
+            return Err(age::half_quarantined(name, what, self.now));
+        }
+        Ok(())
+    }
+
+    /// Checks a repeated replica write: a newer generation is allowed only for a record that was
+    /// read again.
+    fn sends(&mut self, node: usize, config: &ClusterConfig, message: &Message) -> Ruling {
+        let Message::Replicate {
+            id,
+            token,
+            key,
+            record,
+            generation,
+            ..
+        } = message
+        else {
+            return Ok(());
+        };
+        let first = *self
+            .message_oracle
+            .life(node)
+            .sent
+            .entry(*id)
+            .or_insert(*generation);
+        if *generation <= first {
+            return Ok(());
+        }
+        self.message_oracle.life(node).sent.insert(*id, *generation);
+        let number = self.workload.keys().iter().position(|known| known == key);
+        let number = number.and_then(|number| u32::try_from(number).ok());
+        let ring = config.reading();
+        let owners = ring
+            .preference(Token::new(*token))
+            .owners(usize::from(self.options.replicas));
+        let (Some(number), true) = (number, owners.contains(&self.processes[node].id)) else {
+            return Ok(());
+        };
+        let Ok(sent) = format::decode(self.layout.bucket.0, key, record) else {
+            return Ok(());
+        };
+        let clock = sent.container.clock();
+        let is_current = match self.record(node, number) {
+            Some(held) => clock.dominates(held.container.clock()),
+            // The record may not be on disk yet, or it was garbage-collected.
+            None => {
+                let collected = self.collected_clocks.get(&number);
+                collected.is_none_or(|collected| !collected.dominates(clock))
+            }
+        };
+        if is_current || self.excuses_copy(age::PROMISE, node, number) {
+            return Ok(());
+        }
+        let name = &self.processes[node].name;
+        Err(age::renewed(name, number, (first, *generation), self.now))
+    }
+
+    fn says_how_far(&self, node: usize, config: &ClusterConfig, progress: &Progress) -> Ruling {
+        let process = &self.processes[node];
+        let is_in = match config.phase {
+            Phase::Stable => config.ring.member(process.id).is_some(),
+            Phase::Moving | Phase::Switched => config.member(process.id).is_some(),
+        };
+        if is_in || !progress.clean || progress.epoch != config.epoch.get() {
+            return Ok(());
+        }
+        let hints = process.disk.hints().len();
+        let records = process.disk.objects().map_or(0, |objects| objects.len());
+        if hints == 0 && records == 0 {
+            return Ok(());
+        }
+        let held = (records, hints);
+        Err(outside::holds(
+            &process.name,
+            progress.epoch,
+            held,
+            self.now,
+        ))
+    }
+
+    /// Checks records that a node has deleted: the other owners must hold them.
+    pub(crate) fn check_delivered(&mut self, node: usize) {
+        let gone = self.processes[node].disk.take_objects_gone();
+        if gone.is_empty() || !self.processes[node].is_up() {
+            return;
+        }
+        for (stored, value) in gone {
+            let key = self.layout.store_keys.iter().position(|key| *key == stored);
+            if let Some(key) = key {
+                let ruling = self.handed(node, key, &value);
+                self.rule(ruling);
+            }
+        }
+    }
+
+    fn handed(&self, node: usize, key: usize, value: &bytes::Bytes) -> Ruling {
+        let number = u32::try_from(key).expect("a run has few keys");
+        let Some(machine) = self.processes[node].machine.as_ref() else {
+            return Ok(());
+        };
+        let name = &self.workload.keys()[key];
+        let Ok(gone) = format::decode(self.layout.bucket.0, name, value) else {
+            return Ok(());
+        };
+        let clock = gone.container.clock();
+        let collected = self.collected_clocks.get(&number);
+        if collected.is_some_and(|collected| collected.dominates(clock)) {
+            return Ok(());
+        }
+        let has = |other: usize| {
+            (other != node
+                && self
+                    .record(other, number)
+                    .is_some_and(|record| record.container.clock().dominates(clock)))
+                || self.excuses_copy(handover::PROMISE, other, number)
+        };
+        let (known, newest) = (machine.view().config(), self.rings.newest());
+        let rings = [known, newest].into_iter();
+        let rings = rings.flat_map(|config| [Some(&config.ring), config.old.as_ref()]);
+        let lacking = |ring: &Ring| -> Vec<usize> {
+            let owners = self.owners_in(ring, key).into_iter();
+            owners.filter(|owner| !has(*owner)).collect()
+        };
+        let mut lacks: Vec<Vec<usize>> = rings.flatten().map(lacking).collect();
+        if lacks.iter().any(Vec::is_empty) {
+            return Ok(());
+        }
+        let lacking = lacks.swap_remove(0);
+        let names = lacking.iter().map(|other| &self.processes[*other].name[..]);
+        let names: Vec<&str> = names.collect();
+        let holder = &self.processes[node].name;
+        Err(handover::early(holder, number, &names, self.now))
+    }
+
+    /// Checks the replicas that an acknowledgement counts. If the coordinator knows that a
+    /// directory was lost, only what the new directory holds counts.
+    pub(crate) fn check_counted(
+        &mut self,
+        node: usize,
+        config: &ClusterConfig,
+        attempt: &Attempt,
+        response: &Response,
+    ) {
+        if let (Call::Write(index), Response::Written(reply)) = (&attempt.call, response) {
+            let ruling = self.counted(node, config, *index, &reply.durable_on);
+            self.rule(ruling);
+        }
+    }
+
+    fn counted(
+        &self,
+        node: usize,
+        config: &ClusterConfig,
+        index: OpIndex,
+        named: &[String],
+    ) -> Ruling {
+        let no_loss = self.options.extras == Extras::NONE || self.options.extras.lying_disk;
+        if no_loss || self.message_oracle.minters.get(&index) != Some(&Some(node)) {
+            return Ok(());
+        }
+        for name in named {
+            let holder = self.layout.names.iter().position(|known| known == name);
+            let is_doubted = |holder: &usize| *holder == node || self.is_lost(config, *holder);
+            let holder = holder.filter(is_doubted);
+            let Some(holder) = holder.filter(|holder| !self.covers(*holder, index)) else {
+                continue;
+            };
+            let (key, w) = (self.history.op(index).key, self.history.op(index).w);
+            // A fallback may have delivered its hint, and a former owner may have delivered its
+            // record. Then W nodes hold the write.
+            if holder == node || !self.layout.owners[place(key)].contains(&holder) {
+                let all = 0..self.processes.len();
+                if usize::from(w) <= all.filter(|node| self.covers(*node, index)).count() {
+                    continue;
+                }
+            }
+            let coordinator = &self.processes[node].name;
+            return Err(receipts::lost(coordinator, key, name, self.now));
+        }
+        Ok(())
+    }
+
+    /// Whether the configuration says that a node's directory is lost, and it was not lost again
+    /// since.
+    fn is_lost(&self, config: &ClusterConfig, node: usize) -> bool {
+        let id = self.processes[node].id;
+        let again = self.message_oracle.lost_at.get(&node);
+        let lost = self.rings.lost(id);
+        let once = lost.is_some_and(|lost| again.is_none_or(|again| *again < lost.at));
+        once && config.suspends(id)
+    }
+
+    /// Whether a node's synced disk covers an operation by a record or a hint, or the operation was
+    /// garbage-collected.
+    pub(crate) fn covers(&self, node: usize, index: OpIndex) -> bool {
+        let op = self.history.op(index);
+        let record = self.record(node, op.key);
+        let covers = record.is_some_and(|record| {
+            let clock = record.container.clock();
+            op.dots.iter().any(|&dot| clock.covers(dot))
+        });
+        covers || self.is_kept(node, index) || self.was_collected(index)
+    }
+
+    /// A configuration names new directories in place of lost ones. They must have been rebuilt.
+    pub(crate) fn check_named(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
+        for node in 0..self.processes.len() {
+            let id = self.processes[node].id;
+            if before.suspends(id) && !config.suspends(id) && config.directory(id).is_some() {
+                let ruling = self.named(node, before);
+                self.rule(ruling);
+            }
+        }
+    }
+
+    fn named(&self, node: usize, before: &ClusterConfig) -> Ruling {
+        let id = self.processes[node].id;
+        let Some(lost) = self.rings.lost_before(id) else {
+            return Ok(());
+        };
+        let again = self.message_oracle.lost_at.get(&node);
+        let again = again.is_some_and(|again| lost.at <= *again);
+        if excuse_if(again, rebuilt::PROMISE, "the directory was lost again")
+            || excuse_if(
+                lost.ring != before.ring.hash(),
+                rebuilt::PROMISE,
+                "the ring has changed since the loss",
+            )
+        {
+            return Ok(());
+        }
+        let owned = |key: u32| self.layout.owners[place(key)].contains(&node);
+        let mut owned_by: BTreeSet<u32> = (0..)
+            .take(self.layout.owners.len())
+            .filter(|key| owned(*key))
+            .collect();
+        for (number, op) in (0_u32..).zip(&self.history.ops) {
+            let early = matches!(op.outcome, Outcome::Acknowledged { at } if at < lost.at);
+            let index = OpIndex(number);
+            // A write that was acknowledged with the help of hints may reach an owner after the
+            // rebuild has read that owner.
+            if !early || op.lent || !owned_by.contains(&op.key) || self.covers(node, index) {
+                continue;
+            }
+            owned_by.remove(&op.key);
+            let others = self.layout.owners[place(op.key)].iter();
+            let sound = |other: &&usize| {
+                let again = self.message_oracle.lost_at.get(other);
+                **other != node && again.is_none_or(|again| *again < lost.at)
+            };
+            let mut others = others.filter(sound);
+            if let Some(other) = others.find(|other| self.covers(**other, index)) {
+                let (name, other) = (&self.processes[node].name, &self.processes[*other].name);
+                return Err(rebuilt::lacks(name, op.key, index, other, self.now));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,622 @@
+//! Shows the oracles what nodes say and do.
+//!
+//! An answer is checked when the node gives it, even if it never reaches the client: a node must
+//! stand by every answer.
+
+pub mod digests;
+mod gc;
+pub mod hints;
+mod moved;
+mod time;
+
+use std::{rc::Rc, sync::Arc};
+
+use bytes::Bytes;
+use quorate_core::{
+    runtime::event::Event as NodeEvent,
+    storage::{Table, format, format::Record, quarantine::Why},
+    versions::{ContextKey, Dot, OpId, SEEN_MAX},
+};
+use quorate_wire::{ErrorCode, Response, Verified, WriteReply};
+
+use quorate_ring::ClusterConfig;
+
+use crate::{
+    clients::{
+        history::{OpIndex, Outcome, Reuse, Seen, place},
+        workload::{Attempt, Call, versions},
+    },
+    options::Extras,
+    oracle::{
+        Broken, Listing, Ruling, availability, bounds, causality, conditional, contexts,
+        durability, excuse, excuse_if, idempotence, identity, merkle, outcome, phantom,
+        session::Read, sizes,
+    },
+    process::{CLUSTER, CONTEXT_SECRET},
+    world::{Event, World},
+};
+
+/// `w` of the bucket. A quorum read repairs what it saw, so its result is on this many replicas.
+const W_BUCKET: u8 = 2;
+
+impl World {
+    /// Records a broken promise. Only the first one counts.
+    pub(crate) fn rule(&mut self, ruling: Ruling) {
+        if let Err(broken) = ruling {
+            self.trace.line(self.now, format_args!("{broken}"));
+            self.broken.get_or_insert(broken);
+        }
+    }
+
+    /// Checks an event. Returns true if the node says that it has to stop.
+    pub(crate) fn check_event(&mut self, node: usize, event: &NodeEvent) -> bool {
+        if self.trace.prints() {
+            let name = &self.processes[node].name;
+            self.trace.line(self.now, format_args!("{name}: {event:?}"));
+        }
+        self.message_oracle.note(node, event, self.now);
+        match event {
+            NodeEvent::Minted {
+                key,
+                dot,
+                op,
+                stamp,
+                ..
+            } => {
+                if let (Some(stamp), Some(index)) = (stamp, self.history.find_number(op.id)) {
+                    self.check_stamp(index, *stamp);
+                }
+                self.check_minted(node, key, *dot, *op);
+                false
+            }
+            NodeEvent::StoreFailed { .. } => true,
+            NodeEvent::Refused { .. } => {
+                self.refusals += 1;
+                self.reach.refuses(node, self.now);
+                false
+            }
+            NodeEvent::TreeCorrected { leaves } => self.check_corrected(node, *leaves),
+            NodeEvent::CorruptRecord { key, .. } => {
+                self.reported.insert((node, key.clone()));
+                false
+            }
+            NodeEvent::EqualDotsDiffer { .. } => self.never("causality (P2, W1, W4)", event),
+            // The simulator never damages messages, so the sender spread damaged data.
+            NodeEvent::DamagedMessage { .. } => self.never("no phantom (P8)", event),
+            NodeEvent::RingFork { .. } => self.never("single ring history (W8)", event),
+            NodeEvent::FallbackUsed { .. }
+            | NodeEvent::HintDelivered { .. }
+            | NodeEvent::HintLost { .. } => {
+                self.kept.note(event);
+                false
+            }
+            NodeEvent::Collected { .. } => {
+                self.check_collected(node, event);
+                false
+            }
+            NodeEvent::Fenced { .. } => self.check_fenced(node),
+            // The operator gives no node up, so one that leaves the ring has to deliver all its records.
+            // Only a restored directory can have some again.
+            NodeEvent::Quarantined { records: 1.., why }
+                if *why == Why::Away.as_str() && !self.displaced.contains(&node) =>
+            {
+                self.never("handover (P1, W7)", event)
+            }
+            // The old state that was restored is out of the way now.
+            NodeEvent::Quarantined { .. } | NodeEvent::Rebuilt => {
+                self.displaced.remove(&node);
+                false
+            }
+            NodeEvent::RingChanged { .. }
+            | NodeEvent::ClocksCorrected { .. }
+            | NodeEvent::StampAhead { .. }
+            | NodeEvent::Agreement { .. }
+            | NodeEvent::GcBlocked { .. }
+            | NodeEvent::DroppedRemoved { .. }
+            | NodeEvent::RefillWaits { .. }
+            | NodeEvent::Refilled
+            | NodeEvent::RingForced { .. }
+            | NodeEvent::Scrubbed { .. }
+            | NodeEvent::Rebuilding { .. }
+            | NodeEvent::ReadRepair { .. }
+            | NodeEvent::ManySiblings { .. }
+            | NodeEvent::Compared { .. }
+            | NodeEvent::Membership(_)
+            | NodeEvent::OutOfReach { .. }
+            | NodeEvent::WithinReach { .. }
+            | NodeEvent::MemberMoved { .. }
+            | NodeEvent::MemberForgotten { .. }
+            | NodeEvent::Ready => false,
+        }
+    }
+
+    /// Whether damage to its disk excuses a node whose tree differs from its store.
+    fn excuses_tree(&self, node: usize) -> bool {
+        let is_harmed = self.rotted.iter().any(|(harmed, _)| *harmed == node)
+            || self.strong.harmed.contains(&node)
+            || self.options.extras.lying_disk;
+        excuse_if(is_harmed, merkle::PROMISE, "the disk was damaged")
+    }
+
+    /// A node has started. The tree that it loads must match its store.
+    pub(crate) fn check_stored_tree(&mut self, node: usize) {
+        let ruling = merkle::stored_truth(&self.processes[node], self.now);
+        if ruling.is_err() && !self.excuses_tree(node) {
+            self.rule(ruling);
+        }
+    }
+
+    /// A node's Merkle tree differed from its store. Only damage to the disk excuses that.
+    fn check_corrected(&mut self, node: usize, leaves: u64) -> bool {
+        if !self.excuses_tree(node) {
+            let ruling = merkle::astray(&self.processes[node].name, leaves, self.now);
+            self.rule(ruling);
+        }
+        false
+    }
+
+    /// A node was fenced because its directory looks old. That must be true.
+    fn check_fenced(&mut self, node: usize) -> bool {
+        if !self.touched.contains(&node) {
+            let name = &self.processes[node].name;
+            self.rule(Err(identity::refused(name, self.now)));
+        }
+        false
+    }
+
+    /// An event that must never happen.
+    fn never(&mut self, promise: &'static str, event: &NodeEvent) -> bool {
+        self.rule(Err(Broken::new(promise, self.now, format!("{event:?}"))));
+        false
+    }
+
+    /// Checks the dot that a node gave to an operation.
+    fn check_minted(&mut self, node: usize, key: &Bytes, dot: Dot, op: OpId) {
+        let Some(index) = self.history.find_number(op.id) else {
+            let detail = format!("a dot was minted for {op:?}, nobody's operation");
+            self.rule(Err(Broken::new("no phantom (P8)", self.now, detail)));
+            return;
+        };
+        self.message_oracle.minted(node, index);
+        self.time_value(index);
+        let number = self.history.op(index).key;
+        let is_owner = self.layout.owners[place(number)].contains(&node);
+        self.kept.coordinated += u64::from(!is_owner);
+        if self.history.op(index).may_hide() {
+            self.deleted.insert(number);
+        }
+        let at = self.now;
+        if *key != self.workload.keys()[place(number)] {
+            let detail = format!("{index:?} was minted for {key:?}");
+            self.rule(Err(Broken::new("no phantom (P8)", at, detail)));
+        }
+        let ruling = outcome::minted(&self.history, index, at);
+        self.rule(ruling);
+        let ruling = contexts::minted(&self.history, index, at);
+        self.rule(ruling);
+        let op = &mut self.history.ops[index.at()];
+        if op.reuse == Reuse::Tried {
+            op.reuse = Reuse::Minted;
+        }
+        let ruling = causality::minted(&mut self.history, number, dot, index, at);
+        self.rule(ruling);
+    }
+
+    /// A node has adopted a cluster configuration.
+    pub(crate) fn check_ring(&mut self, config: &Arc<ClusterConfig>) {
+        let before = Arc::clone(self.rings.newest());
+        match self.rings.adopted(config, self.now) {
+            Ok(true) => {
+                self.reach.ring_changed(self.now);
+                self.check_named(&before, config);
+                self.check_moved(&before, config);
+                self.message_oracle.decided(config.epoch.get());
+                self.layout.follow(&config.ring, self.options.replicas);
+                let ruling = self.bucket_changes.history.adopted(config, self.now);
+                self.rule(ruling);
+                self.turn(config);
+            }
+            Ok(false) => {}
+            Err(broken) => self.rule(Err(broken)),
+        }
+    }
+
+    /// A node answers a request.
+    pub(crate) fn check_reply(&mut self, node: usize, attempt: &Attempt, response: Response) {
+        if self.trace.prints() {
+            let (name, serial) = (&self.processes[node].name, attempt.serial);
+            self.trace
+                .line(self.now, format_args!("{name}: {serial} = {response:?}"));
+        }
+        if let Response::Maintenance(reply) = &response
+            && let Some(verified) = &reply.verified
+        {
+            self.verified = Some(Verified::clone(verified));
+        }
+        if let (Call::Operate, Response::Keys(reply)) = (&attempt.call, &response) {
+            self.listed = Some(reply.clone());
+        }
+        if let Call::Queue(key, life) = attempt.call {
+            let answer = Event::Answer(node, life, key, Box::new(response));
+            return self.queue.plan(self.now + 1, answer);
+        }
+        let checked = self.check_response(node, attempt, &response);
+        let seen = checked.unwrap_or_else(|broken| {
+            self.rule(Err(broken));
+            None
+        });
+        self.send_answer(attempt.serial, response, seen);
+    }
+
+    fn check_response(
+        &mut self,
+        node: usize,
+        attempt: &Attempt,
+        response: &Response,
+    ) -> Result<Option<Seen>, Broken> {
+        match (&attempt.call, response) {
+            (Call::Write(index), Response::Error(error)) => {
+                contexts::refused(&self.history, *index, error.code, self.now)?;
+                idempotence::refused(&self.history, *index, error.code, self.now)?;
+                let (history, session) = (&mut self.history, &self.session);
+                conditional::refused(history, session, *index, error.code, self.now)?;
+                if error.code != ErrorCode::UnknownOutcome {
+                    outcome::refused(&mut self.history, *index, error.code, self.now)?;
+                }
+                Ok(None)
+            }
+            (&Call::Strong(client, op), _) => {
+                self.check_strong(attempt, (client, op), response)?;
+                Ok(None)
+            }
+            (Call::Define(mark), _) => {
+                self.check_definition(*mark, response)?;
+                Ok(None)
+            }
+            (Call::List(reads), Response::Keys(page)) => {
+                self.check_page(reads, page).map(|()| None)
+            }
+            (Call::Read(_) | Call::List(_) | Call::Reuse(_), Response::Error(_))
+            | (Call::Operate | Call::Queue(..), _) => Ok(None),
+            (Call::Reuse(index), Response::Written(_)) => {
+                if self.remembers_operations(self.history.op(*index).key) {
+                    idempotence::reused(&self.history, *index, self.deaths, self.now)?;
+                } else {
+                    excuse(idempotence::PROMISE, "an id is reused in a run with faults");
+                }
+                Ok(None)
+            }
+            (Call::Write(index), Response::Written(reply)) => {
+                let listing = self.listing(self.history.op(*index).key, response)?;
+                self.check_ack(node, *index, reply)?;
+                let bytes_max = self.options.limits.siblings_bytes_max;
+                sizes::acknowledged(self.history.op(*index), reply, bytes_max, self.now)?;
+                Ok(self.seen(&listing, Some(&reply.context)))
+            }
+            (Call::Read(read), Response::Got(reply)) => {
+                self.check_cover(attempt, reply)?;
+                availability::found(read.key, reply, self.now)?;
+                let listing = self.listing(read.key, response)?;
+                let seen = self.seen(&listing, reply.context.as_ref());
+                let primaries = reply.answered - reply.fallbacks;
+                self.kept.read += u64::from(reply.fallbacks > 0);
+                let counted = (primaries, reply.fallbacks);
+                self.check_expiry(read.started, &listing, seen.as_ref())?;
+                self.check_read(read, counted, &listing, seen.as_ref())?;
+                Ok(seen)
+            }
+            (Call::Read(_) | Call::List(_) | Call::Write(_) | Call::Reuse(_), _) => {
+                let detail = format!("{:?} was answered by {response:?}", attempt.call);
+                Err(Broken::new("no phantom (P8)", self.now, detail))
+            }
+        }
+    }
+
+    /// Identifies the operations that an answer lists, and checks what must hold for every list.
+    fn listing(&self, key: u32, response: &Response) -> Result<Listing, Broken> {
+        let at = self.now;
+        let (versions, _) = versions(response).unwrap_or_default();
+        let with_value = matches!(response, Response::Got(_));
+        let mut ops = Vec::with_capacity(versions.len());
+        for version in versions {
+            let index = phantom::recognise(&self.history, key, version, with_value, at)?;
+            phantom::minted(&self.history, index, at)?;
+            ops.push(index);
+        }
+        let listing = Listing { key, at, ops };
+        causality::listed(&self.history, &listing)?;
+        outcome::listed(&self.history, &listing)?;
+        idempotence::listed(&self.history, &listing)?;
+        conditional::listed(&self.history, &self.session, &listing)?;
+        Ok(listing)
+    }
+
+    fn check_read(
+        &mut self,
+        read: &Read,
+        (primaries, fallbacks): (u8, u8),
+        listing: &Listing,
+        seen: Option<&Seen>,
+    ) -> Ruling {
+        let shown = seen.map_or(&listing.ops[..], |seen| &seen.ops);
+        // Only replicas promise to hold what was acknowledged; fallbacks do not.
+        let read = &Read {
+            r: if self.is_whole_ring(primaries) {
+                read.r
+            } else {
+                read.r.min(primaries)
+            },
+            ..read.clone()
+        };
+        self.session
+            .answered(&mut self.history, read, listing, shown)?;
+        // While data moves, or with fallbacks, a read may show versions that a later read does not.
+        // Only acknowledged writes must stay visible then.
+        let lasts = self.rings.is_stable() && fallbacks == 0 && !self.session.is_moot(read);
+        if self.options.replicas < read.r + W_BUCKET && lasts {
+            for &index in shown {
+                if self.is_forgotten(read.key, index) {
+                    continue;
+                }
+                let (history, at) = (&mut self.history, self.now);
+                self.session.established(history, index, W_BUCKET, at);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether so many replicas are all members of a stable ring. They promise as much as any quorum
+    /// of a larger ring, also after the ring has grown.
+    fn is_whole_ring(&self, replicas: u8) -> bool {
+        self.rings.is_stable() && self.rings.newest().ring.members().len() <= replicas.into()
+    }
+
+    /// Whether a replica's disk was damaged, and does not hold this operation again yet. The
+    /// replica's cache may still show the operation, so a quorum read of it does not prove that W
+    /// disks hold it.
+    fn is_forgotten(&self, key: u32, index: OpIndex) -> bool {
+        let mut owners = self.layout.owners[place(key)].iter();
+        owners.any(|&node| self.rotted.contains(&(node, key)) && !self.covers(node, index))
+    }
+
+    /// Whether damage excuses a node that lacks something of a key.
+    pub(crate) fn excuses_copy(&self, promise: &'static str, node: usize, key: u32) -> bool {
+        let is_damaged = self.rotted.contains(&(node, key));
+        excuse_if(is_damaged, promise, "a copy was damaged")
+    }
+
+    /// Whether replicas must remember the latest operation ids of a key. They need not if one of
+    /// them lost its record, or drops what it has in memory because its disk is full. They need not
+    /// if a quorum may be out of reach either: a retried write then proceeds without one. And while
+    /// the ring changes, a former replica forwards writes, which may arrive late.
+    fn remembers_operations(&self, key: u32) -> bool {
+        let classes = &self.options.classes;
+        let damaged = |node| self.rotted.contains(&(node, key));
+        !classes.disk_full
+            && !classes.clock
+            && !classes.cuts_off()
+            && self.network.counts.cut == 0
+            && self.options.ring_interval.is_none()
+            && !self.layout.owners[place(key)]
+                .iter()
+                .any(|&node| damaged(node))
+    }
+
+    fn check_ack(&mut self, node: usize, index: OpIndex, reply: &WriteReply) -> Ruling {
+        self.kept.counted += u64::from(reply.hinted > 0);
+        let op = &mut self.history.ops[index.at()];
+        let members = self.rings.fewest_since(op.started);
+        let (key, wanted, w) = (op.key, op.w, op.w.min(members));
+        if !matches!(op.outcome, Outcome::Acknowledged { .. }) {
+            let owner = self.layout.owners[place(key)].contains(&node);
+            op.prompt = op.attempts == 1 && owner && !op.sloppy;
+            op.lent = reply.primaries < w;
+            op.outcome = Outcome::Acknowledged { at: self.now };
+            self.stamps.acknowledged(&self.history, index);
+        }
+        let mut missing = Vec::new();
+        let mut holders = 0_usize;
+        let mut last = None;
+        for name in &reply.durable_on {
+            let node = self.layout.names.iter().position(|known| known == name);
+            if node.is_some_and(|node| self.is_on_disk(node, index, &mut last)) {
+                holders += 1;
+            } else if !node.is_some_and(|node| self.is_kept(node, index))
+                && !node.is_some_and(|node| self.excuses_copy(durability::PROMISE, node, key))
+            {
+                missing.push(name.clone());
+            }
+        }
+        let handed_on = |name: &String| !self.layout.owner_names[place(key)].contains(name);
+        let handed_on = reply.hinted > 0 && missing.iter().all(handed_on);
+        if (self.options.ring_interval.is_some() || handed_on) && !missing.is_empty() {
+            // A former owner or a fallback may have delivered its copy. Then enough other nodes
+            // hold the write.
+            let all = 0..self.processes.len();
+            let (own, not): (Vec<usize>, Vec<usize>) =
+                all.partition(|node| self.is_on_disk(*node, index, &mut last));
+            holders = own.len();
+            // A node that received the copy may have lost it since.
+            let harmed = |node: usize| self.rotted.contains(&(node, key));
+            let had = |node: &&usize| self.is_kept(**node, index) || harmed(**node);
+            let had = not.iter().filter(had);
+            if usize::from(w) <= holders + had.count() {
+                missing.clear();
+            }
+        }
+        let holders = u8::try_from(holders).unwrap_or(u8::MAX);
+        // A copy may have been damaged between its sync and this answer. Then later reads can meet
+        // one copy less.
+        let w = w.min(holders).min(reply.primaries);
+        // If the only replica loses its directory or this record, only fallbacks hold the write,
+        // and reads need not ask those.
+        let alone = reply.primaries == 1 && reply.hinted > 0;
+        let options = &self.options;
+        let may_lose = options.extras != Extras::NONE || options.classes.harm_records();
+        let reason = "the only replica that holds a write may lose it";
+        let is_excused = excuse_if(alone && may_lose, durability::PROMISE, reason);
+        let w = if is_excused { 0 } else { w };
+        let w = if self.is_whole_ring(w) { wanted } else { w };
+        let ack = durability::Ack {
+            op: index,
+            at: self.now,
+            durable_on: &reply.durable_on,
+            preference: &self.layout.owner_names[place(key)],
+            missing,
+            hinted: reply.hinted,
+            primaries: reply.primaries,
+            members,
+        };
+        durability::acknowledged(&self.history, &ack)?;
+        self.session
+            .established(&mut self.history, index, w, self.now);
+        self.session.replaces(&mut self.history, index, w, self.now);
+        Ok(())
+    }
+
+    /// Whether a node's synced disk covers an operation. Replicas mostly hold the same bytes, so
+    /// `last` caches the record that was decoded last.
+    fn is_on_disk(
+        &mut self,
+        node: usize,
+        index: OpIndex,
+        last: &mut Option<(Bytes, Record)>,
+    ) -> bool {
+        let key = self.history.op(index).key;
+        let Some(bytes) = self.bytes(node, key) else {
+            return self.was_collected(index);
+        };
+        if last.as_ref().is_none_or(|(known, _)| *known != bytes) {
+            *last = self.decode(key, &bytes).map(|record| (bytes, record));
+        }
+        let Some((_, record)) = last else {
+            return false;
+        };
+        let clock = record.container.clock();
+        let mut dots = self.history.op(index).dots.iter();
+        let covered = dots.any(|&dot| clock.covers(dot)) || self.was_collected(index);
+        // A node that deleted a key and received it again may start with a smaller clock.
+        for deleted in self.processes[node].disk.take_deleted() {
+            let number = self
+                .layout
+                .store_keys
+                .iter()
+                .position(|key| *key == deleted);
+            if let Some(number) = number.and_then(|number| u32::try_from(number).ok()) {
+                self.causality.forget(node, number);
+            }
+        }
+        let ruling = self.causality.clock(node, key, clock, self.now);
+        self.rule(ruling);
+        covered
+    }
+
+    /// Whether an operation was garbage-collected, itself or with what replaced it.
+    pub(crate) fn was_collected(&self, index: OpIndex) -> bool {
+        let op = self.history.op(index);
+        let seen = self.collected_clocks.get(&op.key);
+        let covered = seen.is_some_and(|seen| op.dots.iter().any(|&dot| seen.covers(dot)));
+        covered || self.history.collected_ops.contains(&index)
+    }
+
+    /// The record of a key on a node's synced disk, if it exists and is readable.
+    #[must_use]
+    pub fn record(&self, node: usize, key: u32) -> Option<Record> {
+        let bytes = self.bytes(node, key)?;
+        self.decode(key, &bytes)
+    }
+
+    pub(crate) fn bytes(&self, node: usize, key: u32) -> Option<Bytes> {
+        let stored = &self.layout.store_keys[place(key)];
+        self.processes[node].disk.synced(Table::Objects, stored)
+    }
+
+    fn decode(&self, key: u32, bytes: &Bytes) -> Option<Record> {
+        let name = &self.workload.keys()[place(key)];
+        format::decode(self.layout.bucket.0, name, bytes).ok()
+    }
+
+    /// The operations that a context covers: the versions listed beside it, and deletes and expired
+    /// values, which are never listed. The context names some of the latter. Others were dropped by
+    /// a coordinator, or were too many: they follow from the context's clock.
+    fn seen(&self, listing: &Listing, context: Option<&Bytes>) -> Option<Seen> {
+        let context = context?;
+        let mut ops = listing.ops.clone();
+        if self.deleted.contains(&listing.key) {
+            let name = &self.workload.keys()[place(listing.key)];
+            let secret = ContextKey::new(CONTEXT_SECRET);
+            let opened = secret
+                .open(CLUSTER, self.layout.bucket.0, name, context)
+                .ok()?;
+            let named = opened.seen.len();
+            for op in opened.seen {
+                if let Some(index) = self.history.find_number(op.id)
+                    && self.history.op(index).may_hide()
+                    && !ops.contains(&index)
+                {
+                    ops.push(index);
+                }
+            }
+            if named >= SEEN_MAX {
+                for (&dot, &index) in &self.history.dots[place(listing.key)] {
+                    if opened.clock.covers(dot)
+                        && self.history.op(index).may_hide()
+                        && !ops.contains(&index)
+                    {
+                        ops.push(index);
+                    }
+                }
+            }
+            for index in self.dropped(listing.key, &opened.clock) {
+                if !ops.contains(&index) {
+                    ops.push(index);
+                }
+            }
+        }
+        Some(Seen {
+            context: context.clone(),
+            ops: Rc::from(ops),
+        })
+    }
+
+    /// A request certainly did not reach a node.
+    pub(crate) fn check_refusal(&mut self, attempt: &Attempt) {
+        if let Call::Write(index) = attempt.call {
+            let code = ErrorCode::Unavailable;
+            let ruling = outcome::refused(&mut self.history, index, code, self.now);
+            self.rule(ruling);
+        }
+    }
+
+    /// A node answers a request that it has answered already.
+    pub(crate) fn check_second_reply(&mut self, node: usize, request: u64) {
+        let name = &self.processes[node].name;
+        let broken = bounds::answered_twice(name, request, self.now);
+        self.rule(Err(broken));
+    }
+
+    /// Checks the invariants that hold at any time.
+    pub(crate) fn audit(&mut self) {
+        let mut rulings = Vec::new();
+        for process in self.processes.iter().filter(|process| process.is_up()) {
+            rulings.push(bounds::levels(&process.name, &process.levels(), self.now));
+            if let Some(node) = &process.machine
+                && !node.view().hedging().is_within_budget()
+            {
+                let hedging = node.view().hedging();
+                rulings.push(Err(bounds::above_budget(&process.name, &hedging, self.now)));
+            }
+            let overdue = process
+                .waiting
+                .iter()
+                .find(|(_, waiting)| waiting.deadline + bounds::SLACK < self.now);
+            if let Some((request, waiting)) = overdue {
+                let (name, due) = (&process.name, waiting.deadline);
+                rulings.push(Err(bounds::unanswered(name, *request, due, self.now)));
+            }
+        }
+        for ruling in rulings {
+            self.rule(ruling);
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Counts full answers and digests of replicas.
+
+use quorate_core::message::{Message, ReplicaState};
+
+use crate::world::trace::weight;
+
+/// Answers that replicas sent to reads.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Answers {
+    /// With full records.
+    pub whole: u64,
+    /// Digests: records without values.
+    pub digest: u64,
+    /// Approximate size of all of them in bytes.
+    pub bytes: u64,
+}
+
+impl Answers {
+    /// Counts a message if it answers a read.
+    pub fn note(&mut self, message: &Message) {
+        if let Message::Fetched { state, digest, .. } = message {
+            let present = matches!(state, ReplicaState::Present(_));
+            self.whole += u64::from(present && !digest);
+            self.digest += u64::from(*digest);
+            self.bytes += u64::try_from(weight(message)).expect("lengths fit 64 bits");
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Shows the oracles each tombstone GC: the record, every disk, and every message in flight.
+
+use bytes::Bytes;
+use quorate_core::{
+    message::{Message, ReplicaState, ring::RingMessage, sync::TreeMessage, wire},
+    runtime::event::Event as NodeEvent,
+    storage::format,
+    versions::Clock,
+};
+
+use crate::{
+    clients::history::{OpIndex, place},
+    oracle::{Broken, Ruling, excuse_if, gc, gc::Collected},
+    world::{Event, Payload, World},
+};
+
+impl World {
+    /// A node deletes a tombstone, or compacts a clock.
+    pub(crate) fn check_collected(&mut self, node: usize, event: &NodeEvent) {
+        let NodeEvent::Collected {
+            bucket,
+            key,
+            generation,
+            gone,
+            state,
+        } = event
+        else {
+            return;
+        };
+        if *bucket != self.layout.bucket {
+            // The histories of strong keys show whether anything was lost.
+            return;
+        }
+        let (generation, gone) = (*generation, *gone);
+        let number = self.workload.keys().iter().position(|known| known == key);
+        let Some(number) = number.and_then(|number| u32::try_from(number).ok()) else {
+            let detail = format!("{key:?} was collected, which nobody wrote");
+            return self.rule(Err(Broken::new("no phantom (P8)", self.now, detail)));
+        };
+        self.causality.may_shrink(node, number);
+        *self.collected.entry(gone).or_default() += 1;
+        let collected = Collected {
+            key: number,
+            state,
+            gone,
+            at: self.now,
+        };
+        let first = self.checked_collections.insert((number, generation, gone));
+        let ruling = collected.is_dead().and_then(|()| {
+            self.check_disks(&collected)?;
+            if first {
+                self.check_messages(&collected, generation)?;
+            }
+            Ok(())
+        });
+        self.rule(ruling);
+        let seen = self.collected_clocks.entry(number).or_default();
+        seen.join(state.clock());
+        if !gone {
+            let kept = state.siblings().map(|(dot, _)| dot).collect();
+            self.kept_dots.insert(number, kept);
+            return;
+        }
+        // Nodes refuse a configuration in which requests live longer than tombstones.
+        if self.options.limits.tombstone_age < self.options.workload.timeout {
+            self.history.collected[place(number)] = self.now;
+        }
+        self.kept_dots.remove(&number);
+        let dead = self.dead_clocks.entry(number).or_default();
+        dead.join(state.clock());
+        for index in self.dropped(number, state.clock()) {
+            self.session.collected(&mut self.history, index, None);
+            self.history.collected_ops.insert(index);
+        }
+        for (_, version) in state.siblings() {
+            if let Some(index) = self.history.find_number(version.op.id) {
+                let history = &mut self.history;
+                self.session.collected(history, index, version.stamp);
+                self.history.collected_ops.insert(index);
+            }
+        }
+    }
+
+    /// Deletes and expired values that a clock covers, even if it was compacted since. Coordinators
+    /// drop them.
+    pub(crate) fn dropped(&self, key: u32, clock: &Clock) -> Vec<OpIndex> {
+        let compacted = self.collected_clocks.get(&key);
+        let kept = self.kept_dots.get(&key);
+        let covers = |dot| {
+            let is_kept = || kept.is_some_and(|kept| kept.contains(&dot));
+            clock.covers(dot) || (compacted.is_some_and(|clock| clock.covers(dot)) && !is_kept())
+        };
+        let dots = self.history.dots[place(key)].iter();
+        let dropped =
+            dots.filter(|(dot, index)| self.history.op(**index).is_over(self.now) && covers(**dot));
+        dropped.map(|(_, index)| *index).collect()
+    }
+
+    fn check_disks(&self, collected: &Collected<'_>) -> Ruling {
+        let ring = &self.rings.newest().ring;
+        for node in 0..self.processes.len() {
+            let Some(record) = self.record(node, collected.key) else {
+                continue;
+            };
+            let ruling = collected.is_nowhere(&record.container, &self.processes[node].name);
+            // Records of a node outside the ring are too old to be merged. So are those of a
+            // restored directory that is about to be quarantined.
+            let outside = ring.member(self.processes[node].id).is_none();
+            let is_old = outside || self.displaced.contains(&node);
+            let reason = "the value is outside the ring, or in an old directory";
+            if ruling.is_err() && !excuse_if(is_old, gc::PROMISE, reason) {
+                return ruling;
+            }
+        }
+        Ok(())
+    }
+
+    /// No garbage-collected version may be live on any disk; a dot is never used again.
+    pub(crate) fn check_the_dead(&self) -> Ruling {
+        for (key, dead) in &self.dead_clocks {
+            for node in 0..self.processes.len() {
+                if let Some(record) = self.record(node, *key) {
+                    let name = &self.processes[node].name;
+                    gc::is_not_back(*key, dead, &record.container, name, self.now)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the messages in flight. No node accepts those of an older generation any more.
+    fn check_messages(&self, collected: &Collected<'_>, generation: u64) -> Ruling {
+        for event in self.queue.events() {
+            let Event::Deliver { payload, .. } = event else {
+                continue;
+            };
+            let message = match payload {
+                Payload::Plain(message) => Message::clone(message),
+                Payload::Encoded(bytes) => match wire::decode(bytes) {
+                    Ok(message) => message,
+                    Err(_) => continue,
+                },
+            };
+            let name = &self.workload.keys()[place(collected.key)];
+            for record in records(&message, name, generation) {
+                let record = format::decode(self.layout.bucket.0, name, &record);
+                if let Ok(record) = record {
+                    collected.is_nowhere(&record.container, "a message on its way")?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The records of a key in a message, unless their generation is below `least`.
+fn records(message: &Message, name: &Bytes, least: u64) -> Vec<Bytes> {
+    let mut found = Vec::new();
+    let mut look = |key: &Bytes, record: &Bytes, generation: u64| {
+        if key == name && least <= generation {
+            found.push(record.clone());
+        }
+    };
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "nothing else carries records"
+    )]
+    match message {
+        Message::Replicate {
+            key,
+            record,
+            generation,
+            ..
+        } => look(key, record, *generation),
+        Message::Tree { body, .. } => match body {
+            TreeMessage::Push { records } => {
+                for (place, record, generation) in records {
+                    look(&place.key, record, *generation);
+                }
+            }
+            TreeMessage::Pulled { records } => {
+                for (place, state, generation) in records {
+                    if let ReplicaState::Present(record) = state {
+                        look(&place.key, record, *generation);
+                    }
+                }
+            }
+            _ => {}
+        },
+        Message::Ring {
+            message: RingMessage::Page { items, .. },
+            ..
+        } => {
+            for item in items {
+                look(&item.key, &item.record, item.generation);
+            }
+        }
+        _ => {}
+    }
+    found
+}

@@ -1,0 +1,201 @@
+//! Shows the oracles the hints that nodes keep on their disks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_core::{
+    message::{Message, RpcId, Verdict, hint::HintMessage},
+    runtime::event::Event,
+    storage::{
+        Table, format,
+        format::{hint_key, parse_hint_key},
+    },
+};
+use quorate_ring::NodeId;
+
+use crate::{
+    clients::history::{OpIndex, place},
+    oracle::{Broken, excuse_if, hints},
+    world::World,
+};
+
+/// A replica that has not answered for so long is silent, in nanoseconds.
+const SILENT: u64 = 10_000_000;
+
+/// Counts of hints and fallbacks.
+#[derive(Clone, Debug, Default)]
+pub struct Counts {
+    /// Times that a fallback was asked to keep a hint.
+    pub asked: u64,
+    /// Hints delivered.
+    pub handed: u64,
+    /// Hints that were no longer readable.
+    pub lost: u64,
+    /// Acknowledgements that counted a hint.
+    pub counted: u64,
+    /// Writes coordinated by a node that does not own the key.
+    pub coordinated: u64,
+    /// Reads answered with the help of fallbacks.
+    pub read: u64,
+}
+
+/// The replicas that reported overload, and those for which a fallback was asked. Each entry has
+/// the coordinator, the number of its request, and the replica. `overloaded` also has the time at
+/// which the write was sent again after the last report.
+#[derive(Clone, Debug, Default)]
+pub struct Asked {
+    overloaded: BTreeMap<(usize, RpcId, NodeId), Option<u64>>,
+    fallbacks_answered: BTreeSet<(usize, RpcId, NodeId)>,
+}
+
+impl Counts {
+    /// Counts an event of a node.
+    pub const fn note(&mut self, event: &Event) {
+        self.asked += matches!(event, Event::FallbackUsed { .. }) as u64;
+        self.handed += matches!(event, Event::HintDelivered { .. }) as u64;
+        self.lost += matches!(event, Event::HintLost { .. }) as u64;
+    }
+
+    /// The counts by name, for the summary.
+    #[must_use]
+    pub const fn named(&self) -> [(&'static str, u64); 6] {
+        [
+            ("fallbacks_asked", self.asked),
+            ("hints_handed", self.handed),
+            ("hints_lost", self.lost),
+            ("hints_counted", self.counted),
+            ("fallback_coordinated", self.coordinated),
+            ("fallback_read", self.read),
+        ]
+    }
+}
+
+impl World {
+    /// Notes that a replica reports overload.
+    pub(crate) fn note_heard(&mut self, node: usize, from: NodeId, message: &Message) {
+        if let Message::Replicated {
+            id,
+            verdict: Verdict::Overloaded(_),
+        } = message
+        {
+            self.asked.overloaded.insert((node, *id, from), None);
+        }
+    }
+
+    /// Checks that a node asks no fallback to replace a replica that it knows to be overloaded. It
+    /// may ask one if the replica does not answer when the write is sent again.
+    pub(crate) fn check_asked(&mut self, node: usize, to: usize, message: &Message) {
+        if let Message::Replicate { id, .. } = message {
+            let copy = (node, *id, self.processes[to].id);
+            if let Some(sent) = self.asked.overloaded.get_mut(&copy) {
+                sent.get_or_insert(self.now);
+            }
+        }
+        let Message::Hint {
+            id,
+            body: HintMessage::Store { owner, .. },
+        } = message
+        else {
+            return;
+        };
+        let asked = (node, *id, *owner);
+        let first = self.asked.fallbacks_answered.insert(asked);
+        // After a ring change, a write starts again, so overload reports no longer apply.
+        let moves = self.options.ring_interval.is_some();
+        let silent = |sent: &Option<u64>| sent.is_some_and(|sent| sent + SILENT <= self.now);
+        let overloaded = self.asked.overloaded.get(&asked);
+        if first
+            && overloaded.is_some_and(|sent| !silent(sent))
+            && !excuse_if(
+                moves,
+                hints::PROMISE,
+                "the ring changes while a replica is overloaded",
+            )
+        {
+            let name = &self.processes[node].name;
+            let broken = hints::for_overload(name, self.now);
+            self.rule(Err(broken));
+        }
+    }
+
+    /// Checks the hints that a node has deleted.
+    pub(crate) fn check_hints(&mut self, node: usize) {
+        for (stored, value) in self.processes[node].disk.take_hints_gone() {
+            let Some((owner, token, bucket, name)) = parse_hint_key(&stored) else {
+                continue;
+            };
+            let object = format::object_key(token, bucket, name);
+            let number = self.layout.store_keys.iter().position(|key| *key == object);
+            let Some(key) = number.and_then(|number| u32::try_from(number).ok()) else {
+                continue;
+            };
+            let Ok(record) = format::decode(bucket, name, &value) else {
+                continue;
+            };
+            let owner = NodeId::new(owner);
+            let clock = record.container.clock();
+            // A hint for the node itself came with the directory of another node.
+            let covers = |other: usize| {
+                (other != node
+                    && self
+                        .record(other, key)
+                        .is_some_and(|record| record.container.clock().dominates(clock)))
+                    || self.excuses_copy(hints::PROMISE, other, key)
+            };
+            let meant = self.processes.iter().position(|p| p.id == owner);
+            let mut covered = meant.is_some_and(covers);
+            if !covered && self.options.ring_interval.is_some() {
+                let reason = "the ring changes, and another node than the owner has the contents";
+                covered = excuse_if(
+                    (0..self.processes.len()).any(covers),
+                    hints::PROMISE,
+                    reason,
+                );
+            }
+            let owner = meant.map_or("nobody", |owner| &self.processes[owner].name);
+            let ruling = hints::gone(&hints::Gone {
+                holder: &self.processes[node].name,
+                owner,
+                key,
+                at: self.now,
+                covered,
+            });
+            self.rule(ruling);
+        }
+    }
+
+    /// Whether a hint on a node's synced disk covers an operation.
+    pub(crate) fn is_kept(&self, node: usize, index: OpIndex) -> bool {
+        let op = self.history.op(index);
+        let name = &self.workload.keys()[place(op.key)];
+        self.hints_of(node, op.key).any(|bytes| {
+            let record = format::decode(self.layout.bucket.0, name, &bytes).ok();
+            record.is_some_and(|record| {
+                let clock = record.container.clock();
+                op.dots.iter().any(|&dot| clock.covers(dot))
+            })
+        })
+    }
+
+    /// The hints of a key on a node's synced disk.
+    pub fn hints_of(&self, node: usize, key: u32) -> impl Iterator<Item = Bytes> + '_ {
+        let stored = &self.layout.store_keys[place(key)];
+        let parsed = format::parse_object_key(stored).expect("made here");
+        let disk = &self.processes[node].disk;
+        self.processes.iter().filter_map(move |owner| {
+            let (token, bucket, name) = parsed;
+            disk.synced(Table::Hints, &hint_key(owner.id.get(), token, bucket, name))
+        })
+    }
+
+    /// The first node that still keeps hints, or does not know whether it does.
+    pub(crate) fn keeps_hints(&self) -> Option<Broken> {
+        self.survivors().find_map(|process| {
+            let count = process.disk.hints().len();
+            let machine = process.machine.as_ref();
+            let told = machine.and_then(|node| node.view().hints_held());
+            let none = count == 0 && told == Some((0, 0));
+            (!none).then(|| hints::left(&process.name, count, self.now))
+        })
+    }
+}

@@ -1,0 +1,69 @@
+//! Checks that new owners hold all data when reads switch to a new ring.
+
+use std::collections::BTreeMap;
+
+use quorate_core::versions::Clock;
+use quorate_ring::{ClusterConfig, Phase};
+
+use crate::{
+    clients::history::{OpIndex, Outcome, place},
+    oracle::{Ruling, excuse_if, moved},
+    world::World,
+};
+
+impl World {
+    /// The first node has adopted a configuration. If reads switch to its ring, the new owners must
+    /// hold everything.
+    pub(crate) fn check_moved(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
+        if before.phase != Phase::Moving || config.phase != Phase::Switched {
+            return;
+        }
+        let ruling = self.moved(config);
+        // After the loss of a directory, the oracle cannot say which copies existed.
+        let has_lost = !self.message_oracle.lost_at.is_empty();
+        if ruling.is_err() && !excuse_if(has_lost, moved::PROMISE, "a directory was lost") {
+            self.rule(ruling);
+        }
+    }
+
+    fn moved(&self, config: &ClusterConfig) -> Ruling {
+        let Some(old) = &config.old else {
+            return Ok(());
+        };
+        let began = self.rings.moving_since();
+        let keys = 0..self.layout.owners.len();
+        let owners: Vec<_> = keys
+            .map(|key| (self.owners_in(old, key), self.owners_in(&config.ring, key)))
+            .collect();
+        let mut held: BTreeMap<(usize, u32), Option<Clock>> = BTreeMap::new();
+        for (number, op) in (0_u32..).zip(&self.history.ops) {
+            let early = matches!(op.outcome, Outcome::Acknowledged { at } if at < began);
+            let index = OpIndex(number);
+            let (before, after) = &owners[place(op.key)];
+            // A write that was acknowledged with hints may reach an old owner only after that owner
+            // was read.
+            if !early || op.lent {
+                continue;
+            }
+            for &node in after.iter().filter(|node| !before.contains(node)) {
+                let clock = held.entry((node, op.key)).or_insert_with(|| {
+                    let record = self.record(node, op.key)?;
+                    Some(record.container.clock().clone())
+                });
+                let covers = |clock: &Clock| op.dots.iter().any(|&dot| clock.covers(dot));
+                if clock.as_ref().is_some_and(covers) || self.covers(node, index) {
+                    continue;
+                }
+                let harmed = |node: &usize| self.excuses_copy(moved::PROMISE, *node, op.key);
+                if harmed(&node) || before.iter().any(harmed) {
+                    continue;
+                }
+                if let Some(other) = before.iter().find(|other| self.covers(**other, index)) {
+                    let (name, other) = (&self.processes[node].name, &self.processes[*other].name);
+                    return Err(moved::lacks(name, op.key, index, other, self.now));
+                }
+            }
+        }
+        Ok(())
+    }
+}

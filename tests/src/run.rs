@@ -1,0 +1,491 @@
+//! The course of a run: first a phase with faults, then a phase in which the cluster must recover.
+//!
+//! In the first phase, clients work and the nemesis strikes. Then all faults end, all nodes start,
+//! and clients finish. All replicas of every key must become equal within a bounded time, although
+//! nobody reads them. Then every key is read from all its replicas, the Merkle trees must agree,
+//! and the last oracles check the final state.
+
+pub(crate) mod maintenance;
+pub mod replay;
+pub mod shrink;
+pub mod soak;
+pub mod without;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_wire::{KeysRequest, Request};
+
+use crate::{
+    clients::history::{OpIndex, place},
+    options::Options,
+    oracle::{
+        Broken, Excuses, Ruling, bounds, convergence, durability, expiry, idempotence, latest,
+        listing, merkle, ring,
+    },
+    process::{Doom, Process},
+    world::{Event, World, rng::Rng},
+};
+
+/// The result of a run.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// The seed.
+    pub seed: u64,
+    /// Fingerprint of its options.
+    pub options_hash: u64,
+    /// Fingerprint of all that happened.
+    pub hash: u64,
+    /// Fingerprint of what clients learned and which dots were minted.
+    pub outcome: u64,
+    /// Simulated nanoseconds in both phases.
+    pub simulated: u64,
+    /// Events of the world.
+    pub events: u64,
+    /// Operations that clients began.
+    pub operations: u64,
+    /// Operations that succeeded.
+    pub acknowledged: u64,
+    /// Retries.
+    pub retries: u64,
+    /// Faults by class.
+    pub faults: BTreeMap<&'static str, u64>,
+    /// The cases that oracles excused.
+    pub excuses: Excuses,
+    /// Seconds until all replicas agreed.
+    pub recovery_rounds: u64,
+    /// The promise that was broken, if one was.
+    pub broken: Option<Broken>,
+}
+
+const SECOND: u64 = 1_000_000_000;
+const READ_INTERVAL: u64 = 1_000_000;
+/// Expired values must be gone from the disks after so much simulated time.
+const EXPIRY_MAX: u64 = 40 * SECOND;
+
+/// Maximum time of a listing of all keys, in simulated nanoseconds.
+const LISTING_MAX: u64 = 60 * SECOND;
+
+/// Runs a whole run.
+#[must_use]
+pub fn run(options: Options, print: bool) -> Report {
+    // A run that has panicked on this thread has left its counts behind.
+    Excuses::take();
+    let mut world = World::new(options, print);
+    world.queue.plan(SECOND / 10, Event::Operation);
+    if world.options.ring_interval.is_some() {
+        let pause = SECOND / 2 + world.operator.pause();
+        world.queue.plan(pause, Event::Operator);
+    }
+    world.list_some();
+    world.plan_drain();
+    world.plan_define();
+    world.plan_strong();
+    world.plan_loss();
+    if let Some(pause) = world.nemesis.pause() {
+        world.queue.plan(pause, Event::Strike);
+    }
+    world.run_until(world.options.duration);
+    let rounds = match world.heal() {
+        Ok(rounds) => rounds,
+        Err(broken) => {
+            world.rule(Err(broken));
+            0
+        }
+    };
+    world.report(rounds)
+}
+
+impl World {
+    /// Ends all faults, waits until all replicas agree, and runs the last oracles. Returns how many
+    /// seconds the agreement took.
+    ///
+    /// # Errors
+    ///
+    /// If a promise turns out to be broken.
+    pub fn heal(&mut self) -> Result<u64, Broken> {
+        self.mend();
+        let limit = self.now + convergence::RECOVERY_MAX;
+        while self.broken.is_none() && !self.is_at_rest() {
+            self.let_back();
+            if self.workload.waiting() == 0 {
+                self.give_up();
+            }
+            if limit < self.now {
+                convergence::silent(
+                    "not every node is ready and every client answered",
+                    self.now,
+                )?;
+            }
+            self.run_until(self.now + SECOND / 4);
+        }
+        self.discard_dead_disk();
+        let mut rounds = 0;
+        loop {
+            if self.broken.is_some() {
+                return Ok(rounds);
+            }
+            rounds += 1;
+            self.run_until(self.now + SECOND);
+            match self.first_difference() {
+                None => match self.keeps_hints() {
+                    None => break,
+                    Some(broken) if limit < self.now => return Err(broken),
+                    Some(_) => {}
+                },
+                Some((key, detail)) if limit < self.now => {
+                    convergence::differs(key, &detail, self.now)?;
+                }
+                Some(_) => {}
+            }
+        }
+        // A damaged record may appear in no listing. Only a read of its key finds it.
+        self.read_everything();
+        self.read_strong()?;
+        self.strong.check()?;
+        self.agree()?;
+        // Repairs that nobody answers are forgotten after ten seconds.
+        self.run_until(self.now + 12 * SECOND);
+        self.finish_comparing()?;
+        self.expire()?;
+        self.scrub_everything()?;
+        self.verify_everything()?;
+        self.list_everything()?;
+        // Recoveries end after ten seconds, whoever answers.
+        self.run_until(self.now + 12 * SECOND);
+        self.last_words()?;
+        Ok(rounds)
+    }
+
+    /// Waits until all Merkle trees agree, then compares each with its store.
+    fn agree(&mut self) -> Ruling {
+        let limit = self.now + convergence::RECOVERY_MAX;
+        while let Some(detail) = merkle::disagreement(self.survivors()) {
+            if limit < self.now {
+                return merkle::differ(&detail, self.now);
+            }
+            self.run_until(self.now + SECOND / 4);
+            if self.broken.is_some() {
+                return Ok(());
+            }
+        }
+        for node in 0..self.processes.len() {
+            // Not all strong keys are read at the end, so the audit has to find their damage.
+            while self.strong.harmed.contains(&node)
+                && merkle::truth(&self.processes[node], self.now).is_err()
+                && self.broken.is_none()
+                && self.now < limit
+            {
+                self.run_until(self.now + SECOND);
+            }
+            // A tree cannot include commits that its node has not heard of yet.
+            while let Some(told) = self.processes[node].disk.is_ahead(self.now)
+                && self.broken.is_none()
+            {
+                self.run_until(told);
+            }
+            merkle::truth(&self.processes[node], self.now)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the nodes have removed expired values.
+    fn expire(&mut self) -> Ruling {
+        if self.options.workload.mortal == 0 {
+            return Ok(());
+        }
+        let over_ms = self.processes[1].clock.moment(self.now).wall_ms;
+        let limit = self.now + 3 * EXPIRY_MAX;
+        self.run_until(self.now + EXPIRY_MAX);
+        // With small limits, nodes remove expired values one at a time, which takes longer.
+        while self.expired(over_ms).is_err() && self.now < limit && self.broken.is_none() {
+            self.run_until(self.now + 5 * SECOND);
+        }
+        self.expired(over_ms)
+    }
+
+    fn expired(&self, over_ms: u64) -> Ruling {
+        for (key, owners) in (0_u32..).zip(&self.layout.owners) {
+            for &node in owners {
+                if let Some(record) = self.record(node, key) {
+                    let (name, container) = (&self.processes[node].name, &record.container);
+                    expiry::record(&self.history, name, key, container, over_ms, self.now)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Comparisons never stop, but each is short: every node must be without one from time to time.
+    fn finish_comparing(&mut self) -> Ruling {
+        let mut busy: Vec<usize> = (0..self.processes.len()).collect();
+        for _ in 0..200 {
+            busy.retain(|&node| merkle::is_comparing(&self.processes[node]));
+            if busy.is_empty() || self.broken.is_some() {
+                return Ok(());
+            }
+            self.run_until(self.now + SECOND / 10);
+        }
+        merkle::endless(&self.processes[busy[0]].name, self.now)
+    }
+
+    /// Ends all faults.
+    fn mend(&mut self) {
+        self.faulty = false;
+        self.network.heal();
+        self.workload.calm_down();
+        self.strong.calm_down();
+        for node in 0..self.processes.len() {
+            let process = &mut self.processes[node];
+            process.disk.set_slow(false);
+            process.disk.set_full(false);
+            process.set_low(false);
+            if process.paused {
+                self.resume(node);
+            }
+            // A planned sync failure is a fault that has begun. It ends with the process.
+            if matches!(self.processes[node].doom, Some(Doom::OnStoreFailure(_))) {
+                self.crash(node, None);
+            }
+            self.processes[node].doom = None;
+            if self.processes[node].machine.is_none() {
+                self.start(node);
+            }
+        }
+    }
+
+    fn is_at_rest(&self) -> bool {
+        let newest = self.rings.newest().epoch;
+        let settled = |process: &Process| {
+            let machine = process.machine.as_ref();
+            process.is_ready()
+                && machine.is_some_and(|node| {
+                    node.view().is_settled()
+                        && node.view().config().epoch == newest
+                        && node.view().is_authoritative()
+                })
+        };
+        self.workload.waiting() == 0
+            && self.awaited_dead().is_none()
+            && self.survivors().all(settled)
+    }
+
+    /// Reads every key from all its replicas, then gives repairs time to end.
+    fn read_everything(&mut self) {
+        let auditor = self.options.workload.clients;
+        let all = self.options.replicas;
+        for key in 0..self.options.workload.keys {
+            let key = u32::try_from(key).expect("a run has few keys");
+            let read = self.session.read(key, all, self.now);
+            let attempt = self.workload.get(auditor, read, Some(all));
+            self.send_request(attempt);
+            self.run_until(self.now + READ_INTERVAL);
+        }
+        self.run_until(self.now + 2 * SECOND);
+    }
+
+    /// Lists all keys, in pages of a random size, and compares them with what is on the disks.
+    fn list_everything(&mut self) -> Ruling {
+        let mut rng = Rng::new(self.options.seed, 0x1157);
+        let limit = self.now + LISTING_MAX;
+        let (mut listed, mut cursor) = (Vec::new(), Bytes::new());
+        while self.broken.is_none() {
+            if limit < self.now {
+                return listing::endless(self.now);
+            }
+            self.listed = None;
+            self.ask_ring(Request::Keys(KeysRequest {
+                bucket: self.options.bucket().to_owned(),
+                cursor: cursor.clone(),
+                limit: *rng.pick(&[2, 10, 1_000]),
+                timeout_ms: 1_000,
+                ..KeysRequest::default()
+            }));
+            for _ in 0..200 {
+                if self.listed.is_some() || self.broken.is_some() {
+                    break;
+                }
+                self.run_until(self.now + SECOND / 100);
+            }
+            let Some(page) = self.listed.take() else {
+                continue;
+            };
+            listed.extend(page.items.into_iter().map(|item| item.key));
+            let Some(next) = page.cursor else { break };
+            cursor = next;
+        }
+        if self.broken.is_some() {
+            return Ok(());
+        }
+        let (mut must, mut may) = (BTreeSet::new(), BTreeSet::new());
+        for (key, owners) in (0_u32..).zip(&self.layout.owners) {
+            let Some(record) = self.record(owners[0], key) else {
+                continue;
+            };
+            let siblings = record.container.siblings();
+            let name = &self.workload.keys()[place(key)];
+            for (_, sibling) in siblings.filter(|(_, sibling)| sibling.value.is_some()) {
+                may.insert(name.clone());
+                if sibling.expires_at_ms.is_none() {
+                    must.insert(name.clone());
+                }
+            }
+        }
+        listing::compare(&listed, &must, &may, self.now)
+    }
+
+    /// The first key whose replicas differ, and how.
+    pub(crate) fn first_difference(&self) -> Option<(u32, String)> {
+        (0_u32..)
+            .zip(&self.layout.owners)
+            .find_map(|(key, owners)| {
+                let mut bytes = owners.iter().map(|&node| self.bytes(node, key));
+                let first = bytes.next();
+                if bytes.all(|bytes| Some(bytes) == first) {
+                    return None;
+                }
+                let states: Vec<String> =
+                    owners.iter().map(|&node| self.state(node, key)).collect();
+                let same = states.windows(2).all(|pair| pair[0] == pair[1]);
+                (!same).then(|| (key, states.join(" | ")))
+            })
+    }
+
+    fn state(&self, node: usize, key: u32) -> String {
+        // A damaged record that no other replica knows is replaced by an empty one.
+        let record = self.record(node, key);
+        let record = record.filter(|record| !record.container.clock().is_empty());
+        record.map_or_else(String::new, |record| {
+            let versions: Vec<_> = record
+                .container
+                .siblings()
+                .map(|(dot, version)| {
+                    // Each replica removes an expired value at its own time.
+                    let value = version.value.as_ref();
+                    let value = value.filter(|_| version.expires_at_ms.is_none());
+                    (dot, version.op, value.map(Bytes::len))
+                })
+                .collect();
+            format!("{:?} {versions:?}", record.container.clock())
+        })
+    }
+
+    /// Waits until every node has been idle once. They need not be idle together: nodes still write
+    /// once for each key when they garbage-collect.
+    fn come_to_rest(&mut self) -> Ruling {
+        let mut busy: Vec<usize> = (0..self.processes.len()).collect();
+        let idle = |process: &Process, now| {
+            bounds::baseline(&process.name, &merkle::without(process), now)
+        };
+        for _ in 0..1_000 {
+            busy.retain(|&node| idle(&self.processes[node], self.now).is_err());
+            if busy.is_empty() || self.broken.is_some() {
+                return Ok(());
+            }
+            self.run_until(self.now + SECOND / 100);
+        }
+        idle(&self.processes[busy[0]], self.now)
+    }
+
+    /// Runs the oracles that check the final state.
+    fn last_words(&mut self) -> Ruling {
+        self.come_to_rest()?;
+        for (key, owners) in (0_u32..).zip(&self.layout.owners) {
+            let stray = (0..self.processes.len())
+                .find(|node| !owners.contains(node) && self.bytes(*node, key).is_some());
+            if let Some(node) = stray {
+                return Err(ring::stray(&self.processes[node].name, key, self.now));
+            }
+        }
+        self.compare_buckets()?;
+        self.check_the_dead()?;
+        let mut live: BTreeMap<u32, Vec<OpIndex>> = BTreeMap::new();
+        let mut dropped = Vec::new();
+        for (key, owners) in (0_u32..).zip(&self.layout.owners) {
+            let Some(record) = self.record(owners[0], key) else {
+                continue;
+            };
+            let found = record
+                .container
+                .siblings()
+                .filter_map(|(_, version)| self.history.find_number(version.op.id));
+            live.insert(key, found.collect());
+            dropped.extend(self.dropped(key, record.container.clock()));
+        }
+        let live_ops = live.values().flatten().chain(&dropped);
+        let all: Vec<OpIndex> = live_ops
+            .chain(&self.history.collected_ops)
+            .copied()
+            .collect();
+        if self.options.lww {
+            let held = |key| {
+                let owner = self.layout.owners[place(key)][0];
+                let latest = self.session.latest.as_ref();
+                self.record(owner, key)
+                    .and_then(|record| record.container.stamp())
+                    .max(latest.and_then(|latest| latest.forgotten(key)))
+            };
+            latest::at_the_end(&self.history, held, self.now)?;
+        } else {
+            durability::at_the_end(&mut self.history, &all, self.now)?;
+        }
+        idempotence::at_the_end(&mut self.history, &live, self.now)
+    }
+
+    fn report(&self, recovery_rounds: u64) -> Report {
+        let mut faults = self.nemesis.counts.clone();
+        let net = &self.network.counts;
+        for (name, count) in [
+            ("deaths", self.deaths),
+            ("definitions", self.bucket_changes.history.changes()),
+            ("lost", net.lost),
+            ("cut", net.cut),
+            ("doubled", net.doubled),
+            ("late", net.late),
+            ("overtaking", net.overtaking),
+            ("held_back", net.clogged),
+            ("queued", net.queued),
+            ("crowded_out", net.crowded),
+            ("client_lost", net.client_lost),
+            ("limits_met", self.refusals),
+            ("answers_owed", self.reach.owed),
+            ("strong_answers", self.strong.answered),
+            (
+                "strong_answers_owed_in_changes",
+                self.strong.owed_in_changes,
+            ),
+            ("answered_whole", self.answers.whole),
+            ("answered_with_digest", self.answers.digest),
+            (
+                "slow_commits",
+                self.processes.iter().map(|p| p.disk.slow_commits()).sum(),
+            ),
+            ("ring_changes", self.rings.changes()),
+            ("collected", self.collected.get(&true).copied().unwrap_or(0)),
+            (
+                "compacted",
+                self.collected.get(&false).copied().unwrap_or(0),
+            ),
+        ] {
+            faults.insert(name, count);
+        }
+        faults.extend(self.workload.counts.faults());
+        faults.extend(self.kept.named());
+        faults.extend(self.node_loss.named());
+        Report {
+            seed: self.options.seed,
+            options_hash: self.options.hash(),
+            hash: self.trace.hash(),
+            outcome: self.history.fingerprint(),
+            simulated: self.now,
+            events: self.trace.events(),
+            operations: self.workload.counts.operations,
+            acknowledged: self.workload.counts.acknowledged,
+            retries: self.workload.counts.retries,
+            faults,
+            excuses: Excuses::take(),
+            recovery_rounds,
+            broken: self.broken.clone(),
+        }
+    }
+}

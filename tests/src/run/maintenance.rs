@@ -1,0 +1,268 @@
+//! Maintenance at the end of every run: checks that the scrub finds damage and that `verify` finds
+//! nothing.
+//!
+//! When the cluster is at rest, some records are damaged, and every node is told to scrub. By the
+//! end of its pass, it must have reported its damage, although nobody read the records. The other
+//! replicas repair them. Then all records are verified.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_core::storage::{format, trie::leaf_of};
+use quorate_wire::{MaintenanceRequest, Request, RingRequest, Verified};
+
+use crate::{
+    clients::history::place,
+    options::{Extras, Options, STRONG_BUCKET},
+    oracle::{Ruling, maintenance},
+    world::{Event, World, rng::Rng},
+};
+
+const SECOND: u64 = 1_000_000_000;
+/// Records damaged, at most.
+const DAMAGED_MAX: usize = 6;
+
+/// An operator who drains nodes, and ends that again.
+#[derive(Debug)]
+pub(crate) struct Drains {
+    rng: Rng,
+    /// Mean time between two requests; none if the run has no such operator.
+    interval: Option<u64>,
+    nodes: usize,
+}
+
+impl Drains {
+    pub(crate) fn new(options: &Options) -> Self {
+        Self {
+            rng: Rng::new(options.seed, 0xd4a1),
+            interval: options.drain_interval,
+            nodes: options.nodes,
+        }
+    }
+
+    fn pause(&mut self) -> Option<u64> {
+        let interval = self.interval?;
+        Some(self.rng.exponential(interval))
+    }
+
+    fn request(&mut self) -> RingRequest {
+        let verb = *self.rng.pick(&["drain", "undrain", "undrain"]);
+        RingRequest {
+            verb: verb.to_owned(),
+            node: format!("n{}", 1 + self.rng.index(self.nodes)),
+            timeout_ms: 3_000,
+            ..RingRequest::default()
+        }
+    }
+}
+
+impl World {
+    pub(crate) fn plan_drain(&mut self) {
+        if let Some(pause) = self.drains.pause() {
+            self.queue.plan(self.now + pause, Event::Drain);
+        }
+    }
+
+    pub(crate) fn drain_some(&mut self) {
+        if self.faulty {
+            let request = self.drains.request();
+            self.ask_ring(Request::RingChange(request));
+            self.plan_drain();
+        }
+    }
+
+    /// Ends the drain of every node.
+    pub(crate) fn let_back(&mut self) {
+        for node in 0..self.processes.len() {
+            let machine = self.processes[node].machine.as_mut();
+            if machine.is_some_and(|machine| machine.set_drained(false)) {
+                self.drain(node);
+            }
+        }
+    }
+
+    /// Damages some records, one copy or two of three, and waits until the scrub has found them and
+    /// the other replicas have repaired them.
+    ///
+    /// # Errors
+    ///
+    /// If damage is not found or not repaired in time.
+    pub(crate) fn scrub_everything(&mut self) -> Ruling {
+        // Directory faults have caused enough damage already.
+        if self.broken.is_some() || self.options.extras != Extras::NONE {
+            return Ok(());
+        }
+        let damaged = self.damage_some();
+        self.reported.clear();
+        let limit = self.now + maintenance::PASS_MAX;
+        for node in 0..self.processes.len() {
+            let wish = self.wish(node);
+            while self.fulfilled(node) < wish {
+                if limit < self.now {
+                    return maintenance::endless(&self.processes[node].name, self.now);
+                }
+                self.run_until(self.now + SECOND / 20);
+                if self.broken.is_some() {
+                    return Ok(());
+                }
+            }
+            for &(_, key) in damaged.iter().filter(|(struck, _)| *struck == node) {
+                // If the node still has the record in memory, the damage is written over instead.
+                let soon = self.now + 5 * SECOND;
+                while self.is_overlooked(node, key) {
+                    if soon < self.now {
+                        return maintenance::overlooked(&self.processes[node].name, key, self.now);
+                    }
+                    self.run_until(self.now + SECOND / 20);
+                    if self.broken.is_some() {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        while let Some((key, detail)) = self.first_difference() {
+            if limit < self.now {
+                return maintenance::unrepaired(key, &detail, self.now);
+            }
+            self.run_until(self.now + SECOND / 4);
+            if self.broken.is_some() {
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a damaged record is there and was not reported. It may be gone, if it was
+    /// garbage-collected or its clock compacted.
+    fn is_overlooked(&self, node: usize, key: u32) -> bool {
+        let name = &self.workload.keys()[place(key)];
+        let is_there = self.bytes(node, key).is_some() && self.record(node, key).is_none();
+        is_there && !self.reported.contains(&(node, name.clone()))
+    }
+
+    /// Damages some records. Returns the copies that the scrub must find. The others can no longer
+    /// be read at all, and are found by comparing replicas.
+    fn damage_some(&mut self) -> BTreeSet<(usize, u32)> {
+        let mut rng = Rng::new(self.options.seed, 0x5c0b);
+        // A separate random stream, so that older seeds keep their meaning.
+        let mut second = Rng::new(self.options.seed, 0x5c0c);
+        let (mut damaged, mut struck) = (BTreeSet::new(), BTreeSet::new());
+        for _ in 0..DAMAGED_MAX {
+            let key = rng.index(self.options.workload.keys);
+            let owners = self.layout.owners[key].clone();
+            let mut nodes = vec![*rng.pick(&owners)];
+            // In a ring of one, no other node has a copy.
+            let repairable = owners.len() > 1;
+            let key = u32::try_from(key).expect("a run has few keys");
+            let twice = owners.len() > 2 && second.chance(500_000);
+            if twice && owners.iter().all(|&owner| self.keeps_a_value(owner, key)) {
+                nodes.extend(owners.iter().find(|owner| **owner != nodes[0]));
+            }
+            // If a leaf cannot be listed, the scrub does not find further damage in it.
+            let token = format::parse_object_key(&self.layout.store_keys[place(key)]);
+            if !repairable || !struck.insert(token.map(|(token, ..)| leaf_of(token))) {
+                continue;
+            }
+            for node in nodes {
+                if self.damage(node, key) && self.bytes(node, key).is_some() {
+                    damaged.insert((node, key));
+                }
+            }
+        }
+        damaged
+    }
+
+    /// Whether a copy cannot be garbage-collected. If the third copy disappeared while two are
+    /// damaged, nobody could know what they held, and they would stay damaged.
+    fn keeps_a_value(&self, node: usize, key: u32) -> bool {
+        self.record(node, key).is_some_and(|record| {
+            let mut siblings = record.container.siblings();
+            siblings.any(|(_, sibling)| sibling.value.is_some() && sibling.expires_at_ms.is_none())
+        })
+    }
+
+    fn wish(&mut self, node: usize) -> u64 {
+        let machine = self.processes[node].machine.as_mut();
+        let wish = machine.map_or(0, |machine| machine.scrub(true).wished);
+        self.drain(node);
+        wish
+    }
+
+    fn fulfilled(&mut self, node: usize) -> u64 {
+        let machine = self.processes[node].machine.as_mut();
+        machine.map_or(0, |machine| machine.scrub(false).fulfilled)
+    }
+
+    /// Runs `verify` over all nodes. It must find nothing.
+    ///
+    /// # Errors
+    ///
+    /// If it finds something, or does not look at every record.
+    pub(crate) fn verify_everything(&mut self) -> Ruling {
+        let limit = self.now + maintenance::PASS_MAX;
+        let before = self.records_stored();
+        let (mut after, mut records) = (Bytes::new(), 0);
+        while self.broken.is_none() {
+            if limit < self.now {
+                return maintenance::false_alarm("no answer to verify", self.now);
+            }
+            let Some(page) = self.verify_page(after.clone()) else {
+                continue;
+            };
+            // A repaired record is a suspect until all replicas have answered.
+            // And a replica may miss the round that settles a strong key before it is collected.
+            let mut found = page.differences.iter();
+            let waits = found.any(|found| found.what == "suspect" || found.bucket == STRONG_BUCKET);
+            if waits && self.now < limit {
+                continue;
+            }
+            // A tombstone may return for a moment from a node that has not garbage-collected it
+            // yet.
+            if !page.differences.is_empty() && self.first_difference().is_some() {
+                continue;
+            }
+            if let Some(difference) = page.differences.first() {
+                let detail = format!("verify finds {difference:?}, and all agree");
+                return maintenance::false_alarm(&detail, self.now);
+            }
+            if !page.silent.is_empty() {
+                continue;
+            }
+            records += page.records;
+            let Some(next) = page.next else { break };
+            after = next;
+        }
+        // Some records may have been garbage-collected meanwhile, or have returned.
+        let now = self.records_stored();
+        let stored = now.min(before)..=now.max(before);
+        if self.broken.is_none() && !stored.contains(&records) {
+            let detail = format!("verify has looked at {records} records of {stored:?}");
+            return maintenance::false_alarm(&detail, self.now);
+        }
+        Ok(())
+    }
+
+    fn records_stored(&self) -> u64 {
+        let disks = self.processes.iter().map(|process| process.disk.objects());
+        let counts = disks.map(|objects| objects.map_or(0, |all| all.len() as u64));
+        counts.sum()
+    }
+
+    /// Asks for one page of `verify`; none if no answer comes.
+    pub fn verify_page(&mut self, after: Bytes) -> Option<Verified> {
+        self.verified = None;
+        self.ask_ring(Request::Maintenance(MaintenanceRequest {
+            verb: "verify".to_owned(),
+            after,
+            timeout_ms: 8_000,
+            ..MaintenanceRequest::default()
+        }));
+        for _ in 0..100 {
+            self.run_until(self.now + SECOND / 10);
+            if self.verified.is_some() || self.broken.is_some() {
+                break;
+            }
+        }
+        self.verified.take()
+    }
+}

@@ -1,0 +1,230 @@
+//! What the operator of a story does to the ring and the buckets, through a node of the story's
+//! choice.
+//!
+//! Requests can be sent without waiting for the answer, so that the node can die meanwhile.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_ring::{ClusterConfig, Phase};
+use quorate_wire::{
+    BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Request, Response, RingAnswer,
+    RingRequest, WriteRequest,
+};
+
+use crate::{
+    clients::workload::{Call, Heard},
+    story::Story,
+};
+
+const MS: u64 = 1_000_000;
+
+/// The result for the operator: an answer, an error, or none if there was no answer.
+pub type Told = Result<RingAnswer, Option<ErrorBody>>;
+
+impl Story {
+    /// Sends an operator's request to a node without waiting. Pass the returned number to
+    /// [`hear_ring`](Self::hear_ring).
+    pub fn start_ring(&mut self, node: usize, request: RingRequest) -> u64 {
+        let timeout_ms = request.timeout_ms;
+        self.send_operator(node, Request::RingChange(request), timeout_ms)
+    }
+
+    /// Asks a node to create or change a bucket without waiting. Pass the returned number to
+    /// [`hear_bucket`](Self::hear_bucket).
+    pub fn start_bucket(&mut self, node: usize, verb: &str, name: &str, n: Option<u8>) -> u64 {
+        let timeout_ms = 5_000;
+        let request = BucketRequest {
+            verb: verb.to_owned(),
+            name: name.to_owned(),
+            options: BucketOptions {
+                n,
+                ..BucketOptions::default()
+            },
+            timeout_ms,
+        };
+        self.send_operator(node, Request::Bucket(request), timeout_ms)
+    }
+
+    /// Waits for the answer about a bucket.
+    ///
+    /// # Errors
+    ///
+    /// The node's error, or none if there was no answer.
+    pub fn hear_bucket(&mut self, serial: u64) -> Result<Vec<BucketInfo>, Option<ErrorBody>> {
+        match self.hear_operator(serial) {
+            Some(Response::Buckets(list)) => Ok(list),
+            Some(Response::Error(error)) => Err(Some(error)),
+            _ => Err(None),
+        }
+    }
+
+    /// Creates a strong bucket with `n` replicas, and writes the empty value to the keys "0", "1"
+    /// and so on. No oracle follows their values.
+    ///
+    /// # Panics
+    ///
+    /// If a request fails.
+    pub fn fill_bucket(&mut self, node: usize, name: &str, n: u8, keys: u128) {
+        let timeout_ms = 5_000;
+        let create = Request::Bucket(BucketRequest {
+            verb: "create".to_owned(),
+            name: name.to_owned(),
+            options: BucketOptions {
+                mode: Some("strong".to_owned()),
+                n: Some(n),
+                ..BucketOptions::default()
+            },
+            timeout_ms,
+        });
+        let puts = (0..keys).map(|number| {
+            Request::Put(WriteRequest {
+                bucket: name.to_owned(),
+                key: number.to_string().into(),
+                value: Some(Bytes::new()),
+                op_id: Bytes::copy_from_slice(&number.to_be_bytes()),
+                timeout_ms,
+                ..WriteRequest::default()
+            })
+        });
+        for request in std::iter::once(create).chain(puts) {
+            let answer = self.ask(node, request, timeout_ms);
+            let is_done = matches!(answer, Some(Response::Buckets(_) | Response::Written(_)));
+            assert!(is_done, "{answer:?}");
+        }
+    }
+
+    /// Sends a request that no oracle follows to a node, and waits for the answer.
+    pub fn ask(&mut self, node: usize, request: Request, timeout_ms: u32) -> Option<Response> {
+        let serial = self.send_operator(node, request, timeout_ms);
+        self.hear_operator(serial)
+    }
+
+    /// As [`ask`](Self::ask), without waiting. Pass the returned number to [`hear`](Self::hear).
+    pub fn send_operator(&mut self, node: usize, request: Request, timeout_ms: u32) -> u64 {
+        let world = &mut self.world;
+        let client = world.options.workload.clients;
+        // Leaves time for the error that a node sends at its deadline.
+        let budget = u64::from(timeout_ms + 1_000) * MS;
+        let workload = &mut world.workload;
+        let attempt = workload.attempt(client, node, budget, Call::Operate, request);
+        let serial = attempt.serial;
+        world.send_request(attempt);
+        serial
+    }
+
+    /// Waits for the answer about the ring.
+    pub fn hear_ring(&mut self, serial: u64) -> Told {
+        match self.hear_operator(serial) {
+            Some(Response::RingChange(answer)) => Ok(*answer),
+            Some(Response::Error(error)) => Err(Some(error)),
+            _ => Err(None),
+        }
+    }
+
+    fn hear_operator(&mut self, serial: u64) -> Option<Response> {
+        self.hear(serial);
+        let heard = self.world.heard.as_ref().and_then(|all| all.get(&serial));
+        let Some(Heard::Answer(response, _)) = heard else {
+            return None;
+        };
+        Some(Response::clone(response))
+    }
+
+    /// Sends the operator's request to a node, and waits for the answer.
+    pub fn ring(&mut self, node: usize, request: RingRequest) -> Told {
+        let serial = self.start_ring(node, request);
+        self.hear_ring(serial)
+    }
+
+    /// Stages changes through a node, given as pairs of verb and node. Returns the digest of the
+    /// plan.
+    ///
+    /// # Panics
+    ///
+    /// If one of them is refused.
+    pub fn stage(&mut self, by: usize, changes: &[(&str, usize)]) -> String {
+        for (verb, node) in changes {
+            let asked = RingRequest {
+                node: format!("n{}", node + 1),
+                weight: (*verb == "weight").then_some(2),
+                ..say(verb)
+            };
+            let mut told = self.ring(by, asked.clone());
+            // If messages are lost, not all nodes may have confirmed it in time.
+            let unknown =
+                |told: &Told| matches!(told, Err(Some(e)) if e.code == ErrorCode::UnknownOutcome);
+            while unknown(&told) {
+                told = self.ring(by, asked.clone());
+            }
+            assert!(told.is_ok(), "{verb} n{}: {told:?}", node + 1);
+        }
+        let plan = self.ring(by, say("plan")).expect("a plan");
+        plan.plan.expect("a plan is in it").digest
+    }
+
+    /// The newest configuration that any node has adopted.
+    #[must_use]
+    pub fn config(&self) -> Arc<ClusterConfig> {
+        Arc::clone(self.world.rings.newest())
+    }
+
+    /// True if all running nodes have the newest ring, it is stable, and no node holds records that
+    /// it does not own.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        let newest = self.config();
+        let machines = self.world.processes.iter();
+        newest.phase == Phase::Stable
+            && machines
+                .filter_map(|process| process.machine.as_ref())
+                .all(|node| {
+                    node.view().is_settled() && node.view().config().hash() == newest.hash()
+                })
+    }
+
+    /// True if a node reports that the change has ended and all nodes have delivered their
+    /// records.
+    pub fn is_told_done(&mut self, by: usize) -> bool {
+        let told = self.ring(by, say("transfers"));
+        let done = |answer: RingAnswer| {
+            let mut rows = answer.transfers.iter();
+            answer.state == "stable" && rows.all(|row| row.adopted && row.clean)
+        };
+        told.is_ok_and(done)
+    }
+
+    /// Waits until the ring is settled. Returns how long that took, in milliseconds.
+    ///
+    /// # Panics
+    ///
+    /// If it takes longer than 15 minutes.
+    pub fn wait_until_settled(&mut self) -> u64 {
+        let began = self.world.now;
+        while !self.is_settled() {
+            self.wait(10);
+            let waited = self.world.now - began;
+            assert!(waited < 900_000 * MS, "{:?}", self.config().note);
+        }
+        (self.world.now - began) / MS
+    }
+}
+
+/// An operator's request with this verb.
+#[must_use]
+pub fn say(verb: &str) -> RingRequest {
+    RingRequest {
+        verb: verb.to_owned(),
+        timeout_ms: 1_000,
+        ..RingRequest::default()
+    }
+}
+
+/// The request that commits a plan.
+#[must_use]
+pub fn commit(digest: &str) -> RingRequest {
+    RingRequest {
+        digest: digest.to_owned(),
+        ..say("commit")
+    }
+}

@@ -1,0 +1,372 @@
+//! A node's disk: the product's store worker with its in-memory engine, and simulated time.
+//!
+//! All commands that wait when a commit begins share it, as in the product's store thread. They are
+//! executed when the commit ends. After a crash before that moment, the seed decides whether they
+//! are lost, or were written and not synced. In the latter case, the engine keeps them or discards
+//! them.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    mem,
+};
+
+use bytes::Bytes;
+use quorate_core::storage::{
+    Command, Completion, Table, Ticket, Write, gap::Gap, quarantine::QUARANTINE_PREFIX,
+};
+use quorate_store::{
+    Bounds, Durability, Engine, MemoryEngine, Opened, Persist, Worker,
+    memory::{Image, Rot},
+};
+use rand::SeedableRng;
+use rand_pcg::Pcg64Mcg;
+
+use crate::{options::DiskOptions, world::rng::Rng};
+
+/// By what factor a slow disk is slower.
+const SLOWDOWN: u64 = 40;
+
+/// One disk.
+#[derive(Debug)]
+pub struct Disk {
+    worker: Worker<MemoryEngine>,
+    options: DiskOptions,
+    waiting: VecDeque<Command>,
+    group: Vec<Command>,
+    slow: bool,
+    full: bool,
+    slow_commits: u64,
+    /// When the node learns of the last finished commit.
+    told: u64,
+    deleted: BTreeSet<Bytes>,
+    /// Hints deleted since the last call of `take_hints_gone`, with their contents.
+    hints_gone: Vec<(Bytes, Bytes)>,
+    /// The same for records, except those deleted in a crash.
+    objects_gone: Vec<(Bytes, Bytes)>,
+    rng: Rng,
+    chance: Pcg64Mcg,
+}
+
+impl Disk {
+    /// An empty disk.
+    #[must_use]
+    pub fn new(options: DiskOptions, mut rng: Rng) -> Self {
+        let chance = Pcg64Mcg::seed_from_u64(rng.word());
+        Self {
+            worker: Worker::new(MemoryEngine::new(), Durability::Sync),
+            options,
+            waiting: VecDeque::new(),
+            group: Vec::new(),
+            slow: false,
+            full: false,
+            slow_commits: 0,
+            told: 0,
+            deleted: BTreeSet::new(),
+            hints_gone: Vec::new(),
+            objects_gone: Vec::new(),
+            rng,
+            chance,
+        }
+    }
+
+    /// Executes a read at once, as the server does.
+    pub fn read(&self, ticket: Ticket, table: Table, key: &Bytes) -> Completion {
+        self.worker.read(ticket, table, key)
+    }
+
+    /// Executes a scan at once, as the server does. It does not see writes that are not committed.
+    pub fn scan(&mut self, command: Command) -> Vec<Completion> {
+        self.worker.execute(vec![command])
+    }
+
+    /// How long a scan takes if it is not answered at once.
+    pub fn time_of_page(&mut self) -> u64 {
+        let time = self.options.sync_min + self.rng.exponential(self.options.sync_mean);
+        if self.slow { time * SLOWDOWN } else { time }
+    }
+
+    /// When a node learns of a commit that ends now. It learns of commits in their order.
+    pub fn told_at(&mut self, now: u64) -> u64 {
+        if self.options.told_mean != 0 {
+            let after = self.rng.exponential(self.options.told_mean);
+            self.told = self.told.max(now + after);
+        }
+        self.told.max(now)
+    }
+
+    /// When the node will know all finished commits, if it does not yet.
+    #[must_use]
+    pub fn is_ahead(&self, now: u64) -> Option<u64> {
+        (now < self.told).then_some(self.told)
+    }
+
+    /// Queues a command. Returns when the commit ends, if this command begins one.
+    pub fn submit(&mut self, now: u64, command: Command) -> Option<u64> {
+        self.waiting.push_back(command);
+        self.begin(now)
+    }
+
+    fn begin(&mut self, now: u64) -> Option<u64> {
+        if !self.group.is_empty() || self.waiting.is_empty() {
+            return None;
+        }
+        let count = self.waiting.len().min(self.options.group_max);
+        self.group.extend(self.waiting.drain(..count));
+        let mut time = self.options.sync_min + self.rng.exponential(self.options.sync_mean);
+        if self.rng.chance(self.options.tail) {
+            time += self.rng.below(self.options.tail_max);
+            self.slow_commits += 1;
+        }
+        if self.slow {
+            time *= SLOWDOWN;
+            self.slow_commits += 1;
+        }
+        Some(now + time)
+    }
+
+    /// Ends a commit. Returns its completions, and when the next commit ends.
+    pub fn finish(&mut self, now: u64) -> (Vec<Completion>, Option<u64>) {
+        let group = mem::take(&mut self.group);
+        self.deleted.extend(group.iter().flat_map(deleted).cloned());
+        self.note_hints(&group);
+        let gone = self.gone(&group, Table::Objects);
+        self.objects_gone.extend(gone);
+        let completions = self.worker.execute(group);
+        (completions, self.begin(now))
+    }
+
+    /// The machine loses power. Synced commits stay; the seed decides about the others.
+    pub fn crash(&mut self) {
+        let group = mem::take(&mut self.group);
+        self.waiting.clear();
+        let reached = self.worker.poisoned().is_none() && self.rng.chance(500_000);
+        if reached {
+            self.deleted.extend(group.iter().flat_map(deleted).cloned());
+            self.note_hints(&group);
+            let writes: Vec<Write> = group.into_iter().flat_map(writes).collect();
+            // If this fails, the writes did not reach the disk. A crash may do that too.
+            let _ = self.worker.engine_mut().commit(&writes, Persist::Later);
+        }
+        self.worker.engine_mut().crash(&mut self.chance);
+    }
+
+    /// The objects deleted since the last call.
+    pub fn take_deleted(&mut self) -> BTreeSet<Bytes> {
+        mem::take(&mut self.deleted)
+    }
+
+    /// Remembers the contents of hints that a group is about to delete.
+    fn note_hints(&mut self, group: &[Command]) {
+        let gone = self.gone(group, Table::Hints);
+        self.hints_gone.extend(gone);
+    }
+
+    /// What a group is about to delete from a table, except what it quarantines.
+    fn gone(&self, group: &[Command], table: Table) -> Vec<(Bytes, Bytes)> {
+        let kept = group.iter().filter(|command| !quarantining(command));
+        let keys = kept.flat_map(|command| deleted_in(command, table));
+        let held = keys.filter_map(|key| Some((key.clone(), self.synced(table, key)?)));
+        held.collect()
+    }
+
+    /// The records deleted since the last call, with their contents.
+    pub fn take_objects_gone(&mut self) -> Vec<(Bytes, Bytes)> {
+        mem::take(&mut self.objects_gone)
+    }
+
+    /// The hints deleted since the last call, with their contents.
+    pub fn take_hints_gone(&mut self) -> Vec<(Bytes, Bytes)> {
+        mem::take(&mut self.hints_gone)
+    }
+
+    /// The keys of all hints.
+    #[must_use]
+    pub fn hints(&self) -> Vec<Bytes> {
+        let engine = self.worker.engine();
+        let page = engine.scan(Table::Hints, &Bounds::everything());
+        let items = page.map(|page| page.items).unwrap_or_default();
+        items.into_iter().map(|(key, _)| key).collect()
+    }
+
+    /// Opens the store again, as a starting process does.
+    pub fn reopen(&mut self) -> Opened {
+        let old = mem::replace(
+            &mut self.worker,
+            Worker::new(MemoryEngine::new(), Durability::Sync),
+        );
+        let mut engine = old.into_engine();
+        let opened = engine.reopen();
+        self.worker = Worker::new(engine, Durability::Sync);
+        opened
+    }
+
+    /// Commits at once: for the writes of a process before it serves.
+    pub fn commit_now(&mut self, command: Command) -> Vec<Completion> {
+        self.worker.execute([command])
+    }
+
+    /// The synced value of a key.
+    #[must_use]
+    pub fn synced(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+        // With `durability = sync` every commit is synced before it is visible.
+        self.worker.engine().get(table, key).ok().flatten()
+    }
+
+    /// The stored sums of the Merkle trees.
+    #[must_use]
+    pub fn trees(&self) -> Vec<(Bytes, Bytes)> {
+        let engine = self.worker.engine();
+        let page = engine.scan(Table::Trees, &Bounds::everything());
+        page.map(|page| page.items).unwrap_or_default()
+    }
+
+    /// All synced objects, if all are readable.
+    #[must_use]
+    pub fn objects(&self) -> Option<Vec<(Bytes, Bytes)>> {
+        let page = self
+            .worker
+            .engine()
+            .scan(Table::Objects, &Bounds::everything());
+        page.ok().filter(|page| !page.more).map(|page| page.items)
+    }
+
+    /// Makes the disk slow, or ends that.
+    pub fn set_slow(&mut self, slow: bool) {
+        self.slow = slow;
+    }
+
+    /// The next sync fails.
+    pub fn fail_next_sync(&mut self) {
+        self.worker.engine_mut().fail_next_sync();
+    }
+
+    /// Fills the disk, or frees space again.
+    pub fn set_full(&mut self, full: bool) {
+        self.full = full;
+        self.worker.engine_mut().set_full(full);
+    }
+
+    /// Number of commits that took longer than usual.
+    #[must_use]
+    pub const fn slow_commits(&self) -> u64 {
+        self.slow_commits
+    }
+
+    /// Whether it is slow.
+    #[must_use]
+    pub const fn is_slow(&self) -> bool {
+        self.slow
+    }
+
+    /// Whether there is no space left.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.full
+    }
+
+    /// The next put of an object is acknowledged, but is lost or overwrites another key.
+    pub fn lie_about_next_put(&mut self) {
+        let lost = self.rng.chance(500_000);
+        let engine = self.worker.engine_mut();
+        if lost {
+            engine.lose_next_put();
+        } else {
+            engine.misdirect_next_put();
+        }
+    }
+
+    /// A backup of the directory in its present state.
+    #[must_use]
+    pub fn snapshot(&self) -> Image {
+        self.worker.engine().snapshot()
+    }
+
+    /// Replaces the directory by a backup. It must be reopened.
+    pub fn restore(&mut self, image: Image) {
+        self.worker.engine_mut().restore(image);
+    }
+
+    /// A power cut that also destroys synced commits at the end of the journal.
+    pub fn damage_journal(&mut self) {
+        self.group.clear();
+        self.waiting.clear();
+        let engine = self.worker.engine_mut();
+        engine.crash_with_damage(&mut self.chance);
+    }
+
+    /// Damages one stored object; false if it is not there.
+    pub fn rot(&mut self, key: &Bytes) -> bool {
+        let rot = *self.rng.pick(&[Rot::Flip, Rot::Truncate, Rot::Unreadable]);
+        let engine = self.worker.engine_mut();
+        engine.rot_key(&mut self.chance, Table::Objects, key, rot)
+    }
+
+    /// Loses the objects of a damaged block.
+    pub fn lose_block(&mut self, gap: Gap) {
+        self.worker.engine_mut().lose_block(gap);
+    }
+
+    /// Where objects may be missing, because blocks were lost.
+    #[must_use]
+    pub fn gaps(&self) -> Vec<Gap> {
+        self.worker.engine().gaps().collect()
+    }
+
+    /// Replaces one stored object by the value of another; false if it is not there.
+    pub fn misdirect(&mut self, key: &Bytes) -> bool {
+        let engine = self.worker.engine_mut();
+        engine.rot_key(&mut self.chance, Table::Objects, key, Rot::Misdirect)
+    }
+
+    /// Silently replaces one stored object.
+    pub fn overwrite(&mut self, key: &Bytes, value: Bytes) {
+        let write = Write::Put {
+            table: Table::Objects,
+            key: key.clone(),
+            value,
+        };
+        // A full or failed disk keeps its old state.
+        let _ = self.worker.engine_mut().commit(&[write], Persist::Now);
+    }
+
+    /// Silently removes one stored object; false if it is not there.
+    pub fn lose(&mut self, key: &Bytes) -> bool {
+        let engine = self.worker.engine_mut();
+        engine.rot_key(&mut self.chance, Table::Objects, key, Rot::Remove)
+    }
+}
+
+fn deleted(command: &Command) -> impl Iterator<Item = &Bytes> {
+    deleted_in(command, Table::Objects)
+}
+
+fn deleted_in(command: &Command, wanted: Table) -> impl Iterator<Item = &Bytes> {
+    let writes = match command {
+        Command::Write { writes, .. } => &writes[..],
+        Command::Read { .. } | Command::Scan { .. } => &[],
+    };
+    writes.iter().filter_map(move |write| match write {
+        Write::Delete { table, key } if *table == wanted => Some(key),
+        Write::Delete { .. } | Write::Put { .. } => None,
+    })
+}
+
+/// Whether a command moves what it deletes to the quarantine.
+fn quarantining(command: &Command) -> bool {
+    let Command::Write { writes, .. } = command else {
+        return false;
+    };
+    let quarantined = |write: &Write| {
+        matches!(write, Write::Put { .. })
+            && write.table() == Table::Meta
+            && write.key().starts_with(QUARANTINE_PREFIX)
+    };
+    writes.iter().any(quarantined)
+}
+
+fn writes(command: Command) -> Vec<Write> {
+    match command {
+        Command::Write { writes, .. } => writes,
+        Command::Read { .. } | Command::Scan { .. } => Vec::new(),
+    }
+}

@@ -1,0 +1,258 @@
+//! Checks of the sources that no compiler makes: sizes, module docs, and forbidden imports.
+//!
+//! They cover the whole workspace. The rules about imports are those of the architecture: the core
+//! knows no sockets, files, threads or time, and its files import each other in one direction.
+
+#![allow(
+    clippy::unwrap_used,
+    reason = "a source tree that cannot be read fails the test, as it should"
+)]
+
+mod imports;
+mod links;
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+const FILE_LINES_MAX: usize = 850;
+const FUNCTION_LINES_MAX: usize = 100;
+/// More than the formatter's limit, because the formatter does not break strings.
+const LINE_CHARS_MAX: usize = 110;
+
+/// Names that only code with IO may use.
+const OUTSIDE: [&str; 7] = [
+    "std::fs",
+    "std::net::Udp",
+    "std::net::Tcp",
+    "std::thread",
+    "Instant::now",
+    "SystemTime",
+    "rand::rng()",
+];
+
+/// Crates, or parts of crates, that do no IO.
+const PURE: [&str; 5] = [
+    "ring/src/",
+    "gossip/src/",
+    "node/core/src/",
+    "node/redis/src/",
+    "client/wire/src/",
+];
+
+/// The crates in which no file may import another one in a circle.
+const STRAIGHT: [&str; 10] = [
+    "client/wire/src",
+    "node/server/src",
+    "benches/src",
+    "ring/src",
+    "gossip/src",
+    "client/src",
+    "node/core/src",
+    "node/redis/src",
+    "node/store/src",
+    "node/src",
+];
+
+/// The modules of the core, from the bottom to the top. Each imports only from lower layers.
+/// A file belongs to the longest path that is listed for it.
+const LAYERS: &[&[&str]] = &[
+    &[
+        "runtime/governor",
+        "runtime/limits",
+        "storage/trie",
+        "versions",
+    ],
+    &["storage"],
+    &["rebalance/paxos", "storage/generations"],
+    &["identity", "storage/ring"],
+    &["message", "node/options"],
+    &["replica", "runtime/event"],
+    &["runtime/api", "runtime/notice"],
+    &["runtime/outbox"],
+    &["quorum"],
+    &["cluster"],
+    &["request/read_repair"],
+    &["runtime/context"],
+    &["runtime"],
+    &["gc", "hints", "request"],
+    &["strong"],
+    &["request/begin", "request/recover"],
+    &["sync"],
+    &["lifecycle"],
+    &["rebalance"],
+    &["node/prefetch", "node/view"],
+    &["node/parts"],
+    &["node"],
+    &["node/fixture"],
+];
+
+struct Source {
+    path: String,
+    text: String,
+}
+
+fn root() -> PathBuf {
+    let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
+    manifest
+        .parent()
+        .expect("the workspace is above")
+        .to_owned()
+}
+
+fn sources() -> Vec<Source> {
+    let mut found = Vec::new();
+    for part in ["ring", "gossip", "client", "node", "tests", "benches"] {
+        collect(&root().join(part), &mut found);
+    }
+    assert!(found.len() > 20, "the workspace has sources");
+    found.sort_by(|a, b| a.path.cmp(&b.path));
+    found
+}
+
+fn collect(dir: &Path, found: &mut Vec<Source>) {
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            if path.file_name().is_none_or(|name| name != "target") {
+                collect(&path, found);
+            }
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = fs::read_to_string(&path).unwrap();
+            let path = path.strip_prefix(root()).unwrap().to_str().unwrap();
+            found.push(Source {
+                path: path.to_owned(),
+                text,
+            });
+        }
+    }
+}
+
+fn check(complaints: &[String]) {
+    assert!(complaints.is_empty(), "\n{}", complaints.join("\n"));
+}
+
+#[test]
+fn files_and_lines_are_short() {
+    let mut complaints = Vec::new();
+    for Source { path, text } in sources() {
+        let lines = text.lines().count();
+        if lines > FILE_LINES_MAX {
+            complaints.push(format!("{path} has {lines} lines"));
+        }
+        for (number, line) in (1..).zip(text.lines()) {
+            let chars = line.chars().count();
+            if chars > LINE_CHARS_MAX {
+                complaints.push(format!("{path}:{number} has {chars} characters"));
+            }
+        }
+    }
+    check(&complaints);
+}
+
+/// The number of lines of a formatted function. It ends at the closing brace with its indentation.
+fn function_lines(lines: &[&str]) -> Option<usize> {
+    let first = lines.first()?;
+    let trimmed = first.trim_start();
+    let is_function = trimmed.starts_with("fn ")
+        || ["pub ", "pub(", "const fn", "async fn"]
+            .iter()
+            .any(|start| trimmed.starts_with(start) && trimmed.contains("fn "));
+    if !is_function || trimmed.ends_with(';') || trimmed.ends_with('}') {
+        return None;
+    }
+    let indent = &first[..first.len() - trimmed.len()];
+    let close = format!("{indent}}}");
+    lines
+        .iter()
+        .position(|line| *line == close)
+        .map(|end| end + 1)
+}
+
+#[test]
+fn functions_are_short() {
+    let mut complaints = Vec::new();
+    for Source { path, text } in sources() {
+        let lines: Vec<&str> = text.lines().collect();
+        for start in 0..lines.len() {
+            if let Some(count) = function_lines(&lines[start..])
+                && FUNCTION_LINES_MAX + 4 < count
+            {
+                complaints.push(format!("{path}:{}: a function of {count} lines", start + 1));
+            }
+        }
+    }
+    check(&complaints);
+}
+
+#[test]
+fn every_file_says_what_it_decides() {
+    let silent = sources()
+        .into_iter()
+        .filter(|source| !source.text.starts_with("//!"))
+        .map(|source| format!("{} does not begin with module docs", source.path))
+        .collect::<Vec<_>>();
+    check(&silent);
+}
+
+#[test]
+fn pure_crates_do_not_know_the_outside_world() {
+    let mut complaints = Vec::new();
+    for Source { path, text } in sources() {
+        if !PURE.iter().any(|part| path.starts_with(part)) {
+            continue;
+        }
+        for (number, line) in (1..).zip(text.lines()) {
+            let code = line.trim_start();
+            if code.starts_with("#[cfg(test)]") {
+                break;
+            }
+            if code.starts_with("//") {
+                continue;
+            }
+            for outside in OUTSIDE {
+                if code.contains(outside) {
+                    complaints.push(format!("{path}:{number} names {outside}"));
+                }
+            }
+        }
+    }
+    check(&complaints);
+}
+
+#[test]
+fn files_do_not_import_in_circles() {
+    for part in STRAIGHT {
+        let circle = imports::largest_circle(&root().join(part)).join(", ");
+        assert_eq!(circle, "", "files of {part} import each other in a circle");
+    }
+}
+
+#[test]
+fn the_core_imports_downwards() {
+    let core = root().join("node/core/src");
+    check(&imports::upwards(&core, LAYERS));
+    let upside_down: Vec<_> = LAYERS.iter().rev().copied().collect();
+    let found = imports::upwards(&core, &upside_down);
+    assert!(found.contains(&"node imports node/parts".to_owned()));
+}
+
+#[test]
+fn manifests_of_pure_crates_list_neither_tokio_nor_quinn() {
+    for part in ["ring", "gossip", "node/core"] {
+        let manifest = fs::read_to_string(root().join(part).join("Cargo.toml")).unwrap();
+        for outside in ["tokio", "quinn", "fjall", "mio"] {
+            assert!(!manifest.contains(outside), "{part} depends on {outside}");
+        }
+    }
+}
+
+#[test]
+fn the_measure_of_functions_sees_a_long_one() {
+    let mut text = vec!["    pub fn long() {"];
+    text.extend(std::iter::repeat_n("        step();", 80));
+    text.push("    }");
+    assert_eq!(function_lines(&text), Some(82));
+    assert_eq!(function_lines(&["fn short();"]), None);
+}
