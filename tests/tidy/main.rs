@@ -61,6 +61,7 @@ const LAYERS: &[&[&str]] = &[
     &[
         "runtime/governor",
         "runtime/limits",
+        "runtime/resend",
         "storage/trie",
         "versions",
     ],

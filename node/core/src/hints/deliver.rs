@@ -18,6 +18,7 @@ use crate::{
         context::{Cx, OLD_GENERATION},
         notice::{News, Notice, Outcome},
         operation::{Answer, Flow, Operation, Spawned},
+        resend::Resend,
     },
     storage::generations::slot_of,
 };
@@ -40,8 +41,7 @@ pub(crate) struct DeliverOp {
     /// Where the hint is stored.
     address: Address,
     step: Step,
-    again: Instant,
-    wait: Duration,
+    resend: Resend,
     deadline: Instant,
 }
 
@@ -49,19 +49,20 @@ impl DeliverOp {
     pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, owner: NodeId, address: Address) -> Self {
         cx.submit(key, &address, Job::Read);
         let now = cx.now.mono;
-        let wait = cx.limits.replica_limit_max / 2;
+        let mut resend = Resend::new(cx.limits.replica_limit_max / 2);
+        // Nothing is sent until the store has read the hint.
+        resend.set_due(now + PATIENCE);
         Self {
             key,
             owner,
             address,
             step: Step::Reading,
-            again: now + PATIENCE,
-            wait,
+            resend,
             deadline: now + PATIENCE,
         }
     }
 
-    fn send(&mut self, cx: &mut Cx<'_>) {
+    fn send(&self, cx: &mut Cx<'_>) {
         let Step::Sent(stored, silent, generation) = &self.step else {
             return;
         };
@@ -77,8 +78,6 @@ impl DeliverOp {
             let id = RpcId(self.key.0);
             cx.out.send(*node, Class::Bulk, Message::Hint { id, body });
         }
-        self.again = cx.now.mono + self.wait;
-        self.wait *= 2;
     }
 
     fn end_unless_deleting(&mut self, cx: &mut Cx<'_>, outcome: Outcome) -> Flow {
@@ -97,7 +96,7 @@ impl DeliverOp {
 
 impl Operation for DeliverOp {
     fn wait(&self) -> Flow {
-        Flow::Until(self.again.min(self.deadline))
+        Flow::Until(self.resend.due().min(self.deadline))
     }
 
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
@@ -118,6 +117,7 @@ impl Operation for DeliverOp {
                 let generation = cx.replica.generation(self.address.token);
                 self.step = Step::Sent(stored, to.into_iter().collect(), generation);
                 self.send(cx);
+                self.resend.start(cx.now.mono);
                 self.wait()
             }
             (Step::Reading, Done::Read(Held::Absent | Held::Unreadable)) => {
@@ -195,13 +195,14 @@ impl Operation for DeliverOp {
                 let node = silent.first().copied().unwrap_or(self.owner);
                 return self.end(cx, Outcome::Silent(node));
             }
-            if self.again <= now {
+            if self.resend.is_due(now) {
                 self.send(cx);
+                self.resend.back_off(now);
             }
         } else if self.deadline <= now {
             // The store is slow, but it always completes the job.
             self.deadline = now + PATIENCE;
-            self.again = self.deadline;
+            self.resend.set_due(self.deadline);
         }
         self.wait()
     }

@@ -29,7 +29,7 @@ use crate::{
     cluster::Cluster,
     message::hint::HintTotals,
     replica::{Address, OpKey, Replica, Sum},
-    runtime::{context::Cx, event::Event, notice::Outcome, outbox::Purpose},
+    runtime::{context::Cx, event::Event, notice::Outcome, outbox::Purpose, resend::Resend},
     storage::{Command, Found, Table},
 };
 
@@ -57,8 +57,7 @@ pub(crate) type Wanted = Vec<(NodeId, Address)>;
 struct Lane {
     /// The last key of the previous batch.
     after: Option<Address>,
-    again: Instant,
-    wait: Duration,
+    resend: Resend,
     trouble: String,
     metered: u64,
     since: Instant,
@@ -69,8 +68,7 @@ impl Lane {
     const fn new(now: Instant) -> Self {
         Self {
             after: None,
-            again: now,
-            wait: BACK_OFF_MIN,
+            resend: Resend::new(BACK_OFF_MIN).at_most(BACK_OFF_MAX),
             trouble: String::new(),
             metered: 0,
             since: now,
@@ -178,7 +176,7 @@ impl Hints {
         for owner in kept {
             let lane = self.lanes.entry(owner).or_insert_with(|| Lane::new(now));
             lane.meter(now);
-            if lane.again <= now {
+            if lane.resend.is_due(now) {
                 lane.choose(cx, owner, share, &mut wanted);
             }
         }
@@ -209,7 +207,7 @@ impl Hints {
                 cx.out.event(Event::HintDelivered { owner });
                 lane.metered += 1;
                 self.delivered = true;
-                lane.wait = BACK_OFF_MIN;
+                lane.resend.reset();
                 lane.trouble.clear();
             }
             Outcome::Changed => {}
@@ -236,9 +234,9 @@ impl Hints {
     /// A replica is up again: its hints are due soon.
     pub(crate) fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
         if let Some(lane) = self.lanes.get_mut(&peer) {
-            lane.wait = BACK_OFF_MIN;
-            lane.again = cx.now.mono + cx.jitter(BACK_OFF_MIN);
-            self.next_tick = self.next_tick.min(lane.again);
+            lane.resend.reset();
+            lane.resend.set_due(cx.now.mono + cx.jitter(BACK_OFF_MIN));
+            self.next_tick = self.next_tick.min(lane.resend.due());
         }
     }
 
@@ -334,9 +332,10 @@ impl Lane {
 
     fn back_off(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        if self.again <= now {
-            self.again = now + self.wait + cx.jitter(self.wait);
-            self.wait = (self.wait * 2).min(BACK_OFF_MAX);
+        if self.resend.is_due(now) {
+            let pause = self.resend.pause();
+            self.resend.set_due(now + pause + cx.jitter(pause));
+            self.resend.double();
         }
     }
 }

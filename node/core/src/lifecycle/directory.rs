@@ -14,23 +14,12 @@ use crate::{
     identity::{Identity, table::IncarnationTable},
     lifecycle::rebuild::Rebuild,
     message::RpcId,
-    replica::{Replica, naming::DirectoryState},
-    runtime::context::Owned,
+    replica::Replica,
     storage::{
         Table, Ticket, Write, format, quarantine,
         quarantine::{Quarantined, Why},
     },
 };
-
-/// Proves that a change comes from `lifecycle`.
-pub(crate) struct Owner(());
-
-pub(super) const OWNER: Owner = Owner(());
-
-impl Owned for Replica {
-    type Owner = Owner;
-    type Edit<'a> = DirectoryState<'a>;
-}
 
 /// Whether this node's data directory may be used, and its way back if it may not.
 #[derive(Debug)]

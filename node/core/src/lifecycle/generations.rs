@@ -9,7 +9,7 @@ use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
 
 use crate::{
     cluster::takes_part,
-    lifecycle::directory::{Directory, OWNER},
+    lifecycle::directory::Directory,
     runtime::{
         context::Cx,
         outbox::{Raise, Then},
@@ -35,10 +35,7 @@ impl Directory {
         let concerned = cx.replica.generations.concerns(generation);
         // Tombstones of this slot may have been collected while this node was out of the ring.
         if known && !concerned {
-            cx.replica
-                .edit(OWNER)
-                .generations()
-                .refuse(slot, generation);
+            cx.replica.generations.refuse(slot, generation);
         }
         if !concerned || !known || generation <= cx.replica.generations.of(slot) {
             return;
@@ -64,7 +61,7 @@ impl Directory {
         let own = gives_up(&cx.cluster.config, after, Some(cx.cluster.me));
         let sure = self.is_accepted() && !cx.replica.generations.is_away();
         if own || (sure && gives_up(&cx.cluster.config, after, None)) {
-            let record = cx.replica.edit(OWNER).generations().plan_all(after.epoch);
+            let record = cx.replica.generations.plan_all(after.epoch);
             writes.push(Write::meta(META_GENERATIONS_KEY, record));
             self.raising = Some(after.epoch);
         }
@@ -88,7 +85,7 @@ impl Directory {
         if gives_up(before, after, None)
             && let Some(epoch) = self.raising.take()
         {
-            return cx.replica.edit(OWNER).generations().raise_all(epoch);
+            return cx.replica.generations.raise_all(epoch);
         }
         Vec::new()
     }
@@ -96,7 +93,7 @@ impl Directory {
 
 /// Stores a higher generation for a slot.
 pub(crate) fn store_generation(cx: &mut Cx<'_>, raise: Raise) {
-    let generations = cx.replica.edit(OWNER).generations();
+    let generations = &mut cx.replica.generations;
     let record = generations.plan(raise.slot, raise.generation);
     let write = Write::meta(META_GENERATIONS_KEY, record);
     cx.out.persist(vec![write], Then::Raised(raise));
@@ -105,7 +102,7 @@ pub(crate) fn store_generation(cx: &mut Cx<'_>, raise: Raise) {
 /// A generation is durable. From now on, older records are neither merged nor sent. True if it is
 /// higher than before.
 pub(crate) fn generation_stored(cx: &mut Cx<'_>, raise: Raise) -> bool {
-    let generations = cx.replica.edit(OWNER).generations();
+    let generations = &mut cx.replica.generations;
     generations.raise(raise.slot, raise.generation)
 }
 
@@ -125,14 +122,14 @@ pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     let leaves = takes_part(before, me) && (missed || !takes_part(after, me));
     let since = RingEpoch::new(before.epoch.get() + 1);
     leaves.then(|| {
-        cx.replica.edit(OWNER).generations().leave(since);
+        cx.replica.generations.leave(since);
         Write::meta(META_GENERATIONS_KEY, cx.replica.generations.to_bytes())
     })
 }
 
 /// Stores that this node holds no records from its previous membership any more.
 pub(crate) fn come_back(cx: &mut Cx<'_>) {
-    let generations = cx.replica.edit(OWNER).generations();
+    let generations = &mut cx.replica.generations;
     let left = generations.left_at();
     generations.come_back();
     let write = Write::meta(META_GENERATIONS_KEY, generations.to_bytes());
@@ -144,7 +141,7 @@ pub(crate) fn come_back(cx: &mut Cx<'_>) {
 /// restart.
 pub(crate) fn not_come_back(cx: &mut Cx<'_>, left: RingEpoch) {
     if !takes_part(&cx.cluster.config, cx.cluster.me) {
-        cx.replica.edit(OWNER).generations().leave(left);
+        cx.replica.generations.leave(left);
     }
 }
 

@@ -22,7 +22,7 @@ use quorate_ring::Phase;
 use crate::{
     identity::state::Lifecycle,
     lifecycle::{
-        directory::{Directory, NEVER, OWNER, Step},
+        directory::{Directory, NEVER, Step},
         rebuild::Rebuild,
     },
     message::{
@@ -65,9 +65,7 @@ impl Directory {
             self.quarantine.run = Some((why, Step::Beginning));
             self.quarantine.records = 0;
         }
-        cx.replica
-            .edit(OWNER)
-            .set_lifecycle(Lifecycle::Quarantining);
+        cx.replica.set_lifecycle(Lifecycle::Quarantining);
         self.rebuild = Rebuild::default();
         cx.out.tell_first(News::QuarantineBegan);
         self.quarantine.beginning()
@@ -177,7 +175,7 @@ impl Directory {
         self.quarantine.records += writes.len() as u64 / 2;
         if then.is_none() {
             // No record of an earlier membership is left.
-            let generations = cx.replica.edit(OWNER).generations();
+            let generations = &mut cx.replica.generations;
             generations.come_back();
             writes.push(Write::meta(META_GENERATIONS_KEY, generations.to_bytes()));
             writes.push(quarantine::end());
@@ -238,10 +236,8 @@ impl Directory {
         });
         // Some writes were still on their way to the disk when the quarantine began.
         cx.out.refuse_unacknowledged(QUARANTINING);
-        cx.replica
-            .edit(OWNER)
-            .set_lifecycle(Lifecycle::Unregistered);
-        cx.replica.edit(OWNER).forget_all(cx.limits);
+        cx.replica.set_lifecycle(Lifecycle::Unregistered);
+        cx.replica.forget_all(cx.limits);
         self.salvage.count_again();
         cx.out.tell_first(News::QuarantineEnded);
     }

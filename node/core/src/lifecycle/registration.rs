@@ -24,7 +24,7 @@ use crate::{
         table::{Announcement, IncarnationTable, KnownIncarnation, META_INCARNATIONS_KEY, Opinion},
     },
     lifecycle::{
-        directory::{Directory, INCARNATION, OWNER, Registration},
+        directory::{Directory, INCARNATION, Registration},
         rebuild::Rebuild,
     },
     message::{Class, Message, RpcId, ring::RingMessage},
@@ -104,7 +104,7 @@ impl Directory {
         if registration.written != written {
             registration.written = written;
             let mark = cx.rng.random();
-            let identity = cx.replica.edit(OWNER).next_incarnation(mark);
+            let identity = cx.replica.next_incarnation(mark);
             cx.out
                 .persist(vec![identity.to_write()], Then::Identity(identity));
         }
@@ -319,7 +319,7 @@ impl Directory {
             registration.accepted |= accepts;
             if registration.accepted && mints && !registration.mints {
                 registration.mints = true;
-                cx.replica.edit(OWNER).mint_as_directory();
+                cx.replica.mint_as_directory();
             }
         }
         self.update_lifecycle(cx);
@@ -349,10 +349,10 @@ impl Directory {
         } else {
             Lifecycle::Unregistered
         };
-        cx.replica.edit(OWNER).set_lifecycle(lifecycle);
+        cx.replica.set_lifecycle(lifecycle);
         let counts = accepted && !rebuilding;
         let begins = counts && !cx.replica.counts();
-        cx.replica.edit(OWNER).set_counts(counts);
+        cx.replica.set_counts(counts);
         if cx.may_acknowledge() {
             cx.out.acknowledge();
         }
@@ -373,7 +373,7 @@ impl Directory {
         });
         let (apart, uuid) = (cx.rng.random(), cx.rng.random());
         // No dot may be created under the old uuid any more, and the new one is not on disk yet.
-        cx.replica.edit(OWNER).mint_apart(NodeUuid::new(apart));
+        cx.replica.mint_apart(NodeUuid::new(apart));
         let registration = &mut self.registration;
         registration.renaming = true;
         registration.accepted = false;
@@ -398,7 +398,7 @@ impl Directory {
         let renamed = identity.uuid != self.registration.durable.uuid;
         self.registration.durable = identity;
         if renamed {
-            cx.replica.edit(OWNER).rename(identity);
+            cx.replica.rename(identity);
             self.registration.renaming = false;
             self.registration.began = cx.now.mono;
             self.quarantine.is_written();
@@ -424,7 +424,7 @@ impl Directory {
             // The old one must not replace it.
             return;
         }
-        let identity = cx.replica.edit(OWNER).set_rebuilding(rebuilding);
+        let identity = cx.replica.set_rebuilding(rebuilding);
         cx.out
             .persist(vec![identity.to_write()], Then::Identity(identity));
         self.update_lifecycle(cx);

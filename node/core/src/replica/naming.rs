@@ -20,34 +20,21 @@ use crate::{
     identity::{Identity, state::Lifecycle},
     message::BucketId,
     runtime::limits::Limits,
-    storage::{Command, generations::Generations},
+    storage::Command,
     versions::{EPOCH_LEASE, Minter},
 };
 
 /// End of the lease for a UUID that lives only as long as its process. It needs no lease on disk.
 const APART_END: u64 = u64::MAX / 2;
 
-/// The state of the replica that `lifecycle` decides: lifecycle, identity and write generations.
-pub(crate) struct DirectoryState<'a>(&'a mut Replica);
-
-impl<'a> From<&'a mut Replica> for DirectoryState<'a> {
-    fn from(replica: &'a mut Replica) -> Self {
-        Self(replica)
-    }
-}
-
-impl<'a> DirectoryState<'a> {
-    pub(crate) const fn generations(self) -> &'a mut Generations {
-        &mut self.0.generations
-    }
-
+impl Replica {
     pub(crate) const fn set_lifecycle(&mut self, lifecycle: Lifecycle) {
-        self.0.lifecycle = lifecycle;
+        self.lifecycle = lifecycle;
     }
 
     /// Mints dots under a UUID that only this process uses.
     pub(crate) fn mint_apart(&mut self, uuid: NodeUuid) {
-        self.0.minter = Minter::new(uuid, 1, APART_END);
+        self.minter = Minter::new(uuid, 1, APART_END);
     }
 
     /// Mints dots under the data directory's UUID, which this process has not used yet.
@@ -57,45 +44,43 @@ impl<'a> DirectoryState<'a> {
             lease_start,
             lease_end,
             ..
-        } = self.0.identity;
-        if self.0.minter.uuid() != uuid {
-            self.0.minter = Minter::new(uuid, lease_start, lease_end);
+        } = self.identity;
+        if self.minter.uuid() != uuid {
+            self.minter = Minter::new(uuid, lease_start, lease_end);
         }
     }
 
     /// Sets whether this node's data counts towards read quorums.
     pub(crate) fn set_counts(&mut self, counts: bool) {
-        self.0.counts = counts;
+        self.counts = counts;
     }
 
     /// Starts a new incarnation of the data directory. The caller must store the returned identity.
     pub(crate) fn next_incarnation(&mut self, mark: u64) -> Identity {
-        self.0.identity.incarnations = self.0.identity.incarnations.and(mark);
-        self.0.to_store()
+        self.identity.incarnations = self.identity.incarnations.and(mark);
+        self.to_store()
     }
 
     /// Notes whether the node is being rebuilt after a loss of data. The caller must store the
     /// returned identity.
     pub(crate) fn set_rebuilding(&mut self, rebuilding: bool) -> Identity {
-        self.0.identity.rebuilding = rebuilding;
-        self.0.to_store()
+        self.identity.rebuilding = rebuilding;
+        self.to_store()
     }
 
     /// Adopts a new identity of the data directory, which must be durable.
     pub(crate) fn rename(&mut self, identity: Identity) {
-        self.0.identity = identity;
+        self.identity = identity;
     }
 
     /// Clears all caches and indexes. No data may be left in the store, and no job in progress.
     pub(crate) fn forget_all(&mut self, limits: &Limits) {
-        self.0.recent = Recent::new(limits.recent_bytes_max);
-        self.0.hints = HintIndex::new(limits.hint_bytes_max);
-        self.0.damages = Damages::new(limits.damages_max);
-        self.0.damaged.clear();
+        self.recent = Recent::new(limits.recent_bytes_max);
+        self.hints = HintIndex::new(limits.hint_bytes_max);
+        self.damages = Damages::new(limits.damages_max);
+        self.damaged.clear();
     }
-}
 
-impl Replica {
     /// Number of writes sent to the store so far.
     pub(crate) const fn written(&self) -> u64 {
         self.written

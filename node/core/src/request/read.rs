@@ -23,7 +23,7 @@ use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
 
 use self::known::Known;
-use super::{replicas::OWNER, version::version};
+use super::version::version;
 use crate::{
     cluster::{buckets::Bucket, hybrid_clock::no_time, show_key},
     identity::state::Lifecycle,
@@ -252,7 +252,7 @@ impl ReadOp {
         };
         op.damage = cx.replica.damage(&op.address);
         op.own_suspect = op.is_recovery();
-        cx.peers.edit(OWNER).hedging.read();
+        cx.peers.hedging.read();
         if op.ask_first(cx) {
             cx.try_others(&op.address, &op.replicas);
             Ok(op)
@@ -334,7 +334,7 @@ impl ReadOp {
             cx.submit(self.key, &self.address, Job::Read);
             return;
         }
-        cx.peers.edit(OWNER).asks(node, sent);
+        cx.peers.asks(node, sent);
         let message = Message::Fetch {
             id: RpcId(self.key.0),
             epoch: cx.cluster.ring.epoch(),
@@ -489,7 +489,7 @@ impl ReadOp {
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.generation = cx.replica.generation(self.address.token);
         // A repair with the previous result does not make its replica a holder of the next one.
-        cx.repairs.edit(OWNER).stop_waiting(self.key);
+        cx.repairs.stop_waiting(self.key);
         self.outdated_repairs = self.own_repairs;
         self.asked.clear();
         self.phase = Phase::Gathering;

@@ -5,31 +5,15 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    cluster::{Nodes, peers::Peers},
+    cluster::Nodes,
     message::{Class, Message, RpcId},
     replica::{Address, OpKey},
-    request::read_repair::Repairs,
     runtime::{
-        context::{Cx, Owned},
+        context::Cx,
         operation::{Answer, Operations},
     },
     versions::Container,
 };
-
-/// Proves that a change comes from `request`.
-pub(crate) struct Owner(());
-
-pub(crate) const OWNER: Owner = Owner(());
-
-impl Owned for Peers {
-    type Owner = Owner;
-    type Edit<'a> = &'a mut Self;
-}
-
-impl Owned for Repairs {
-    type Owner = Owner;
-    type Edit<'a> = &'a mut Self;
-}
 
 impl Cx<'_> {
     /// Brings one replica up to date. The waiter is notified of the outcome.
@@ -41,7 +25,7 @@ impl Cx<'_> {
         waiter: Option<OpKey>,
     ) {
         let patience = self.patience(replica);
-        self.repairs.edit(OWNER).start(
+        self.repairs.start(
             self.cluster,
             self.out,
             (address, replica),
@@ -60,7 +44,7 @@ impl Cx<'_> {
             return;
         };
         let rpc = RpcId(self.out.op_key().0);
-        self.peers.edit(OWNER).tries(node, rpc, now);
+        self.peers.tries(node, rpc, now);
         let message = Message::Fetch {
             id: rpc,
             epoch: self.cluster.ring.epoch(),
@@ -76,8 +60,7 @@ impl Cx<'_> {
 /// Repeats a repair or a question that a peer has refused under another ring.
 pub(crate) fn ask_again(cx: &mut Cx<'_>, operations: &mut Operations, from: NodeId, id: RpcId) {
     let patience = cx.patience(from);
-    let repairs = cx.repairs.edit(OWNER);
-    let resent = repairs.resend(cx.cluster, cx.out, (from, id), patience);
+    let resent = cx.repairs.resend(cx.cluster, cx.out, (from, id), patience);
     if !resent {
         operations.answer(cx, from, id, Answer::Stale);
     }

@@ -6,7 +6,6 @@ use quorate_ring::NodeId;
 use crate::{
     message::{BucketId, Class, Message, RpcId, Verdict},
     replica::{Address, Caller, Done, Job, Merge, Refusal, fetched},
-    request::replicas::OWNER,
     runtime::{
         context::{Cx, OLD_GENERATION, UNHEARD},
         event::Event,
@@ -142,7 +141,7 @@ pub(crate) fn answered(
         accepted,
     } = message
     {
-        cx.peers.edit(OWNER).tried(from, id, cx.now.mono);
+        cx.peers.tried(from, id, cx.now.mono);
         let answer = Answer::Fetched {
             state,
             suspect,

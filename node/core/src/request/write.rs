@@ -31,7 +31,6 @@ use quorate_wire::{ErrorBody, ErrorCode, Response, WriteReply, WriteRequest};
 use super::{
     forward::{ForwardOp, Route},
     read::{Quorum, ReadOp},
-    replicas::OWNER,
     version::version,
 };
 use crate::{
@@ -43,6 +42,7 @@ use crate::{
         event::Event,
         notice::{Notice, ReadOutcome},
         operation::{Answer, Flow, Operation, Spawned},
+        resend::Resend,
     },
     storage::generations::slot_of,
     versions::{Container, Context, Dot, OpId, Stamp, Write as VersionWrite},
@@ -106,9 +106,9 @@ const ASKING_MIN: Duration = Duration::from_millis(50);
 /// suspended since it asked, and another coordinator may have applied the write meanwhile.
 const FRESH: Duration = Duration::from_secs(1);
 /// A copy that was refused for now is sent again after twice this time, then after four times this
-/// time, and so on up to 2^`REFUSALS_MAX` times.
+/// time, and so on up to `AFTER_REFUSAL_MAX`.
 const AFTER_REFUSAL: Duration = Duration::from_millis(25);
-const REFUSALS_MAX: u32 = 6;
+const AFTER_REFUSAL_MAX: Duration = Duration::from_millis(1_600);
 
 #[derive(Debug)]
 enum Phase {
@@ -128,13 +128,12 @@ enum Phase {
 #[derive(Debug)]
 struct Copy {
     sent: Instant,
-    again: Instant,
-    wait: Duration,
+    resend: Resend,
     /// When a fallback is used instead, if this node has not answered by then.
     given_up: Option<Instant>,
-    /// How often this node has refused the copy for now.
-    refusals: u32,
-    /// The limit that it named last.
+    /// The pause after a refusal, which is shorter than the pause after silence.
+    after_refusal: Resend,
+    /// The limit that the node named in its last refusal. None if it has not refused the copy.
     limit: Option<String>,
 }
 
@@ -369,12 +368,13 @@ impl WriteOp {
         let sent = cx.now.mono;
         // Leave enough time for a fallback.
         let share = self.plan.deadline.since(sent) / 4;
+        let mut resend = Resend::new(wait * 2);
+        resend.start(sent);
         let copy = Copy {
             sent,
-            again: sent + wait * 2,
-            wait: wait * 2,
+            resend,
             given_up: self.plan.sloppy.then_some(sent + wait.min(share)),
-            refusals: 0,
+            after_refusal: Resend::new(AFTER_REFUSAL).at_most(AFTER_REFUSAL_MAX),
             limit: None,
         };
         self.waiting.insert(node, copy);
@@ -502,7 +502,10 @@ impl WriteOp {
 
 impl Operation for WriteOp {
     fn wait(&self) -> Flow {
-        let next = |copy: &Copy| copy.given_up.map_or(copy.again, |at| at.min(copy.again));
+        let next = |copy: &Copy| {
+            copy.given_up
+                .map_or(copy.resend.due(), |at| at.min(copy.resend.due()))
+        };
         let next = self.waiting.values().map(next).min();
         Flow::Until(next.map_or(self.plan.deadline, |next| next.min(self.plan.deadline)))
     }
@@ -595,9 +598,7 @@ impl Operation for WriteOp {
         match verdict {
             Verdict::Durable | Verdict::Stored => {
                 if let Some(copy) = self.waiting.remove(&from) {
-                    cx.peers
-                        .edit(OWNER)
-                        .answered(from, cx.now.mono.since(copy.sent));
+                    cx.peers.answered(from, cx.now.mono.since(copy.sent));
                     self.count(from, verdict == Verdict::Durable);
                 }
             }
@@ -609,8 +610,8 @@ impl Operation for WriteOp {
                     // The replica is up, so it needs no fallback. It may have started just now.
                     copy.given_up = None;
                     copy.limit = Some(limit);
-                    copy.refusals = (copy.refusals + 1).min(REFUSALS_MAX);
-                    copy.again = cx.now.mono + AFTER_REFUSAL * (1 << copy.refusals);
+                    copy.resend
+                        .set_due(cx.now.mono + copy.after_refusal.double());
                 }
             }
             Verdict::Failed(_) => {
@@ -633,21 +634,20 @@ impl Operation for WriteOp {
         let due: Vec<NodeId> = self
             .waiting
             .iter()
-            .filter(|(_, copy)| copy.again <= now)
+            .filter(|(_, copy)| copy.resend.is_due(now))
             .map(|(node, _)| *node)
             .collect();
         for node in due {
             self.send(cx, node);
             let patience = cx.patience(node);
             if let Some(copy) = self.waiting.get_mut(&node) {
-                if copy.refusals == 0 {
-                    cx.peers.edit(OWNER).silent(node, now.since(copy.sent));
+                if copy.limit.is_none() {
+                    cx.peers.silent(node, now.since(copy.sent));
                 } else if self.plan.sloppy {
                     // It has refused the copy before. If it is silent now, it may be down.
                     copy.given_up = Some(now + patience);
                 }
-                copy.wait *= 2;
-                copy.again = now + copy.wait;
+                copy.resend.back_off(now);
             }
         }
         self.give_up_the_silent(cx);

@@ -1,10 +1,7 @@
 //! What every part of a node is handed: the facts, the local copies, and the outbox.
 //!
-//! [`Shared`] holds them, and only `node.rs` and `parts.rs` may change it at will. [`Cx`] lends them
-//! to one part for the duration of one call. The part reads them, and asks for named effects. `lent`
-//! says how an owner changes its state.
+//! [`Shared`] owns this state. [`Cx`] borrows it for one call into one part.
 
-mod lent;
 mod stamps;
 
 use std::time::Duration;
@@ -21,7 +18,7 @@ use crate::{
     identity::state::Lifecycle,
     message::{Class, Message, RpcId, gc::GcMessage, ring::RingMessage},
     node::options::Options,
-    replica::{Address, Caller, Held, Job, OpKey, Refusal, Replica, naming::DirectoryState},
+    replica::{Address, Caller, Held, Job, OpKey, Refusal, Replica},
     request::read_repair::Repairs,
     runtime::{
         api::{Moment, Output, RequestId},
@@ -33,8 +30,6 @@ use crate::{
     storage::generations::slot_of,
     versions::{Container, Stamp, strong::Round},
 };
-
-pub(crate) use self::lent::{Lent, Owned};
 
 /// The limit that refuses all work on records during a quarantine.
 pub(crate) const QUARANTINING: &str = "setting_aside";
@@ -60,23 +55,22 @@ pub(crate) const UNHEARD: &str = "unheard";
 /// The reason in a refusal of a record that was read under an outdated write generation.
 pub(crate) const OLD_GENERATION: &str = "write_generation";
 
-/// Everything that a part of the node may use besides its own state. Only the outbox and the random
-/// numbers are open to all.
+/// Everything that a part of the node may use besides its own state.
 #[derive(Debug)]
 pub(crate) struct Cx<'a> {
     pub(crate) now: Moment,
     pub(crate) limits: &'a Limits,
     pub(crate) cluster: &'a Cluster,
-    /// This node's copies. Jobs change the records, and `lifecycle` the [`DirectoryState`].
-    pub(crate) replica: Lent<'a, Replica>,
-    /// Repairs of other replicas in progress. Owned by `request`.
-    pub(crate) repairs: Lent<'a, Repairs>,
-    /// How long peers take to answer. Owned by `request`.
-    pub(crate) peers: Lent<'a, Peers>,
+    /// This node's copies. Submit jobs with [`Cx::submit`], which checks them first.
+    pub(crate) replica: &'a mut Replica,
+    /// The read repairs in progress.
+    pub(crate) repairs: &'a mut Repairs,
+    /// How long peers take to answer.
+    pub(crate) peers: &'a mut Peers,
     /// Decides what has expired, and creates the stamps of last-write-wins buckets.
     clock: &'a mut HybridClock,
     /// Paces background work.
-    pub(crate) governor: Lent<'a, Governor>,
+    pub(crate) governor: &'a mut Governor,
     /// The client requests in progress.
     load: &'a mut Load,
     pub(crate) rng: &'a mut Pcg64Mcg,
@@ -107,7 +101,7 @@ impl Shared {
         let generations = options.stored_ring.generations();
         let (identity, durable) = (options.identity, options.durable_writes);
         let mut replica = Replica::new(identity, durable, &options.limits, generations);
-        DirectoryState::from(&mut replica).mint_apart(NodeUuid::new(rng.random()));
+        replica.mint_apart(NodeUuid::new(rng.random()));
         let mut shared = Self {
             cluster,
             replica,
@@ -128,11 +122,11 @@ impl Shared {
             now: self.cluster.now,
             limits: &self.cluster.limits,
             cluster: &self.cluster,
-            replica: Lent(&mut self.replica),
-            repairs: Lent(&mut self.repairs),
-            peers: Lent(&mut self.peers),
+            replica: &mut self.replica,
+            repairs: &mut self.repairs,
+            peers: &mut self.peers,
             clock: &mut self.clock,
-            governor: Lent(&mut self.governor),
+            governor: &mut self.governor,
             load: &mut self.load,
             rng: &mut self.rng,
             out: &mut self.out,
@@ -174,7 +168,7 @@ impl Cx<'_> {
                 // Other requests wait for many nodes, so their latency does not show this node's
                 // load.
                 if let (Some(since), Some(asked)) = (since, Asked::of(&response)) {
-                    self.governor.0.observe(asked, self.now.mono.since(since));
+                    self.governor.observe(asked, self.now.mono.since(since));
                 } else if let Response::Got(got) = &mut response {
                     got.share = Some(self.governor.lend());
                 }
@@ -195,7 +189,7 @@ impl Cx<'_> {
 
     pub(crate) fn submit_for(&mut self, caller: Caller, address: &Address, mut job: Job) {
         if self.replica.is_quarantining() {
-            return self.replica.0.refuse(caller, address.clone(), QUARANTINING);
+            return self.replica.refuse(caller, address.clone(), QUARANTINING);
         }
         // Bucket ids are never reused. A late write must not bring a dropped bucket back.
         let brings = matches!(
@@ -209,13 +203,12 @@ impl Cx<'_> {
         if brings && self.cluster.catalogue.is_dropped(address.bucket) {
             return self
                 .replica
-                .0
                 .refuse(caller, address.clone(), "bucket_dropped");
         }
         let current = self.replica.generation(address.token);
         if job.generation().is_some_and(|read| read < current) {
             let why = Refusal::OldGeneration;
-            return self.replica.0.refuse_for(caller, address.clone(), why);
+            return self.replica.refuse_for(caller, address.clone(), why);
         }
         if let Job::Merge(merge) | Job::MergeSynced(merge) = &mut job
             && let Some(ballot) = merge.incoming.ballot()
@@ -235,7 +228,6 @@ impl Cx<'_> {
         }
         let tickets = self.out.tickets();
         self.replica
-            .0
             .submit(self.limits, tickets, address.clone(), caller, job);
     }
 

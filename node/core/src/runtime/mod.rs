@@ -9,3 +9,4 @@ pub mod limits;
 pub(crate) mod notice;
 pub(crate) mod operation;
 pub(crate) mod outbox;
+pub(crate) mod resend;

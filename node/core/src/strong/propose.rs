@@ -29,6 +29,7 @@ use crate::{
         event::AgreementStep,
         notice::Notice,
         operation::{Answer as PeerAnswer, Flow, Operation, Spawned},
+        resend::Resend,
     },
     storage::{format, generations::slot_of},
     versions::{
@@ -42,7 +43,7 @@ use crate::{
 
 /// The pause after a lost round is random, up to this time. It doubles with each loss.
 const PAUSE: Duration = Duration::from_millis(4);
-const LOSSES_MAX: u32 = 7;
+const PAUSE_MAX: Duration = Duration::from_millis(512);
 /// How soon an owner is asked again that knows another configuration.
 const AFTER_STALE: Duration = Duration::from_millis(5);
 
@@ -111,13 +112,13 @@ pub(crate) struct ProposeOp {
     /// The marks of operations that this node knew before any waiting write arrived.
     known: Option<Arc<[u64]>>,
     above: Option<Round>,
-    losses: u32,
+    /// The pause after a lost round.
+    after_loss: Resend,
     /// The write generation under which the current state was read.
     generation: u64,
     /// Answers to questions of earlier phases do not count.
     round: u8,
-    again: Instant,
-    wait: Duration,
+    resend: Resend,
 }
 
 impl ProposeOp {
@@ -139,11 +140,10 @@ impl ProposeOp {
             refused: BTreeSet::new(),
             known: None,
             above: None,
-            losses: 0,
+            after_loss: Resend::new(PAUSE).at_most(PAUSE_MAX),
             generation: 0,
             round: 0,
-            again: cx.now.mono,
-            wait: Duration::ZERO,
+            resend: Resend::new(Duration::ZERO),
         };
         op.apply(cx, None);
         op
@@ -172,7 +172,7 @@ impl ProposeOp {
         };
         self.generation = cx.replica.generation(self.address.token);
         self.phase = Phase::Applying(asks);
-        self.again = cx.now.mono + cx.limits.timeout_max;
+        self.resend.set_due(cx.now.mono + cx.limits.timeout_max);
         cx.submit(self.key, &self.address, Job::Propose(Box::new(proposal)));
     }
 
@@ -199,8 +199,8 @@ impl ProposeOp {
         self.round = self.round.wrapping_add(1);
         let reached = self.all().filter(|node| cx.cluster.reaches(*node));
         let patience = reached.map(|node| cx.patience(node)).max();
-        self.wait = patience.unwrap_or(cx.limits.replica_limit_max) * 2;
-        self.again = cx.now.mono + self.wait;
+        self.resend = Resend::new(patience.unwrap_or(cx.limits.replica_limit_max) * 2);
+        self.resend.start(cx.now.mono);
     }
 
     /// All owners, in both rings during a ring change.
@@ -338,7 +338,7 @@ impl ProposeOp {
             }
         }
         note(cx, AgreementStep::Agreed);
-        self.losses = 0;
+        self.after_loss.reset();
         self.proceed(cx)
     }
 
@@ -354,8 +354,8 @@ impl ProposeOp {
     fn rest(&mut self, cx: &mut Cx<'_>) -> Flow {
         note(cx, AgreementStep::Lost);
         self.take_back();
-        self.losses = (self.losses + 1).min(LOSSES_MAX);
-        self.again = cx.now.mono + cx.jitter(PAUSE * (1 << self.losses));
+        self.resend
+            .set_due(cx.now.mono + cx.jitter(self.after_loss.double()));
         self.wait()
     }
 
@@ -507,7 +507,7 @@ impl Operation for ProposeOp {
             Phase::Applying(_) | Phase::Preparing { .. } | Phase::Resting => &[],
         };
         let deadlines = asks.iter().map(|(ask, _)| ask.deadline).chain(waiting);
-        Flow::Until(deadlines.fold(self.again, Instant::min))
+        Flow::Until(deadlines.fold(self.resend.due(), Instant::min))
     }
 
     fn proposes(&self) -> Option<&Address> {
@@ -518,7 +518,8 @@ impl Operation for ProposeOp {
         let message = match answer {
             PeerAnswer::Other(message) => *message,
             PeerAnswer::Stale => {
-                self.again = self.again.min(cx.now.mono + AFTER_STALE);
+                self.resend
+                    .set_due(self.resend.due().min(cx.now.mono + AFTER_STALE));
                 return self.wait();
             }
             PeerAnswer::Fetched { .. } | PeerAnswer::Replicated(_) | PeerAnswer::Forwarded(_) => {
@@ -621,7 +622,7 @@ impl Operation for ProposeOp {
         if is_idle && self.waiting.is_empty() {
             return Flow::Over;
         }
-        if self.again <= cx.now.mono {
+        if self.resend.is_due(cx.now.mono) {
             if let Phase::Resting = self.phase {
                 return self.proceed(cx);
             }
@@ -629,8 +630,7 @@ impl Operation for ProposeOp {
                 // The owners that might still make up a quorum are silent.
                 return self.rest(cx);
             }
-            self.wait *= 2;
-            self.again = cx.now.mono + self.wait;
+            self.resend.back_off(cx.now.mono);
             self.send(cx);
         }
         self.wait()

@@ -22,15 +22,13 @@ use crate::{
     message::{Class, Message, Principal, ReplicaState, Role, strong::StrongMessage},
     quorum::majority,
     replica::{Address, Done, Held, Job, OpKey, Stored},
-    request::{
-        forward::{ForwardOp, Route},
-        replicas::OWNER,
-    },
+    request::forward::{ForwardOp, Route},
     runtime::{
         context::{Cx, Origin},
         event::AgreementStep,
         notice::Notice,
         operation::{Answer, Flow, Operation, Spawned},
+        resend::Resend,
     },
     storage::{format, generations::slot_of},
     versions::{Container, strong::Ballot},
@@ -62,8 +60,7 @@ pub(crate) struct StrongReadOp {
     repairing: Option<(Arc<Stored>, BTreeSet<NodeId>)>,
     generation: u64,
     round: u8,
-    again: Instant,
-    wait: Duration,
+    resend: Resend,
     deadline: Instant,
     /// Set if an owner proposes the state again.
     forward: Option<ForwardOp>,
@@ -114,8 +111,7 @@ impl StrongReadOp {
             repairing: None,
             generation: 0,
             round: 0,
-            again: deadline,
-            wait: Duration::ZERO,
+            resend: Resend::new(Duration::ZERO),
             deadline,
             forward: None,
         };
@@ -138,8 +134,9 @@ impl StrongReadOp {
             first.retain(|node| cx.cluster.reaches(*node));
         }
         let usual = first.iter().map(|node| cx.peers.usual(*node, cx.limits));
-        self.wait = usual.max().unwrap_or(cx.limits.hedge_min);
-        self.again = cx.now.mono + self.wait;
+        let pause = usual.max().unwrap_or(cx.limits.hedge_min);
+        self.resend = Resend::new(pause).at_least(cx.limits.replica_limit_min);
+        self.resend.start(cx.now.mono);
         for (at, node) in first.into_iter().enumerate() {
             self.ask(cx, node, at == 0);
         }
@@ -157,7 +154,7 @@ impl StrongReadOp {
         if node == cx.cluster.me {
             return cx.submit(self.key, &self.address, Job::Read);
         }
-        cx.peers.edit(OWNER).asks(node, cx.now.mono);
+        cx.peers.asks(node, cx.now.mono);
         let Address {
             token, bucket, key, ..
         } = self.address.clone();
@@ -288,7 +285,7 @@ impl StrongReadOp {
         }
         note(cx, AgreementStep::ReadUnsettled);
         self.repairing = Some((stored, holders));
-        self.again = cx.now.mono + self.wait * 4;
+        self.resend.set_due(cx.now.mono + self.resend.pause() * 4);
         self.wait()
     }
 
@@ -341,7 +338,7 @@ impl Operation for StrongReadOp {
     fn wait(&self) -> Flow {
         match &self.forward {
             Some(forward) => forward.wait(),
-            None => Flow::Until(self.again.min(self.deadline)),
+            None => Flow::Until(self.resend.due().min(self.deadline)),
         }
     }
 
@@ -374,7 +371,7 @@ impl Operation for StrongReadOp {
             Answer::Other(message) => return self.repaired(cx, from, &message),
             Answer::Replicated(_) | Answer::Forwarded(_) => return self.wait(),
         };
-        cx.peers.edit(OWNER).answered(from, self.wait);
+        cx.peers.answered(from, self.resend.pause());
         match state {
             ReplicaState::Absent => self.took(cx, from, nothing(accepted)),
             ReplicaState::Present(bytes) => {
@@ -422,9 +419,8 @@ impl Operation for StrongReadOp {
             cx.reply(self.origin, Response::Error(error));
             return Flow::Over;
         }
-        if self.again <= cx.now.mono {
-            self.wait = (self.wait * 2).max(cx.limits.replica_limit_min);
-            self.again = cx.now.mono + self.wait;
+        if self.resend.is_due(cx.now.mono) {
+            self.resend.back_off(cx.now.mono);
             if self.repairing.is_some() {
                 // Somebody does not accept it, or is silent.
                 return self.propose(cx, Update::Read, None);

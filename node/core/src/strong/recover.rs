@@ -18,6 +18,7 @@ use crate::{
     runtime::{
         context::Cx,
         operation::{Answer, Flow, Operation},
+        resend::Resend,
     },
     storage::format,
     versions::{Container, strong::Round},
@@ -37,8 +38,7 @@ pub(crate) struct RecoveryOp {
     newest: Container,
     generation: u64,
     rpc: u8,
-    again: Instant,
-    wait: Duration,
+    resend: Resend,
     deadline: Instant,
 }
 
@@ -63,8 +63,7 @@ impl RecoveryOp {
             newest: Container::new(),
             generation: 0,
             rpc: 0,
-            again: cx.now.mono,
-            wait: patience * 2,
+            resend: Resend::new(patience * 2),
             deadline: cx.now.mono + PATIENCE,
         };
         op.prepare(cx, op.round);
@@ -83,7 +82,7 @@ impl RecoveryOp {
     }
 
     fn ask(&mut self, cx: &mut Cx<'_>) {
-        self.again = cx.now.mono + self.wait;
+        self.resend.start(cx.now.mono);
         for node in &self.others {
             if self.promised.contains(node) {
                 continue;
@@ -107,7 +106,7 @@ impl RecoveryOp {
 
 impl Operation for RecoveryOp {
     fn wait(&self) -> Flow {
-        Flow::Until(self.again.min(self.deadline))
+        Flow::Until(self.resend.due().min(self.deadline))
     }
 
     fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
@@ -145,8 +144,8 @@ impl Operation for RecoveryOp {
         if self.deadline <= cx.now.mono {
             return Flow::Over;
         }
-        if self.again <= cx.now.mono {
-            self.wait *= 2;
+        if self.resend.is_due(cx.now.mono) {
+            self.resend.double();
             self.ask(cx);
         }
         self.wait()

@@ -17,6 +17,7 @@ use crate::{
         context::{Cx, OLD_GENERATION},
         notice::{News, Notice},
         operation::{Answer, Flow, Operation, Spawned},
+        resend::Resend,
     },
 };
 
@@ -32,8 +33,7 @@ pub(crate) struct PushOp {
     generation: u64,
     silent: BTreeSet<NodeId>,
     dropping: bool,
-    again: Instant,
-    wait: Duration,
+    resend: Resend,
     deadline: Instant,
 }
 
@@ -52,15 +52,15 @@ impl PushOp {
             generation,
             silent: owners.into_iter().collect(),
             dropping: false,
-            again: cx.now.mono,
-            wait: cx.limits.replica_limit_max / 4,
+            resend: Resend::new(cx.limits.replica_limit_max / 4),
             deadline: cx.now.mono + PATIENCE,
         };
         op.send(cx);
+        op.resend.start(cx.now.mono);
         op
     }
 
-    fn send(&mut self, cx: &mut Cx<'_>) {
+    fn send(&self, cx: &mut Cx<'_>) {
         for node in &self.silent {
             let id = RpcId(self.key.0);
             let message = cx
@@ -68,8 +68,6 @@ impl PushOp {
                 .replicate(&self.address, id, &self.record, self.generation);
             cx.out.send(*node, Class::Bulk, message);
         }
-        self.again = cx.now.mono + self.wait;
-        self.wait *= 2;
     }
 
     fn end(&self, cx: &mut Cx<'_>) -> Flow {
@@ -80,7 +78,7 @@ impl PushOp {
 
 impl Operation for PushOp {
     fn wait(&self) -> Flow {
-        Flow::Until(self.again.min(self.deadline))
+        Flow::Until(self.resend.due().min(self.deadline))
     }
 
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
@@ -126,8 +124,9 @@ impl Operation for PushOp {
         if self.deadline <= cx.now.mono {
             return self.end(cx);
         }
-        if self.again <= cx.now.mono && !self.dropping {
+        if self.resend.is_due(cx.now.mono) && !self.dropping {
             self.send(cx);
+            self.resend.back_off(cx.now.mono);
         }
         self.wait()
     }

@@ -13,12 +13,9 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use super::{Asked, Phase, ReadOp};
-use crate::{
-    request::replicas::OWNER,
-    runtime::{
-        context::Cx,
-        operation::{Flow, Operation as _},
-    },
+use crate::runtime::{
+    context::Cx,
+    operation::{Flow, Operation as _},
 };
 
 impl ReadOp {
@@ -75,10 +72,10 @@ impl ReadOp {
         }
         for node in slow {
             if node != cx.cluster.me {
-                cx.peers.edit(OWNER).took_long(node, cx.limits);
+                cx.peers.took_long(node, cx.limits);
             }
             if let Some(another) = self.next(cx)
-                && cx.peers.edit(OWNER).hedging.may()
+                && cx.peers.hedging.may()
             {
                 self.ask(cx, another, !self.has_full());
             }
@@ -89,7 +86,7 @@ impl ReadOp {
         let now = cx.now.mono;
         for (node, asked) in &self.asked {
             if let Asked::Waiting { sent, .. } = asked {
-                cx.peers.edit(OWNER).silent(*node, now.since(*sent));
+                cx.peers.silent(*node, now.since(*sent));
             }
         }
         if !self.ask_another(cx) {
@@ -156,9 +153,9 @@ impl ReadOp {
     pub(super) fn answered(&self, cx: &mut Cx<'_>, node: NodeId) {
         if let Some(Asked::Waiting { sent, hedge, .. }) = self.asked.get(&node) {
             let elapsed = cx.now.mono.since(*sent);
-            cx.peers.edit(OWNER).answered(node, elapsed);
+            cx.peers.answered(node, elapsed);
             if hedge.is_some() {
-                cx.peers.edit(OWNER).was_quick(node, elapsed, cx.limits);
+                cx.peers.was_quick(node, elapsed, cx.limits);
             }
         }
     }

@@ -141,7 +141,7 @@ impl WriteOp {
             .map(|(node, _)| *self.fallbacks.get(node).unwrap_or(node))
             .collect();
         let lacking = self.waiting.iter().find(|(node, copy)| {
-            let is_silent = self.is_owned_by(**node) && copy.refusals == 0;
+            let is_silent = self.is_owned_by(**node) && copy.limit.is_none();
             is_silent && !awaited.contains(node) && !self.is_kept(**node)
         });
         let Some((&owner, _)) = lacking else {

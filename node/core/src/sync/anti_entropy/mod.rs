@@ -46,6 +46,7 @@ use crate::{
         event::Event,
         governor::Work,
         outbox::{Purpose, Then},
+        resend::Resend,
     },
     storage::{
         Found, Ticket, Write,
@@ -60,6 +61,7 @@ const SESSIONS_MAX: usize = 2;
 const ANSWERS_MAX: usize = 32;
 const TICK: Duration = Duration::from_millis(250);
 const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(512);
 /// How often the sums of leaves are saved that no write could save.
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -67,7 +69,8 @@ const SAVE_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 struct Pair {
     next: Instant,
-    failures: u32,
+    /// The pause after a failed comparison.
+    after_failure: Resend,
     agreed: Option<Instant>,
     generation: u64,
     behind: u64,
@@ -143,7 +146,7 @@ impl AntiEntropy {
         for key in keys {
             let pair = before.remove(&key).unwrap_or_else(|| Pair {
                 next: cx.now.mono + cx.jitter(Duration::from_secs(1)),
-                failures: 0,
+                after_failure: Resend::new(RETRY_MIN).at_most(RETRY_MAX),
                 agreed: None,
                 generation: 0,
                 behind: 0,
@@ -290,12 +293,11 @@ impl AntiEntropy {
         pair.behind = tally.behind;
         if let Outcome::Failed(why) = outcome {
             pair.trouble = why;
-            pair.failures = (pair.failures + 1).min(10);
-            let wait = RETRY_MIN * (1 << pair.failures);
+            let wait = pair.after_failure.double();
             pair.next = now + wait.min(interval) + jitter / 4;
         } else {
             pair.trouble = "";
-            pair.failures = 0;
+            pair.after_failure.reset();
             pair.behind = 0;
             pair.agreed = Some(session.begun);
             pair.generation = session.generation;
@@ -361,7 +363,7 @@ impl AntiEntropy {
             self.generation += 1;
             for pair in self.pairs.values_mut() {
                 pair.next = now;
-                pair.failures = 0;
+                pair.after_failure.reset();
             }
             self.next_tick = now;
         }
@@ -635,7 +637,7 @@ impl AntiEntropy {
         for ((_, _), pair) in self.pairs.range_mut((peer, 0)..=(peer, u8::MAX)) {
             let soon = cx.now.mono + cx.jitter(Duration::from_secs(1));
             pair.next = pair.next.min(soon);
-            pair.failures = 0;
+            pair.after_failure.reset();
         }
     }
 

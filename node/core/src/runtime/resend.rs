@@ -1,0 +1,132 @@
+//! A retry timer with exponential backoff.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+
+/// Decides when an unanswered message, or a failed attempt, is repeated.
+///
+/// The caller [`start`](Self::start)s the timer with the first attempt, and calls
+/// [`back_off`](Self::back_off) with each repetition. A caller that adds jitter computes the
+/// instant from [`double`](Self::double), and sets it with [`set_due`](Self::set_due).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Resend {
+    first: Duration,
+    floor: Duration,
+    ceiling: Duration,
+    pause: Duration,
+    due: Instant,
+}
+
+impl Resend {
+    /// Returns a timer whose first pause is `first`. The timer is due until it is started.
+    pub(crate) const fn new(first: Duration) -> Self {
+        Self {
+            first,
+            floor: Duration::ZERO,
+            ceiling: Duration::MAX,
+            pause: first,
+            due: Instant::START,
+        }
+    }
+
+    /// Sets the shortest pause after a repetition. The first pause may be shorter.
+    pub(crate) const fn at_least(self, floor: Duration) -> Self {
+        Self { floor, ..self }
+    }
+
+    /// Sets the longest pause after a repetition. An operation with a deadline needs no ceiling.
+    pub(crate) const fn at_most(self, ceiling: Duration) -> Self {
+        Self { ceiling, ..self }
+    }
+
+    /// Makes the timer due after the current pause.
+    pub(crate) fn start(&mut self, now: Instant) {
+        self.due = now + self.pause;
+    }
+
+    /// Doubles the pause, and makes the timer due after it.
+    pub(crate) fn back_off(&mut self, now: Instant) {
+        self.due = now + self.double();
+    }
+
+    /// Doubles the pause and returns it. Does not change when the timer is due.
+    pub(crate) fn double(&mut self) -> Duration {
+        let doubled = self.pause.saturating_mul(2);
+        self.pause = doubled.max(self.floor).min(self.ceiling);
+        self.pause
+    }
+
+    /// Goes back to the first pause. Does not change when the timer is due.
+    pub(crate) const fn reset(&mut self) {
+        self.pause = self.first;
+    }
+
+    /// Makes the timer due at `due`. Does not change the pause.
+    pub(crate) const fn set_due(&mut self, due: Instant) {
+        self.due = due;
+    }
+
+    /// Returns the current pause.
+    pub(crate) const fn pause(&self) -> Duration {
+        self.pause
+    }
+
+    /// Returns the instant of the next attempt.
+    pub(crate) const fn due(&self) -> Instant {
+        self.due
+    }
+
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
+        now >= self.due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    /// Starts the timer, repeats whenever it is due, and returns the pauses in milliseconds.
+    fn pauses(resend: &mut Resend) -> [u128; 5] {
+        let mut now = Instant::START;
+        resend.start(now);
+        [(); 5].map(|()| {
+            assert!(!resend.is_due(now) && resend.is_due(resend.due()));
+            let pause = resend.due().since(now);
+            now = resend.due();
+            resend.back_off(now);
+            pause.as_millis()
+        })
+    }
+
+    #[test]
+    fn the_pause_doubles_between_its_floor_and_its_ceiling() {
+        let mut free = Resend::new(ms(3));
+        assert_eq!(pauses(&mut free), [3, 6, 12, 24, 48]);
+        let mut bounded = Resend::new(ms(3)).at_least(ms(20)).at_most(ms(50));
+        assert_eq!(pauses(&mut bounded), [3, 20, 40, 50, 50]);
+    }
+
+    #[test]
+    fn a_reset_restores_the_first_pause_and_keeps_the_due_time() {
+        let mut resend = Resend::new(ms(3));
+        let first = pauses(&mut resend);
+        let due = resend.due();
+        resend.reset();
+        assert_eq!(resend.due(), due);
+        assert_eq!(pauses(&mut resend), first);
+    }
+
+    #[test]
+    fn a_pause_without_a_ceiling_does_not_overflow() {
+        let mut resend = Resend::new(ms(1));
+        for _ in 0..200 {
+            resend.back_off(Instant::START + ms(1));
+        }
+        assert_eq!(resend.due(), Instant::from_nanos(u64::MAX));
+    }
+}
