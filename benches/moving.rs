@@ -14,15 +14,12 @@
     reason = "a measurement ends with the first error"
 )]
 
-#[path = "cluster.rs"]
-mod cluster;
-
 use std::{
     env, fs, thread,
     time::{Duration, Instant},
 };
 
-use cluster::Cluster;
+use quorate_harness::cluster::Cluster;
 use serde_json::Value;
 
 /// Length of a window in seconds.

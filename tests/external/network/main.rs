@@ -1,0 +1,283 @@
+//! A network that is split in two and joined again, with real processes in network namespaces. Both
+//! sides write and read, and both try to change the ring.
+
+mod lan;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process::Stdio,
+    time::Instant,
+};
+
+use serde_json::Value;
+
+use lan::{Lan, PATIENCE, Shell, answer};
+
+const NEAR: [usize; 2] = [1, 2];
+const FAR: [usize; 3] = [3, 4, 5];
+const KEYS: usize = 30;
+
+/// Writes until it is acknowledged. After an unknown outcome, it retries with the same operation
+/// id. Returns the new context, and whether a fallback kept a hint.
+fn put(shell: &mut Shell, key: &str, value: &str, context: Option<&str>) -> (String, bool) {
+    let seen = context.map_or_else(String::new, |context| format!(" --context {context}"));
+    let line = format!("put default {key} {value} --timeout 1s{seen}");
+    let limit = Instant::now() + PATIENCE;
+    let mut id = None;
+    loop {
+        let again = id
+            .as_ref()
+            .map_or_else(String::new, |id| format!(" --op-id {id}"));
+        let answer = shell.ask(&format!("{line}{again}"));
+        if answer["exit"] == 0 {
+            let context = answer["context"].as_str().expect("a put leaves one");
+            let hinted = answer["hinted"].as_u64().expect("a number");
+            return (context.to_owned(), hinted > 0);
+        }
+        // The write was certainly not applied, or must be retried under its operation id.
+        if answer["exit"] == 4 {
+            id = answer["error"]["op_id"].as_str().map(str::to_owned);
+        }
+        assert!(Instant::now() < limit, "{line}: {answer}");
+    }
+}
+
+fn values(answer: &Value) -> BTreeSet<String> {
+    let siblings = answer["siblings"].as_array().into_iter().flatten();
+    let values = siblings.filter_map(|sibling| sibling["value"].as_str());
+    values.map(str::to_owned).collect()
+}
+
+/// Writes on one side of the split. Each key of the first family is written with the context from
+/// before the split, and again with the new context. Keys of a second family are written without a
+/// context. Returns how many of these writes counted a hint.
+fn write_on(lan: &Lan, nodes: &[usize], side: &str, before: &BTreeMap<String, String>) -> usize {
+    let mut shells: Vec<Shell> = nodes.iter().map(|number| lan.shell(*number)).collect();
+    let mut hinted = 0;
+    for number in 0..KEYS {
+        let shell = &mut shells[number % nodes.len()];
+        let key = format!("seen{number}");
+        let (context, first) = put(shell, &key, &format!("{side}-first"), Some(&before[&key]));
+        let (_, second) = put(shell, &key, &format!("{side}-last"), Some(&context));
+        let (_, blind) = put(shell, &format!("blind{number}"), side, None);
+        hinted += [first, second, blind].into_iter().filter(|h| *h).count();
+    }
+    hinted
+}
+
+/// W6 and W10: both sides accept all writes. Afterwards, every node shows what either side has
+/// acknowledged, and nothing that was replaced.
+#[test]
+fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards() {
+    let Some(lan) = Lan::of(5) else { return };
+    let mut shell = lan.shell(1);
+    let before = (0..KEYS).map(|number| {
+        let key = format!("seen{number}");
+        let (context, _) = put(&mut shell, &key, "before", None);
+        (key, context)
+    });
+    let before: BTreeMap<String, String> = before.collect();
+    lan.split(&FAR);
+    let (near, far) = std::thread::scope(|scope| {
+        let near = scope.spawn(|| write_on(&lan, &NEAR, "near", &before));
+        let far = scope.spawn(|| write_on(&lan, &FAR, "far", &before));
+        let joined = |side: std::thread::ScopedJoinHandle<'_, usize>| side.join().expect("written");
+        (joined(near), joined(far))
+    });
+    eprintln!("with fallbacks: {near} writes on the near side, {far} on the far side");
+    assert!(near > 0 && far > 0, "a side had all replicas of every key");
+    // Neither side has seen writes of the other.
+    lan.wait_until_up(1, &NEAR);
+    lan.wait_until_up(3, &FAR);
+    let got = lan.ok(1, &["get", "default", "blind0", "--r", "1"]);
+    assert!(!values(&got).contains("far"), "{got}");
+    lan.heal();
+    for number in [1, 3] {
+        lan.wait_until_up(number, &[1, 2, 3, 4, 5]);
+    }
+    lan.ok(2, &["repair", "--wait", "--timeout", "120s"]);
+    let converged = ["cluster", "wait-converged", "--timeout", "120s"];
+    assert_eq!(lan.ok(4, &converged)["converged"], true);
+    let set = |values: [&str; 2]| values.map(str::to_owned).into();
+    for node in 1..=5 {
+        let mut shell = lan.shell(node);
+        for number in 0..KEYS {
+            let seen = shell.ask(&format!("get default seen{number} --r 1"));
+            assert_eq!(values(&seen), set(["near-last", "far-last"]), "{seen}");
+            let blind = shell.ask(&format!("get default blind{number} --r 1"));
+            assert_eq!(values(&blind), set(["near", "far"]), "{blind}");
+        }
+    }
+}
+
+/// Keys that exist before a cut, each with the nodes that hold it.
+type Old = BTreeMap<String, Vec<usize>>;
+
+/// Reads all old keys through a node, and writes new ones. Returns the new keys, each of which has its
+/// own name as its value.
+fn serve(lan: &Lan, (node, reached): (usize, &[usize]), old: &Old, cut: &str) -> Vec<String> {
+    let mut shell = lan.shell(node);
+    let mut written = Vec::new();
+    for (key, replicas) in old {
+        let is_in_reach = replicas.iter().any(|replica| reached.contains(replica));
+        let limit = Instant::now() + PATIENCE;
+        loop {
+            let got = shell.ask(&format!("get default {key} --timeout 1s"));
+            let context = format!("n{node} reads {key} of {replicas:?} in the {cut} cut: {got}");
+            if got["exit"] == 0 {
+                assert_eq!(values(&got), ["before".to_owned()].into(), "{context}");
+                break;
+            }
+            assert_ne!(got["exit"], 3, "{context}");
+            if !is_in_reach {
+                break;
+            }
+            assert!(Instant::now() < limit, "{context}");
+        }
+        let new = format!("{cut}-{node}-{key}");
+        put(&mut shell, &new, &new, None);
+        written.push(new);
+    }
+    written
+}
+
+/// Lets these nodes serve at the same time. Each comes with the nodes that it reaches.
+fn serve_all(lan: &Lan, nodes: [(usize, &[usize]); 3], old: &Old, cut: &str) -> Vec<String> {
+    std::thread::scope(|scope| {
+        let clients = nodes.map(|node| scope.spawn(move || serve(lan, node, old, cut)));
+        let written = clients.map(|client| client.join().expect("all was served"));
+        written.concat()
+    })
+}
+
+/// In a partial cut, one node reaches both sides, so gossip takes all for up. In it and in a whole cut,
+/// a node reads every key of which it reaches a replica, calls no key missing that exists, and takes
+/// writes. None of them is lost.
+#[test]
+fn both_sides_of_a_cut_network_read_and_write() {
+    let Some(lan) = Lan::of(5) else { return };
+    let mut shell = lan.shell(1);
+    let mut old = Old::new();
+    for number in 0..KEYS {
+        let key = format!("old{number}");
+        let put = shell.ask(&format!(
+            "put default {key} before --w 3 --pw 3 --timeout 60s"
+        ));
+        let names = put["durable_on"]
+            .as_array()
+            .unwrap_or_else(|| panic!("{put}"));
+        let numbers = names
+            .iter()
+            .filter_map(|name| name.as_str()?[1..].parse().ok());
+        let replicas: Vec<usize> = numbers.collect();
+        // One key for each set of replicas is enough.
+        if !old.values().any(|known| *known == replicas) {
+            old.insert(key, replicas);
+        }
+    }
+    // The small side has no replica of the first key.
+    let far = &old["old0"][..];
+    let near: Vec<usize> = (1..=5).filter(|node| !far.contains(node)).collect();
+
+    lan.cut(&near, &far[..2]);
+    let with_bridge = [&near[..], &far[2..]].concat();
+    let reach = [
+        (near[0], &with_bridge[..]),
+        (far[0], far),
+        (far[2], &[1, 2, 3, 4, 5]),
+    ];
+    let mut written = serve_all(&lan, reach, &old, "partial");
+    lan.split(far);
+    let reach = [(near[0], &near[..]), (near[1], &near[..]), (far[1], far)];
+    written.extend(serve_all(&lan, reach, &old, "whole"));
+
+    lan.heal();
+    for number in 1..=5 {
+        lan.wait_until_up(number, &[1, 2, 3, 4, 5]);
+    }
+    lan.ok(1, &["cluster", "wait-converged", "--timeout", "120s"]);
+    for key in written {
+        let got = shell.ask(&format!("get default {key} --r 3 --pr 3 --timeout 60s"));
+        assert_eq!(values(&got), [key].into(), "{got}");
+    }
+}
+
+/// The weight of a node in the ring, as node `by` reports it.
+fn weight(lan: &Lan, by: usize, name: &str) -> Option<u64> {
+    let status = lan.ok(by, &["cluster", "status"]);
+    let mut rows = status["nodes"].as_array().into_iter().flatten();
+    rows.find(|row| row["name"] == name)?["weight"].as_u64()
+}
+
+fn digest(lan: &Lan, by: usize) -> String {
+    let plan = lan.ok(by, &["ring", "plan"]);
+    let digest = plan["digest"].as_str().expect("a plan has a digest");
+    digest.to_owned()
+}
+
+/// W8, row 37: the minority agrees on nothing and reports that, whether or not it already knows
+/// that it is the minority. Its operator learns that another change was first, as soon as the sides
+/// are connected.
+#[test]
+fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_is_told() {
+    let Some(lan) = Lan::of(5) else { return };
+    lan.ok(1, &["ring", "stage", "weight", "n1", "2"]);
+    let lost = digest(&lan, 1);
+    lan.split(&FAR);
+
+    // At once, before any node knows that the others are unreachable.
+    let commit = ["ring", "commit", &lost, "--timeout", "110s"];
+    let waiting = lan
+        .quorate(1, &commit)
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("it runs");
+    let brief = lan.ask(2, &["ring", "commit", &lost, "--timeout", "1s"]);
+    assert_eq!(brief.0, 4, "{}", brief.1);
+    assert_eq!(brief.1["error"]["code"], "unknown_outcome", "{}", brief.1);
+
+    lan.ok(3, &["ring", "unstage", "--timeout", "60s"]);
+    let stage = ["ring", "stage", "weight", "n5", "2"];
+    lan.ok(4, &[&stage[..], &["--timeout", "60s"]].concat());
+    let won = digest(&lan, 5);
+    let committed = lan.ok(3, &["ring", "commit", &won]);
+    assert_eq!(committed["state"], "moving", "{committed}");
+
+    // Now the node knows that it is in the minority, so it refuses without trying.
+    lan.wait_until_up(2, &NEAR);
+    let refused = lan.ask(2, &["ring", "commit", &lost]);
+    assert_eq!(refused.0, 5, "{}", refused.1);
+    let message = refused.1["error"]["message"].as_str().expect("a message");
+    assert_eq!(refused.1["error"]["code"], "unavailable");
+    assert!(
+        message.contains("2 of 5 members of the ring are up") && message.contains("--force"),
+        "{message}"
+    );
+    lan.heal();
+
+    let output = waiting.wait_with_output().expect("it ends");
+    let (exit, told) = answer(&output);
+    assert_eq!((exit, &told["error"]["code"]), (6, &"conflict".into()));
+    let message = told["error"]["message"].as_str().expect("a message");
+    assert!(
+        message.contains("another change was agreed on first") && message.contains("weight n5 2"),
+        "{message}"
+    );
+    for number in 1..=5 {
+        lan.ok(number, &["ring", "wait", "--timeout", "120s"]);
+    }
+    let shown: Vec<Value> = (1..=5).map(|by| lan.ok(by, &["ring", "show"])).collect();
+    assert!(
+        shown.iter().all(|ring| *ring == shown[0]),
+        "one history: {shown:?}"
+    );
+    assert_eq!(shown[0]["state"], "stable");
+    for by in 1..=5 {
+        let weights = (weight(&lan, by, "n1"), weight(&lan, by, "n5"));
+        assert_eq!(weights, (Some(1), Some(2)), "as n{by} sees it");
+    }
+    // The plan that lost belongs to an old ring.
+    let late = lan.ask(1, &["ring", "commit", &lost]);
+    assert_eq!(late.0, 6, "{}", late.1);
+    assert_eq!(late.1["error"]["code"], "conflict", "{}", late.1);
+}

@@ -1,0 +1,103 @@
+//! Commands do not claim more than they have done, and their advice leads to the goal.
+
+use std::{
+    io::{Read as _, Write as _},
+    net::TcpStream,
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use quorate_harness::Dev;
+
+/// The text that a command prints for people.
+fn said(dev: &Dev, args: &[&str]) -> String {
+    String::from_utf8(dev.plain(args).output().unwrap().stdout).unwrap()
+}
+
+/// Kills a node, and waits until n1 knows it.
+fn lose(dev: &Dev, number: u16) {
+    dev.node("kill", number);
+    let status = ["cluster", "status", "--pin", "--node", &dev.address(1)];
+    let began = Instant::now();
+    while dev.ok(&status).json["nodes"][usize::from(number) - 1]["state"] != "down" {
+        assert!(began.elapsed() < Duration::from_mins(2));
+        sleep(Duration::from_millis(100));
+    }
+}
+
+/// Runs a command through n1, which is the node that `lose` has waited for.
+fn through_n1(dev: &Dev, args: &[&str]) -> String {
+    said(dev, &[args, &["--pin", "--node", &dev.address(1)]].concat())
+}
+
+fn commit(dev: &Dev) -> String {
+    let plan = dev.ok(&["ring", "plan"]).json;
+    through_n1(dev, &["ring", "commit", plan["digest"].as_str().unwrap()])
+}
+
+fn transferred_bytes(dev: &Dev, number: u16) -> u64 {
+    let mut http = TcpStream::connect(("127.0.0.1", dev.base + 499 + number)).unwrap();
+    let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    http.write_all(request).unwrap();
+    let mut metrics = String::new();
+    http.read_to_string(&mut metrics).unwrap();
+    let mut lines = metrics.lines();
+    let line = lines.find(|line| line.starts_with("quorate_transfer_bytes_total"));
+    line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_change_that_waits_for_a_dead_node_names_only_that_and_ends_as_advised() {
+    let dev = Dev::start();
+    dev.ok(&["put", "default", "k", "v", "--w", "3"]);
+    dev.ok(&["dev", "add"]);
+    lose(&dev, 3);
+    assert!(through_n1(&dev, &["verify"]).contains("not all nodes were checked"));
+    assert!(through_n1(&dev, &["hints"]).contains("on the nodes that answered"));
+
+    dev.ok(&["ring", "stage", "replace", "n3", "n4"]);
+    assert!(commit(&dev).contains("nodes that are down: n3. "));
+    let n1 = dev.address(1);
+    let wait = ["ring", "wait", "--timeout", "2s", "--pin", "--node", &n1];
+    let late = dev.refused(4, "unknown_outcome", &wait).json.to_string();
+    assert!(
+        late.contains("down: n3. ") && !late.contains("n2"),
+        "{late}"
+    );
+
+    for stage in [&["remove", "n3", "--dead"][..], &["join", "n4"]] {
+        dev.ok(&[&["ring", "stage"], stage].concat());
+        commit(&dev);
+        dev.ok(&["ring", "wait"]);
+    }
+    assert_eq!(dev.ok(&["get", "default", "k", "--r", "3"]).values(), ["v"]);
+    assert!(
+        transferred_bytes(&dev, 4) > 0,
+        "the first scrape comes late"
+    );
+}
+
+#[test]
+fn a_plan_that_needs_force_says_to_stop_the_others_first() {
+    let dev = Dev::start();
+    lose(&dev, 2);
+    lose(&dev, 3);
+    for node in ["n2", "n3"] {
+        through_n1(&dev, &["ring", "stage", "remove", node, "--dead"]);
+    }
+    let plan = through_n1(&dev, &["ring", "plan"]);
+    assert!(plan.contains("Stop n2, n3 first"), "{plan}");
+}
+
+#[test]
+fn ring_wait_does_not_wait_for_a_node_that_has_left_and_is_off() {
+    let dev = Dev::start();
+    dev.ok(&["ring", "stage", "leave", "n3"]);
+    commit(&dev);
+    let n1 = dev.address(1);
+    let wait = ["ring", "wait", "--timeout", "60s", "--pin", "--node", &n1];
+    dev.ok(&wait);
+    dev.node("stop", 3);
+    dev.ok(&["bucket", "create", "later"]);
+    dev.ok(&wait);
+}

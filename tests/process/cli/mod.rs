@@ -1,0 +1,450 @@
+//! The command line as users and scripts see it: output, JSON and exit codes.
+
+mod advice;
+mod backup;
+mod cut;
+mod disks;
+mod hardship;
+mod import;
+mod joining;
+mod maintenance;
+mod manual;
+mod process;
+mod readme;
+mod redis;
+mod refusals;
+
+use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _};
+
+use quorate_harness::{Dev, ended};
+
+#[test]
+fn a_value_is_written_read_replaced_and_deleted() {
+    let dev = Dev::start();
+    let put = dev.ok(&["put", "default", "k", "one"]);
+    assert_eq!(
+        (&put.json["bucket"], &put.json["key"]),
+        (&"default".into(), &"k".into())
+    );
+    assert!(2 <= put.json["durable_on"].as_array().unwrap().len());
+    assert_eq!(put.json["hinted"], 0);
+    assert_eq!(put.json["op_id"].as_str().unwrap().len(), 32);
+    assert_eq!(put.json["siblings"].as_array().unwrap().len(), 1);
+
+    let get = dev.ok(&["get", "default", "k"]);
+    assert_eq!(get.values(), ["one"]);
+    let sibling = &get.json["siblings"][0];
+    assert_eq!(sibling["op_id"], put.json["op_id"]);
+    assert!(sibling["written_at"].as_str().unwrap().ends_with('Z'));
+    assert!(2 <= get.json["replicas"]["answered"].as_u64().unwrap());
+    assert_eq!(
+        dev.output(&["get", "default", "k", "--value"]).stdout,
+        b"one"
+    );
+
+    // Without a context, a value becomes a sibling. With the context of both, it replaces them.
+    dev.ok(&["put", "default", "k", "two"]);
+    let both = dev.ok(&["get", "default", "k"]);
+    assert_eq!(both.values(), ["one", "two"]);
+    dev.refused(6, "conflict", &["get", "default", "k", "--value"]);
+    dev.ok(&["put", "default", "k", "three", "--context", both.context()]);
+    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["three"]);
+
+    dev.ok(&["delete", "default", "k"]);
+    let gone = dev.run(&["get", "default", "k"]);
+    assert_eq!((gone.exit, &gone.json["found"]), (3, &false.into()));
+    assert!(!gone.context().is_empty() && gone.values().is_empty());
+    assert_eq!(dev.run(&["get", "default", "never"]).exit, 3);
+}
+
+#[test]
+fn bytes_of_every_kind_come_back_as_they_were() {
+    let dev = Dev::start();
+    dev.ok(&["put", "default", "00ff", "fe00", "--hex"]);
+    let get = dev.ok(&["get", "default", "AP8=", "--base64"]);
+    assert_eq!(get.json["key_base64"], "AP8=");
+    assert_eq!(get.json["siblings"][0]["value_base64"], "/gA=");
+    let file = dev.dir.path().join("value");
+    let bytes: Vec<u8> = (0..=255).cycle().take(100_000).collect();
+    fs::write(&file, &bytes).unwrap();
+    dev.ok(&["put", "default", "file", "--file", file.to_str().unwrap()]);
+    assert_eq!(
+        dev.output(&["get", "default", "file", "--value"]).stdout,
+        bytes
+    );
+    assert_eq!(
+        ended(&dev.feed(&["put", "default", "pipe", "-"], &bytes)).exit,
+        0
+    );
+    assert_eq!(
+        dev.output(&["get", "default", "pipe", "--value"]).stdout,
+        bytes
+    );
+    dev.ok(&["put", "default", "empty", ""]);
+    assert_eq!(dev.ok(&["get", "default", "empty"]).values(), [""]);
+    dev.ok(&["put", "default", "-5", "-0.5"]);
+    assert_eq!(dev.ok(&["get", "default", "-5"]).values(), ["-0.5"]);
+    let keys = dev.output(&["keys", "default", "--prefix", "p"]).stdout;
+    assert_eq!(
+        String::from_utf8(keys).unwrap().trim(),
+        "{\"key\":\"pipe\"}"
+    );
+    let keys = dev.output(&["keys", "default", "--limit", "2"]).stdout;
+    assert_eq!(String::from_utf8(keys).unwrap().lines().count(), 2);
+}
+
+/// The text output of a command with these bytes as its last arguments.
+fn typed(dev: &Dev, args: &[&str], bytes: &[&[u8]]) -> String {
+    let mut command = dev.plain(args);
+    command.args(bytes.iter().map(|bytes| OsStr::from_bytes(bytes)));
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{args:?} {bytes:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn a_key_that_is_no_text_is_written_listed_read_and_deleted() {
+    let dev = Dev::start();
+    let keys: [&[u8]; 4] = [b"caf\xe9", b"two\nlines", b"-dash", b"it's"];
+    for key in keys {
+        typed(&dev, &["put", "default", "--"], &[key, b"v\xff"]);
+        typed(&dev, &["explain", "default", "--"], &[key]);
+    }
+    typed(&dev, &["put", "default", "--hex"], &[b"6100", b"00"]);
+    let listed = typed(&dev, &["keys", "default", "--prefix"], &[b"caf\xe9"]);
+    assert_eq!(listed, "$'caf\\xe9'\n");
+    let listed = typed(&dev, &["ls", "default"], &[]);
+    let mut listed: Vec<&str> = listed.lines().collect();
+    listed.sort_unstable();
+    let shown = [
+        "$'caf\\xe9'",
+        "$'two\\nlines'",
+        "--hex 6100",
+        "-dash",
+        "it's",
+    ];
+    assert_eq!(listed, shown);
+
+    // Keys as the output shows them, and as a shell quotes them.
+    let lines = "get default $'caf\\xe9'\ndel default $'two\\nlines'\nrm default -- -dash\n\
+                 delete default \"it's\"\ndelete default --hex 6100\n";
+    let mut lines = lines.as_bytes().to_vec();
+    lines.extend(b"delete default caf\xe9\n");
+    let said = dev.feed(&["shell"], &lines);
+    for line in String::from_utf8(said.stdout).unwrap().lines() {
+        assert!(line.contains("\"exit\":0"), "{line}");
+    }
+    assert_eq!(typed(&dev, &["keys", "default"], &[]), "");
+    let unknown = dev.command(&[]).arg(OsStr::from_bytes(b"\xff")).output();
+    assert_eq!(ended(&unknown.unwrap()).code(), "invalid_argument");
+}
+
+#[test]
+fn the_last_context_is_the_one_of_the_last_answer() {
+    let dev = Dev::start();
+    let last = |value| ["put", "default", "k", value, "--context", "last"];
+    dev.refused(2, "bad_context", &last("too soon"));
+    dev.run(&["get", "default", "k"]);
+    dev.ok(&last("one"));
+    dev.ok(&last("two"));
+    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["two"]);
+    // A write must not replace `two` with a context that has not seen it.
+    dev.ok(&["put", "default", "k", "three"]);
+    let unread = dev.refused(2, "bad_context", &last("four"));
+    let message = unread.json["error"]["message"].as_str().unwrap();
+    assert!(message.contains("get default k"), "{message}");
+    let siblings = typed(&dev, &["get", "default"], &[b"k"]);
+    assert!(
+        siblings.contains("put default k --context last '<merged value>'"),
+        "{siblings}"
+    );
+    dev.ok(&last("four"));
+    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["four"]);
+    dev.refused(
+        2,
+        "bad_context",
+        &["delete", "default", "l", "--context", "last"],
+    );
+    dev.ok(&["delete", "default", "k", "--context", "last"]);
+    assert_eq!(dev.run(&["get", "default", "k"]).exit, 3);
+}
+
+#[test]
+fn one_operation_id_is_applied_once_and_preconditions_hold() {
+    let dev = Dev::start();
+    let id = "00112233445566778899aabbccddeeff";
+    let first = dev.ok(&["put", "default", "k", "v", "--op-id", id]);
+    let again = dev.ok(&["put", "default", "k", "v", "--op-id", id]);
+    assert_eq!(
+        first.json["siblings"][0]["dot"],
+        again.json["siblings"][0]["dot"]
+    );
+    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
+    dev.refused(
+        6,
+        "op_id_reused",
+        &["put", "default", "k", "other", "--op-id", id],
+    );
+    dev.refused(6, "conflict", &["put", "default", "k", "w", "--if-absent"]);
+    dev.ok(&["put", "default", "k", "w", "--if-match", again.context()]);
+    dev.refused(
+        6,
+        "conflict",
+        &["put", "default", "k", "x", "--if-match", again.context()],
+    );
+    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["w"]);
+    dev.ok(&["put", "default", "new", "n", "--if-absent"]);
+    dev.ok(&["put", "default", "brief", "b", "--ttl", "1ms"]);
+    std::thread::sleep(std::time::Duration::from_millis(20));
+    assert_eq!(dev.run(&["get", "default", "brief"]).exit, 3);
+    let next = dev.ok(&["put", "default", "brief", "c"]);
+    let shown = next.json["siblings"].as_array().map(Vec::len);
+    assert_eq!(shown, Some(1), "what has expired is not shown to writers");
+    // A retry would read again, and could delete a newer value.
+    dev.refused(
+        2,
+        "invalid_argument",
+        &["delete", "default", "k", "--op-id", id],
+    );
+}
+
+#[test]
+fn buckets_are_made_changed_and_dropped() {
+    let dev = Dev::start();
+    let make = [
+        "bucket",
+        "create",
+        "b",
+        "--n",
+        "3",
+        "--r",
+        "1",
+        "--w",
+        "3",
+        "--value-bytes-max",
+    ];
+    dev.ok(&[&make[..], &["1KiB"]].concat());
+    let show = dev.ok(&["bucket", "show", "b"]).json;
+    assert_eq!(
+        (&show["n"], &show["r"], &show["w"]),
+        (&3.into(), &1.into(), &3.into())
+    );
+    dev.ok(&["bucket", "set", "b", "--w", "2"]);
+    assert_eq!(dev.ok(&["bucket", "show", "b"]).json["w"], 2);
+    dev.refused(2, "invalid_argument", &["bucket", "set", "b", "--n", "2"]);
+    dev.refused(
+        2,
+        "invalid_argument",
+        &["bucket", "create", "c", "--w", "4"],
+    );
+    dev.refused(2, "invalid_argument", &["bucket", "drop", "b"]);
+    dev.ok(&["put", "b", "k", "v"]);
+    dev.ok(&["bucket", "drop", "b", "--yes"]);
+    dev.refused(2, "unknown_bucket", &["get", "b", "k"]);
+    let list = String::from_utf8(dev.output(&["bucket", "list"]).stdout).unwrap();
+    assert!(
+        list.contains("default") && !list.contains("\"b\""),
+        "{list}"
+    );
+}
+
+/// Two clients create the same bucket through different nodes. One succeeds, the other gets an
+/// error.
+#[test]
+fn two_who_make_one_bucket_do_not_both_make_it() {
+    let dev = Dev::start();
+    for name in ["a", "b", "c"] {
+        let make = |node, n| {
+            let address = dev.address(node);
+            let exit = dev
+                .run(&["--node", &address, "bucket", "create", name, "--n", n])
+                .exit;
+            (exit, n)
+        };
+        let mut told = std::thread::scope(|scope| {
+            let other = scope.spawn(|| make(2, "1"));
+            [make(1, "3"), other.join().unwrap()]
+        });
+        told.sort_unstable();
+        assert_eq!((told[0].0, told[1].0), (0, 6), "{told:?}");
+        for node in 1..=3 {
+            let shown = dev
+                .ok(&["--node", &dev.address(node), "bucket", "show", name])
+                .json;
+            assert_eq!(
+                shown["n"].to_string(),
+                told[0].1,
+                "n{node} shows what was made"
+            );
+        }
+    }
+}
+
+#[test]
+fn with_two_of_three_nodes_down_nothing_is_pretended() {
+    let dev = Dev::start();
+    dev.ok(&["put", "default", "k", "v", "--w", "3"]);
+    dev.node("kill", 2);
+    dev.node("kill", 3);
+    let put = dev.run(&["--timeout", "2s", "put", "default", "k", "w"]);
+    assert!(matches!(
+        (put.exit, put.code()),
+        (4, "unknown_outcome") | (5, "unavailable")
+    ));
+    let get = dev.run(&["--timeout", "2s", "get", "default", "k"]);
+    assert_eq!((get.exit, get.code()), (5, "unavailable"));
+    // The remaining node names the missing quorum. *Nothing was applied* makes no sense for a read.
+    let message = get.json["error"]["message"].as_str().unwrap();
+    assert!(message.contains("r=2 needed"), "{message}");
+    assert!(!message.contains("applied"), "{message}");
+    let make = dev.run(&["--timeout", "2s", "bucket", "create", "b"]);
+    assert!(matches!(
+        (make.exit, make.code()),
+        (4, "unknown_outcome") | (5, "unavailable")
+    ));
+    let one = [
+        "--node",
+        &dev.address(1),
+        "--pin",
+        "get",
+        "default",
+        "k",
+        "--r",
+        "1",
+    ];
+    assert!(dev.ok(&one).values().contains(&"v"));
+    let saved = dev.output(&["export", "default", "--r", "1"]);
+    assert!(saved.status.success() && saved.stdout.starts_with(br#"{"key":"k","#));
+    dev.node("start", 2);
+    dev.node("start", 3);
+    assert!(dev.ok(&["get", "default", "k"]).values().contains(&"v"));
+}
+
+#[test]
+fn the_cluster_shows_itself() {
+    let dev = Dev::start();
+    dev.ok(&["put", "default", "k", "v", "--w", "3"]);
+    let status = dev.ok(&["cluster", "status"]).json;
+    for field in ["name", "id", "epoch", "ring_state", "hints", "corrupt"] {
+        assert!(!status["cluster"][field].is_null(), "{field}: {status}");
+    }
+    let nodes = status["nodes"].as_array().unwrap();
+    assert_eq!(nodes.len(), 3);
+    for field in [
+        "name",
+        "id",
+        "address",
+        "state",
+        "zone",
+        "weight",
+        "owned",
+        "epoch",
+        "hints_held",
+        "hints_owed",
+        "corrupt",
+        "behind_keys",
+        "disk_bytes",
+        "version",
+        "uptime_seconds",
+    ] {
+        assert!(!nodes[0][field].is_null(), "{field}: {status}");
+    }
+    assert!(nodes.iter().all(|node| node["state"] == "up"), "{status}");
+    let ring = dev.ok(&["ring", "show"]).json;
+    assert_eq!(ring["partitions"].as_array().unwrap().len(), 256);
+    // The first configuration names no data directories; the second one does.
+    assert_eq!(
+        (&ring["epoch"], &ring["state"]),
+        (&2.into(), &"stable".into())
+    );
+    let key = dev.ok(&["ring", "show", "--key", "default", "k"]).json;
+    assert_eq!(key["replicas"].as_array().unwrap().len(), 3);
+    assert!(key["token"].is_string() && key["partition"].is_u64());
+    let explain = dev.ok(&["explain", "default", "k"]).json;
+    let replicas = explain["replicas"].as_array().unwrap();
+    assert_eq!(replicas.len(), 3, "{explain}");
+    assert!(
+        replicas
+            .iter()
+            .all(|r| r["versions"].as_array().unwrap().len() == 1),
+        "{explain}"
+    );
+}
+
+#[test]
+fn dev_goes_on_with_its_data_and_starts_nothing_twice() {
+    let dev = Dev::start();
+    dev.ok(&["put", "default", "k", "v", "--w", "3"]);
+    let pid = fs::read_to_string(dev.path("node1/node.pid")).unwrap();
+    assert_eq!(dev.up().exit, 0);
+    assert_eq!(fs::read_to_string(dev.path("node1/node.pid")).unwrap(), pid);
+    dev.ok(&["dev", "stop"]);
+    assert_eq!(dev.run(&["--timeout", "1s", "get", "default", "k"]).exit, 5);
+    assert_eq!(dev.up().exit, 0);
+    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
+    dev.node("pause", 2);
+    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
+    dev.node("resume", 2);
+}
+
+#[test]
+fn a_file_is_imported_exported_and_typed_line_by_line() {
+    let dev = Dev::start();
+    let line = |n: usize| format!("{{\"id\":\"k{n}\",\"text\":\"«{n}»\"}}\n");
+    let text: String = (0..300).map(line).collect();
+    let file = dev.dir.path().join("lines.jsonl");
+    fs::write(&file, &text).unwrap();
+    let args = [
+        "import",
+        "default",
+        file.to_str().unwrap(),
+        "--format",
+        "jsonl",
+        "--key",
+        "id",
+    ];
+    for _ in 0..2 {
+        let imported = dev.ok(&args).json;
+        assert_eq!(
+            (&imported["imported"], &imported["failed"]),
+            (&300.into(), &0.into())
+        );
+    }
+    let exported = dev.output(&["export", "default"]).stdout;
+    let exported = std::str::from_utf8(&exported).unwrap();
+    assert_eq!(exported.lines().count(), 300);
+    let line = r#"{"key":"k7","siblings":[{"value":"{\"id\":\"k7\",\"text\":\"«7»\"}"}]}"#;
+    assert!(exported.lines().any(|exported| exported == line));
+    let tsv = dev.feed(
+        &["import", "default", "-", "--format", "tsv"],
+        b"a\tb\tc\na\td\n",
+    );
+    let tsv = ended(&tsv);
+    assert_eq!((tsv.exit, &tsv.json["replaced"]), (0, &1.into()));
+    assert_eq!(
+        dev.ok(&["get", "default", "a"]).values(),
+        ["d"],
+        "the later line counts"
+    );
+    let wide = b"\xff\xfew\0\t\0v\0\n\0";
+    let refused = ended(&dev.feed(&["import", "default", "-", "--format", "tsv"], wide));
+    assert_eq!((refused.exit, refused.code()), (2, "invalid_argument"));
+
+    let said = dev.feed(
+        &["shell"],
+        b"put default s 'two words'\nget default s\nget default none\nwhat\n\
+          keys default --limit 2\n",
+    );
+    let said: Vec<serde_json::Value> = std::str::from_utf8(&said.stdout)
+        .unwrap()
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
+    let exits: Vec<_> = said
+        .iter()
+        .map(|line| line["exit"].as_i64().unwrap())
+        .collect();
+    assert_eq!(exits, [0, 0, 3, 2, 0]);
+    assert_eq!(said[1]["siblings"][0]["value"], "two words");
+    assert_eq!(said[4]["items"].as_array().unwrap().len(), 2);
+}

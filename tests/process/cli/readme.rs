@@ -1,0 +1,222 @@
+//! Runs the commands of the README and the chapters, and compares their output with the text.
+//!
+//! Blocks of `console` are run line by line against a cluster. In the expected output `…` stands
+//! for any text, and lines may be missing. Commands for curl are sent as well.
+
+use std::{
+    path::Path,
+    process::{Command, Output},
+};
+
+use quorate_harness::{Dev, free_ports};
+
+const README: &str = include_str!("../../../README.md");
+const OPERATIONS: &str = include_str!("../../../node/docs/operations.md");
+const HTTP: &str = include_str!("../../../node/docs/http.md");
+const LIBRARY: &str = include_str!("../../../client/src/lib.rs");
+
+/// A command, and the expected lines of its output.
+type Step<'a> = (String, Vec<&'a str>);
+
+fn steps(block: &str) -> Vec<Step<'_>> {
+    let mut steps: Vec<Step<'_>> = Vec::new();
+    for line in block.lines() {
+        let more = line.strip_prefix("> ");
+        match (line.strip_prefix("$ "), more, steps.last_mut()) {
+            (Some(command), ..) => steps.push((command.to_owned(), Vec::new())),
+            (None, Some(more), Some((command, _))) => {
+                command.push('\n');
+                command.push_str(more);
+            }
+            (None, None, Some((_, shown))) => shown.push(line),
+            (None, _, None) => panic!("{line:?} is no command"),
+        }
+    }
+    steps
+}
+
+/// True if `text` matches `shown`, where each `…` stands for any text.
+fn looks_like(text: &str, shown: &str) -> bool {
+    let mut parts = shown.split('…');
+    let first = parts.next().unwrap();
+    let Some(mut rest) = text.strip_prefix(first) else {
+        return false;
+    };
+    let mut open = false;
+    for part in parts {
+        open = part.is_empty();
+        match rest.find(part) {
+            Some(at) => rest = &rest[at + part.len()..],
+            None => return false,
+        }
+    }
+    open || rest.is_empty()
+}
+
+fn shell(dir: &Path, profile: Option<&str>, line: &str) -> Output {
+    let program = quorate_harness::quorate();
+    let path = std::env::var("PATH").unwrap();
+    let mut command = Command::new("bash");
+    let path = format!("{}:{path}", program.parent().unwrap().display());
+    command.args(["-c", line]).current_dir(dir);
+    command
+        .env("PATH", path)
+        .env("XDG_STATE_HOME", dir.join("state"));
+    match profile {
+        Some(profile) => command.env("QUORATE_PROFILE", profile),
+        None => command.env_remove("QUORATE_PROFILE"),
+    };
+    command.output().unwrap()
+}
+
+/// The commands of a section, with their expected output.
+fn story(document: &'static str, title: &str) -> Vec<Step<'static>> {
+    let section = document.split(&format!("\n## {title}\n")).nth(1).unwrap();
+    let section = section.split("\n## ").next().unwrap();
+    let blocks = section.split("```console\n").skip(1);
+    let blocks = blocks.map(|block| block.split("```").next().unwrap());
+    let steps: Vec<Step<'_>> = blocks.flat_map(steps).collect();
+    assert!(steps.len() > 5, "{steps:?}");
+    steps
+}
+
+/// A value in the output of one command that later commands need.
+fn take<'a>(said: &'a str, before: &str) -> Option<&'a str> {
+    let line = said.lines().find_map(|line| line.split(before).nth(1))?;
+    line.split_whitespace().next()
+}
+
+/// Runs the commands of a story. `place` replaces the ports by free ones.
+fn act(dir: &Path, profile: Option<&str>, story: &[Step<'_>], place: impl Fn(&str) -> String) {
+    let mut digest = String::new();
+    let mut profile = profile.map(str::to_owned);
+    for (command, shown) in story {
+        if let Some(path) = command.strip_prefix("export QUORATE_PROFILE=") {
+            profile = Some(path.to_owned());
+            continue;
+        }
+        let command = place(command).replace("DIGEST", &digest);
+        let output = shell(dir, profile.as_deref(), &command);
+        let said = String::from_utf8(output.stdout).unwrap();
+        let noted = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{command}: {said}{noted}");
+        if let Some(found) = take(&said, "ring commit ") {
+            found.clone_into(&mut digest);
+        }
+        let mut lines = said.lines();
+        for expected in shown {
+            let expected = expected.replace("DIGEST", &digest);
+            assert!(
+                lines.any(|line| looks_like(line, &expected)),
+                "{command} does not show {expected:?}:\n{said}"
+            );
+        }
+    }
+}
+
+#[test]
+fn the_story_in_the_readme_is_true() {
+    let dev = Dev::start();
+    let five_minutes = story(README, "Five minutes");
+    let place = |command: &str| {
+        (1..=3).fold(command.to_owned(), |command, number| {
+            let shown = format!("127.0.0.1:{}", 7_399 + number);
+            command.replace(&shown, &dev.address(number))
+        })
+    };
+    act(dev.dir.path(), None, &five_minutes, place);
+    let change = story(OPERATIONS, "Change the ring");
+    act(dev.dir.path(), None, &change, str::to_owned);
+}
+
+/// Stops the processes that a failed story has left running.
+struct Killer<'a>(&'a Path);
+
+impl Drop for Killer<'_> {
+    fn drop(&mut self) {
+        shell(self.0, None, "kill -9 $(cat n?/pid)");
+    }
+}
+
+#[test]
+fn a_cluster_is_set_up_as_the_chapter_says() {
+    let base = std::iter::repeat_with(free_ports).find(|base| base % 10 == 0);
+    let base = base.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let _killer = Killer(dir.path());
+    let place = |command: &str| {
+        let quic = format!("127.0.0.1:{}", base / 10);
+        let http = format!("127.0.0.1:{}", (base + 500) / 10);
+        command
+            .replace("127.0.0.1:750", &quic)
+            .replace("127.0.0.1:850", &http)
+    };
+    let set_up = story(OPERATIONS, "A cluster of your own");
+    act(dir.path(), None, &set_up, place);
+}
+
+/// The curl commands of the first block that has some, each with the variables that it needs.
+fn curls(document: &str) -> Vec<String> {
+    let blocks = document.split("```sh\n").skip(1);
+    let mut blocks = blocks.map(|block| block.split("```").next().unwrap());
+    let block = blocks.find(|block| block.contains("curl ")).unwrap();
+    let (curls, variables): (Vec<&str>, Vec<&str>) =
+        block.lines().partition(|line| line.starts_with("curl "));
+    // A stream of events never ends.
+    let curls = curls
+        .into_iter()
+        .filter(|line| !line.starts_with("curl -N"));
+    curls
+        .map(|curl| format!("{}\n{curl}", variables.join("\n")))
+        .collect()
+}
+
+#[test]
+fn the_commands_for_curl_are_answered_as_the_texts_say() {
+    if Command::new("curl").arg("--version").output().is_err() {
+        eprintln!("there is no curl here");
+        return;
+    }
+    let dev = Dev::start();
+    let mut context = String::new();
+    let commands = [curls(README), curls(HTTP)].concat();
+    assert!(commands.len() > 8, "{commands:?}");
+    for command in commands {
+        let http = format!("127.0.0.1:{}", dev.base + 500);
+        let command = command.replace("127.0.0.1:8400", &http);
+        let output = shell(dev.dir.path(), None, &command.replace("CONTEXT", &context));
+        let said = String::from_utf8(output.stdout).unwrap();
+        assert!(output.status.success(), "{command}: {said}");
+        let status = said.lines().next().unwrap_or_default();
+        if let Some(code) = command.split("# ").nth(1).and_then(|text| text.get(..3))
+            && code.chars().all(|c| c.is_ascii_digit())
+        {
+            assert!(status.contains(code), "{command}: {said}");
+        } else if command.contains("curl -i") {
+            assert!(status.starts_with("HTTP/1.1 2"), "{command}: {said}");
+        }
+        let header = said
+            .lines()
+            .find_map(|line| line.strip_prefix("x-quorate-context: "));
+        if let Some(found) = header {
+            found.trim().clone_into(&mut context);
+        }
+    }
+}
+
+/// The documentation of the library is compiled, so the program in it works.
+#[test]
+fn the_program_in_the_readme_is_the_one_in_the_library() {
+    let program = README.split("```rust\n").nth(1).unwrap();
+    let program = program.split("```").next().unwrap();
+    assert!(program.lines().count() > 5);
+    for line in program.lines() {
+        assert!(LIBRARY.contains(line), "{line}");
+    }
+}
+
+#[test]
+fn an_ellipsis_is_anything() {
+    assert!(looks_like("abc", "a…c") && looks_like("abc", "…") && looks_like("abc", "ab…"));
+    assert!(!looks_like("abc", "a…b") && !looks_like("abc", "b…") && !looks_like("abc", "ab"));
+}

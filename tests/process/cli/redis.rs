@@ -1,0 +1,121 @@
+//! The settings of the Redis interface.
+
+use std::{
+    fs,
+    io::{self, BufRead as _, BufReader, Write as _},
+    net::TcpStream,
+    os::unix::fs::PermissionsExt as _,
+    process::Command,
+    sync::Arc,
+    thread::sleep,
+    time::Duration,
+};
+
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::ring};
+
+use quorate_harness::Dev;
+
+/// Gives the first node a new certificate for Redis clients. Returns a client that trusts only this.
+fn certify(dev: &Dev) -> Arc<ClientConfig> {
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let key = dev.path("node1/redis.key");
+    fs::write(dev.path("node1/redis.pem"), made.cert.pem()).unwrap();
+    fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+    fs::set_permissions(key, fs::Permissions::from_mode(0o600)).unwrap();
+    let mut roots = RootCertStore::empty();
+    roots.add(made.cert.der().clone()).unwrap();
+    let builder = ClientConfig::builder_with_provider(ring::default_provider().into());
+    let builder = builder.with_safe_default_protocol_versions().unwrap();
+    builder
+        .with_root_certificates(roots)
+        .with_no_client_auth()
+        .into()
+}
+
+/// Sends a command to the first node, and returns the first line of the answer.
+fn ask(dev: &Dev, client: &Arc<ClientConfig>, command: &str) -> io::Result<String> {
+    let tls = ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
+    let config = quorate_server::load_config(&dev.path("node1/node.toml")).unwrap();
+    let mut stream = StreamOwned::new(tls, TcpStream::connect(config.redis.unwrap())?);
+    let token = fs::read_to_string(dev.path("http.token"))?;
+    write!(stream, "AUTH {}\r\n{command}\r\n", token.trim())?;
+    let mut lines = BufReader::new(stream).lines();
+    assert_eq!(lines.next().unwrap()?, "+OK");
+    lines.next().unwrap()
+}
+
+#[test]
+fn redis_clients_get_the_configured_bucket_and_a_certificate_that_can_be_renewed() {
+    let dev = Dev::start();
+    dev.ok(&["bucket", "create", "redis-2026"]);
+    dev.ok(&["put", "redis-2026", "k", "v"]);
+    let old = certify(&dev);
+    let file = dev.path("node1/node.toml");
+    let settings =
+        "redis_buckets = ['default']\nredis_tls = { cert = 'redis.pem', key = 'redis.key' }";
+    fs::write(
+        &file,
+        format!("{settings}\n{}", fs::read_to_string(&file).unwrap()),
+    )
+    .unwrap();
+    dev.node("kill", 1);
+    dev.node("start", 1);
+    dev.ok(&["cluster", "wait-converged"]);
+    assert_eq!(ask(&dev, &old, "SET k v").unwrap(), "+OK");
+    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
+    assert_eq!(ask(&dev, &old, "FLUSHALL").unwrap(), "+OK");
+    assert_eq!(ask(&dev, &old, "EXISTS k").unwrap(), ":0");
+    assert_eq!(
+        dev.ok(&["get", "redis-2026", "k"]).values(),
+        ["v"],
+        "it is no database"
+    );
+
+    let new = certify(&dev);
+    ask(&dev, &new, "PING").unwrap_err();
+    let pid = fs::read_to_string(dev.path("node1/node.pid")).unwrap();
+    Command::new("kill")
+        .args(["-HUP", pid.trim()])
+        .status()
+        .unwrap();
+    let is_renewed = |_| {
+        sleep(Duration::from_millis(50));
+        ask(&dev, &new, "PING").is_ok()
+    };
+    assert!((0..1_200).any(is_renewed));
+    ask(&dev, &old, "PING").unwrap_err();
+}
+
+#[test]
+fn a_database_is_created_only_by_an_admin_and_has_three_replicas_on_one_node() {
+    let dev = Dev::idle();
+    let ports = dev.ports();
+    let ports = ports.each_ref().map(String::as_str);
+    dev.ok(&[&["dev", "--detach", "--nodes", "1"], &ports[..]].concat());
+    let config = quorate_server::load_config(&dev.path("node1/node.toml")).unwrap();
+    let ask = |role: &str, command: &str| {
+        let ca = dev.path("ca");
+        let token = dev.ok(&["tls", "token", "--ca", ca.to_str().unwrap(), "--role", role]);
+        let token = token.json["token"].as_str().unwrap();
+        let mut stream = TcpStream::connect(config.redis.as_ref().unwrap()).unwrap();
+        write!(stream, "AUTH {token}\r\n{command}\r\n").unwrap();
+        BufReader::new(stream).lines().nth(1).unwrap().unwrap()
+    };
+    for (role, command) in [("read", "GET k"), ("read", "DBSIZE"), ("write", "SET k v")] {
+        let refusal = ask(role, command);
+        assert!(refusal.starts_with("-NOPERM"), "{refusal}");
+        assert!(refusal.contains("quorate bucket create redis"), "{refusal}");
+    }
+    dev.refused(2, "unknown_bucket", &["bucket", "show", "redis"]);
+    assert_eq!(ask("admin", "GET k"), "$-1");
+    assert_eq!(ask("write", "SET k v"), "+OK");
+    assert!(ask("write", "COPY k k DB 1").starts_with("-NOPERM"));
+    for bucket in ["default", "redis"] {
+        assert_eq!(dev.ok(&["bucket", "show", bucket]).json["n"], 3);
+    }
+    let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
+    assert!(
+        log.contains("under-replicated buckets: default, redis."),
+        "{log}"
+    );
+}

@@ -1,0 +1,137 @@
+//! Clients that keep connections open, stop within a request, or close before the answer.
+
+use std::{
+    io::Write as _,
+    net::TcpStream,
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use quorate_harness::Dev;
+
+use super::ask::Web;
+
+/// Most connections for data requests.
+const CONNECTIONS_MAX: usize = 256;
+
+/// A put whose body starts but never ends.
+fn unfinished(web: &Web, number: usize, length: &str) -> TcpStream {
+    let path = format!("/kv/default/u{number}");
+    let head = web.head("PUT", &path, &[("Transfer-Encoding", "chunked")], None);
+    let head = match length {
+        "" => head + "1\r\nx\r\n",
+        _ => head.replace(
+            "Transfer-Encoding: chunked",
+            &format!("Content-Length: {length}"),
+        ),
+    };
+    let mut stream = web.connect();
+    stream.write_all(head.as_bytes()).unwrap();
+    stream
+}
+
+#[test]
+fn idle_connections_hold_up_nobody() {
+    let dev = Dev::start();
+    let web = Web::of(&dev, 1);
+    let idle: Vec<TcpStream> = (0..2 * CONNECTIONS_MAX).map(|_| web.connect()).collect();
+    for path in ["/health/live", "/health/ready", "/metrics"] {
+        assert_eq!(web.get(path, &[]).status, 200, "{path}");
+    }
+    drop(idle);
+}
+
+#[test]
+fn unfinished_uploads_hold_up_nobody() {
+    let dev = Dev::start();
+    let web = Web::of(&dev, 1);
+    let many = |count: usize, length: &str| -> Vec<TcpStream> {
+        (0..count)
+            .map(|number| unfinished(&web, number, length))
+            .collect()
+    };
+    let (streamed, announced) = (many(40, ""), many(40, "4194304"));
+    let put = web.put("/kv/default/k", b"v", &[]);
+    assert_eq!(put.status, 200, "{put:?}");
+
+    // With all connections in use, monitoring still works, and data requests get an error.
+    let rest = many(CONNECTIONS_MAX - streamed.len() - announced.len(), "");
+    let refused = web.get("/kv/default/k", &[]);
+    assert_eq!(
+        (refused.status, refused.code()),
+        (503, "overloaded".to_owned())
+    );
+    assert_eq!(web.get("/health/ready", &[]).status, 200);
+    let samples = web.metrics();
+    assert!(1.0 <= samples["quorate_refusals_total{limit=\"http_connections\"}"]);
+    drop(rest);
+}
+
+#[test]
+fn a_write_whose_client_left_before_it_was_read_is_not_executed() {
+    let dev = Dev::start();
+    let (web, other) = (Web::of(&dev, 1), Web::of(&dev, 2));
+    let kept = other.put("/kv/default/kept", b"v", &[]);
+    let seen = kept.header("x-quorate-context").unwrap();
+    dev.node("pause", 1);
+    // The request and the end of the connection reach the node at the same time.
+    let leave = |method: &str, path: &str, headers: &[(&str, &str)], body: &str| {
+        let head = web.head(method, path, headers, None);
+        let mut stream = web.connect();
+        stream.write_all((head + body).as_bytes()).unwrap();
+    };
+    let batch = r#"{"operations":[{"op":"put","bucket":"default","key":"b","value":"v"}]}"#;
+    let length = batch.len().to_string();
+    for _ in 0..10 {
+        leave("PUT", "/kv/default/p", &[("Content-Length", "1")], "x");
+        let chunked = [("Transfer-Encoding", "chunked")];
+        leave("PUT", "/kv/default/c", &chunked, "1\r\nx\r\n0\r\n\r\n");
+        leave(
+            "DELETE",
+            "/kv/default/kept",
+            &[("X-Quorate-Context", seen)],
+            "",
+        );
+        leave("POST", "/kv/_batch", &[("Content-Length", &length)], batch);
+    }
+    dev.node("resume", 1);
+    // Connections are served in order of arrival.
+    assert_eq!(web.put("/kv/default/after", b"v", &[]).status, 200);
+    for (key, status) in [
+        ("p", 404),
+        ("c", 404),
+        ("b", 404),
+        ("kept", 200),
+        ("after", 200),
+    ] {
+        let answer = other.get(&format!("/kv/default/{key}?r=3"), &[]);
+        assert_eq!(answer.status, status, "{key}");
+    }
+}
+
+#[test]
+fn a_read_whose_client_leaves_is_cancelled_and_no_failure() {
+    let dev = Dev::start();
+    let web = Web::of(&dev, 1);
+    for number in [2, 3] {
+        dev.node("pause", number);
+    }
+    let mut stream = web.connect();
+    let head = web.head("GET", "/kv/default/k?r=3&timeout=1h", &[], None);
+    stream.write_all(head.as_bytes()).unwrap();
+    let until = |series: &str| {
+        let limit = Instant::now() + Duration::from_mins(1);
+        while web.metrics().get(series).is_none_or(|value| *value < 1.0) {
+            assert!(Instant::now() < limit, "{series} does not rise");
+            sleep(Duration::from_millis(10));
+        }
+    };
+    until("quorate_requests_inflight");
+    drop(stream);
+    until("quorate_requests_total{op=\"get\",outcome=\"cancelled\"}");
+    let failed = "quorate_requests_total{op=\"get\",outcome=\"unavailable\"}";
+    assert!(web.metrics()[failed] < 1.0);
+    for number in [2, 3] {
+        dev.node("resume", number);
+    }
+}

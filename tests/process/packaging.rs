@@ -1,0 +1,218 @@
+//! Checks that the unit, the package and the container use existing options, paths, users and
+//! ports, and agree with each other.
+
+use std::{collections::BTreeMap, path::Path, process::Command};
+
+use quorate_server::config::NodeConfig;
+
+const UNIT: &str = include_str!("../../node/packaging/quorate.service");
+const CONTAINER: &str = include_str!("../../node/packaging/Containerfile");
+const POSTINST: &str = include_str!("../../node/packaging/debian/postinst");
+const RELEASE: &str = include_str!("../../node/packaging/release");
+const COMPOSE: &str = include_str!("../../node/packaging/compose/compose.yaml");
+const COMPOSE_NODE: &str = include_str!("../../node/packaging/compose/node.toml");
+const EXAMPLE: &str = include_str!("../../node/packaging/node.toml");
+const MANIFEST: &str = include_str!("../../node/Cargo.toml");
+const OPERATIONS: &str = include_str!("../../node/docs/operations.md");
+const RELEASES: &str = include_str!("../../node/docs/releases.md");
+
+/// The configuration file of a packaged node.
+const CONFIG: &str = "/etc/quorate/node.toml";
+
+/// The directives of the unit; of repeated ones, the last.
+fn unit() -> BTreeMap<&'static str, &'static str> {
+    let lines = UNIT.lines().filter(|line| !line.starts_with('#'));
+    lines.filter_map(|line| line.split_once('=')).collect()
+}
+
+fn help(args: &[&str]) -> String {
+    let output = Command::new(quorate_harness::quorate())
+        .args(args)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{args:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Checks that `command` has every long option in `words`.
+fn check_options(command: &str, words: &[&str]) {
+    let help = help(&[command, "--help"]);
+    let options: Vec<&&str> = words.iter().filter(|word| word.starts_with("--")).collect();
+    assert!(!options.is_empty());
+    for option in options {
+        assert!(
+            help.contains(&format!("{option} ")),
+            "{command} has no {option}"
+        );
+    }
+}
+
+fn deb() -> toml::Table {
+    let manifest: toml::Table = toml::from_str(MANIFEST).unwrap();
+    manifest["package"]["metadata"]["deb"]
+        .as_table()
+        .unwrap()
+        .clone()
+}
+
+#[test]
+fn the_unit_starts_what_the_package_installs() {
+    let unit = unit();
+    let words: Vec<&str> = unit["ExecStart"].split(' ').collect();
+    let [binary, command, ..] = words[..] else {
+        panic!("{words:?}");
+    };
+    check_options(command, &words);
+    assert_eq!(words.last(), Some(&CONFIG));
+    assert_eq!(unit["ConditionPathExists"], CONFIG);
+    let installed = deb();
+    let installed = installed["assets"].as_array().unwrap()[0]
+        .as_array()
+        .unwrap();
+    assert_eq!(
+        binary,
+        format!("/{}quorate", installed[1].as_str().unwrap())
+    );
+    assert_eq!(
+        unit["RestartPreventExitStatus"], "2",
+        "the exit code of a bad configuration"
+    );
+    let mut bad = Command::new(quorate_harness::quorate());
+    let status = bad
+        .args([command, "--config", "/nowhere/node.toml"])
+        .status()
+        .unwrap();
+    assert_eq!(status.code(), Some(2));
+}
+
+#[test]
+fn data_users_and_ports_are_the_same_everywhere() {
+    let unit = unit();
+    let user = unit["User"];
+    assert_eq!(unit["Group"], user);
+    assert!(POSTINST.contains(&format!("getent passwd {user}")));
+    let state = format!("/var/lib/{}", unit["StateDirectory"]);
+    assert!(POSTINST.contains(&format!("--home {state} {user}")));
+    assert!(CONTAINER.contains(&format!("VOLUME {state}\n")));
+
+    let config = NodeConfig::parse(EXAMPLE, Path::new(CONFIG).parent().unwrap()).unwrap();
+    config.validate().unwrap();
+    assert_eq!(config.data_dir, Path::new(&state));
+    assert!(
+        config
+            .tls
+            .key
+            .starts_with(format!("/etc/{}", unit["ConfigurationDirectory"]))
+    );
+    let port = |address: &str| address.rsplit_once(':').unwrap().1.to_owned();
+    let (quic, http) = (port(&config.listen), port(&config.http));
+    assert!(CONTAINER.contains(&format!("EXPOSE {quic}/udp {http}/tcp\n")));
+    let defaults = help(&["dev", "--help"]);
+    assert!(
+        defaults.contains(&format!("{quic} if not given")),
+        "{defaults}"
+    );
+}
+
+#[test]
+fn the_configuration_in_the_chapter_works() {
+    let text = OPERATIONS.split("```toml\n").nth(1).unwrap();
+    let text = text.split("```").next().unwrap();
+    let config = NodeConfig::parse(text, Path::new("/etc/quorate")).unwrap();
+    config.validate().unwrap();
+    let known = [
+        "advertise = \"10.0.0.9:7400\"\ndurability = \"interval\"\ninterval_ms = 5\n",
+        "disk_free_min = 1\n",
+    ];
+    let more = format!("{}{text}", known.concat());
+    NodeConfig::parse(&more, Path::new("/etc/quorate"))
+        .unwrap()
+        .validate()
+        .unwrap();
+}
+
+#[test]
+fn the_container_builds_and_starts_what_there_is() {
+    let line = |start: &str| {
+        let line = CONTAINER.lines().find(|line| line.starts_with(start));
+        line.unwrap_or_else(|| panic!("there is no {start}"))
+            .to_owned()
+    };
+    let command = line("CMD ");
+    let words: Vec<&str> = command.split('"').filter(|word| word.len() > 2).collect();
+    check_options(words[1], &words);
+    assert_eq!(words.last(), Some(&CONFIG));
+    assert_eq!(line("ENTRYPOINT "), "ENTRYPOINT [\"/usr/bin/quorate\"]");
+    assert!(RELEASE.contains("Containerfile"));
+}
+
+#[test]
+fn the_composition_starts_this_release() {
+    let image = format!("image: quorate:{}\n", env!("CARGO_PKG_VERSION"));
+    assert!(COMPOSE.contains(&image), "{image}");
+    let node = NodeConfig::parse(COMPOSE_NODE, Path::new(CONFIG).parent().unwrap()).unwrap();
+    for member in &node.members {
+        let name = &member.name;
+        let command = format!("--name, {name}, --advertise, \"{name}:7400\"]");
+        assert!(COMPOSE.contains(&command), "{command}");
+    }
+    assert_eq!(node.members.len(), 3);
+}
+
+#[test]
+fn the_chapter_on_releases_has_every_format_and_this_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    assert!(RELEASES.contains(&format!("\n## {version}\n")), "{version}");
+    let workspace = quorate_harness::workspace();
+    let rows = RELEASES.lines().filter(|line| line.ends_with(".rs` |"));
+    for row in rows {
+        let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+        let [_, what, version, file, _] = cells[..] else {
+            panic!("{row}");
+        };
+        let source = std::fs::read_to_string(workspace.join(file.trim_matches('`'))).unwrap();
+        let defined = source.lines().any(|line| {
+            let is_constant = line.contains("FORMAT: u") || line.contains("VERSION: u");
+            is_constant && line.ends_with(&format!(" = {version};"))
+        });
+        assert!(defined, "{what}: {file} has another version than {version}");
+    }
+}
+
+#[test]
+fn the_package_takes_files_that_exist() {
+    let deb = deb();
+    let home = quorate_harness::workspace().join("node");
+    for asset in deb["assets"].as_array().unwrap() {
+        let path = asset[0].as_str().unwrap();
+        if let Some(made) = path.strip_prefix("target/release/") {
+            // The main program comes from the build itself, everything else from `release`.
+            let dir = made.split('/').next().unwrap();
+            assert!(
+                dir == "quorate" || RELEASE.contains(&format!("$manual/{dir}")),
+                "{path}"
+            );
+            continue;
+        }
+        let path = path.trim_end_matches("*.md");
+        assert!(home.join(path).exists(), "{path}");
+    }
+    let unit = deb["systemd-units"].as_table().unwrap();
+    let (dir, name) = (unit["unit-scripts"].as_str(), unit["unit-name"].as_str());
+    let unit = format!("{}/{}.service", dir.unwrap(), name.unwrap());
+    assert!(home.join(unit).exists());
+    assert!(
+        home.join(deb["maintainer-scripts"].as_str().unwrap())
+            .join("postinst")
+            .exists()
+    );
+    // `release` creates completions with these arguments.
+    check_completions();
+}
+
+fn check_completions() {
+    for shell in ["bash", "zsh", "fish"] {
+        assert!(RELEASE.contains(shell) && MANIFEST.contains(&format!("quorate.{shell}")));
+        assert!(help(&["completions", shell]).contains("quorate"));
+    }
+}
