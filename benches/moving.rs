@@ -19,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_harness::cluster::Cluster;
+use quorate_harness::{Dev, words};
 use serde_json::Value;
 
 /// Length of a window in seconds.
@@ -28,7 +28,7 @@ const WINDOW: u64 = 6;
 const SHORT: u64 = 2;
 const SETTLES: Duration = Duration::from_secs(20);
 
-fn load(cluster: &Cluster, seconds: u64) -> Value {
+fn load(cluster: &Dev, seconds: u64) -> Value {
     let load = format!(
         "run --workload a --bucket small --records 200 --clients 64 --rate 400 --warm-up 1s \
          --duration {seconds}s --verify"
@@ -50,7 +50,7 @@ struct Windows {
 
 impl Windows {
     /// Runs one more window of load, and checks its results.
-    fn look(&mut self, cluster: &Cluster, seconds: u64, what: &str) {
+    fn look(&mut self, cluster: &Dev, seconds: u64, what: &str) {
         self.add(&load(cluster, seconds), what);
     }
 
@@ -97,30 +97,28 @@ fn tell(quiet: &Windows, busy: &Windows) {
     }
 }
 
-fn change(cluster: &Cluster, verb: &str) {
-    cluster.ok(&format!("ring stage {verb} n4"));
-    let plan = cluster.ok("ring plan");
-    let digest = plan["digest"].as_str().unwrap();
-    cluster.ok(&format!("ring commit {digest}"));
+fn change(cluster: &Dev, verb: &str) {
+    cluster.ok(&words(&format!("ring stage {verb} n4")));
+    cluster.commit().result().unwrap();
 }
 
 /// Runs windows in which no data moves, after the compactions of the last move have ended.
-fn rest(cluster: &Cluster, quiet: &mut Windows) {
+fn rest(cluster: &Dev, quiet: &mut Windows) {
     thread::sleep(SETTLES);
     for _ in 0..6 {
         quiet.look(cluster, WINDOW, "undisturbed");
     }
 }
 
-fn is_moving(cluster: &Cluster) -> bool {
-    cluster.ok("ring transfers")["state"] == "moving"
+fn is_moving(cluster: &Dev) -> bool {
+    cluster.ok(&words("ring transfers")).json["state"] == "moving"
 }
 
 /// A fourth node joins a ring of three and receives `QUORATE_MOVE_MIB` (1024) mebibytes. It leaves
 /// and joins again, `QUORATE_MOVE_ROUNDS` (2) times in all.
 fn what_requests_pay_for_a_join() {
     const VALUE: u64 = 16 << 10;
-    let cluster = Cluster::of(3);
+    let cluster = Dev::of(3);
     // One node of four owns three quarters of all keys.
     let records = given("QUORATE_MOVE_MIB", 1_024) * (1 << 20) / VALUE * 4 / 3;
     let fill = format!(
@@ -128,13 +126,13 @@ fn what_requests_pay_for_a_join() {
          --duration 1s"
     );
     cluster.figures(&fill, &[]);
-    cluster.ok("dev add");
+    cluster.ok(&words("dev add"));
     let (mut quiet, mut busy) = (Windows::default(), Windows::default());
     Windows::default().look(&cluster, WINDOW, "warm-up");
     for round in 0..given("QUORATE_MOVE_ROUNDS", 2) {
         if round > 0 {
             change(&cluster, "leave");
-            cluster.ok("ring wait --timeout 30m");
+            cluster.ok(&words("ring wait --timeout 30m"));
         }
         rest(&cluster, &mut quiet);
         let began = Instant::now();
@@ -147,8 +145,8 @@ fn what_requests_pay_for_a_join() {
             }
         }
         let took = began.elapsed().as_secs_f64();
-        cluster.ok("ring wait --timeout 30m");
-        let rows = cluster.ok("cluster status")["nodes"].clone();
+        cluster.ok(&words("ring wait --timeout 30m"));
+        let rows = cluster.ok(&words("cluster status")).json["nodes"].clone();
         let disk = rows[3]["disk_bytes"].as_u64().unwrap() >> 20;
         eprintln!("n4 has joined after {took:.0} s, {disk} MiB on its disk");
         rest(&cluster, &mut quiet);
@@ -159,16 +157,16 @@ fn what_requests_pay_for_a_join() {
 /// One of five nodes is down while hints for `QUORATE_HINTS` (100000) records are written, and
 /// returns.
 fn what_requests_pay_for_hints_that_are_handed_over() {
-    let cluster = Cluster::of(5);
+    let cluster = Dev::of(5);
     let wanted = given("QUORATE_HINTS", 100_000);
     let (mut quiet, mut busy) = (Windows::default(), Windows::default());
     Windows::default().look(&cluster, SHORT, "warm-up");
-    let held = || cluster.ok("hints")["total"].as_u64().unwrap();
+    let held = || cluster.ok(&words("hints")).json["total"].as_u64().unwrap();
     for round in 0..given("QUORATE_MOVE_ROUNDS", 2) {
         for _ in 0..6 {
             quiet.look(&cluster, SHORT, "undisturbed");
         }
-        cluster.ok("dev node kill 5");
+        cluster.ok(&words("dev node kill 5"));
         thread::sleep(Duration::from_secs(10));
         // n5 owns three fifths of all keys.
         let records = wanted * 5 / 3;
@@ -178,7 +176,7 @@ fn what_requests_pay_for_hints_that_are_handed_over() {
         );
         cluster.figures(&fill, &[]);
         let before = held();
-        cluster.ok("dev node start 5");
+        cluster.ok(&words("dev node start 5"));
         let began = Instant::now();
         while held() > 1_000 {
             let figures = load(&cluster, SHORT);
@@ -189,7 +187,7 @@ fn what_requests_pay_for_hints_that_are_handed_over() {
         let took = began.elapsed().as_secs_f64();
         let rate = ratio(before, began.elapsed().as_secs());
         eprintln!("{before} hints delivered in {took:.0} s or less, {rate:.0}/s");
-        cluster.ok("cluster wait-converged --timeout 10m");
+        cluster.ok(&words("cluster wait-converged --timeout 10m"));
     }
     tell(&quiet, &busy);
 }

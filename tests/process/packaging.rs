@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, path::Path, process::Command};
 
+use quorate_harness::quorate;
 use quorate_server::config::NodeConfig;
 
 const UNIT: &str = include_str!("../../node/packaging/quorate.service");
@@ -26,10 +27,7 @@ fn unit() -> BTreeMap<&'static str, &'static str> {
 }
 
 fn help(args: &[&str]) -> String {
-    let output = Command::new(quorate_harness::quorate())
-        .args(args)
-        .output()
-        .unwrap();
+    let output = Command::new(quorate()).args(args).output().unwrap();
     assert!(output.status.success(), "{args:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -77,7 +75,7 @@ fn the_unit_starts_what_the_package_installs() {
         unit["RestartPreventExitStatus"], "2",
         "the exit code of a bad configuration"
     );
-    let mut bad = Command::new(quorate_harness::quorate());
+    let mut bad = Command::new(quorate());
     let status = bad
         .args([command, "--config", "/nowhere/node.toml"])
         .status()

@@ -8,16 +8,12 @@ use std::{
     io::{BufRead as _, BufReader, Write as _},
     path::PathBuf,
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
-    thread,
-    time::Duration,
 };
 
+use quorate_harness::wait_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// Only ends a test that hangs.
-const LOOKS_MAX: u32 = 2_400;
-const LOOK_EVERY: Duration = Duration::from_millis(50);
 const NAMES: [&str; 4] = [
     "chromium",
     "chromium-browser",
@@ -56,14 +52,9 @@ fn find() -> Option<PathBuf> {
 }
 
 impl Browser {
-    /// `None` on a machine without Chromium. Writes to stderr directly, since test output is
-    /// captured.
-    pub(crate) fn start(test: &str) -> Option<Self> {
-        let Some(chromium) = find() else {
-            let mut out = std::io::stderr().lock();
-            let _ = writeln!(out, "skipped {test}: there is no chromium in PATH");
-            return None;
-        };
+    /// Starts Chromium with an empty page.
+    pub(crate) fn start() -> Self {
+        let chromium = find().expect("this test needs Chromium (Debian: apt-get install chromium)");
         let home = tempfile::tempdir().expect("a home for the browser");
         // The shell connects the pipes to the descriptors that Chromium uses.
         let shell = "exec \"$0\" \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>\"$HOME/log\"";
@@ -90,7 +81,7 @@ impl Browser {
             home,
         };
         browser.attach();
-        Some(browser)
+        browser
     }
 
     fn attach(&mut self) {
@@ -157,14 +148,10 @@ impl Browser {
     /// Waits until an expression is true. An expression that throws counts as false.
     pub(crate) fn until(&mut self, script: &str) {
         let careful = format!("(() => {{ try {{ return Boolean({script}) }} catch {{ }} }})()");
-        for _ in 0..LOOKS_MAX {
-            if self.eval(&careful) == json!(true) {
-                return;
-            }
-            thread::sleep(LOOK_EVERY);
-        }
-        let text = self.eval("document.body.innerText");
-        panic!("it never came to this: {script}\n{text:#}");
+        wait_until(script, || match self.eval(&careful) {
+            Value::Bool(true) => Ok(()),
+            _ => Err(self.eval("document.body.innerText")),
+        });
     }
 
     /// Types text into the focused element.

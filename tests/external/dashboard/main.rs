@@ -2,24 +2,21 @@
 
 mod browser;
 
-use std::{path::Path, process::Command, thread::sleep, time::Duration};
-
+use quorate_harness::{Dev, copy_dir};
 use serde_json::json;
 
 use browser::Browser;
-use quorate_harness::Dev;
 
 const MANY: &str = "document.querySelectorAll";
 
 /// The address of a node's page.
 fn page(dev: &Dev, number: u16) -> String {
-    format!("http://127.0.0.1:{}/", dev.base + 500 + number - 1)
+    format!("http://{}/", dev.ports.http(number))
 }
 
 /// Opens the page of the first node with a token.
 fn open(dev: &Dev, browser: &mut Browser) {
-    let token = std::fs::read_to_string(dev.path("http.token")).expect("`dev` leaves a token");
-    browser.open(&format!("{}#token={}", page(dev, 1), token.trim()));
+    browser.open(&format!("{}#token={}", page(dev, 1), dev.token()));
     browser.until("document.getElementById('summary').textContent === 'All 3 nodes up'");
 }
 
@@ -30,9 +27,7 @@ fn text(browser: &mut Browser, id: &str) -> String {
 
 #[test]
 fn a_kill_turns_the_page_and_a_start_turns_it_back() {
-    let Some(mut browser) = Browser::start("a kill turns the page") else {
-        return;
-    };
+    let mut browser = Browser::start();
     let dev = Dev::start();
     open(&dev, &mut browser);
     assert_eq!(
@@ -90,24 +85,18 @@ fn a_kill_turns_the_page_and_a_start_turns_it_back() {
 
 #[test]
 fn what_a_node_has_in_quarantine_is_shown_with_the_command_that_lists_it() {
-    let Some(mut browser) = Browser::start("the quarantine is shown") else {
-        return;
-    };
+    let mut browser = Browser::start();
     let dev = Dev::start();
-    // While it is written to, a data directory gets a new incarnation every two seconds. Wait until
-    // the other nodes know it.
-    let known = || sleep(Duration::from_secs(5));
     dev.ok(&["put", "default", "k", "first"]);
-    known();
+    dev.wait_until_settled();
     let (data, saved) = (dev.path("node3/data"), dev.path("saved"));
-    copy(&data, &saved);
+    copy_dir(&data, &saved);
     let seen = dev.ok(&["get", "default", "k"]);
     let context = seen.json["context"].as_str().expect("a key has a context");
     dev.ok(&["put", "default", "k", "second", "--context", context]);
-    known();
+    dev.let_copy_age();
     dev.node("kill", 3);
-    std::fs::remove_dir_all(&data).expect("it can be removed");
-    copy(&saved, &data);
+    copy_dir(&saved, &data);
     dev.node("start", 3);
     open(&dev, &mut browser);
     browser.until("document.getElementById('nodes').innerText.includes('1 record in quarantine')");
@@ -115,16 +104,9 @@ fn what_a_node_has_in_quarantine_is_shown_with_the_command_that_lists_it() {
     assert_eq!(browser.faults(), Vec::<String>::new());
 }
 
-fn copy(from: &Path, to: &Path) {
-    let status = Command::new("cp").arg("-r").args([from, to]).status();
-    assert!(status.is_ok_and(|status| status.success()), "it is copied");
-}
-
 #[test]
 fn a_typed_key_shows_its_path_to_eyes_and_ears() {
-    let Some(mut browser) = Browser::start("a typed key shows its path") else {
-        return;
-    };
+    let mut browser = Browser::start();
     let dev = Dev::start();
     for value in ["one", "another"] {
         dev.ok(&["put", "default", "a/b c", value]);
@@ -180,9 +162,7 @@ fn a_typed_key_shows_its_path_to_eyes_and_ears() {
 
 #[test]
 fn a_page_without_a_good_token_asks_for_one_and_says_what_was_wrong() {
-    let Some(mut browser) = Browser::start("a page asks for a token") else {
-        return;
-    };
+    let mut browser = Browser::start();
     let dev = Dev::start();
     let visible = "getComputedStyle(document.getElementById('ask-token')).display !== 'none'";
     browser.open(&page(&dev, 2));
@@ -215,9 +195,7 @@ fn a_page_without_a_good_token_asks_for_one_and_says_what_was_wrong() {
 
 #[test]
 fn a_change_of_the_ring_is_followed_from_stage_to_end() {
-    let Some(mut browser) = Browser::start("a change of the ring is followed") else {
-        return;
-    };
+    let mut browser = Browser::start();
     let dev = Dev::start();
     open(&dev, &mut browser);
     dev.ok(&["dev", "add", "--dir", "quorate-dev"]);

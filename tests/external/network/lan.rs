@@ -4,33 +4,27 @@
 //! split the network, the cables of some nodes move to the other bridge. To cut single links, a
 //! node sends its packets for another to a hardware address that nobody has. Everything is created
 //! inside these namespaces, so only they have to be removed. If a test is killed, the next one
-//! removes what it left. This needs root and `ip`; without them, the tests print that and are
-//! skipped.
+//! removes what it left. This needs root and `ip`.
 //!
 //! The test's own process stays outside, and runs the command line in a node's namespace.
 
 use std::{
     fmt::Write as _,
     fs,
-    io::{BufRead as _, BufReader, Write as _},
     path::Path,
-    process::{Child, ChildStdin, ChildStdout, Command, Output, Stdio},
+    process::{Child, Command, Stdio},
     sync::atomic::{AtomicU32, Ordering},
-    time::{Duration, Instant},
 };
 
+use quorate_harness::{Dialogue, Ended, ended, print_log_tail, quorate, run_in, wait_until, words};
 use serde_json::Value;
 use tempfile::TempDir;
-
-use quorate_harness::binary;
 
 /// The directory in which `ip netns` keeps the names of namespaces.
 const NAMESPACES: &str = "/run/netns";
 /// A hardware address that no device has.
 const NOWHERE: &str = "02:00:00:00:00:01";
 const PREFIX: &str = "quorate-test-";
-/// Longer than any step takes on any machine. It only makes a test that hangs say where.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
 
 /// A cluster of `n1`, `n2`, ... at 10.77.0.1, 10.77.0.2, ..., on a separate network.
 pub(crate) struct Lan {
@@ -41,8 +35,8 @@ pub(crate) struct Lan {
 }
 
 impl Lan {
-    /// Starts a cluster, and waits until all nodes are up. None if namespaces cannot be created.
-    pub(crate) fn of(nodes: usize) -> Option<Self> {
+    /// Starts a cluster, and waits until all nodes are up.
+    pub(crate) fn of(nodes: usize) -> Self {
         static LANS: AtomicU32 = AtomicU32::new(0);
         let number = LANS.fetch_add(1, Ordering::Relaxed);
         remove_orphans();
@@ -52,10 +46,7 @@ impl Lan {
             nodes: Vec::new(),
         };
         if let Err(problem) = lan.lay_cables(nodes) {
-            // Not with `eprintln!`, whose output is hidden when a test passes.
-            let skipped = "SKIPPED, no network namespaces can be made here";
-            let _ = writeln!(std::io::stderr(), "{skipped}: {problem}");
-            return None;
+            panic!("this test needs root and `ip` (Debian: apt-get install iproute2): {problem}");
         }
         lan.furnish(nodes);
         for number in 1..=nodes {
@@ -72,7 +63,7 @@ impl Lan {
         for number in 1..=nodes {
             lan.wait_until_up(number, &all);
         }
-        Some(lan)
+        lan
     }
 
     /// Stops all packets between `side` and the other nodes.
@@ -130,34 +121,22 @@ impl Lan {
         command
     }
 
-    /// Runs a command. Returns its exit code and its answer.
-    pub(crate) fn ask(&self, number: usize, args: &[&str]) -> (i32, Value) {
+    /// Runs a command through node `number`.
+    pub(crate) fn ask(&self, number: usize, args: &[&str]) -> Ended {
         let output = self.quorate(number, args).output().expect("it runs");
-        answer(&output)
+        ended(&output)
     }
 
     /// Like [`ask`](Self::ask), for a command that must succeed.
     pub(crate) fn ok(&self, number: usize, args: &[&str]) -> Value {
-        let (exit, json) = self.ask(number, args);
+        let Ended { exit, json } = self.ask(number, args);
         assert_eq!(exit, 0, "{args:?} at n{number}: {json}");
         json
     }
 
     /// A `quorate shell` that sends requests to node `number` only.
-    pub(crate) fn shell(&self, number: usize) -> Shell {
-        let mut child = self
-            .quorate(number, &["shell"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("it runs");
-        let commands = child.stdin.take().expect("it is piped");
-        let answers = BufReader::new(child.stdout.take().expect("it is piped"));
-        Shell {
-            child,
-            commands,
-            answers,
-        }
+    pub(crate) fn shell(&self, number: usize) -> Dialogue {
+        Dialogue::start(&mut self.quorate(number, &["shell"]))
     }
 
     /// Waits until node `number` sees the nodes in `up` as up, and all others as down.
@@ -165,18 +144,12 @@ impl Lan {
         let wanted: Vec<String> = (1..=self.nodes.len())
             .map(|node| if up.contains(&node) { "up" } else { "down" }.to_owned())
             .collect();
-        let limit = Instant::now() + PATIENCE;
-        loop {
-            let (exit, status) = self.ask(number, &["cluster", "status"]);
+        wait_until(&format!("n{number} sees {wanted:?}"), || {
+            let status = self.ask(number, &["cluster", "status"]).result()?;
             let rows = status["nodes"].as_array().into_iter().flatten();
             let seen: Vec<&str> = rows.filter_map(|row| row["state"].as_str()).collect();
-            if exit == 0 && seen == wanted {
-                return;
-            }
-            let late = "is not what is seen";
-            assert!(Instant::now() < limit, "{wanted:?} {late}: {status}");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+            (seen == wanted).then_some(()).ok_or(status)
+        });
     }
 
     fn switch(&self) -> String {
@@ -196,7 +169,7 @@ impl Lan {
         let mut command = Command::new("ip");
         command
             .args(["netns", "exec", &self.namespace(number)])
-            .arg(binary())
+            .arg(quorate())
             .env("QUORATE_PROFILE", self.dir.path().join("client.toml"))
             .current_dir(self.dir.path());
         command
@@ -227,14 +200,10 @@ impl Lan {
     /// Creates certificates and configuration files, as an operator does.
     fn furnish(&self, nodes: usize) {
         let at = self.dir.path();
-        let make = |args: &[&str]| {
-            let made = Command::new(binary()).current_dir(at).args(args).output();
-            let made = made.expect("the quorate binary runs");
-            assert!(made.status.success(), "{args:?}: {made:?}");
-        };
+        let make = |args: &[&str]| run_in(at, args).result().expect("the certificate is made");
         make(&["tls", "ca", "--out", "ca"]);
         let client = "tls client --ca ca --role admin --out me";
-        make(&client.split(' ').collect::<Vec<_>>());
+        make(&words(client));
         let (mut members, mut addresses) = (String::new(), Vec::new());
         for number in 1..=nodes {
             let address = address(number);
@@ -274,42 +243,11 @@ impl Drop for Lan {
         }
         if std::thread::panicking() {
             for number in 1..=self.nodes.len() {
-                let text = fs::read_to_string(self.log(number)).unwrap_or_default();
-                let last: Vec<_> = text.lines().rev().take(15).collect();
-                eprintln!("--- last of n{number}, newest first\n{}", last.join("\n"));
+                print_log_tail(&self.log(number));
             }
         }
         remove(|name| name.starts_with(&format!("{}-", self.name)));
     }
-}
-
-/// A `quorate shell` that answers each line with one line.
-pub(crate) struct Shell {
-    child: Child,
-    commands: ChildStdin,
-    answers: BufReader<ChildStdout>,
-}
-
-impl Shell {
-    pub(crate) fn ask(&mut self, line: &str) -> Value {
-        writeln!(self.commands, "{line}").expect("it listens");
-        let mut answer = String::new();
-        self.answers.read_line(&mut answer).expect("it answers");
-        serde_json::from_str(&answer).unwrap_or_else(|error| panic!("{line}: {error}: {answer}"))
-    }
-}
-
-impl Drop for Shell {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-pub(crate) fn answer(output: &Output) -> (i32, Value) {
-    let json = serde_json::from_slice(&output.stdout);
-    let json = json.unwrap_or_else(|error| panic!("{error}: {output:?}"));
-    (output.status.code().expect("it was not killed"), json)
 }
 
 fn address(number: usize) -> String {

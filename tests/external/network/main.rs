@@ -6,12 +6,12 @@ mod lan;
 use std::{
     collections::{BTreeMap, BTreeSet},
     process::Stdio,
-    time::Instant,
 };
 
+use quorate_harness::{Dialogue, Ended, ended, wait_until};
 use serde_json::Value;
 
-use lan::{Lan, PATIENCE, Shell, answer};
+use lan::Lan;
 
 const NEAR: [usize; 2] = [1, 2];
 const FAR: [usize; 3] = [3, 4, 5];
@@ -19,12 +19,11 @@ const KEYS: usize = 30;
 
 /// Writes until it is acknowledged. After an unknown outcome, it retries with the same operation
 /// id. Returns the new context, and whether a fallback kept a hint.
-fn put(shell: &mut Shell, key: &str, value: &str, context: Option<&str>) -> (String, bool) {
+fn put(shell: &mut Dialogue, key: &str, value: &str, context: Option<&str>) -> (String, bool) {
     let seen = context.map_or_else(String::new, |context| format!(" --context {context}"));
     let line = format!("put default {key} {value} --timeout 1s{seen}");
-    let limit = Instant::now() + PATIENCE;
     let mut id = None;
-    loop {
+    wait_until(&format!("`{line}` is acknowledged"), || {
         let again = id
             .as_ref()
             .map_or_else(String::new, |id| format!(" --op-id {id}"));
@@ -32,14 +31,14 @@ fn put(shell: &mut Shell, key: &str, value: &str, context: Option<&str>) -> (Str
         if answer["exit"] == 0 {
             let context = answer["context"].as_str().expect("a put leaves one");
             let hinted = answer["hinted"].as_u64().expect("a number");
-            return (context.to_owned(), hinted > 0);
+            return Ok((context.to_owned(), hinted > 0));
         }
         // The write was certainly not applied, or must be retried under its operation id.
         if answer["exit"] == 4 {
             id = answer["error"]["op_id"].as_str().map(str::to_owned);
         }
-        assert!(Instant::now() < limit, "{line}: {answer}");
-    }
+        Err(answer)
+    })
 }
 
 fn values(answer: &Value) -> BTreeSet<String> {
@@ -52,7 +51,7 @@ fn values(answer: &Value) -> BTreeSet<String> {
 /// before the split, and again with the new context. Keys of a second family are written without a
 /// context. Returns how many of these writes counted a hint.
 fn write_on(lan: &Lan, nodes: &[usize], side: &str, before: &BTreeMap<String, String>) -> usize {
-    let mut shells: Vec<Shell> = nodes.iter().map(|number| lan.shell(*number)).collect();
+    let mut shells: Vec<Dialogue> = nodes.iter().map(|number| lan.shell(*number)).collect();
     let mut hinted = 0;
     for number in 0..KEYS {
         let shell = &mut shells[number % nodes.len()];
@@ -69,7 +68,7 @@ fn write_on(lan: &Lan, nodes: &[usize], side: &str, before: &BTreeMap<String, St
 /// acknowledged, and nothing that was replaced.
 #[test]
 fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards() {
-    let Some(lan) = Lan::of(5) else { return };
+    let lan = Lan::of(5);
     let mut shell = lan.shell(1);
     let before = (0..KEYS).map(|number| {
         let key = format!("seen{number}");
@@ -120,20 +119,16 @@ fn serve(lan: &Lan, (node, reached): (usize, &[usize]), old: &Old, cut: &str) ->
     let mut written = Vec::new();
     for (key, replicas) in old {
         let is_in_reach = replicas.iter().any(|replica| reached.contains(replica));
-        let limit = Instant::now() + PATIENCE;
-        loop {
+        wait_until("a replica in reach answers", || {
             let got = shell.ask(&format!("get default {key} --timeout 1s"));
             let context = format!("n{node} reads {key} of {replicas:?} in the {cut} cut: {got}");
             if got["exit"] == 0 {
                 assert_eq!(values(&got), ["before".to_owned()].into(), "{context}");
-                break;
+                return Ok(());
             }
             assert_ne!(got["exit"], 3, "{context}");
-            if !is_in_reach {
-                break;
-            }
-            assert!(Instant::now() < limit, "{context}");
-        }
+            if is_in_reach { Err(context) } else { Ok(()) }
+        });
         let new = format!("{cut}-{node}-{key}");
         put(&mut shell, &new, &new, None);
         written.push(new);
@@ -155,7 +150,7 @@ fn serve_all(lan: &Lan, nodes: [(usize, &[usize]); 3], old: &Old, cut: &str) -> 
 /// writes. None of them is lost.
 #[test]
 fn both_sides_of_a_cut_network_read_and_write() {
-    let Some(lan) = Lan::of(5) else { return };
+    let lan = Lan::of(5);
     let mut shell = lan.shell(1);
     let mut old = Old::new();
     for number in 0..KEYS {
@@ -220,7 +215,7 @@ fn digest(lan: &Lan, by: usize) -> String {
 /// are connected.
 #[test]
 fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_is_told() {
-    let Some(lan) = Lan::of(5) else { return };
+    let lan = Lan::of(5);
     lan.ok(1, &["ring", "stage", "weight", "n1", "2"]);
     let lost = digest(&lan, 1);
     lan.split(&FAR);
@@ -233,8 +228,12 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
         .spawn()
         .expect("it runs");
     let brief = lan.ask(2, &["ring", "commit", &lost, "--timeout", "1s"]);
-    assert_eq!(brief.0, 4, "{}", brief.1);
-    assert_eq!(brief.1["error"]["code"], "unknown_outcome", "{}", brief.1);
+    assert_eq!(brief.exit, 4, "{}", brief.json);
+    assert_eq!(
+        brief.json["error"]["code"], "unknown_outcome",
+        "{}",
+        brief.json
+    );
 
     lan.ok(3, &["ring", "unstage", "--timeout", "60s"]);
     let stage = ["ring", "stage", "weight", "n5", "2"];
@@ -246,9 +245,11 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
     // Now the node knows that it is in the minority, so it refuses without trying.
     lan.wait_until_up(2, &NEAR);
     let refused = lan.ask(2, &["ring", "commit", &lost]);
-    assert_eq!(refused.0, 5, "{}", refused.1);
-    let message = refused.1["error"]["message"].as_str().expect("a message");
-    assert_eq!(refused.1["error"]["code"], "unavailable");
+    assert_eq!(refused.exit, 5, "{}", refused.json);
+    let message = refused.json["error"]["message"]
+        .as_str()
+        .expect("a message");
+    assert_eq!(refused.json["error"]["code"], "unavailable");
     assert!(
         message.contains("2 of 5 members of the ring are up") && message.contains("--force"),
         "{message}"
@@ -256,7 +257,7 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
     lan.heal();
 
     let output = waiting.wait_with_output().expect("it ends");
-    let (exit, told) = answer(&output);
+    let Ended { exit, json: told } = ended(&output);
     assert_eq!((exit, &told["error"]["code"]), (6, &"conflict".into()));
     let message = told["error"]["message"].as_str().expect("a message");
     assert!(
@@ -278,6 +279,6 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
     }
     // The plan that lost belongs to an old ring.
     let late = lan.ask(1, &["ring", "commit", &lost]);
-    assert_eq!(late.0, 6, "{}", late.1);
-    assert_eq!(late.1["error"]["code"], "conflict", "{}", late.1);
+    assert_eq!(late.exit, 6, "{}", late.json);
+    assert_eq!(late.json["error"]["code"], "conflict", "{}", late.json);
 }

@@ -3,11 +3,9 @@
 use std::{
     io::{Read as _, Write as _},
     net::TcpStream,
-    thread::sleep,
-    time::{Duration, Instant},
 };
 
-use quorate_harness::Dev;
+use quorate_harness::{Dev, wait_until};
 
 /// The text that a command prints for people.
 fn said(dev: &Dev, args: &[&str]) -> String {
@@ -17,12 +15,10 @@ fn said(dev: &Dev, args: &[&str]) -> String {
 /// Kills a node, and waits until n1 knows it.
 fn lose(dev: &Dev, number: u16) {
     dev.node("kill", number);
-    let status = ["cluster", "status", "--pin", "--node", &dev.address(1)];
-    let began = Instant::now();
-    while dev.ok(&status).json["nodes"][usize::from(number) - 1]["state"] != "down" {
-        assert!(began.elapsed() < Duration::from_mins(2));
-        sleep(Duration::from_millis(100));
-    }
+    wait_until("n1 sees the node as down", || {
+        let status = dev.through(1, &["cluster", "status"]).json;
+        status["nodes"][usize::from(number) - 1]["state"] == "down"
+    });
 }
 
 /// Runs a command through n1, which is the node that `lose` has waited for.
@@ -36,7 +32,7 @@ fn commit(dev: &Dev) -> String {
 }
 
 fn transferred_bytes(dev: &Dev, number: u16) -> u64 {
-    let mut http = TcpStream::connect(("127.0.0.1", dev.base + 499 + number)).unwrap();
+    let mut http = TcpStream::connect(dev.ports.http(number)).unwrap();
     let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     http.write_all(request).unwrap();
     let mut metrics = String::new();

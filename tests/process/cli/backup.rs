@@ -1,17 +1,9 @@
 //! Backups, as somebody meets them who needs one.
 
-use std::{
-    fs,
-    io::Write as _,
-    path::Path,
-    process::Stdio,
-    thread::sleep,
-    time::{Duration, Instant},
-};
+use std::{fs, io::Write as _, path::Path, process::Stdio, thread::sleep, time::Duration};
 
+use quorate_harness::{Dev, ended, wait_until};
 use serde_json::json;
-
-use quorate_harness::{Dev, ended};
 
 /// The lines of an export, sorted.
 fn export(dev: &Dev, bucket: &str) -> Vec<String> {
@@ -21,14 +13,6 @@ fn export(dev: &Dev, bucket: &str) -> Vec<String> {
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     lines.sort_unstable();
     lines
-}
-
-fn wait_until(holds: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < Duration::from_mins(1));
-        sleep(Duration::from_millis(1));
-    }
 }
 
 /// Changes more bytes than a block has around its data.
@@ -152,7 +136,7 @@ fn a_restore_does_not_replace_what_is_written_while_it_runs() {
     dev.node("stop", 3);
     let mut restore = dev.command(&["restore", "b", "--replace"]);
     let restore = restore.stdout(Stdio::piped()).spawn().unwrap();
-    wait_until(|| dev.run(&["bucket", "show", "all"]).exit == 0);
+    dev.insist(&["bucket", "show", "all"]);
     put("during", "new");
     dev.node("start", 3);
     let restored = ended(&restore.wait_with_output().unwrap()).json;
@@ -203,7 +187,9 @@ fn a_target_that_fails_leaves_no_backup_that_seems_complete() {
             .command(&["backup", name])
             .stdout(Stdio::piped())
             .spawn();
-        wait_until(|| path(name).join("unfinished.json").exists());
+        wait_until("the backup has begun", || {
+            path(name).join("unfinished.json").exists()
+        });
         (name, backup)
     });
     fs::remove_dir_all(path("gone")).unwrap();
@@ -230,7 +216,7 @@ fn values_that_have_expired_since_replace_nothing() {
     let dev = Dev::start();
     dev.ok(&["put", "default", "session", "old", "--ttl", "1s"]);
     dev.ok(&["backup", "b"]);
-    sleep(Duration::from_millis(1_500));
+    sleep(Duration::from_millis(1_500)); // The ttl passes.
     dev.ok(&["put", "default", "session", "new"]);
     let restored = dev.ok(&["restore", "b", "--replace"]).json;
     assert_eq!(restored["buckets"][0]["expired"], 1);
@@ -407,7 +393,7 @@ fn an_interrupted_backup_is_continued() {
     let mut first = dev.command(&["backup", "b"]);
     let mut first = first.stdout(Stdio::null()).spawn().unwrap();
     let written = dev.dir.path().join("b/default.1.keys.gz");
-    wait_until(|| written.exists());
+    wait_until("the backup has begun", || written.exists());
     dev.refused(2, "invalid_argument", &["backup", "b"]);
     first.kill().unwrap();
     first.wait().unwrap();
@@ -420,25 +406,10 @@ fn an_interrupted_backup_is_continued() {
     assert_eq!(dev.ok(&["backup", "verify", "b"]).json["keys"], 40);
 
     // A smaller cluster with fewer partitions takes it as well.
-    let small = Dev::idle();
-    let [base, port, http, http_port] = small.ports();
-    let args = [&base, &port, &http, &http_port].map(String::as_str);
-    assert_eq!(
-        small
-            .run(&[&["dev", "--detach", "--nodes", "1"], &args[..]].concat())
-            .exit,
-        0
-    );
-    small.ok(&["ring", "stage", "resize", "128"]);
-    let plan = small.ok(&["ring", "plan"]).json;
-    small.ok(&["ring", "commit", plan["digest"].as_str().unwrap()]);
-    wait_until(|| {
-        small.ok(&["ring", "show"]).json["partitions"]
-            .as_array()
-            .unwrap()
-            .len()
-            == 128
-    });
+    let small = Dev::of(1);
+    small.change_ring(&["resize", "128"]);
+    let ring = small.ok(&["ring", "show"]).json;
+    assert_eq!(ring["partitions"].as_array().unwrap().len(), 128);
     let backup = dev.dir.path().join("b");
     assert_eq!(
         small.ok(&["restore", backup.to_str().unwrap()]).json["keys"],
@@ -534,9 +505,10 @@ fn an_import_fails_at_an_open_quote_and_if_its_bucket_is_dropped() {
         .spawn()
         .unwrap();
     import.stdin.as_ref().unwrap().write_all(b"k\tv\n").unwrap();
-    while export(&dev, "day").is_empty() {
+    wait_until("the first line is imported", || {
         assert!(import.try_wait().unwrap().is_none());
-    }
+        !export(&dev, "day").is_empty()
+    });
     dev.ok(&["bucket", "drop", "day", "--yes"]);
     dev.ok(&["bucket", "create", "day"]);
     assert!(!import.wait().unwrap().success());

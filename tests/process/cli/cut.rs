@@ -1,18 +1,12 @@
 //! `quorate dev cut` and `heal`.
 
+use quorate_harness::Dev;
 use serde_json::json;
-
-use quorate_harness::{Dev, Ended};
-
-/// Runs a command through one node.
-fn through(dev: &Dev, number: u16, args: &[&str]) -> Ended {
-    dev.run(&[args, &["--pin", "--node", &dev.address(number)]].concat())
-}
 
 /// Checks that a write of this node reaches no other node.
 fn is_alone(dev: &Dev, number: u16) {
     let put = ["put", "default", "probe", "v", "--timeout", "2s"];
-    let put = through(dev, number, &put);
+    let put = dev.through(number, &put);
     assert!(matches!(put.exit, 4 | 5), "{}", put.json);
 }
 
@@ -22,16 +16,16 @@ fn a_cut_separates_nodes_but_not_clients_and_outlasts_restarts() {
     let cut = dev.ok(&["dev", "cut", "n3"]);
     assert_eq!(cut.json["sides"], json!([["n1", "n2"], ["n3"]]));
     let near = ["put", "default", "k", "near"];
-    assert_eq!(through(&dev, 1, &near).exit, 0);
+    assert_eq!(dev.through(1, &near).exit, 0);
     let far = ["put", "default", "k", "far", "--w", "1"];
-    assert_eq!(through(&dev, 3, &far).json["durable_on"], json!(["n3"]));
+    assert_eq!(dev.through(3, &far).json["durable_on"], json!(["n3"]));
     is_alone(&dev, 3);
 
     dev.node("kill", 3);
     dev.node("start", 3);
     is_alone(&dev, 3);
     let get = ["get", "default", "k"];
-    assert_eq!(through(&dev, 2, &get).values(), ["near"]);
+    assert_eq!(dev.through(2, &get).values(), ["near"]);
 
     assert_eq!(
         dev.ok(&["dev", "heal"]).json["sides"],
@@ -39,7 +33,7 @@ fn a_cut_separates_nodes_but_not_clients_and_outlasts_restarts() {
     );
     dev.ok(&["repair", "--wait"]);
     for number in 1..=3 {
-        assert_eq!(through(&dev, number, &get).values(), ["far", "near"]);
+        assert_eq!(dev.through(number, &get).values(), ["far", "near"]);
     }
 }
 
@@ -59,7 +53,7 @@ fn cuts_add_up_and_a_new_node_joins_the_largest_side() {
 fn a_node_that_other_machines_can_reach_cannot_be_cut() {
     let dev = Dev::start();
     dev.node("stop", 1);
-    let listen = format!("0.0.0.0:{}", dev.base);
+    let listen = format!("0.0.0.0:{}", dev.ports.quic(1).port());
     let config = "quorate-dev/node1/node.toml";
     let serve = ["serve", "--config", config, "--listen", &listen];
     let refused = dev.refused(2, "invalid_argument", &serve);

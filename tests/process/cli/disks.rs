@@ -5,20 +5,11 @@ use std::{
     fs::{self, OpenOptions},
     os::unix::fs::FileExt as _,
     path::PathBuf,
-    time::{Duration, Instant},
 };
 
-use quorate_harness::Dev;
+use quorate_harness::{Dev, wait_until};
 
 const KEYS: usize = 100;
-
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let limit = Instant::now() + Duration::from_mins(1);
-    while !is_so() {
-        assert!(Instant::now() < limit, "{what}: never");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
 
 /// Writes 2 MB that hardly compress, and waits until all replicas have them.
 fn fill(dev: &Dev, bucket: &str) {
@@ -85,7 +76,7 @@ fn compact_gives_back_dropped_and_expired_data_and_names_a_node_that_is_down() {
     dev.ok(&["bucket", "create", "brief", "--ttl", "1s"]);
     fill(&dev, "brief");
     // Values are removed some time after their end, when no trusted clock can still show them.
-    until("the space is back", || {
+    wait_until("the space is back", || {
         dev.ok(&["compact"]);
         (1..=3).all(|number| bytes(&dev, number) < 300_000)
     });
@@ -109,10 +100,10 @@ fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up() {
         damage(&dev, number);
     }
     dev.ok(&["scrub"]);
-    until("both tell of the loss", || {
+    wait_until("both tell of the loss", || {
         gaps(&dev, 1) == 1 && gaps(&dev, 2) == 1
     });
-    until("the log names the missing replica", || {
+    wait_until("the log names the missing replica", || {
         let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
         log.lines()
             .any(|line| line.contains("cannot be rebuilt") && line.contains("n3"))
@@ -120,7 +111,7 @@ fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up() {
     dev.ok(&["put", "default", "meanwhile", "v"]);
 
     dev.node("start", 3);
-    until("all copies are whole", || {
+    wait_until("all copies are whole", || {
         dev.ok(&["scrub", "--wait"]);
         let verified = dev.run(&["verify"]);
         verified.exit == 0 && verified.json["records"] == 3 * (KEYS + 1)
@@ -136,14 +127,9 @@ fn a_ring_change_does_not_wait_for_a_damaged_block() {
     dev.ok(&["dev", "add"]);
     dev.ok(&["ring", "stage", "join", "n4"]);
     damage(&dev, 1);
-    until("the change is committed", || {
-        let plan = dev.ok(&["ring", "plan"]).json;
-        dev.run(&["ring", "commit", plan["digest"].as_str().unwrap()])
-            .exit
-            == 0
-    });
+    wait_until("the change is committed", || dev.commit().result());
     dev.ok(&["ring", "wait", "--timeout", "2m"]);
-    until("all copies are whole", || {
+    wait_until("all copies are whole", || {
         dev.ok(&["scrub", "--wait"]);
         let verified = dev.run(&["verify"]);
         verified.exit == 0 && verified.json["records"] == 3 * KEYS
@@ -153,11 +139,7 @@ fn a_ring_change_does_not_wait_for_a_damaged_block() {
 
 #[test]
 fn a_single_node_with_a_full_disk_says_so_and_takes_deletes() {
-    let dev = Dev::idle();
-    let ports = dev.ports();
-    let ports: Vec<&str> = ports.iter().map(String::as_str).collect();
-    let up = [&["dev", "--detach", "--nodes", "1"], &ports[..]].concat();
-    assert_eq!(dev.run(&up).exit, 0);
+    let dev = Dev::of(1);
     dev.ok(&["bucket", "create", "locks", "--mode", "strong"]);
     dev.ok(&["put", "locks", "k", "v"]);
     dev.node("stop", 1);
@@ -165,7 +147,7 @@ fn a_single_node_with_a_full_disk_says_so_and_takes_deletes() {
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, format!("disk_free_min = {}\n{text}", i64::MAX)).unwrap();
     dev.node("start", 1);
-    until("a put is refused for lack of space", || {
+    wait_until("a put is refused for lack of space", || {
         dev.run(&["put", "locks", "k", "v"]).json["error"]["limit"] == "disk_full"
     });
     dev.ok(&["delete", "locks", "k", "--blind"]);

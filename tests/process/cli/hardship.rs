@@ -3,20 +3,10 @@
 use std::{
     fs::{self, OpenOptions},
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
 };
 
+use quorate_harness::{Dev, ended, quorate, run_in, signal, wait_until};
 use serde_json::Value;
-
-use quorate_harness::{Dev, alone, ended};
-
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let limit = Instant::now() + Duration::from_secs(30);
-    while !is_so() {
-        assert!(Instant::now() < limit, "{what}: never");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
 
 /// Runs a node of a dev cluster as a process with this log output.
 fn serve(dev: &Dev, number: u16, log: Stdio) -> Child {
@@ -24,12 +14,6 @@ fn serve(dev: &Dev, number: u16, log: Stdio) -> Child {
     let mut serve = dev.command(&["serve", "--config", &config]);
     let serve = serve.env("QUORATE_LOG", "trace").stdin(Stdio::null());
     serve.stdout(Stdio::null()).stderr(log).spawn().unwrap()
-}
-
-fn signal(child: &Child, name: &str) {
-    let mut kill = Command::new("kill");
-    let kill = kill.args([name, &child.id().to_string()]).status();
-    assert!(kill.unwrap().success());
 }
 
 #[test]
@@ -51,13 +35,13 @@ fn a_log_that_cannot_be_written_costs_log_lines_only() {
         dev.node("start", number);
     }
     for child in &nodes {
-        signal(child, "-HUP");
+        signal(child.id(), "HUP");
     }
     for number in 0..100 {
         dev.ok(&["put", "default", &number.to_string(), "v", "--w", "3"]);
     }
     for child in &mut nodes {
-        signal(child, "-TERM");
+        signal(child.id(), "TERM");
         assert_eq!(child.wait().unwrap().code(), Some(0));
     }
 }
@@ -68,7 +52,7 @@ fn a_low_limit_of_open_files_is_raised_or_named() {
     dev.node("stop", 1);
     let serve = |limit: &str| {
         let mut shell = Command::new("sh");
-        let binary = quorate_harness::quorate();
+        let binary = quorate().display();
         let text = format!(
             "ulimit {limit} 64; exec {binary} --output json serve --config node1/node.toml"
         );
@@ -84,17 +68,13 @@ fn a_low_limit_of_open_files_is_raised_or_named() {
     let mut raised = serve("-Sn").stdout(Stdio::null()).spawn().unwrap();
     dev.node("start", 1);
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
-    signal(&raised, "-TERM");
+    signal(raised.id(), "TERM");
     assert_eq!(raised.wait().unwrap().code(), Some(0));
 }
 
 #[test]
 fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
-    let dev = Dev::idle();
-    let ports = dev.ports();
-    let ports: Vec<&str> = ports.iter().map(String::as_str).collect();
-    let up = [&["dev", "--detach", "--nodes", "1"], &ports[..]].concat();
-    assert_eq!(dev.run(&up).exit, 0);
+    let dev = Dev::of(1);
     dev.ok(&["put", "default", "k", "v"]);
     dev.ok(&["dev", "stop"]);
     fs::rename(dev.path("node1/data"), dev.path("volume")).unwrap();
@@ -130,7 +110,7 @@ fn a_fresh_cluster_has_the_ports_of_the_old_one() {
 fn a_node_without_its_data_remembers_whom_to_ask() {
     let dev = Dev::start();
     let (config, record) = (dev.path("node2/node.toml"), dev.path("node2/node.joined"));
-    until("the addresses are recorded", || {
+    wait_until("the addresses are recorded", || {
         let text = fs::read_to_string(&record).unwrap_or_default();
         text.contains(&*dev.address(3))
     });
@@ -140,10 +120,7 @@ fn a_node_without_its_data_remembers_whom_to_ask() {
     fs::write(&config, text.split("[[members]]").next().unwrap()).unwrap();
     fs::remove_dir_all(dev.path("node2/data")).unwrap();
     dev.node("start", 2);
-    until("all take writes", || {
-        let put = dev.run(&["put", "default", "k", "v", "--w", "3"]);
-        put.exit == 0
-    });
+    dev.insist(&["put", "default", "k", "v", "--w", "3"]);
 }
 
 #[test]
@@ -158,10 +135,7 @@ fn a_node_that_moved_and_lost_its_disk_may_return_to_its_listed_address() {
         fs::remove_dir_all(dev.path("node2/data")).unwrap();
         fs::write(&config, text).unwrap();
         dev.node("start", 2);
-        until("all take writes", || {
-            let put = dev.run(&["put", "default", "k", "v", "--w", "3"]);
-            put.exit == 0
-        });
+        dev.insist(&["put", "default", "k", "v", "--w", "3"]);
         let status = dev.ok(&["cluster", "status"]);
         assert_eq!(status.json["nodes"][1]["address"], **address);
     }
@@ -172,21 +146,17 @@ fn certificates_end_are_warned_of_and_renewed() {
     let dev = Dev::start();
     let row = || dev.ok(&["cluster", "status"]).json["nodes"][0].clone();
     let expires = |json: &Value| json["certificate_expires"].as_str().map(str::to_owned);
-    until("the end is told", || expires(&row()).is_some());
+    wait_until("the end is told", || expires(&row()).is_some());
     let at = dev.path("");
     let renew = ["tls", "renew", "--ca", "ca", "node1/tls"];
-    let renewed = alone(&at, &[&renew[..], &["--expires", "5d"]].concat());
+    let renewed = run_in(&at, &[&renew[..], &["--expires", "5d"]].concat());
     assert_eq!(renewed.exit, 0, "{}", renewed.json);
     let end = renewed.json["expires"].as_str().unwrap().to_owned();
-    let pid = fs::read_to_string(dev.path("node1/node.pid")).unwrap();
-    let kill = Command::new("kill").args(["-HUP", pid.trim()]).status();
-    assert!(kill.unwrap().success());
-    until("the new end is told", || {
+    signal(dev.pid(1).unwrap(), "HUP");
+    wait_until("the new end is told", || {
         expires(&row()).as_ref() == Some(&end)
     });
-    let mut table = Command::new(quorate_harness::quorate());
-    let table = table.current_dir(dev.dir.path());
-    let table = table.args(["cluster", "status"]).output().unwrap();
+    let table = dev.plain(&["cluster", "status"]).output().unwrap();
     let table = String::from_utf8(table.stdout).unwrap();
     assert!(
         table.contains("a certificate of n1 expires in 4 days"),
@@ -194,9 +164,9 @@ fn certificates_end_are_warned_of_and_renewed() {
     );
 
     // No certificate expires later than that of its authority, so the authority is renewed first.
-    let authority = alone(&at, &["tls", "renew", "--ca", "ca", "--expires", "90d"]);
+    let authority = run_in(&at, &["tls", "renew", "--ca", "ca", "--expires", "90d"]);
     assert_eq!(authority.exit, 0, "{}", authority.json);
-    let renewed = alone(&at, &renew);
+    let renewed = run_in(&at, &renew);
     assert_eq!(renewed.json["expires"], authority.json["expires"]);
     dev.node("stop", 1);
     dev.node("start", 1);
@@ -206,12 +176,6 @@ fn certificates_end_are_warned_of_and_renewed() {
 #[test]
 fn a_node_that_has_left_is_not_missed() {
     let dev = Dev::start();
-    let change = |args: &[&str]| {
-        dev.ok(&[&["ring", "stage"], args].concat());
-        let plan = dev.ok(&["ring", "plan"]);
-        dev.ok(&["ring", "commit", plan.json["digest"].as_str().unwrap()]);
-        dev.ok(&["ring", "wait"]);
-    };
     let names = || {
         let status = dev.ok(&["cluster", "status"]);
         let nodes = status.json["nodes"].as_array().unwrap().iter();
@@ -220,19 +184,19 @@ fn a_node_that_has_left_is_not_missed() {
             .collect::<Vec<_>>()
     };
     dev.ok(&["dev", "add"]);
-    change(&["join", "n4"]);
-    change(&["leave", "n4"]);
+    dev.change_ring(&["join", "n4"]);
+    dev.change_ring(&["leave", "n4"]);
     let three = ["n1 up", "n2 up", "n3 up"];
     assert_eq!(names(), three);
-    change(&["weight", "n1", "2"]);
+    dev.change_ring(&["weight", "n1", "2"]);
     assert_eq!(names(), three, "while it runs");
     dev.node("stop", 4);
-    change(&["weight", "n1", "1"]);
+    dev.change_ring(&["weight", "n1", "1"]);
     assert_eq!(names(), three, "after its end");
     // Without its data the node asks to join again.
     fs::remove_dir_all(dev.path("node4/data")).unwrap();
     dev.node("start", 4);
-    until("it waits for a place", || {
+    wait_until("it waits for a place", || {
         names().get(3).is_some_and(|row| row == "n4 joining")
     });
 }
@@ -249,7 +213,7 @@ fn one_node_goes_on_when_the_others_are_lost_and_they_may_come_back() {
         let state = |node: &Value| node["state"].as_str().unwrap().to_owned();
         nodes.map(state).collect::<Vec<_>>()
     };
-    until("n2 and n3 are down", || states() == ["up", "down", "down"]);
+    wait_until("n2 and n3 are down", || states() == ["up", "down", "down"]);
     for lost in ["n2", "n3"] {
         dev.ok(&["ring", "stage", "remove", lost, "--dead"]);
     }
@@ -266,14 +230,8 @@ fn one_node_goes_on_when_the_others_are_lost_and_they_may_come_back() {
     assert_eq!(dev.ok(&["get", "default", "k", "--r", "1"]).values(), ["v"]);
 
     dev.node("start", 2);
-    until("n2 can have a place again", || {
-        dev.run(&["ring", "stage", "join", "n2"]).exit == 0
-    });
-    until("it has given away what it held", || {
-        let plan = dev.ok(&["ring", "plan"]).json;
-        let digest = plan["digest"].as_str().unwrap();
-        dev.run(&["ring", "commit", digest]).exit == 0
-    });
+    dev.insist(&["ring", "stage", "join", "n2"]);
+    wait_until("n2 has given away what it held", || dev.commit().result());
     dev.ok(&["ring", "wait"]);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
 }

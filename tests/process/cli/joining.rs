@@ -5,13 +5,11 @@ use std::{
     fs,
     path::Path,
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
 };
 
+use quorate_harness::{Dev, Ended, Ports, ended, quorate_in, run_in, wait_until};
 use serde_json::json;
 use tempfile::TempDir;
-
-use quorate_harness::{Dev, alone, ended, free_ports};
 
 fn states(status: &serde_json::Value) -> Vec<(String, String)> {
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
@@ -50,10 +48,7 @@ fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill
     for number in 1..=4 {
         dev.node("start", number);
     }
-    dev.ok(&["ring", "stage", "join", "n4"]);
-    let plan = dev.ok(&["ring", "plan"]);
-    dev.ok(&["ring", "commit", plan.json["digest"].as_str().unwrap()]);
-    dev.ok(&["ring", "wait"]);
+    dev.change_ring(&["join", "n4"]);
     dev.node("kill", 4);
     dev.node("start", 4);
     let status = dev.ok(&["cluster", "status"]);
@@ -71,36 +66,40 @@ fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill
 /// Nodes that the test starts itself; they end with the test.
 struct Nodes {
     dir: TempDir,
-    base: u16,
+    ports: Ports,
     running: Vec<Child>,
 }
 
 impl Nodes {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let base = free_ports();
+        let ports = Ports::reserve();
+        let first = ports.quic(1);
         let at = dir.path();
-        assert_eq!(alone(at, &["tls", "ca", "--out", "ca"]).exit, 0);
+        assert_eq!(run_in(at, &["tls", "ca", "--out", "ca"]).exit, 0);
         let client = ["tls", "client", "--ca", "ca", "--role", "admin"];
-        assert_eq!(alone(at, &[&client[..], &["--out", "me"]].concat()).exit, 0);
+        assert_eq!(
+            run_in(at, &[&client[..], &["--out", "me"]].concat()).exit,
+            0
+        );
         for number in 1..=3 {
-            Self::furnish(at, base, number, "ca");
+            Self::furnish(at, &ports, number, "ca");
         }
         let profile = format!(
-            "nodes = [\"127.0.0.1:{base}\"]\nca = \"me/ca.pem\"\ncert = \"me/client.pem\"\n\
+            "nodes = [\"{first}\"]\nca = \"me/ca.pem\"\ncert = \"me/client.pem\"\n\
              key = \"me/client.key\"\n"
         );
         fs::write(at.join("client.toml"), profile).unwrap();
         Self {
             dir,
-            base,
+            ports,
             running: Vec::new(),
         }
     }
 
-    fn furnish(at: &Path, base: u16, number: u16, ca: &str) {
+    fn furnish(at: &Path, ports: &Ports, number: u16, ca: &str) {
         let (name, out) = (format!("m{number}"), format!("m{number}/tls"));
-        let made = alone(
+        let made = run_in(
             at,
             &[
                 "tls",
@@ -116,9 +115,9 @@ impl Nodes {
             ],
         );
         assert_eq!(made.exit, 0, "{}", made.json);
-        let (port, http) = (base + number - 1, base + 500 + number - 1);
+        let (quic, http) = (ports.quic(number), ports.http(number));
         let text = format!(
-            "name = \"{name}\"\nlisten = \"127.0.0.1:{port}\"\nhttp = \"127.0.0.1:{http}\"\n\
+            "name = \"{name}\"\nlisten = \"{quic}\"\nhttp = \"{http}\"\n\
              [tls]\nca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\nkey = \"tls/node.key\"\n\
              cluster_key = \"tls/cluster.key\"\n"
         );
@@ -126,9 +125,8 @@ impl Nodes {
     }
 
     fn serve(&self, number: u16, flags: &[&str]) -> Command {
-        let mut command = Command::new(quorate_harness::quorate());
+        let mut command = quorate_in(self.dir.path());
         command
-            .current_dir(self.dir.path())
             .args(["--output", "json", "serve", "--config"])
             .arg(format!("m{number}/node.toml"))
             .args(flags)
@@ -143,8 +141,8 @@ impl Nodes {
         self.running.push(child);
     }
 
-    fn client(&self, args: &[&str]) -> crate::dev::Ended {
-        alone(
+    fn client(&self, args: &[&str]) -> Ended {
+        run_in(
             self.dir.path(),
             &[&["--profile", "client.toml"], args].concat(),
         )
@@ -152,15 +150,12 @@ impl Nodes {
 
     /// Waits until the cluster shows these nodes in these states.
     fn wait(&self, expected: &[(&str, &str)]) {
-        let limit = Instant::now() + Duration::from_secs(20);
-        loop {
-            let status = self.client(&["cluster", "status"]);
-            if status.exit == 0 && states(&status.json) == pairs(expected) {
-                return;
-            }
-            assert!(Instant::now() < limit, "{}", status.json);
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        wait_until(&format!("the nodes are {expected:?}"), || {
+            let status = self.client(&["cluster", "status"]).result()?;
+            (states(&status) == pairs(expected))
+                .then_some(())
+                .ok_or(status)
+        });
     }
 }
 
@@ -202,7 +197,7 @@ fn a_cluster_is_founded_by_one_node_and_grows_by_those_that_join() {
     assert_eq!(status.json["cluster"]["under_replicated"], both);
     assert_eq!(nodes.client(&["verify"]).json["under_replicated"], both);
 
-    let first = format!("127.0.0.1:{}", nodes.base);
+    let first = nodes.ports.quic(1).to_string();
     nodes.start(2, &["--join", &first]);
     nodes.start(3, &["--join", &first]);
     nodes.wait(&[("m1", "up"), ("m2", "joining"), ("m3", "joining")]);
@@ -243,11 +238,11 @@ fn who_has_another_name_address_or_cluster_does_not_get_in() {
     let mut nodes = Nodes::new();
     nodes.start(1, &["--bootstrap"]);
     nodes.wait(&[("m1", "up")]);
-    let first = format!("127.0.0.1:{}", nodes.base);
+    let first = nodes.ports.quic(1).to_string();
 
     // If two processes claim the same name, the one that is already up stays the member.
     fs::create_dir(nodes.dir.path().join("elsewhere")).unwrap();
-    let port = format!("127.0.0.1:{}", nodes.base + 1);
+    let port = nodes.ports.quic(2).to_string();
     let flags = [
         "--join",
         &first,
@@ -274,9 +269,9 @@ fn who_has_another_name_address_or_cluster_does_not_get_in() {
     // A node with a certificate from another authority gets no answer. It names the member that it
     // asked.
     let at = nodes.dir.path();
-    assert_eq!(alone(at, &["tls", "ca", "--out", "ca2"]).exit, 0);
+    assert_eq!(run_in(at, &["tls", "ca", "--out", "ca2"]).exit, 0);
     fs::remove_dir_all(at.join("m2")).unwrap();
-    Nodes::furnish(at, nodes.base, 2, "ca2");
+    Nodes::furnish(at, &nodes.ports, 2, "ca2");
     let stranger = ended(&nodes.serve(2, &["--join", &first]).output().unwrap());
     assert_eq!(stranger.exit, 1);
     let message = stranger.json["error"]["message"].as_str().unwrap();

@@ -6,12 +6,11 @@ use std::{
     process::{Command, Stdio},
 };
 
+use quorate_harness::quorate;
+
 /// The output of a command that must succeed.
 fn said(args: &[&str]) -> String {
-    let output = Command::new(quorate_harness::quorate())
-        .args(args)
-        .output()
-        .unwrap();
+    let output = Command::new(quorate()).args(args).output().unwrap();
     assert!(output.status.success(), "{args:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -46,7 +45,7 @@ fn a_manual_that_cannot_be_written_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
-    let mut command = Command::new(quorate_harness::quorate());
+    let mut command = Command::new(quorate());
     let output = command.arg("man").arg(&file).output().unwrap();
     assert_eq!(output.status.code(), Some(2), "{output:?}");
 }
@@ -54,7 +53,7 @@ fn a_manual_that_cannot_be_written_is_an_error() {
 #[test]
 fn who_reads_no_further_ends_the_program_quietly() {
     // The output exceeds the buffer of a pipe, and the reader takes only one line.
-    let mut child = Command::new(quorate_harness::quorate())
+    let mut child = Command::new(quorate())
         .args(["completions", "zsh"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -88,7 +87,7 @@ fn a_newcomer_is_told_what_to_do_next() {
             "`quorate tls ca` makes an authority",
         ),
     ] {
-        let output = Command::new(quorate_harness::quorate())
+        let output = Command::new(quorate())
             .args(args)
             .current_dir(&dir)
             .env("XDG_CONFIG_HOME", dir.path())
@@ -108,7 +107,7 @@ fn an_error_has_the_format_that_was_asked_for() {
         &["-ojson", "ring", "comit"],
         &["keys", "--output=json"],
     ] {
-        let mut command = Command::new(quorate_harness::quorate());
+        let mut command = Command::new(quorate());
         let output = command.args(args).output().unwrap();
         let said = String::from_utf8(output.stdout).unwrap();
         assert!(said.starts_with("{\"error\":"), "{args:?}: {said}");
@@ -119,7 +118,7 @@ fn an_error_has_the_format_that_was_asked_for() {
 fn git_is_kept_from_keys() {
     let dir = tempfile::tempdir().unwrap();
     let make = |command: &str| {
-        let output = Command::new(quorate_harness::quorate())
+        let output = Command::new(quorate())
             .args(command.split(' '))
             .current_dir(&dir)
             .output()

@@ -195,7 +195,7 @@ fn one_operation_id_is_applied_once_and_preconditions_hold() {
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["w"]);
     dev.ok(&["put", "default", "new", "n", "--if-absent"]);
     dev.ok(&["put", "default", "brief", "b", "--ttl", "1ms"]);
-    std::thread::sleep(std::time::Duration::from_millis(20));
+    std::thread::sleep(std::time::Duration::from_millis(20)); // The ttl passes.
     assert_eq!(dev.run(&["get", "default", "brief"]).exit, 3);
     let next = dev.ok(&["put", "default", "brief", "c"]);
     let shown = next.json["siblings"].as_array().map(Vec::len);

@@ -2,21 +2,14 @@
 
 use std::{
     fs,
-    io::{BufRead as _, BufReader, Read as _, Write as _},
+    io::{Read as _, Write as _},
     net::UdpSocket,
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
+use quorate_harness::{Dev, Dialogue, quorate, signal, wait_until};
 use serde_json::Value;
-
-use quorate_harness::Dev;
-
-fn signal(child: &Child, name: &str) {
-    let pid = child.id().to_string();
-    let sent = Command::new("kill").args([name, &pid]).status().unwrap();
-    assert!(sent.success(), "{name} {pid}");
-}
 
 fn spawn(command: &mut Command) -> Child {
     command
@@ -27,45 +20,15 @@ fn spawn(command: &mut Command) -> Child {
         .unwrap()
 }
 
-/// A program that reads commands line by line, and answers each with one line.
-struct Talk {
-    child: Child,
-    answers: BufReader<std::process::ChildStdout>,
-}
-
-impl Talk {
-    fn with(command: &mut Command) -> Self {
-        let mut child = spawn(command);
-        let answers = BufReader::new(child.stdout.take().unwrap());
-        Self { child, answers }
-    }
-
-    fn answer(&mut self) -> Value {
-        let mut line = String::new();
-        self.answers.read_line(&mut line).unwrap();
-        serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line:?}"))
-    }
-
-    fn say(&mut self, line: &str) {
-        let stdin = self.child.stdin.as_mut().unwrap();
-        writeln!(stdin, "{line}").unwrap();
-    }
-
-    fn ask(&mut self, line: &str) -> Value {
-        self.say(line);
-        self.answer()
-    }
-}
-
 #[test]
 fn a_cluster_that_cannot_start_leaves_nothing_and_can_be_tried_again() {
     let dev = Dev::idle();
-    let taken = UdpSocket::bind(("127.0.0.1", dev.base + 1)).unwrap();
+    let taken = UdpSocket::bind(dev.ports.quic(2)).unwrap();
     let failed = dev.up();
     let message = failed.json["error"]["message"].as_str().unwrap();
     assert_eq!((failed.exit, failed.code()), (1, "internal"));
     assert!(
-        message.contains(&format!("port {}", dev.base + 1)),
+        message.contains(&format!("port {}", dev.ports.quic(2).port())),
         "{message}"
     );
     assert!(!dev.path("client.toml").exists() && !dev.path("node1").exists());
@@ -89,11 +52,9 @@ fn a_cluster_that_cannot_start_leaves_nothing_and_can_be_tried_again() {
 #[test]
 fn the_commands_that_dev_prints_work_as_they_are() {
     let dev = Dev::idle();
-    let ports = dev.ports();
-    let args: Vec<&str> = ports.iter().map(String::as_str).collect();
-    let mut up = dev.plain(&[&["dev", "--detach"], &args[..]].concat());
+    let mut up = dev.launch(&["--detach"]);
     let printed = String::from_utf8(up.output().unwrap().stdout).unwrap();
-    let program = quorate_harness::quorate();
+    let program = quorate().to_str().unwrap();
     let commands = printed
         .lines()
         .filter_map(|line| line.find(program).map(|at| &line[at..]));
@@ -114,9 +75,7 @@ fn the_commands_that_dev_prints_work_as_they_are() {
 #[test]
 fn a_cluster_in_the_foreground_takes_commands_and_ends_with_its_program() {
     let dev = Dev::idle();
-    let ports = dev.ports();
-    let args: Vec<&str> = ports.iter().map(String::as_str).collect();
-    let mut talk = Talk::with(&mut dev.command(&[&["dev"], &args[..]].concat()));
+    let mut talk = Dialogue::start(&mut dev.launch(&["--output", "json"]));
     assert_eq!(talk.answer()["ready"], true);
     assert!((1..=3).all(|number| dev.runs(number)));
     talk.say(":kill n2");
@@ -135,17 +94,15 @@ fn a_cluster_in_the_foreground_takes_commands_and_ends_with_its_program() {
     talk.say(":heal");
     assert!(talk.ask("repair --wait")["pairs"].is_array());
     assert_eq!(talk.ask("frobnicate")["error"]["code"], "invalid_argument");
-    signal(&talk.child, "-TERM");
-    assert_eq!(talk.child.wait().unwrap().code(), Some(0));
+    signal(talk.pid(), "TERM");
+    assert_eq!(talk.end(), Some(0));
     assert!(!(1..=3).any(|number| dev.runs(number)));
 }
 
 #[test]
 fn a_cluster_whose_output_nobody_reads_does_not_stay() {
     let dev = Dev::idle();
-    let ports = dev.ports();
-    let args: Vec<&str> = ports.iter().map(String::as_str).collect();
-    let mut child = spawn(&mut dev.command(&[&["dev"], &args[..]].concat()));
+    let mut child = spawn(&mut dev.launch(&["--output", "json"]));
     drop(child.stdout.take());
     let stdin = child.stdin.take();
     assert_eq!(child.wait().unwrap().code(), Some(0));
@@ -166,21 +123,12 @@ fn a_node_started_by_hand_is_the_same_node_and_drains_at_sigterm() {
     let mut serve = spawn(&mut serve);
     // The process is running already, so this only waits until it is ready.
     dev.node("start", 1);
-    let one = [
-        "--node",
-        &dev.address(1),
-        "--pin",
-        "get",
-        "default",
-        "k",
-        "--r",
-        "1",
-    ];
-    assert_eq!(dev.ok(&one).values(), ["v"]);
-    signal(&serve, "-TERM");
+    let own = ["get", "default", "k", "--r", "1"];
+    assert_eq!(dev.through(1, &own).values(), ["v"]);
+    signal(serve.id(), "TERM");
     assert_eq!(serve.wait().unwrap().code(), Some(0));
     dev.node("start", 1);
-    assert_eq!(dev.ok(&one).values(), ["v"]);
+    assert_eq!(dev.through(1, &own).values(), ["v"]);
 }
 
 #[test]
@@ -207,7 +155,7 @@ fn an_import_outlives_a_node_and_the_last_line_of_a_key_stays() {
     assert!(json["seconds"].is_f64());
     dev.node("start", 2);
 
-    let mut expected = lines[KEYS * (ROUNDS - 1)..].concat();
+    let expected = lines[KEYS * (ROUNDS - 1)..].concat();
     // Repeating the import changes nothing, and creates no siblings.
     for _ in 0..2 {
         let exported = dev.output(&["export", "default", "--format", "tsv"]);
@@ -226,7 +174,6 @@ fn an_import_outlives_a_node_and_the_last_line_of_a_key_stays() {
         );
         assert_eq!(again.status.code(), Some(0));
     }
-    expected.clear();
 
     // It is no error if the reader closes the pipe early.
     let mut keys = spawn(&mut dev.command(&["export", "default", "--format", "tsv"]));
@@ -241,47 +188,39 @@ fn an_import_outlives_a_node_and_the_last_line_of_a_key_stays() {
 fn a_shell_notices_that_its_node_was_killed_and_came_back() {
     let dev = Dev::start();
     let pinned = ["--node", &dev.address(1), "--pin", "shell"];
-    let mut shell = Talk::with(&mut dev.command(&pinned));
+    let mut shell = Dialogue::start(&mut dev.command(&pinned));
     assert_eq!(shell.ask("put default k v --w 3")["exit"], 0);
     dev.node("kill", 1);
     assert_eq!(shell.ask("get default k --timeout 300ms")["exit"], 5);
     dev.node("start", 1);
     let began = Instant::now();
-    while shell.ask("get default k --r 1 --timeout 300ms")["exit"] != 0 {
-        assert!(
-            began.elapsed() < Duration::from_secs(30),
-            "it is never noticed"
-        );
-    }
+    wait_until("the shell reconnects", || {
+        shell.ask("get default k --r 1 --timeout 300ms")["exit"] == 0
+    });
     let waited = began.elapsed();
-    drop(shell.child.stdin.take());
-    assert_eq!(shell.child.wait().unwrap().code(), Some(0));
+    assert_eq!(shell.end(), Some(0));
 
     // The same with a connection that was idle while the node restarted.
-    let mut shell = Talk::with(&mut dev.command(&pinned));
+    let mut shell = Dialogue::start(&mut dev.command(&pinned));
     assert_eq!(shell.ask("get default k")["exit"], 0);
     dev.node("kill", 1);
     dev.node("start", 1);
     let began = Instant::now();
-    while shell.ask("get default k --r 1")["exit"] != 0 {
-        assert!(
-            began.elapsed() < Duration::from_secs(30),
-            "it is never noticed"
-        );
-    }
+    wait_until("the shell reconnects", || {
+        shell.ask("get default k --r 1")["exit"] == 0
+    });
     eprintln!(
         "answered again after {waited:?}, unasked after {:?}",
         began.elapsed()
     );
-    drop(shell.child.stdin.take());
-    assert_eq!(shell.child.wait().unwrap().code(), Some(0));
+    assert_eq!(shell.end(), Some(0));
 }
 
 #[test]
 fn options_come_from_the_environment_too_and_verbose_tells_more() {
     let dev = Dev::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
-    let mut get = Command::new(quorate_harness::quorate());
+    let mut get = Command::new(quorate());
     get.current_dir("/")
         .args(["get", "default", "k", "--r", "1", "-v"])
         .env("QUORATE_OUTPUT", "json")
@@ -305,43 +244,42 @@ fn options_come_from_the_environment_too_and_verbose_tells_more() {
 #[test]
 fn what_is_watched_is_told_when_it_changes() {
     let dev = Dev::start();
-    let mut watch = Talk::with(&mut dev.command(&["cluster", "status", "--watch"]));
+    let mut watch = Dialogue::start(&mut dev.command(&["cluster", "status", "--watch"]));
     let state = |status: &Value| status["nodes"][1]["state"].as_str().map(str::to_owned);
     assert_eq!(state(&watch.answer()).as_deref(), Some("up"));
     dev.node("kill", 2);
-    let limit = Instant::now() + Duration::from_mins(1);
-    while state(&watch.answer()).as_deref() == Some("up") {
-        assert!(Instant::now() < limit, "the kill is never told");
-    }
+    wait_until("the kill is reported", || {
+        state(&watch.answer()).as_deref() != Some("up")
+    });
     // If the reader closes the pipe, the command ends without an error.
-    drop(watch.answers);
-    assert_eq!(watch.child.wait().unwrap().code(), Some(0));
+    assert_eq!(watch.stop_reading(), Some(0));
     dev.node("start", 2);
     // `--watch` never ends, so it is refused where each line must have one answer.
-    let mut shell = Talk::with(&mut dev.command(&["shell"]));
+    let mut shell = Dialogue::start(&mut dev.command(&["shell"]));
     assert_eq!(shell.ask("cluster status --watch")["exit"], 2);
     assert_eq!(shell.ask("ring transfers --watch")["state"], "stable");
-    drop(shell.child.stdin.take());
-    assert_eq!(shell.child.wait().unwrap().code(), Some(0));
+    assert_eq!(shell.end(), Some(0));
 }
 
 #[test]
 fn a_write_of_unknown_outcome_is_repeated_by_the_id_it_names() {
     let dev = Dev::start();
-    let mut shell = Talk::with(&mut dev.command(&["shell"]));
+    let pinned = ["--node", &dev.address(1), "--pin", "shell"];
+    let mut shell = Dialogue::start(&mut dev.command(&pinned));
     assert_eq!(shell.ask("put default k v --w 3")["exit"], 0);
-    dev.node("pause", 2);
-    dev.node("pause", 3);
-    // The other nodes have not noticed the pause yet.
-    let seen = shell.ask("get default k --r 1 --pr 0");
-    let context = seen["context"].as_str().unwrap().to_owned();
+    let seen = shell.ask("get default k");
+    let context = seen["context"].as_str().unwrap();
     let put = format!("put default k w --context {context}");
-    let unknown = shell.ask(&format!("{put} --timeout 500ms"));
-    dev.node("resume", 2);
-    dev.node("resume", 3);
-    if unknown["exit"] == 5 {
-        return; // It was known after all: certainly not applied, and nothing to repeat.
-    }
+    // If n1 notices the pause before the put arrives, it refuses the put (exit code 5), and nothing is
+    // applied. The test needs an unknown outcome, so it tries again.
+    let unknown = wait_until("a put has an unknown outcome", || {
+        dev.node("pause", 2);
+        dev.node("pause", 3);
+        let answer = shell.ask(&format!("{put} --timeout 500ms"));
+        dev.node("resume", 2);
+        dev.node("resume", 3);
+        (answer["exit"] != 5).then_some(answer)
+    });
     assert_eq!(unknown["error"]["code"], "unknown_outcome", "{unknown}");
     let message = unknown["error"]["message"].as_str().unwrap();
     assert!(!message.contains("nothing was applied"), "{message}");

@@ -1,18 +1,14 @@
 //! Runs the commands of the README and the chapters, and compares their output with the text.
 //!
 //! Blocks of `console` are run line by line against a cluster. In the expected output `…` stands
-//! for any text, and lines may be missing. Commands for curl are sent as well.
+//! for any text, and lines may be missing.
 
-use std::{
-    path::Path,
-    process::{Command, Output},
-};
+use std::path::Path;
 
-use quorate_harness::{Dev, free_ports};
+use quorate_harness::{Dev, Ports, bash};
 
 const README: &str = include_str!("../../../README.md");
 const OPERATIONS: &str = include_str!("../../../node/docs/operations.md");
-const HTTP: &str = include_str!("../../../node/docs/http.md");
 const LIBRARY: &str = include_str!("../../../client/src/lib.rs");
 
 /// A command, and the expected lines of its output.
@@ -53,22 +49,6 @@ fn looks_like(text: &str, shown: &str) -> bool {
     open || rest.is_empty()
 }
 
-fn shell(dir: &Path, profile: Option<&str>, line: &str) -> Output {
-    let program = quorate_harness::quorate();
-    let path = std::env::var("PATH").unwrap();
-    let mut command = Command::new("bash");
-    let path = format!("{}:{path}", program.parent().unwrap().display());
-    command.args(["-c", line]).current_dir(dir);
-    command
-        .env("PATH", path)
-        .env("XDG_STATE_HOME", dir.join("state"));
-    match profile {
-        Some(profile) => command.env("QUORATE_PROFILE", profile),
-        None => command.env_remove("QUORATE_PROFILE"),
-    };
-    command.output().unwrap()
-}
-
 /// The commands of a section, with their expected output.
 fn story(document: &'static str, title: &str) -> Vec<Step<'static>> {
     let section = document.split(&format!("\n## {title}\n")).nth(1).unwrap();
@@ -96,7 +76,10 @@ fn act(dir: &Path, profile: Option<&str>, story: &[Step<'_>], place: impl Fn(&st
             continue;
         }
         let command = place(command).replace("DIGEST", &digest);
-        let output = shell(dir, profile.as_deref(), &command);
+        let output = bash(dir, &command)
+            .envs(profile.iter().map(|path| ("QUORATE_PROFILE", path)))
+            .output()
+            .unwrap();
         let said = String::from_utf8(output.stdout).unwrap();
         let noted = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{command}: {said}{noted}");
@@ -134,74 +117,25 @@ struct Killer<'a>(&'a Path);
 
 impl Drop for Killer<'_> {
     fn drop(&mut self) {
-        shell(self.0, None, "kill -9 $(cat n?/pid)");
+        bash(self.0, "kill -9 $(cat n?/pid)").output().unwrap();
     }
 }
 
 #[test]
 fn a_cluster_is_set_up_as_the_chapter_says() {
-    let base = std::iter::repeat_with(free_ports).find(|base| base % 10 == 0);
-    let base = base.unwrap();
+    let ports = Ports::reserve();
     let dir = tempfile::tempdir().unwrap();
     let _killer = Killer(dir.path());
+    // The chapter appends the last digit of each port. The first ports of a block end in 0.
     let place = |command: &str| {
-        let quic = format!("127.0.0.1:{}", base / 10);
-        let http = format!("127.0.0.1:{}", (base + 500) / 10);
+        let quic = format!("127.0.0.1:{}", ports.quic(1).port() / 10);
+        let http = format!("127.0.0.1:{}", ports.http(1).port() / 10);
         command
             .replace("127.0.0.1:750", &quic)
             .replace("127.0.0.1:850", &http)
     };
     let set_up = story(OPERATIONS, "A cluster of your own");
     act(dir.path(), None, &set_up, place);
-}
-
-/// The curl commands of the first block that has some, each with the variables that it needs.
-fn curls(document: &str) -> Vec<String> {
-    let blocks = document.split("```sh\n").skip(1);
-    let mut blocks = blocks.map(|block| block.split("```").next().unwrap());
-    let block = blocks.find(|block| block.contains("curl ")).unwrap();
-    let (curls, variables): (Vec<&str>, Vec<&str>) =
-        block.lines().partition(|line| line.starts_with("curl "));
-    // A stream of events never ends.
-    let curls = curls
-        .into_iter()
-        .filter(|line| !line.starts_with("curl -N"));
-    curls
-        .map(|curl| format!("{}\n{curl}", variables.join("\n")))
-        .collect()
-}
-
-#[test]
-fn the_commands_for_curl_are_answered_as_the_texts_say() {
-    if Command::new("curl").arg("--version").output().is_err() {
-        eprintln!("there is no curl here");
-        return;
-    }
-    let dev = Dev::start();
-    let mut context = String::new();
-    let commands = [curls(README), curls(HTTP)].concat();
-    assert!(commands.len() > 8, "{commands:?}");
-    for command in commands {
-        let http = format!("127.0.0.1:{}", dev.base + 500);
-        let command = command.replace("127.0.0.1:8400", &http);
-        let output = shell(dev.dir.path(), None, &command.replace("CONTEXT", &context));
-        let said = String::from_utf8(output.stdout).unwrap();
-        assert!(output.status.success(), "{command}: {said}");
-        let status = said.lines().next().unwrap_or_default();
-        if let Some(code) = command.split("# ").nth(1).and_then(|text| text.get(..3))
-            && code.chars().all(|c| c.is_ascii_digit())
-        {
-            assert!(status.contains(code), "{command}: {said}");
-        } else if command.contains("curl -i") {
-            assert!(status.starts_with("HTTP/1.1 2"), "{command}: {said}");
-        }
-        let header = said
-            .lines()
-            .find_map(|line| line.strip_prefix("x-quorate-context: "));
-        if let Some(found) = header {
-            found.trim().clone_into(&mut context);
-        }
-    }
 }
 
 /// The documentation of the library is compiled, so the program in it works.

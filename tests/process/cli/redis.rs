@@ -5,15 +5,11 @@ use std::{
     io::{self, BufRead as _, BufReader, Write as _},
     net::TcpStream,
     os::unix::fs::PermissionsExt as _,
-    process::Command,
     sync::Arc,
-    thread::sleep,
-    time::Duration,
 };
 
+use quorate_harness::{Dev, signal, wait_until};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::ring};
-
-use quorate_harness::Dev;
 
 /// Gives the first node a new certificate for Redis clients. Returns a client that trusts only this.
 fn certify(dev: &Dev) -> Arc<ClientConfig> {
@@ -35,10 +31,8 @@ fn certify(dev: &Dev) -> Arc<ClientConfig> {
 /// Sends a command to the first node, and returns the first line of the answer.
 fn ask(dev: &Dev, client: &Arc<ClientConfig>, command: &str) -> io::Result<String> {
     let tls = ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
-    let config = quorate_server::load_config(&dev.path("node1/node.toml")).unwrap();
-    let mut stream = StreamOwned::new(tls, TcpStream::connect(config.redis.unwrap())?);
-    let token = fs::read_to_string(dev.path("http.token"))?;
-    write!(stream, "AUTH {}\r\n{command}\r\n", token.trim())?;
+    let mut stream = StreamOwned::new(tls, TcpStream::connect(dev.ports.redis(1))?);
+    write!(stream, "AUTH {}\r\n{command}\r\n", dev.token())?;
     let mut lines = BufReader::new(stream).lines();
     assert_eq!(lines.next().unwrap()?, "+OK");
     lines.next().unwrap()
@@ -73,31 +67,21 @@ fn redis_clients_get_the_configured_bucket_and_a_certificate_that_can_be_renewed
 
     let new = certify(&dev);
     ask(&dev, &new, "PING").unwrap_err();
-    let pid = fs::read_to_string(dev.path("node1/node.pid")).unwrap();
-    Command::new("kill")
-        .args(["-HUP", pid.trim()])
-        .status()
-        .unwrap();
-    let is_renewed = |_| {
-        sleep(Duration::from_millis(50));
-        ask(&dev, &new, "PING").is_ok()
-    };
-    assert!((0..1_200).any(is_renewed));
+    signal(dev.pid(1).unwrap(), "HUP");
+    wait_until("the node uses the new certificate", || {
+        ask(&dev, &new, "PING")
+    });
     ask(&dev, &old, "PING").unwrap_err();
 }
 
 #[test]
 fn a_database_is_created_only_by_an_admin_and_has_three_replicas_on_one_node() {
-    let dev = Dev::idle();
-    let ports = dev.ports();
-    let ports = ports.each_ref().map(String::as_str);
-    dev.ok(&[&["dev", "--detach", "--nodes", "1"], &ports[..]].concat());
-    let config = quorate_server::load_config(&dev.path("node1/node.toml")).unwrap();
+    let dev = Dev::of(1);
     let ask = |role: &str, command: &str| {
         let ca = dev.path("ca");
         let token = dev.ok(&["tls", "token", "--ca", ca.to_str().unwrap(), "--role", role]);
         let token = token.json["token"].as_str().unwrap();
-        let mut stream = TcpStream::connect(config.redis.as_ref().unwrap()).unwrap();
+        let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
         write!(stream, "AUTH {token}\r\n{command}\r\n").unwrap();
         BufReader::new(stream).lines().nth(1).unwrap().unwrap()
     };

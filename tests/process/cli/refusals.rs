@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_harness::{Dev, alone, ended};
+use quorate_harness::{Dev, ended, run_in};
 
 #[test]
 fn bad_input_is_refused_and_harms_nothing() {
@@ -134,7 +134,7 @@ fn a_node_refuses_what_is_not_its_own() {
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     let config = dev.path("node1/node.toml");
     let serve = |args: &[&str]| {
-        alone(
+        run_in(
             dev.dir.path(),
             &[&["serve", "--config", config.to_str().unwrap()], args].concat(),
         )
@@ -186,15 +186,6 @@ fn a_node_refuses_what_is_not_its_own() {
     }
     dev.node("start", 1);
     other.node("start", 1);
-    let own = [
-        "--node",
-        &dev.address(1),
-        "--pin",
-        "get",
-        "default",
-        "k",
-        "--r",
-        "1",
-    ];
-    assert_eq!(dev.ok(&own).values(), ["v"]);
+    let own = dev.through(1, &["get", "default", "k", "--r", "1"]);
+    assert_eq!(own.values(), ["v"]);
 }

@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::Client;
-
-use super::dev::Dev;
+use quorate_harness::Dev;
 
 const KEYS: u64 = 12;
 
@@ -29,12 +28,7 @@ async fn what_was_deleted_stays_deleted_when_a_node_wakes_up_that_was_to_write_i
     let dev = Dev::of(5);
     for (bucket, mode) in [("latest", "lww"), ("beside", "siblings")] {
         let options = ["--mode", mode, "--sloppy", "false"];
-        let create = dev
-            .command()
-            .args(["bucket", "create", bucket])
-            .args(options)
-            .status();
-        assert!(create.expect("it runs").success());
+        dev.ok(&[&["bucket", "create", bucket], &options[..]].concat());
     }
     let mut checked = 0;
     for stopped in 1..=5 {
@@ -49,6 +43,7 @@ async fn what_was_deleted_stays_deleted_when_a_node_wakes_up_that_was_to_write_i
             }
         }
         dev.node("resume", stopped);
+        // A late write would arrive soon after the node resumes, so watch the keys for a second.
         let until = Instant::now() + Duration::from_secs(1);
         while Instant::now() < until {
             for (bucket, key) in &deleted {

@@ -4,7 +4,6 @@
 //! acknowledged, and check P1: at the end, an acknowledged write is there, or one whose author had
 //! seen it.
 
-mod dev;
 mod directories;
 mod handoff;
 mod late;
@@ -26,8 +25,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dev::Dev;
 use quorate_client::{Client, Context, OpId, Outcome};
+use quorate_harness::{Dev, wait_until, wait_until_async};
 
 /// A client that writes its own keys in turn. Each write replaces the one before.
 struct Writer {
@@ -117,11 +116,9 @@ fn writing(dev: &Dev, faults: impl FnOnce(&dyn Fn(u64))) {
         .collect();
     let progress = |by: u64| {
         let goal = acknowledged.load(Ordering::Relaxed) + by;
-        let limit = Instant::now() + Duration::from_mins(1);
-        while acknowledged.load(Ordering::Relaxed) < goal {
-            assert!(Instant::now() < limit, "writes have stopped");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_until("more writes are acknowledged", || {
+            acknowledged.load(Ordering::Relaxed) >= goal
+        });
     };
     progress(100);
     faults(&progress);
@@ -139,7 +136,8 @@ fn writing(dev: &Dev, faults: impl FnOnce(&dyn Fn(u64))) {
     eprintln!("{writes} writes acknowledged");
 }
 
-fn pause() {
+/// Holds a fault, so that clients run into it.
+fn hold() {
     std::thread::sleep(Duration::from_millis(300));
 }
 
@@ -148,7 +146,7 @@ fn acknowledged_writes_survive_the_killing_of_each_node_in_turn() {
     under_fire(|dev| {
         for number in [1, 2, 3, 1, 2, 3] {
             dev.node("kill", number);
-            pause();
+            hold();
             dev.node("start", number);
         }
     });
@@ -171,7 +169,7 @@ fn acknowledged_writes_survive_a_node_that_stands_still_and_comes_back() {
         std::thread::sleep(Duration::from_secs(2));
         dev.node("resume", 2);
         dev.node("stop", 3);
-        pause();
+        hold();
         dev.node("start", 3);
     });
 }
@@ -237,28 +235,19 @@ async fn an_import_goes_through_while_a_node_is_killed_and_reads_back_from_every
     let index = package_index(3_000);
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(index.as_bytes()).unwrap();
-    let created = dev
-        .command()
-        .args(["bucket", "create", "packages"])
-        .status();
-    assert!(created.unwrap().success());
+    dev.ok(&["bucket", "create", "packages"]);
     let import = dev
-        .command()
-        .args(["import", "packages", file.path().to_str().unwrap()])
-        .args(["--format", "jsonl", "--key", "Package", "--output", "json"])
+        .command(&["import", "packages", file.path().to_str().unwrap()])
+        .args(["--format", "jsonl", "--key", "Package"])
         .stdout(std::process::Stdio::piped())
         .spawn()
         .unwrap();
     let watcher = dev.pinned(3).await;
-    let limit = Instant::now() + Duration::from_secs(30);
-    loop {
+    wait_until_async("the import has begun", async || {
         let got = watcher.get("packages", "package-200").send().await.unwrap();
-        if !got.siblings.is_empty() {
-            break;
-        }
-        assert!(Instant::now() < limit, "the import does not get on");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+        !got.siblings.is_empty()
+    })
+    .await;
     dev.node("kill", 2);
     let output = import.wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -298,11 +287,6 @@ fn a_node_that_was_away_is_brought_up_to_date_although_nobody_reads() {
     const KEYS: u64 = 200;
     let dev = Dev::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let command = |args: &[&str]| {
-        let output = dev.command().args(args).output().expect("it runs");
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        (output.status.code(), text)
-    };
     dev.node("stop", 3);
     runtime.block_on(async {
         let client = dev.client().await;
@@ -311,17 +295,13 @@ fn a_node_that_was_away_is_brought_up_to_date_although_nobody_reads() {
             put.send().await.expect("two of three are enough");
         }
     });
-    let early = command(&["cluster", "wait-converged", "--timeout", "1s"]);
-    assert_eq!(early.0, Some(4), "silence is not convergence: {}", early.1);
+    let early = dev.run(&["cluster", "wait-converged", "--timeout", "1s"]);
+    assert_eq!(early.exit, 4, "silence is not convergence: {}", early.json);
     dev.node("start", 3);
-    let repaired = command(&["repair", "--wait", "--timeout", "60s", "--output", "json"]);
-    assert_eq!(repaired.0, Some(0), "{}", repaired.1);
-    let converged = command(&["cluster", "wait-converged", "--output", "json"]);
-    assert_eq!(converged.0, Some(0), "{}", converged.1);
-    assert!(
-        converged.1.contains("\"converged\":true"),
-        "{}",
-        converged.1
+    dev.ok(&["repair", "--wait", "--timeout", "60s"]);
+    assert_eq!(
+        dev.ok(&["cluster", "wait-converged"]).json["converged"],
+        true
     );
     runtime.block_on(async {
         let own = dev.pinned(3).await;

@@ -1,21 +1,14 @@
 //! A member that returns at another address.
 
-use std::{
-    fs,
-    net::UdpSocket,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::fs;
 
 use quorate_client::Client;
-
-use super::dev::Dev;
+use quorate_harness::{Dev, wait_until_async};
 
 /// Changes the port in a node's own configuration. No other file and no list of members changes.
-fn change_port(dir: &str, number: u16) -> String {
-    let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
-    let address = socket.local_addr().expect("it has an address").to_string();
-    let file = Path::new(dir).join(format!("node{number}/node.toml"));
+fn change_port(dev: &Dev, number: u16) -> String {
+    let address = dev.address(9);
+    let file = dev.path(&format!("node{number}/node.toml"));
     let text = fs::read_to_string(&file).expect("dev wrote it");
     let lines = text
         .lines()
@@ -28,37 +21,27 @@ fn change_port(dir: &str, number: u16) -> String {
 }
 
 async fn until_seen_at(client: &Client, name: &str, address: &str) {
-    let limit = Instant::now() + Duration::from_secs(30);
-    loop {
+    wait_until_async(&format!("{name} is up at {address}"), async || {
         let status = client.status().await.expect("it answers");
         let node = status.nodes.iter().find(|node| node.name == name);
         let (at, state) = node
             .map(|node| (&*node.address, &*node.state))
             .expect("a member");
-        if (at, state) == (address, "up") {
-            return;
-        }
-        assert!(
-            Instant::now() < limit,
-            "{name} is {state} at {at}, not at {address}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        let is_there = (at, state) == (address, "up");
+        is_there
+            .then_some(())
+            .ok_or_else(|| format!("{state} at {at}"))
+    })
+    .await;
 }
 
 async fn write_on_all(client: &Client, what: &str) {
-    let limit = Instant::now() + Duration::from_secs(30);
     for key in 0..20 {
-        loop {
+        let written = wait_until_async("all three nodes take the write", async || {
             let put = client.put("default", format!("{what}{key}"), what.to_owned());
-            match put.w(3).send().await {
-                Ok(written) => {
-                    assert_eq!(written.durable_on, ["n1", "n2", "n3"]);
-                    break;
-                }
-                Err(error) => assert!(Instant::now() < limit, "{error}"),
-            }
-        }
+            put.w(3).send().await
+        });
+        assert_eq!(written.await.durable_on, ["n1", "n2", "n3"]);
     }
 }
 
@@ -70,7 +53,7 @@ fn a_member_that_comes_back_at_another_port_is_found_by_nodes_and_clients() {
     let client = runtime.block_on(dev.client());
     runtime.block_on(write_on_all(&client, "before"));
     dev.node("stop", 2);
-    let address = change_port(dev.path(), 2);
+    let address = change_port(&dev, 2);
     dev.node("start", 2);
     for number in [1, 3] {
         let pinned = runtime.block_on(dev.pinned(number));

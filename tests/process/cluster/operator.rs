@@ -1,48 +1,28 @@
 //! A node dies while the ring is changed through it.
 
-use std::{
-    process::Stdio,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{process::Stdio, thread, time::Duration};
 
+use quorate_harness::{Dev, wait_until};
 use serde_json::Value;
 
-use super::{dev::Dev, pause, writing};
+use super::writing;
 
 /// The answer of a command through this node; none if it fails.
 fn asked(dev: &Dev, node: u16, args: &[&str]) -> Option<Value> {
-    let output = dev
-        .command()
-        .args([
-            "--node",
-            &dev.address(node),
-            "--timeout",
-            "5s",
-            "--output",
-            "json",
-        ])
-        .args(args)
-        .output()
-        .expect("it runs");
-    let success = output.status.success();
-    success.then(|| serde_json::from_slice(&output.stdout).expect("json"))
+    let options = ["--node", &dev.address(node), "--timeout", "5s"];
+    dev.run(&[&options, args].concat()).result().ok()
 }
 
 /// Waits until these nodes agree on a stable ring. Returns its epoch.
 fn agreed(dev: &Dev, nodes: &[u16]) -> u64 {
-    let limit = Instant::now() + Duration::from_mins(1);
-    loop {
+    wait_until("the nodes agree on a stable ring", || {
         let seen: Vec<_> = nodes.iter().map(|node| ring(dev, *node)).collect();
-        if let Some((epoch, state)) = &seen[0]
-            && seen.windows(2).all(|pair| pair[0] == pair[1])
-            && state == "stable"
-        {
-            return *epoch;
+        let agree = seen.windows(2).all(|pair| pair[0] == pair[1]);
+        match &seen[0] {
+            Some((epoch, state)) if agree && state == "stable" => Ok(*epoch),
+            _ => Err(seen),
         }
-        assert!(Instant::now() < limit, "they do not agree: {seen:?}");
-        pause();
-    }
+    })
 }
 
 fn ring(dev: &Dev, node: u16) -> Option<(u64, String)> {
@@ -71,13 +51,12 @@ fn a_change_outlives_the_node_that_was_asked_for_it() {
             let (before, plan) = plans.next().expect("a plan");
             let digest = plan["digest"].as_str().expect("it has one").to_owned();
             let mut commit = dev
-                .command()
-                .args(["--node", &dev.address(1), "ring", "commit", &digest])
+                .plain(&["--node", &dev.address(1), "ring", "commit", &digest])
                 .stdout(Stdio::null())
                 .stderr(Stdio::null())
                 .spawn()
                 .expect("it runs");
-            // The command's process needs some milliseconds to start.
+            // The delay chooses the phase in which the node dies. The command needs 10 ms to start.
             thread::sleep(Duration::from_millis(10 + wait_ms));
             dev.node("kill", 1);
             progress(50);

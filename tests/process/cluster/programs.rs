@@ -9,8 +9,9 @@ use std::{
 };
 
 use quorate_client::{Got, Options, ReadError, Routing, blocking};
+use quorate_harness::Dev;
 
-use super::dev::Dev;
+use super::hold;
 
 /// The greatest number among the values, zero if there is none.
 fn number(got: &Got) -> u64 {
@@ -55,7 +56,7 @@ fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
     });
     for number in [1, 2, 3, 1, 2, 3] {
         dev.node("kill", number);
-        std::thread::sleep(Duration::from_millis(300));
+        hold();
         dev.node("start", number);
     }
     stop.store(true, Ordering::Relaxed);

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     io::{BufRead as _, BufReader, Write as _},
-    net::TcpStream,
+    net::{SocketAddr, TcpStream},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -13,19 +13,19 @@ use std::{
     time::Duration,
 };
 
-use super::dev::Dev;
+use quorate_harness::{Dev, wait_until};
 
 const CLIENTS: u16 = 6;
 /// Longer than a node's own limit, so that its answer counts.
-const PATIENCE: Duration = Duration::from_secs(7);
+const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
 struct Connection(BufReader<TcpStream>);
 
 impl Connection {
     /// None if the node does not answer.
-    fn open(address: &str, token: &str) -> Option<Self> {
+    fn open(address: SocketAddr, token: &str) -> Option<Self> {
         let stream = TcpStream::connect(address).ok()?;
-        stream.set_read_timeout(Some(PATIENCE)).ok()?;
+        stream.set_read_timeout(Some(READ_TIMEOUT)).ok()?;
         let mut connection = Self(BufReader::new(stream));
         (connection.line(&format!("AUTH {token}"))? == "+OK").then_some(connection)
     }
@@ -54,11 +54,6 @@ impl Connection {
     }
 }
 
-fn token(dev: &Dev) -> String {
-    let token = std::fs::read_to_string(format!("{}/http.token", dev.path()));
-    token.expect("dev writes a token").trim().to_owned()
-}
-
 #[derive(Default)]
 struct Told {
     /// The sums that increments were answered with.
@@ -69,14 +64,14 @@ struct Told {
 }
 
 /// Increments and pushes until it is told to stop, through one node after the other.
-fn work(addresses: &[String], token: &str, client: u16, stop: &AtomicBool) -> Told {
+fn work(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicBool) -> Told {
     let mut told = Told::default();
     let mut connection = None;
     let mut turn = usize::from(client);
     while !stop.load(Ordering::Relaxed) {
         let Some(open) = &mut connection else {
             turn += 1;
-            connection = Connection::open(&addresses[turn % addresses.len()], token);
+            connection = Connection::open(addresses[turn % addresses.len()], token);
             continue;
         };
         let element = format!("{client}.{}", told.pushed.len());
@@ -111,8 +106,8 @@ fn work(addresses: &[String], token: &str, client: u16, stop: &AtomicBool) -> To
 #[test]
 fn what_redis_clients_are_told_has_happened_once() {
     let dev = Dev::of(3);
-    let token = token(&dev);
-    let addresses: Vec<String> = (1..=3).map(|number| dev.redis(number)).collect();
+    let token = dev.token();
+    let addresses: Vec<_> = (1..=3).map(|number| dev.ports.redis(number)).collect();
     let stop = Arc::new(AtomicBool::new(false));
     let threads: Vec<_> = (0..CLIENTS)
         .map(|client| {
@@ -137,7 +132,7 @@ fn what_redis_clients_are_told_has_happened_once() {
         .map(|t| t.join().expect("it ends"))
         .collect();
 
-    let mut connection = Connection::open(&addresses[0], &token).expect("all nodes are up");
+    let mut connection = Connection::open(addresses[0], &token).expect("all nodes are up");
     connection.line("GET visits");
     let sum: u64 = connection.next_line().unwrap().parse().expect("a number");
     let mut sums: Vec<u64> = told.iter().flat_map(|told| told.sums.clone()).collect();
@@ -171,11 +166,11 @@ fn what_redis_clients_are_told_has_happened_once() {
 fn half_a_command_cannot_fill_the_memory_of_a_node() {
     const WORDS: usize = 400;
     let dev = Dev::of(1);
-    let token = token(&dev);
+    let token = dev.token();
     let value = [&b"$1000000\r\n"[..], &vec![b'x'; 1_000_000], b"\r\n"].concat();
     let set = [&b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n"[..], &value].concat();
     for (begin, more) in [("*1000000\r\n$4\r\nMGET", &value), ("MULTI", &set)] {
-        let mut connection = Connection::open(&dev.redis(1), &token).expect("the node is up");
+        let mut connection = Connection::open(dev.ports.redis(1), &token).expect("the node is up");
         let stream = connection.0.get_mut();
         let mut result = write!(stream, "{begin}\r\n");
         for _ in 0..WORDS {
@@ -183,7 +178,7 @@ fn half_a_command_cannot_fill_the_memory_of_a_node() {
         }
         result.expect_err("the node has closed the connection");
     }
-    let mut other = Connection::open(&dev.redis(1), &token).expect("it serves others");
+    let mut other = Connection::open(dev.ports.redis(1), &token).expect("it serves others");
     assert_eq!(other.line("PING").as_deref(), Some("+PONG"));
 }
 
@@ -191,8 +186,8 @@ fn half_a_command_cannot_fill_the_memory_of_a_node() {
 fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
     const CLIENTS: usize = 8;
     let dev = Dev::of(1);
-    let token = token(&dev);
-    let mut other = Connection::open(&dev.redis(1), &token).expect("the node is up");
+    let token = dev.token();
+    let mut other = Connection::open(dev.ports.redis(1), &token).expect("the node is up");
     let value = "x".repeat(1_000_000);
     let set = other.line(&format!(
         "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000000\r\n{value}"
@@ -201,10 +196,11 @@ fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
     let before = dev.memory(1);
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
-        let mut client = Connection::open(&dev.redis(1), &token).expect("the node is up");
+        let mut client = Connection::open(dev.ports.redis(1), &token).expect("the node is up");
         write!(client.0.get_mut(), "{}", "GET k\r\n".repeat(200)).expect("it reads on");
         clients.push(client);
     }
+    // The clients hold back their reads. A node without backpressure would buffer the answers meanwhile.
     thread::sleep(Duration::from_secs(2));
     let grown = dev.memory(1).saturating_sub(before);
     assert!(grown < 400 << 20, "{grown} bytes for answers of 1.6 GB");
@@ -218,19 +214,22 @@ fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
 #[test]
 fn a_command_that_computes_for_minutes_stops_nobody_else() {
     let dev = Dev::of(1);
-    let open = || Connection::open(&dev.redis(1), &token(&dev)).expect("the node answers");
+    let open = || Connection::open(dev.ports.redis(1), &dev.token()).expect("the node answers");
     let (mut slow, long) = (open(), "a".repeat(4_000_000));
     let added = slow.line(&format!(
         "*3\r\n$4\r\nSADD\r\n$1\r\ns\r\n$4000000\r\n{long}"
     ));
     assert_eq!(added.as_deref(), Some(":1"));
+    let idle = dev.cpu_time(1);
     write!(
         slow.0.get_mut(),
         "SSCAN s 0 MATCH *{}b\r\n",
         &long[..60_000]
     )
     .expect("it reads on");
-    thread::sleep(Duration::from_millis(500));
+    wait_until("the node computes", || {
+        dev.cpu_time(1) > idle + Duration::from_millis(200)
+    });
     let mut other = open();
     for (command, answer) in [
         ("INCR k", ":1"),

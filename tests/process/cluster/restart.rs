@@ -1,16 +1,14 @@
 //! Planned restarts under load, by SIGTERM or after `drain`. No client sees an error.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    time::{Duration, Instant},
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use quorate_client::Client;
+use quorate_harness::{Dev, wait_until};
 
-use super::dev::Dev;
+use super::hold;
 
 const CLIENTS: usize = 8;
 
@@ -31,11 +29,9 @@ impl Tally {
 
     fn wait_for(&self, more: u64) {
         let goal = self.done.load(Ordering::Relaxed) + more;
-        let limit = Instant::now() + Duration::from_mins(1);
-        while self.done.load(Ordering::Relaxed) < goal {
-            assert!(Instant::now() < limit, "nothing goes on");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_until("more operations succeed", || {
+            self.done.load(Ordering::Relaxed) >= goal
+        });
     }
 }
 
@@ -82,17 +78,11 @@ fn in_turn(work: impl Fn(&Dev, u16)) {
     eprintln!("{done} operations, none failed");
 }
 
-fn quorate(dev: &Dev, args: &[&str]) -> (Option<i32>, String) {
-    let output = dev.command().args(args).output().expect("it runs");
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    (output.status.code(), text)
-}
-
 #[test]
 fn each_node_is_restarted_in_turn_by_sigterm_and_no_client_sees_an_error() {
     in_turn(|dev, number| {
         dev.node("stop", number);
-        std::thread::sleep(Duration::from_millis(300));
+        hold();
         dev.node("start", number);
     });
 }
@@ -101,14 +91,11 @@ fn each_node_is_restarted_in_turn_by_sigterm_and_no_client_sees_an_error() {
 fn each_node_is_drained_and_let_back_and_no_client_sees_an_error() {
     in_turn(|dev, number| {
         let name = format!("n{number}");
-        let drained = quorate(dev, &["drain", &name]);
-        assert_eq!(drained.0, Some(0), "{}", drained.1);
-        let status = quorate(dev, &["cluster", "status", "--output", "json"]).1;
-        assert!(status.contains("\"draining\":true"), "{status}");
-        std::thread::sleep(Duration::from_millis(300));
-        let back = quorate(dev, &["drain", &name, "--undo"]);
-        assert_eq!(back.0, Some(0), "{}", back.1);
-        let status = quorate(dev, &["cluster", "status", "--output", "json"]).1;
-        assert!(!status.contains("\"draining\":true"), "{status}");
+        let status = || dev.ok(&["cluster", "status"]).json.to_string();
+        dev.ok(&["drain", &name]);
+        assert!(status().contains("\"draining\":true"));
+        hold();
+        dev.ok(&["drain", &name, "--undo"]);
+        assert!(!status().contains("\"draining\":true"));
     });
 }

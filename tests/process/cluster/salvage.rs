@@ -1,26 +1,15 @@
 //! The quarantined records of a restored directory, as an operator sees them.
 
-use std::{fs, path::Path};
+use std::fs;
 
+use quorate_harness::{Dev, copy_dir, wait_until};
 use serde_json::Value;
 
-use super::{
-    dev::Dev,
-    directories::{
-        copy, data, id, json, let_it_be_known, put, row, value, wait_converged, wait_until,
-        wait_until_rebuilt,
-    },
-};
-
-/// The exit code of a command.
-fn exit(dev: &Dev, args: &[&str]) -> Option<i32> {
-    let output = dev.command().args(args).output();
-    output.expect("the binary runs").status.code()
-}
+use super::directories::{data, id, put, row, value, wait_until_rebuilt};
 
 /// The quarantined values of a key on n2, each with its state.
 fn quarantined(dev: &Dev, key: &str) -> Vec<(String, String)> {
-    let answer = json(dev, &["salvage", "n2", "default", key]);
+    let answer = dev.run(&["salvage", "n2", "default", key]).json;
     let listed = answer["listed"].as_array().cloned().unwrap_or_default();
     let versions = listed.iter().filter_map(|row| row["versions"].as_array());
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -36,22 +25,22 @@ fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
     for key in ["k", "l", "m"] {
         put(&dev, key, "first");
     }
-    let_it_be_known();
-    let saved = Path::new(dev.path()).join("saved");
-    copy(&data(&dev, 2), &saved);
+    dev.wait_until_settled();
+    let saved = dev.path("saved");
+    copy_dir(&data(&dev, 2), &saved);
     for key in ["k", "l"] {
-        let seen = json(&dev, &["get", "default", key]);
+        let seen = dev.run(&["get", "default", key]).json;
         let context = seen["context"].as_str().expect("a key has a context");
         let put = ["put", "default", key, "second", "--context", context];
-        assert!(json(&dev, &put)["error"].is_null());
+        dev.ok(&put);
     }
-    let_it_be_known();
+    dev.let_copy_age();
     let before = id(&dev, "n2");
     dev.node("kill", 2);
-    copy(&saved, &data(&dev, 2));
+    copy_dir(&saved, &data(&dev, 2));
     dev.node("start", 2);
     wait_until_rebuilt(&dev, "n2", &before);
-    wait_converged(&dev);
+    dev.ok(&["cluster", "wait-converged"]);
     // A quarantined version that is still live everywhere needs no decision, so it is not counted.
     wait_until("it is counted", || row(&dev, "n2")["quarantined"] == 2);
     let replaced = ("first".to_owned(), "replaced".to_owned());
@@ -60,33 +49,35 @@ fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
     assert_eq!(value(&dev, "k", "3").as_deref(), Some("second"));
 
     // `--restore --all` restores only versions that no other node knows.
-    let all = json(&dev, &["salvage", "n2", "--restore", "--all"]);
+    let all = dev.run(&["salvage", "n2", "--restore", "--all"]).json;
     assert_eq!((&all["held"], &all["replaced"]), (&0.into(), &2.into()));
     assert_eq!(
         (&all["restored"], &all["discarded"]),
         (&0.into(), &0.into())
     );
-    let one = json(&dev, &["salvage", "n2", "default", "k", "--restore"]);
+    let one = dev
+        .run(&["salvage", "n2", "default", "k", "--restore"])
+        .json;
     assert_eq!(
         (&one["restored"], &one["discarded"]),
         (&1.into(), &1.into())
     );
-    let both = json(&dev, &["get", "default", "k"]);
+    let both = dev.run(&["get", "default", "k"]).json;
     assert_eq!(both["siblings"].as_array().map(Vec::len), Some(2), "{both}");
-    let rest = json(&dev, &["salvage", "n2", "--discard", "--all"]);
+    let rest = dev.run(&["salvage", "n2", "--discard", "--all"]).json;
     assert_eq!(rest["discarded"], 1, "{rest}");
-    assert_eq!(json(&dev, &["salvage", "n2"])["records"], 0);
+    assert_eq!(dev.run(&["salvage", "n2"]).json["records"], 0);
     assert_eq!(value(&dev, "l", "3").as_deref(), Some("second"));
 
-    assert_eq!(exit(&dev, &["salvage", "n9"]), Some(2));
-    assert_eq!(exit(&dev, &["salvage", "n2", "default"]), Some(2));
-    assert_eq!(exit(&dev, &["salvage", "n2", "--restore"]), Some(2));
-    assert_eq!(exit(&dev, &["salvage", "n2", "--all"]), Some(2));
+    assert_eq!(dev.run(&["salvage", "n9"]).exit, 2);
+    assert_eq!(dev.run(&["salvage", "n2", "default"]).exit, 2);
+    assert_eq!(dev.run(&["salvage", "n2", "--restore"]).exit, 2);
+    assert_eq!(dev.run(&["salvage", "n2", "--all"]).exit, 2);
     dev.node("kill", 2);
     wait_until("it is seen to be down", || {
         row(&dev, "n2")["state"] == "down"
     });
-    assert_eq!(exit(&dev, &["salvage", "n2", "--timeout", "1s"]), Some(5));
+    assert_eq!(dev.run(&["salvage", "n2", "--timeout", "1s"]).exit, 5);
     dev.node("start", 2);
 }
 
@@ -94,34 +85,31 @@ fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
 fn what_nobody_else_knows_is_restored_with_everything() {
     let dev = Dev::start();
     put(&dev, "known", "to all");
+    dev.wait_until_settled();
     dev.node("kill", 1);
     dev.node("kill", 3);
-    let alone = ["put", "default", "alone", "precious", "--w", "1"];
-    wait_until("one node takes it alone", || {
-        json(&dev, &alone)["error"].is_null()
-    });
-    let_it_be_known();
+    dev.insist(&["put", "default", "alone", "precious", "--w", "1"]);
     let before = id(&dev, "n2");
     dev.node("kill", 2);
-    let saved = Path::new(dev.path()).join("saved");
-    copy(&data(&dev, 2), &saved);
+    let saved = dev.path("saved");
+    copy_dir(&data(&dev, 2), &saved);
     // Otherwise the others would receive the key from n2.
     fs::remove_dir_all(data(&dev, 2)).expect("it was there");
     for node in [1, 3, 2] {
         dev.node("start", node);
     }
     wait_until_rebuilt(&dev, "n2", &before);
-    wait_converged(&dev);
+    dev.ok(&["cluster", "wait-converged"]);
     assert_eq!(value(&dev, "alone", "3"), None);
     let before = id(&dev, "n2");
     dev.node("kill", 2);
-    copy(&saved, &data(&dev, 2));
+    copy_dir(&saved, &data(&dev, 2));
     dev.node("start", 2);
     wait_until_rebuilt(&dev, "n2", &before);
     wait_until("it is counted", || row(&dev, "n2")["quarantined"] == 1);
     let missing = ("precious".to_owned(), "missing".to_owned());
     assert_eq!(quarantined(&dev, "alone"), [missing]);
-    let all = json(&dev, &["salvage", "n2", "--restore", "--all"]);
+    let all = dev.run(&["salvage", "n2", "--restore", "--all"]).json;
     assert_eq!(all["restored"], 1, "{all}");
     assert_eq!(value(&dev, "alone", "3").as_deref(), Some("precious"));
     assert_eq!(value(&dev, "known", "3").as_deref(), Some("to all"));

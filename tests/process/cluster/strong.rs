@@ -11,8 +11,7 @@ use std::{
 };
 
 use quorate_client::{Client, Outcome};
-
-use super::dev::Dev;
+use quorate_harness::Dev;
 
 const CLIENTS: usize = 6;
 
@@ -91,9 +90,7 @@ async fn extend(client: &Client, word: &str) -> Option<u64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
     let dev = Dev::of(3);
-    let create = ["bucket", "create", "agreed", "--mode", "strong"];
-    let created = dev.command().args(create).status();
-    assert!(created.expect("it runs").success());
+    dev.ok(&["bucket", "create", "agreed", "--mode", "strong"]);
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
     for number in 0..CLIENTS {

@@ -1,118 +1,164 @@
-//! A cluster that is created, used and stopped only by the command line.
+//! A cluster of real processes that is started, used and stopped through the command line.
 
 use std::{
+    fs,
     io::Write as _,
-    net::{TcpListener, UdpSocket},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
 };
 
+use quorate_client::{Client, Options, Profile};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// The result of a command: its exit code and its answer.
+use crate::{
+    command::{Ended, ended, isolated, quorate_in, words},
+    ports::Ports,
+    programs::quorate_bench,
+    wait::wait_until,
+};
+
+/// A cluster of `quorate dev` in a temporary directory. Its nodes are numbered from 1.
+///
+/// Dropping it stops the nodes. If the test has failed, the ends of their logs are printed.
 #[derive(Debug)]
-pub struct Ended {
-    pub exit: i32,
-    pub json: Value,
-}
-
-impl Ended {
-    /// The error code.
-    pub fn code(&self) -> &str {
-        self.json["error"]["code"].as_str().unwrap_or("none")
-    }
-
-    /// All values in the answer to a get, in order.
-    pub fn values(&self) -> Vec<&str> {
-        let siblings = self.json["siblings"]
-            .as_array()
-            .expect("a get was answered");
-        let mut values: Vec<_> = siblings
-            .iter()
-            .filter_map(|s| s["value"].as_str())
-            .collect();
-        values.sort_unstable();
-        values
-    }
-
-    pub fn context(&self) -> &str {
-        let context = self.json["context"].as_str();
-        context.expect("this answer has a context")
-    }
-}
-
-/// A running cluster of three nodes.
 pub struct Dev {
+    /// The working directory of all commands. The cluster is in its subdirectory `quorate-dev`.
     pub dir: TempDir,
-    pub base: u16,
+    /// The ports of the nodes.
+    pub ports: Ports,
 }
 
+/// Starting, stopping and inspecting nodes.
 impl Dev {
-    /// A directory and ports for a cluster that does not exist yet.
-    pub fn idle() -> Self {
-        let dir = tempfile::tempdir().expect("a directory for the test");
-        let base = free_ports();
-        Self { dir, base }
-    }
-
+    /// Starts three nodes, and waits until they are ready.
     pub fn start() -> Self {
-        // Two tests may choose the same ports before either uses them. Then one tries again.
-        for _ in 0..10 {
-            let dev = Self::idle();
-            if dev.up().exit == 0 {
-                return dev;
-            }
+        Self::of(3)
+    }
+
+    /// Starts that many nodes, and waits until they are ready.
+    pub fn of(nodes: u16) -> Self {
+        let dev = Self::idle();
+        let mut up = dev.launch(&["--detach", "--nodes", &nodes.to_string()]);
+        let output = up.output().unwrap();
+        assert!(output.status.success(), "the cluster starts: {output:?}");
+        dev
+    }
+
+    /// Reserves a directory and ports, but starts nothing.
+    pub fn idle() -> Self {
+        Self {
+            dir: tempfile::tempdir().unwrap(),
+            ports: Ports::reserve(),
         }
-        panic!("no cluster could be started");
     }
 
-    /// Starts the nodes, whether or not they have run before.
-    pub fn up(&self) -> Ended {
-        let args = self.ports();
-        let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        self.run(&[&["dev", "--detach"], &args[..]].concat())
-    }
-
-    /// The options of `dev` for the ports.
-    pub fn ports(&self) -> [String; 4] {
-        let (port, http) = (self.base.to_string(), (self.base + 500).to_string());
-        [
-            "--base-port".to_owned(),
-            port,
-            "--base-http".to_owned(),
-            http,
-        ]
-    }
-
-    /// True if the process of a node runs.
-    pub fn runs(&self, number: u16) -> bool {
-        let pid = std::fs::read_to_string(self.path(&format!("node{number}/node.pid")));
-        let pid = pid.unwrap_or_default();
-        let line = std::fs::read(format!("/proc/{}/cmdline", pid.trim()));
-        line.is_ok_and(|line| !line.is_empty())
-    }
-
-    pub fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join("quorate-dev").join(name)
-    }
-
-    pub fn command(&self, args: &[&str]) -> Command {
-        let mut command = self.plain(&["--output", "json"]);
+    /// Returns the command `quorate dev` with this cluster's ports and these further arguments.
+    pub fn launch(&self, args: &[&str]) -> Command {
+        let (quic, http) = (self.ports.quic(1).port(), self.ports.http(1).port());
+        let mut command = self.plain(&words(&format!(
+            "dev --base-port {quic} --base-http {http}"
+        )));
         command.args(args);
         command
     }
 
-    /// A command with text output, as a person would type it.
+    /// Starts the nodes in the background, whether or not they have run before.
+    pub fn up(&self) -> Ended {
+        ended(
+            &self
+                .launch(&["--detach", "--output", "json"])
+                .output()
+                .unwrap(),
+        )
+    }
+
+    /// Applies `start`, `stop`, `kill`, `pause` or `resume` to a node.
+    pub fn node(&self, action: &str, number: u16) {
+        self.ok(&["dev", "node", action, &number.to_string()]);
+    }
+
+    /// Returns the QUIC address of a node, for `--node`.
+    pub fn address(&self, number: u16) -> String {
+        self.ports.quic(number).to_string()
+    }
+
+    /// Returns the path of one of the cluster's files, such as `node1/node.toml`.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join("quorate-dev").join(name)
+    }
+
+    /// Returns the admin token for HTTP and Redis clients.
+    pub fn token(&self) -> String {
+        let token = fs::read_to_string(self.path("http.token")).unwrap();
+        token.trim().to_owned()
+    }
+
+    /// Returns the process id of a node, or `None` if the node does not run.
+    pub fn pid(&self, number: u16) -> Option<u32> {
+        let pid = fs::read_to_string(self.path(&format!("node{number}/node.pid"))).ok()?;
+        let pid = pid.trim().parse().ok()?;
+        // A zombie still has a directory in /proc, but no command line.
+        let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        (!line.is_empty()).then_some(pid)
+    }
+
+    /// Returns whether the process of a node runs.
+    pub fn runs(&self, number: u16) -> bool {
+        self.pid(number).is_some()
+    }
+
+    /// Returns the resident memory of a node, in bytes.
+    pub fn memory(&self, number: u16) -> usize {
+        let status = self.proc_file(number, "status");
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let kib = line.unwrap().trim().strip_suffix(" kB").unwrap();
+        kib.parse::<usize>().unwrap() << 10
+    }
+
+    /// Returns the processor time that a node has spent in user mode.
+    pub fn cpu_time(&self, number: u16) -> Duration {
+        // The 14th field, in hundredths of a second.
+        let stat = self.proc_file(number, "stat");
+        Duration::from_millis(10) * stat.split(' ').nth(13).unwrap().parse().unwrap()
+    }
+
+    fn proc_file(&self, number: u16, name: &str) -> String {
+        let pid = self.pid(number).expect("the node runs");
+        fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap()
+    }
+}
+
+/// Commands of `quorate`.
+impl Dev {
+    /// Returns a command with text output, as a person would type it.
     pub fn plain(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(crate::quorate());
+        let mut command = quorate_in(self.dir.path());
+        command.args(args);
         command
-            .current_dir(self.dir.path())
-            .args(args)
-            .env("XDG_STATE_HOME", self.dir.path().join("state"))
-            .env_remove("QUORATE_PROFILE");
+    }
+
+    /// Returns a command with JSON output.
+    pub fn command(&self, args: &[&str]) -> Command {
+        self.plain(&[&["--output", "json"], args].concat())
+    }
+
+    /// Runs a command with JSON output, and returns its raw output.
+    pub fn output(&self, args: &[&str]) -> Output {
+        self.command(args).output().unwrap()
+    }
+
+    /// Like [`output`](Self::output), for a command that reads `input`.
+    pub fn feed(&self, args: &[&str], input: &[u8]) -> Output {
+        let mut command = self.command(args);
         command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        child.stdin.take().unwrap().write_all(input).unwrap();
+        child.wait_with_output().unwrap()
     }
 
     /// Runs a command that answers with one line of JSON.
@@ -120,55 +166,109 @@ impl Dev {
         ended(&self.output(args))
     }
 
-    pub fn output(&self, args: &[&str]) -> Output {
-        self.command(args).output().expect("the binary runs")
+    /// Like [`run`](Self::run), but sends all requests to one node.
+    pub fn through(&self, number: u16, args: &[&str]) -> Ended {
+        self.run(&[&["--pin", "--node", &self.address(number)], args].concat())
     }
 
     /// Runs a command that must succeed.
+    #[track_caller]
     pub fn ok(&self, args: &[&str]) -> Ended {
         let ended = self.run(args);
         assert_eq!(ended.exit, 0, "{args:?}: {}", ended.json);
         ended
     }
 
-    /// Runs a command that must fail with this exit code and error code.
+    /// Runs a command that must fail with this exit code and error code, and with a message.
+    #[track_caller]
     pub fn refused(&self, exit: i32, code: &str, args: &[&str]) -> Ended {
         let ended = self.run(args);
-        assert_eq!(
-            (ended.exit, ended.code()),
-            (exit, code),
-            "{args:?}: {}",
-            ended.json
-        );
-        let message = ended.json["error"]["message"].as_str();
-        assert!(
-            message.is_some_and(|text| text.len() > 10),
-            "{}",
-            ended.json
-        );
+        let json = &ended.json;
+        assert_eq!((ended.exit, ended.code()), (exit, code), "{args:?}: {json}");
+        let message = json["error"]["message"].as_str();
+        assert!(message.is_some_and(|text| text.len() > 10), "{json}");
         ended
     }
 
-    /// The output of a command that reads `input`.
-    pub fn feed(&self, args: &[&str], input: &[u8]) -> Output {
-        let mut command = self.command(args);
-        command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        let mut child = command.spawn().expect("the binary runs");
-        let mut stdin = child.stdin.take().expect("it is piped");
-        stdin.write_all(input).expect("it reads");
-        drop(stdin);
-        child.wait_with_output().expect("it ends")
+    /// Repeats a command until it succeeds, and returns its answer.
+    #[track_caller]
+    pub fn insist(&self, args: &[&str]) -> Value {
+        wait_until(&format!("{args:?} succeeds"), || self.run(args).result())
     }
 
-    pub fn node(&self, action: &str, number: u16) {
-        self.ok(&["dev", "node", action, &number.to_string()]);
+    /// Plans the staged change of the ring, and returns the result of committing that plan.
+    #[track_caller]
+    pub fn commit(&self) -> Ended {
+        let plan = self.ok(&["ring", "plan"]).json;
+        self.run(&["ring", "commit", plan["digest"].as_str().unwrap()])
     }
 
-    pub fn address(&self, number: u16) -> String {
-        format!("127.0.0.1:{}", self.base + number - 1)
+    /// Stages one change of the ring, commits it, and waits until the ring is stable.
+    #[track_caller]
+    pub fn change_ring(&self, change: &[&str]) {
+        self.ok(&[&["ring", "stage"], change].concat());
+        self.commit().result().unwrap();
+        self.ok(&["ring", "wait", "--timeout", "4m"]);
+    }
+
+    /// Waits until the members know each other's data directories, and all replicas agree.
+    pub fn wait_until_settled(&self) {
+        // The first ring names no data directories. The members then agree on one that does.
+        wait_until("the ring names the data directories", || {
+            self.run(&["ring", "show"]).json["epoch"].as_u64() >= Some(2)
+        });
+        self.ok(&["cluster", "wait-converged", "--timeout", "2m"]);
+    }
+
+    /// Lets a copy of a data directory grow old enough for the cluster to recognise it as stale.
+    ///
+    /// A node that writes starts a new incarnation within two seconds, and announces it within two
+    /// more. The promise under test is about that age, so this sleeps.
+    pub fn let_copy_age(&self) {
+        std::thread::sleep(Duration::from_secs(5));
+    }
+}
+
+/// Clients of the library, and the load generator.
+impl Dev {
+    /// Returns the admin profile that `quorate dev` has written.
+    pub fn profile(&self) -> Profile {
+        Profile::load(&self.path("client.toml")).unwrap()
+    }
+
+    /// Connects a client.
+    pub async fn client(&self) -> Client {
+        Client::connect(&self.profile()).await.unwrap()
+    }
+
+    /// Connects a client that sends all requests to one node.
+    pub async fn pinned(&self, number: u16) -> Client {
+        let options = Options {
+            pin: Some(self.address(number)),
+            ..Options::default()
+        };
+        Client::connect_with(&self.profile(), &options)
+            .await
+            .unwrap()
+    }
+
+    /// Returns a command that runs any program, such as an example, in the working directory.
+    pub fn program(&self, path: &Path) -> Command {
+        isolated(path, self.dir.path())
+    }
+
+    /// Runs `quorate-bench`.
+    pub fn bench(&self, args: &[&str]) -> Output {
+        self.program(quorate_bench()).args(args).output().unwrap()
+    }
+
+    /// Runs `quorate-bench` with the words of `line` and with `more`. The run must find no errors.
+    /// Returns its JSON report and its text.
+    pub fn figures(&self, line: &str, more: &[&str]) -> (Value, String) {
+        let output = self.bench(&[&words(line)[..], more, &["--json", "-"]].concat());
+        let text = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(0), "{text}");
+        (serde_json::from_slice(&output.stdout).unwrap(), text)
     }
 }
 
@@ -178,42 +278,20 @@ impl Drop for Dev {
             return;
         }
         let stopped = self.output(&["dev", "stop"]);
-        if !std::thread::panicking() {
-            assert!(stopped.status.success(), "the cluster stops");
+        if std::thread::panicking() {
+            let logs = (1..).map(|number| self.path(&format!("node{number}/node.log")));
+            logs.take_while(|log| log.exists())
+                .for_each(|log| print_log_tail(&log));
+        } else {
+            assert!(stopped.status.success(), "the cluster stops: {stopped:?}");
         }
     }
 }
 
-pub fn ended(output: &Output) -> Ended {
-    let text = String::from_utf8_lossy(&output.stdout);
-    Ended {
-        exit: output.status.code().unwrap_or(-1),
-        json: serde_json::from_str(&text).unwrap_or_else(|_| Value::String(text.into_owned())),
-    }
-}
-
-/// Runs the binary in `dir`, without a cluster.
-pub fn alone(dir: &Path, args: &[&str]) -> Ended {
-    let mut command = Command::new(crate::quorate());
-    let command = command
-        .current_dir(dir)
-        .args(["--output", "json"])
-        .args(args);
-    ended(&command.output().expect("the binary runs"))
-}
-
-/// A port that is free together with the next three, and with the same four plus 500. The ports are
-/// below the range for outgoing connections, and differ for tests that run at the same time.
-pub fn free_ports() -> u16 {
-    static TRIES: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let tries = TRIES.fetch_add(1, Ordering::Relaxed);
-        let offset = (u64::from(std::process::id()) * 7_919 + u64::from(tries) * 997) % 20_000;
-        let base = 10_000 + u16::try_from(offset).expect("it is small");
-        let quic = |port: u16| UdpSocket::bind(("127.0.0.1", port)).is_ok();
-        let http = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        if (base..base + 4).all(|port| quic(port) && http(port + 500)) {
-            return base;
-        }
-    }
+/// Prints the last lines of a node's log.
+pub fn print_log_tail(log: &Path) {
+    let text = fs::read_to_string(log).unwrap_or_default();
+    let lines: Vec<_> = text.lines().collect();
+    let tail = lines[lines.len().saturating_sub(15)..].join("\n");
+    eprintln!("--- {}\n{tail}", log.display());
 }

@@ -1,4 +1,9 @@
-//! The harness for tests with real processes: builds the programs, and runs clusters of them.
+//! The harness for tests with real processes.
+//!
+//! - [`Dev`] runs a cluster through `quorate dev`, and commands against it. Most tests need only this.
+//! - [`embedded`] runs nodes on threads of the test, and sends raw frames to them.
+//! - [`wait_until`] waits for a state. A test sleeps only where the passing of time is its scenario.
+//! - [`quorate`], [`quorate_bench`] and [`example`] return the paths of freshly built programs.
 
 #![allow(
     clippy::unwrap_used,
@@ -6,9 +11,15 @@
     reason = "anything unexpected fails the test"
 )]
 
-pub mod cluster;
+mod command;
 mod dev;
+pub mod embedded;
+mod ports;
 mod programs;
+mod wait;
 
-pub use dev::{Dev, Ended, alone, ended, free_ports};
+pub use command::{Dialogue, Ended, bash, copy_dir, ended, quorate_in, run_in, signal, words};
+pub use dev::{Dev, print_log_tail};
+pub use ports::Ports;
 pub use programs::{example, quorate, quorate_bench, workspace};
+pub use wait::{Attempt, PATIENCE, wait_until, wait_until_async};

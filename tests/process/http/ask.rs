@@ -4,15 +4,10 @@ use std::{
     collections::BTreeMap,
     io::{BufRead as _, BufReader, Read as _, Write as _},
     net::TcpStream,
-    time::Duration,
 };
 
+use quorate_harness::{Dev, PATIENCE};
 use serde_json::Value;
-
-use quorate_harness::Dev;
-
-/// Only ends a test that hangs.
-const PATIENCE: Duration = Duration::from_mins(1);
 
 /// The HTTP interface of one node, and the client's token.
 pub(crate) struct Web {
@@ -46,10 +41,9 @@ impl Answer {
 impl Web {
     /// Uses the token that `dev` has written.
     pub(crate) fn of(dev: &Dev, number: u16) -> Self {
-        let token = std::fs::read_to_string(dev.path("http.token")).unwrap();
         Self {
-            address: format!("127.0.0.1:{}", dev.base + 500 + number - 1),
-            token: token.trim().to_owned(),
+            address: dev.ports.http(number).to_string(),
+            token: dev.token(),
         }
     }
 

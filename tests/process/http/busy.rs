@@ -1,13 +1,8 @@
 //! Clients that keep connections open, stop within a request, or close before the answer.
 
-use std::{
-    io::Write as _,
-    net::TcpStream,
-    thread::sleep,
-    time::{Duration, Instant},
-};
+use std::{io::Write as _, net::TcpStream};
 
-use quorate_harness::Dev;
+use quorate_harness::{Dev, wait_until};
 
 use super::ask::Web;
 
@@ -120,11 +115,9 @@ fn a_read_whose_client_leaves_is_cancelled_and_no_failure() {
     let head = web.head("GET", "/kv/default/k?r=3&timeout=1h", &[], None);
     stream.write_all(head.as_bytes()).unwrap();
     let until = |series: &str| {
-        let limit = Instant::now() + Duration::from_mins(1);
-        while web.metrics().get(series).is_none_or(|value| *value < 1.0) {
-            assert!(Instant::now() < limit, "{series} does not rise");
-            sleep(Duration::from_millis(10));
-        }
+        wait_until(&format!("{series} rises"), || {
+            web.metrics().get(series).is_some_and(|value| *value >= 1.0)
+        });
     };
     until("quorate_requests_inflight");
     drop(stream);

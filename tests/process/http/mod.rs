@@ -4,7 +4,7 @@ mod ask;
 mod busy;
 
 use ask::{Answer, Web};
-use quorate_harness::Dev;
+use quorate_harness::{Dev, signal, wait_until};
 use serde_json::{Value, json};
 
 /// The values in the answer to a read, in order.
@@ -446,28 +446,19 @@ fn a_token_is_taken_back_and_certificates_are_read_again_at_sighup() {
 
     let file = dev.path("node1/node.toml");
     let text = std::fs::read_to_string(&file).unwrap();
-    let pid = std::fs::read_to_string(dev.path("node1/node.pid")).unwrap();
-    let hang_up = || {
-        let mut kill = std::process::Command::new("kill");
-        assert!(kill.args(["-HUP", pid.trim()]).status().unwrap().success());
-    };
-    let until = |what: &dyn Fn() -> bool| {
-        let limit = std::time::Instant::now() + std::time::Duration::from_mins(1);
-        while !what() {
-            assert!(std::time::Instant::now() < limit, "it does not happen");
-            std::thread::sleep(std::time::Duration::from_millis(10));
-        }
-    };
+    let hang_up = || signal(dev.pid(1).unwrap(), "HUP");
     let log = || std::fs::read_to_string(dev.path("node1/node.log")).unwrap();
     // An invalid configuration changes nothing, and does not stop the node.
     std::fs::write(&file, format!("revoked_tokens = [\"x\"]\n{text}")).unwrap();
     hang_up();
-    until(&|| log().contains("the reload failed"));
+    wait_until("the reload has failed", || {
+        log().contains("the reload failed")
+    });
     assert_eq!(other.put("/kv/default/j", b"v", &[]).status, 200);
 
     std::fs::write(&file, format!("revoked_tokens = [\"{id}\"]\n{text}")).unwrap();
     hang_up();
-    until(&|| log().contains("were reloaded"));
+    wait_until("the node has reloaded", || log().contains("were reloaded"));
     let refused = other.put("/kv/default/k", b"v", &[]);
     assert_eq!((refused.status, refused.code()), (401, "denied".to_owned()));
     assert_eq!(web.get("/kv/default/k", &[]).status, 200);

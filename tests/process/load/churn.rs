@@ -7,19 +7,17 @@ use std::{
     env,
     sync::{Mutex, PoisonError},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use quorate_harness::cluster::Cluster;
+use quorate_harness::{Dev, wait_until, words};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use serde_json::Value;
 
-const NODES: usize = 5;
+const NODES: u16 = 5;
 /// The tests run one at a time: five nodes and their load are enough for a small machine.
 static ALONE: Mutex<()> = Mutex::new(());
-/// Only ends a test that hangs.
-const PATIENCE: Duration = Duration::from_mins(5);
 
 fn rounds() -> u64 {
     let given = env::var("QUORATE_CHURN_ROUNDS").ok();
@@ -27,77 +25,62 @@ fn rounds() -> u64 {
 }
 
 /// A cluster with few partitions. Transfers yield to the load, so with 256 each test takes minutes.
-fn cluster() -> Cluster {
-    let cluster = Cluster::of(NODES);
-    for partitions in [128, 64, 32] {
-        cluster.ok(&format!("ring stage resize {partitions}"));
-        let plan = cluster.ok("ring plan");
-        cluster.ok(&format!("ring commit {}", plan["digest"].as_str().unwrap()));
-        cluster.ok("ring wait --timeout 4m");
+fn cluster() -> Dev {
+    let dev = Dev::of(NODES);
+    for partitions in ["128", "64", "32"] {
+        dev.change_ring(&["resize", partitions]);
     }
-    cluster
+    dev
 }
 
 /// Two different nodes.
-fn pair(rng: &mut Pcg64Mcg) -> [usize; 2] {
+fn pair(rng: &mut Pcg64Mcg) -> [u16; 2] {
     let first = rng.random_range(0..NODES);
     let second = (first + rng.random_range(1..NODES)) % NODES;
     [first + 1, second + 1]
 }
 
 /// Repeats a command that fails because a node is down, or still busy with the last change.
-fn insist(cluster: &Cluster, command: &str) -> Value {
-    let limit = Instant::now() + PATIENCE;
-    loop {
-        let (exit, json) = cluster.ask(command);
-        if exit == 0 {
-            return json;
-        }
-        assert!(Instant::now() < limit, "{command}: {json}");
-        thread::sleep(Duration::from_millis(200));
-    }
+fn insist(dev: &Dev, command: &str) -> Value {
+    dev.insist(&words(command))
 }
 
-fn is_stable(cluster: &Cluster) -> bool {
-    insist(cluster, "ring transfers")["state"] == "stable"
+fn is_stable(dev: &Dev) -> bool {
+    insist(dev, "ring transfers")["state"] == "stable"
 }
 
 /// Lets two members leave or join. Returns when the ring is stable and the cleanup is done.
-fn change(cluster: &Cluster, verb: &str, pair: [usize; 2], mut meanwhile: impl FnMut()) {
-    let limit = Instant::now() + PATIENCE;
-    let before = insist(cluster, "ring show")["nodes"].clone();
+fn change(dev: &Dev, verb: &str, pair: [u16; 2], mut meanwhile: impl FnMut()) {
+    let before = insist(dev, "ring show")["nodes"].clone();
     // The outcome of a commit may be unknown. Repeat it only if the ring has not changed.
-    loop {
+    wait_until("the change is committed", || {
         for node in pair {
-            insist(cluster, &format!("ring stage {verb} n{node}"));
+            insist(dev, &format!("ring stage {verb} n{node}"));
         }
-        let plan = insist(cluster, "ring plan");
+        let plan = insist(dev, "ring plan");
         let digest = plan["digest"].as_str().unwrap();
-        let (exit, json) = cluster.ask(&format!("ring commit {digest}"));
-        if exit == 0 || !is_stable(cluster) {
-            break;
+        match dev.run(&["ring", "commit", digest]).result() {
+            Err(error) if is_stable(dev) && insist(dev, "ring show")["nodes"] == before => {
+                Err(error)
+            }
+            _ => Ok(()),
         }
-        if insist(cluster, "ring show")["nodes"] != before {
-            break;
-        }
-        assert!(Instant::now() < limit, "commit: {json}");
-        thread::sleep(Duration::from_millis(200));
-    }
+    });
     meanwhile();
-    insist(cluster, "ring wait --timeout 4m");
+    insist(dev, "ring wait --timeout 4m");
 }
 
 /// Runs `course` under load until both have ended, and returns the figures of each run of the load.
 /// The runs follow one another and use the same records.
-fn under_load(cluster: &Cluster, course: impl FnOnce() + Send) -> Vec<Value> {
+fn under_load(dev: &Dev, course: impl FnOnce() + Send) -> Vec<Value> {
     let load = "run --workload a --clients 16 --records 500 --rate 250 --duration 8s --verify";
     thread::scope(|scope| {
         // The first run creates the bucket and the records before anything changes.
-        let mut runs = vec![cluster.figures(&load.replace("8s", "1s"), &[]).0];
+        let mut runs = vec![dev.figures(&load.replace("8s", "1s"), &[]).0];
         let course = scope.spawn(course);
         loop {
             let over = course.is_finished();
-            runs.push(cluster.figures(load, &[]).0);
+            runs.push(dev.figures(load, &[]).0);
             if over {
                 course.join().expect("the ring is changed");
                 return runs;
@@ -110,20 +93,20 @@ fn sum(runs: &[Value], what: &str) -> u64 {
     runs.iter().map(|run| run[what].as_u64().unwrap()).sum()
 }
 
-fn converged(cluster: &Cluster) {
-    cluster.ok("cluster wait-converged --timeout 2m");
-    cluster.ok("verify --timeout 2m");
+fn converged(dev: &Dev) {
+    dev.ok(&words("cluster wait-converged --timeout 2m"));
+    dev.ok(&words("verify --timeout 2m"));
 }
 
 #[test]
 fn members_that_join_and_leave_under_load_fail_no_request_and_lose_nothing() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let cluster = cluster();
-    let runs = under_load(&cluster, || {
+    let dev = cluster();
+    let runs = under_load(&dev, || {
         for round in 0..rounds() {
             let pair = pair(&mut Pcg64Mcg::seed_from_u64(round));
-            change(&cluster, "leave", pair, || {});
-            change(&cluster, "join", pair, || {});
+            change(&dev, "leave", pair, || {});
+            change(&dev, "join", pair, || {});
         }
     });
     for wrong in ["lost", "stale", "duplicated", "resurrected"] {
@@ -136,26 +119,26 @@ fn members_that_join_and_leave_under_load_fail_no_request_and_lose_nothing() {
             .all(|errors| **errors == serde_json::json!({})),
         "{failed:?}"
     );
-    converged(&cluster);
+    converged(&dev);
     eprintln!("{} operations, {} rounds", sum(&runs, "ops"), rounds());
 }
 
 #[test]
 fn members_that_are_killed_while_they_join_and_leave_lose_nothing() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let cluster = cluster();
-    let runs = under_load(&cluster, || {
+    let dev = cluster();
+    let runs = under_load(&dev, || {
         for round in 0..rounds() {
             let mut rng = Pcg64Mcg::seed_from_u64(1_000 + round);
             let pair = pair(&mut rng);
             for verb in ["leave", "join"] {
-                change(&cluster, verb, pair, || {
+                change(&dev, verb, pair, || {
                     for _ in 0..2 {
                         let moving = pair[rng.random_range(0..2)];
                         pause(&mut rng);
-                        cluster.ok(&format!("dev node kill {moving}"));
+                        dev.node("kill", moving);
                         pause(&mut rng);
-                        cluster.ok(&format!("dev node start {moving}"));
+                        dev.node("start", moving);
                     }
                 });
             }
@@ -165,10 +148,11 @@ fn members_that_are_killed_while_they_join_and_leave_lose_nothing() {
     for wrong in ["lost", "duplicated", "resurrected"] {
         assert_eq!(sum(&runs, wrong), 0, "{wrong}");
     }
-    converged(&cluster);
+    converged(&dev);
     eprintln!("{} operations, {} rounds", sum(&runs, "ops"), rounds());
 }
 
+/// Chooses the moment of a fault, or its length.
 fn pause(rng: &mut Pcg64Mcg) {
     thread::sleep(Duration::from_millis(rng.random_range(0..1_500)));
 }

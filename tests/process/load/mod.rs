@@ -1,15 +1,15 @@
 //! Runs the load generator against a real cluster, and checks its results.
 
-mod churn;
+use quorate_harness::{Dev, words};
 
-use quorate_harness::cluster::{Cluster, run, words};
+mod churn;
 
 #[test]
 fn a_second_of_load_loses_nothing() {
-    let cluster = Cluster::of(3);
+    let dev = Dev::start();
     let load = "run --workload a --clients 8 --records 50 --warm-up 1s --duration 1s --verify \
                 --report out.html";
-    let (figures, text) = cluster.figures(load, &[]);
+    let (figures, text) = dev.figures(load, &[]);
     // If the disk stalls for the whole second, there are few operations.
     assert!(figures["ops"].as_u64() > Some(0), "{figures}");
     for wrong in ["lost", "stale", "duplicated", "resurrected"] {
@@ -33,16 +33,16 @@ fn a_second_of_load_loses_nothing() {
         .map(|s| s["latency_us"]["get"]["count"].as_u64());
     assert!(in_seconds.flatten().sum::<u64>() <= counted.unwrap());
     assert!(text.contains("op/s"), "a line each second: {text}");
-    let page = std::fs::read_to_string(cluster.0.path().join("out.html")).unwrap();
+    let page = std::fs::read_to_string(dev.dir.path().join("out.html")).unwrap();
     assert!(page.contains("\"series\":[{") && page.contains("--workload a"));
 }
 
 #[test]
 fn an_open_loop_keeps_its_rate_while_a_node_is_killed_and_new_records_come() {
-    let cluster = Cluster::of(3);
+    let dev = Dev::start();
     let load =
         "run --workload d --clients 16 --records 50 --rate 200 --duration 4s --verify --fault";
-    let (figures, text) = cluster.figures(load, &["kill n2 @1s, start n2 @2s"]);
+    let (figures, text) = dev.figures(load, &["kill n2 @1s, start n2 @2s"]);
     for wrong in ["lost", "duplicated", "resurrected"] {
         assert_eq!(figures[wrong], 0, "{wrong}: {text}");
     }
@@ -68,34 +68,32 @@ fn an_open_loop_keeps_its_rate_while_a_node_is_killed_and_new_records_come() {
 
 #[test]
 fn two_runs_are_compared() {
-    let cluster = Cluster::of(3);
+    let dev = Dev::start();
     for (name, workload) in [("a.json", "get"), ("b.json", "put")] {
         let load = format!("run --workload {workload} --clients 4 --records 20 --duration 1s");
-        let output = cluster.bench(&[&words(&load)[..], &["--json", name]].concat());
+        let output = dev.bench(&[&words(&load)[..], &["--json", name]].concat());
         assert_eq!(output.status.code(), Some(0));
     }
-    let output = cluster.bench(&words("compare a.json b.json --output json"));
+    let output = dev.bench(&words("compare a.json b.json --output json"));
     let compared: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(compared["metrics"][0]["metric"], "ops/s");
     assert_eq!(compared["metrics"][0]["verdict"], "too few samples");
-    let output = cluster.bench(&words("compare a.json missing.json"));
+    let output = dev.bench(&words("compare a.json missing.json"));
     assert_eq!(output.status.code(), Some(2));
 }
 
 #[test]
 fn without_a_cluster_it_says_what_to_do() {
-    let dir = tempfile::tempdir().unwrap();
-    let bench = quorate_harness::quorate_bench();
-    let output = run(bench, dir.path(), &["run", "--workload", "put"]);
+    let output = Dev::idle().bench(&["run", "--workload", "put"]);
     assert_eq!(output.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&output.stderr).contains("quorate dev"));
 }
 
 #[test]
 fn the_transport_alone_is_measured_with_the_certificates_of_a_cluster() {
-    let cluster = Cluster::of(3);
+    let dev = Dev::start();
     for how in ["--clients 8", "--rate 500"] {
-        let output = cluster.bench(&words(&format!("echo --duration 1s {how}")));
+        let output = dev.bench(&words(&format!("echo --duration 1s {how}")));
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.status.success(), "{output:?}");
         for (shape, line) in ["put", "get"].iter().zip(text.lines()) {
@@ -106,7 +104,7 @@ fn the_transport_alone_is_measured_with_the_certificates_of_a_cluster() {
         }
         assert_eq!(text.lines().count(), 2);
     }
-    let elsewhere = cluster.bench(&["echo", "--dir", "nowhere"]);
+    let elsewhere = dev.bench(&["echo", "--dir", "nowhere"]);
     assert!(!elsewhere.status.success());
     let text = String::from_utf8_lossy(&elsewhere.stderr).into_owned();
     assert!(text.contains("quorate dev"), "{text}");

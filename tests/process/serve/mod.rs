@@ -1,6 +1,5 @@
 //! Real nodes over real QUIC, as threads of this process and as other processes.
 
-mod support;
 mod unasked;
 
 use std::{
@@ -9,18 +8,20 @@ use std::{
     net::TcpStream,
     os::unix::fs::PermissionsExt as _,
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
 };
 
 use bytes::{Bytes, BytesMut};
 use quorate_client::tls::{Alpn, Role};
 use quorate_core::node::prefetch::GROUP;
+use quorate_harness::{
+    embedded::{CLUSTER, EmbeddedCluster, EmbeddedNode, FrameClient},
+    quorate, signal, wait_until_async,
+};
 use quorate_server::{ExitReason, ServeError};
 use quorate_wire::{
     ErrorCode, GetReply, GetRequest, Request, Response, RingRequest, WriteReply, WriteRequest,
     frame::{HEADER_BYTES, Header, kind},
 };
-use support::{CLUSTER, Client, Cluster, Running};
 
 const TIMEOUT_MS: u32 = 10_000;
 
@@ -44,34 +45,39 @@ fn get(key: &'static [u8]) -> Request {
     })
 }
 
-async fn written(client: &mut Client, request: Request) -> WriteReply {
-    loop {
-        match client.ask(&request).await {
-            Response::Written(reply) => return reply,
-            Response::Error(error) if error.code == ErrorCode::Unavailable => {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-            other => panic!("{other:?}"),
-        }
+async fn written(client: &mut FrameClient, request: Request) -> WriteReply {
+    match available(client, &request).await {
+        Response::Written(reply) => reply,
+        other => panic!("{other:?}"),
     }
 }
 
-/// Repeats a read while it is unavailable. A node that has just started does not count for read
-/// quorums until the others know it.
-async fn got(client: &mut Client, request: Request) -> GetReply {
-    loop {
-        match client.ask(&request).await {
-            Response::Got(reply) => return reply,
-            Response::Error(error) if error.code == ErrorCode::Unavailable => {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-            other => panic!("{other:?}"),
-        }
+async fn got(client: &mut FrameClient, request: Request) -> GetReply {
+    match available(client, &request).await {
+        Response::Got(reply) => reply,
+        other => panic!("{other:?}"),
     }
 }
 
-fn http(cluster: &Cluster, node: usize, path: &str, host: &str) -> String {
-    let mut stream = TcpStream::connect(cluster.http[node]).unwrap();
+/// Repeats a request while it is unavailable. A node that has just started does not count for quorums
+/// until the others know it.
+async fn available(client: &mut FrameClient, request: &Request) -> Response {
+    let ask = async || match client.ask(request).await {
+        Response::Error(error) if error.code == ErrorCode::Unavailable => Err(error),
+        other => Ok(other),
+    };
+    wait_until_async("a quorum answers", ask).await
+}
+
+/// Waits until the readiness check of the first node answers with this HTTP status.
+async fn wait_for_readiness(cluster: &EmbeddedCluster, status: u16) {
+    let line = format!("HTTP/1.1 {status}");
+    let has_status = async || http(cluster, 0, "/health/ready", "").starts_with(&line);
+    wait_until_async(&format!("/health/ready answers {status}"), has_status).await;
+}
+
+fn http(cluster: &EmbeddedCluster, node: usize, path: &str, host: &str) -> String {
+    let mut stream = TcpStream::connect(cluster.http(node)).unwrap();
     write!(
         stream,
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
@@ -84,7 +90,7 @@ fn http(cluster: &Cluster, node: usize, path: &str, host: &str) -> String {
 
 #[tokio::test]
 async fn three_nodes_store_a_value_and_any_of_them_returns_it() {
-    let cluster = Cluster::new(3);
+    let cluster = EmbeddedCluster::new(3);
     let nodes: Vec<_> = (0..3).map(|node| cluster.start(node)).collect();
     let mut clients = Vec::new();
     for node in 0..3 {
@@ -104,11 +110,7 @@ async fn three_nodes_store_a_value_and_any_of_them_returns_it() {
     );
     // A node serves requests before it is ready. It is ready once it has compared buckets with all
     // others.
-    let limit = Instant::now() + Duration::from_secs(10);
-    while !http(&cluster, 0, "/health/ready", "127.0.0.1").starts_with("HTTP/1.1 200") {
-        assert!(Instant::now() < limit, "never ready");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait_for_readiness(&cluster, 200).await;
     assert!(http(&cluster, 0, "/health/live", "db-1.example").starts_with("HTTP/1.1 200"));
     assert!(http(&cluster, 0, "/", "db-1.example").starts_with("HTTP/1.1 403"));
     for node in nodes {
@@ -118,24 +120,17 @@ async fn three_nodes_store_a_value_and_any_of_them_returns_it() {
 
 #[tokio::test]
 async fn a_node_that_drains_is_not_ready_and_serves_until_its_grace_period_is_over() {
-    let cluster = Cluster::new(1);
+    let cluster = EmbeddedCluster::new(1);
     let mut config = cluster.config(0);
     config.drain_grace_seconds = 3_600;
     config.http_allowed_hosts = vec!["db-1.example".to_owned()];
-    let node = Running::start(config);
+    let node = EmbeddedNode::start(config);
     let mut client = cluster.client(0, Role::Admin).await;
     let Request::Put(mut write) = put(b"key", b"value", 1) else {
         unreachable!();
     };
     write.w = Some(1);
-    let ready = async |wanted: &str| {
-        let limit = Instant::now() + Duration::from_secs(10);
-        while !http(&cluster, 0, "/health/ready", "").starts_with(wanted) {
-            assert!(Instant::now() < limit, "never {wanted}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    ready("HTTP/1.1 200").await;
+    wait_for_readiness(&cluster, 200).await;
     let mut drain = async |verb: &str| {
         let request = Request::RingChange(RingRequest {
             verb: verb.to_owned(),
@@ -147,11 +142,11 @@ async fn a_node_that_drains_is_not_ready_and_serves_until_its_grace_period_is_ov
         assert!(!matches!(answer, Response::Error(_)), "{answer:?}");
     };
     drain("drain").await;
-    ready("HTTP/1.1 503").await;
+    wait_for_readiness(&cluster, 503).await;
     drain("undrain").await;
-    ready("HTTP/1.1 200").await;
+    wait_for_readiness(&cluster, 200).await;
     node.ask_to_stop();
-    ready("HTTP/1.1 503").await;
+    wait_for_readiness(&cluster, 503).await;
     written(&mut client, Request::Put(write)).await;
     // New clients are still accepted. They are sent to other nodes with their next request.
     let page = http(&cluster, 0, "/", "db-1.example:8400");
@@ -162,7 +157,7 @@ async fn a_node_that_drains_is_not_ready_and_serves_until_its_grace_period_is_ov
 
 #[tokio::test]
 async fn a_stopped_node_remembers_and_knows_its_ring() {
-    let cluster = Cluster::new(1);
+    let cluster = EmbeddedCluster::new(1);
     let node = cluster.start(0);
     let mut client = cluster.client(0, Role::Write).await;
     let Request::Put(mut write) = put(b"key", b"value", 1) else {
@@ -192,25 +187,25 @@ async fn a_stopped_node_remembers_and_knows_its_ring() {
 
 #[tokio::test]
 async fn a_port_or_a_directory_in_use_is_refused() {
-    let cluster = Cluster::new(2);
+    let cluster = EmbeddedCluster::new(2);
     let _first = cluster.start(0);
     cluster.client(0, Role::Read).await;
     let error = cluster.start(0).outcome().unwrap_err();
     assert!(matches!(error, ServeError::Open(_)), "{error}");
     let mut config = cluster.config(1);
     config.listen = cluster.address(0).to_string();
-    let error = Running::start(config).outcome().unwrap_err();
+    let error = EmbeddedNode::start(config).outcome().unwrap_err();
     assert!(matches!(error, ServeError::Bind { .. }), "{error}");
     assert!(error.to_string().contains("`listen`"), "{error}");
     let mut config = cluster.config(1);
-    config.http = cluster.http[0].to_string();
-    let error = Running::start(config).outcome().unwrap_err();
+    config.http = cluster.http(0).to_string();
+    let error = EmbeddedNode::start(config).outcome().unwrap_err();
     assert!(error.to_string().contains("`http`"), "{error}");
 }
 
 #[test]
 fn open_keys_and_other_nodes_certificates_are_refused() {
-    let cluster = Cluster::new(2);
+    let cluster = EmbeddedCluster::new(2);
     for key in ["node.key", "cluster.key"] {
         let path = cluster.node_dir(0).join(key);
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
@@ -221,20 +216,20 @@ fn open_keys_and_other_nodes_certificates_are_refused() {
     let mut config = cluster.config(0);
     config.tls.cert = cluster.node_dir(1).join("node.pem");
     config.tls.key = cluster.node_dir(1).join("node.key");
-    let error = Running::start(config).outcome().unwrap_err();
+    let error = EmbeddedNode::start(config).outcome().unwrap_err();
     assert!(
         matches!(error, ServeError::WrongCertificate { .. }),
         "{error}"
     );
     let mut config = cluster.config(0);
     config.listen = "nowhere".to_owned();
-    let error = Running::start(config).outcome().unwrap_err();
+    let error = EmbeddedNode::start(config).outcome().unwrap_err();
     assert_eq!(error.exit_code(), 2, "{error}");
 }
 
 #[tokio::test]
 async fn roles_and_rings_decide_who_may_come_in() {
-    let cluster = Cluster::new(1);
+    let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut reader = cluster.client(0, Role::Read).await;
     match reader.ask(&put(b"key", b"value", 1)).await {
@@ -249,7 +244,7 @@ async fn roles_and_rings_decide_who_may_come_in() {
         (Role::Node, "n9", Alpn::Peer),
     ] {
         let credentials = cluster.credentials(role, name);
-        let outcome = Client::try_connect(cluster.address(0), &credentials, alpn).await;
+        let outcome = FrameClient::try_connect(cluster.address(0), &credentials, alpn).await;
         assert!(outcome.is_err(), "{role} {name}");
     }
     assert!(matches!(
@@ -260,7 +255,7 @@ async fn roles_and_rings_decide_who_may_come_in() {
 
 #[tokio::test]
 async fn garbage_ends_its_connection_and_nothing_else() {
-    let cluster = Cluster::new(1);
+    let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut witness = cluster.client(0, Role::Read).await;
     let too_long = Header {
@@ -305,7 +300,7 @@ async fn garbage_ends_its_connection_and_nothing_else() {
 
 #[tokio::test]
 async fn a_large_batch_is_answered_in_order_even_if_a_bucket_name_is_too_long() {
-    let cluster = Cluster::new(1);
+    let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut client = cluster.client(0, Role::Write).await;
     let too_long = Request::Get(GetRequest {
@@ -327,8 +322,8 @@ async fn a_large_batch_is_answered_in_order_even_if_a_bucket_name_is_too_long() 
     }
 }
 
-fn process(cluster: &Cluster, node: usize) -> Child {
-    Command::new(quorate_harness::quorate())
+fn process(cluster: &EmbeddedCluster, node: usize) -> Child {
+    Command::new(quorate())
         .args(["serve", "--config"])
         .arg(cluster.config_path(node))
         .stdout(Stdio::null())
@@ -339,7 +334,7 @@ fn process(cluster: &Cluster, node: usize) -> Child {
 
 #[tokio::test]
 async fn a_client_hears_of_a_kill_and_restart_from_the_new_process() {
-    let cluster = Cluster::new(1);
+    let cluster = EmbeddedCluster::new(1);
     let mut first = process(&cluster, 0);
     let mut client = cluster.client(0, Role::Read).await;
     client.ask(&Request::Status).await;
@@ -351,14 +346,13 @@ async fn a_client_hears_of_a_kill_and_restart_from_the_new_process() {
     assert!(client.try_ask(&Request::Status).await.is_err());
     let reason = client.connection.close_reason().unwrap();
     assert!(matches!(reason, quinn::ConnectionError::Reset), "{reason}");
-    let status = Command::new("kill").arg(second.id().to_string()).status();
-    assert!(status.unwrap().success());
+    signal(second.id(), "TERM");
     assert_eq!(second.wait().unwrap().code(), Some(0));
 }
 
 #[tokio::test]
 async fn a_second_process_on_a_directory_exits_with_an_error() {
-    let cluster = Cluster::new(1);
+    let cluster = EmbeddedCluster::new(1);
     let mut first = process(&cluster, 0);
     cluster.client(0, Role::Read).await;
     assert_eq!(process(&cluster, 0).wait().unwrap().code(), Some(1));

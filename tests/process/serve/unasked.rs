@@ -2,10 +2,9 @@
 
 use bytes::BytesMut;
 use quorate_client::tls::Role;
+use quorate_harness::embedded::{EmbeddedCluster, EmbeddedNode};
 use quorate_ring::Member;
 use quorate_wire::{GetRequest, Request, Response, RingRequest, frame::append_cancel};
-
-use super::support::{Cluster, Running, free_udp};
 
 fn get(key: &'static [u8]) -> Request {
     Request::Get(GetRequest {
@@ -19,7 +18,7 @@ fn get(key: &'static [u8]) -> Request {
 
 #[tokio::test]
 async fn a_request_that_is_taken_back_is_not_answered() {
-    let cluster = Cluster::new(1);
+    let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut client = cluster.client(0, Role::Write).await;
     let mut out = BytesMut::new();
@@ -40,7 +39,7 @@ async fn a_request_that_is_taken_back_is_not_answered() {
 
 #[tokio::test]
 async fn clients_are_told_a_new_ring_without_asking() {
-    let cluster = Cluster::new(1);
+    let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut listener = cluster.client(0, Role::Read).await;
     let mut operator = cluster.client(0, Role::Admin).await;
@@ -66,7 +65,7 @@ async fn clients_are_told_a_new_ring_without_asking() {
 
 #[tokio::test]
 async fn clients_are_told_where_a_member_is_that_has_moved() {
-    let cluster = Cluster::new(2);
+    let cluster = EmbeddedCluster::new(2);
     let _node = cluster.start(0);
     let moves = cluster.start(1);
     let mut listener = cluster.client(0, Role::Read).await;
@@ -74,9 +73,9 @@ async fn clients_are_told_where_a_member_is_that_has_moved() {
     drop(cluster.client(1, Role::Read).await);
     drop(moves);
     let mut config = cluster.config(1);
-    config.listen = free_udp().to_string();
+    config.listen = cluster.address(2).to_string();
     let address = config.listen.clone();
-    let _moved = Running::start(config);
+    let _moved = EmbeddedNode::start(config);
     let is_there = |member: &Member| member.name == "n2" && member.address == address;
     listener
         .told(|ring| ring.members().iter().any(is_there))

@@ -1,15 +1,16 @@
-//! A cluster of real nodes on loopback, each with its own directory, and a client that sends
-//! frames.
+//! Nodes that run on threads of the test, and a client that sends raw frames.
+//!
+//! Tests use them for what the command line and the client library cannot express: invalid frames,
+//! wrong certificates, and the exact error with which a node ends. Nodes are indexed from 0 here.
 
 use std::{
     fmt::Write as _,
     fs,
-    net::{SocketAddr, UdpSocket},
+    net::SocketAddr,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
     thread::{self, JoinHandle},
-    time::Duration,
 };
 
 use bytes::BytesMut;
@@ -31,26 +32,30 @@ use rcgen::{
 };
 use tempfile::TempDir;
 
-pub(super) const CLUSTER: u128 = 0x00ab_cdef_0123_4567_89ab_cdef_0123_4567;
+use crate::{ports::Ports, wait::wait_until_async};
+
+/// The cluster id in all certificates.
+pub const CLUSTER: u128 = 0x00ab_cdef_0123_4567_89ab_cdef_0123_4567;
 
 /// Directories, certificates and configurations of a cluster.
-pub(super) struct Cluster {
+pub struct EmbeddedCluster {
     dir: TempDir,
     authority: CertifiedIssuer<'static, KeyPair>,
-    addresses: Vec<SocketAddr>,
-    pub(super) http: Vec<SocketAddr>,
+    nodes: usize,
+    ports: Ports,
 }
 
-impl Cluster {
-    pub(super) fn new(nodes: usize) -> Self {
+impl EmbeddedCluster {
+    /// Writes certificates and configurations for that many nodes, but starts none.
+    pub fn new(nodes: usize) -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
         let cluster = Self {
             dir: tempfile::tempdir().unwrap(),
             authority: CertifiedIssuer::self_signed(params, key).unwrap(),
-            addresses: (0..nodes).map(|_| free_udp()).collect(),
-            http: (0..nodes).map(|_| free_tcp()).collect(),
+            nodes,
+            ports: Ports::reserve(),
         };
         for node in 0..nodes {
             cluster.write_node(node);
@@ -58,28 +63,38 @@ impl Cluster {
         cluster
     }
 
-    pub(super) fn address(&self, node: usize) -> SocketAddr {
-        self.addresses[node]
+    /// Returns the QUIC address of a node. Indexes up to 9 have one, also if the cluster is smaller.
+    pub fn address(&self, node: usize) -> SocketAddr {
+        self.ports.quic(u16::try_from(node + 1).unwrap())
     }
 
-    pub(super) fn node_dir(&self, node: usize) -> PathBuf {
+    /// Returns the HTTP address of a node.
+    pub fn http(&self, node: usize) -> SocketAddr {
+        self.ports.http(u16::try_from(node + 1).unwrap())
+    }
+
+    /// Returns the directory with a node's configuration, certificates and data.
+    pub fn node_dir(&self, node: usize) -> PathBuf {
         self.dir.path().join(name(node))
     }
 
-    pub(super) fn config_path(&self, node: usize) -> PathBuf {
+    /// Returns the path of a node's configuration file.
+    pub fn config_path(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("node.toml")
     }
 
-    pub(super) fn config(&self, node: usize) -> NodeConfig {
+    /// Loads a node's configuration.
+    pub fn config(&self, node: usize) -> NodeConfig {
         load_config(&self.config_path(node)).unwrap()
     }
 
-    pub(super) fn start(&self, node: usize) -> Running {
-        Running::start(self.config(node))
+    /// Starts a node.
+    pub fn start(&self, node: usize) -> EmbeddedNode {
+        EmbeddedNode::start(self.config(node))
     }
 
     /// Replaces the certificates of a node by new ones for `cluster`.
-    pub(super) fn certify(&self, node: usize, cluster: u128) {
+    pub fn certify(&self, node: usize, cluster: u128) {
         let dir = self.node_dir(node);
         let name = name(node);
         let (certificate, key) = self.issue(cluster, Role::Node, &name);
@@ -93,7 +108,8 @@ impl Cluster {
         fs::create_dir(self.node_dir(node)).unwrap();
         self.certify(node, CLUSTER);
         let mut members = String::new();
-        for (node, address) in self.addresses.iter().enumerate() {
+        for node in 0..self.nodes {
+            let address = self.address(node);
             let name = name(node);
             writeln!(
                 members,
@@ -107,8 +123,8 @@ impl Cluster {
              cluster_key = \"cluster.key\"\n\
              [cluster]\nname = \"test\"\n{members}",
             name(node),
-            self.addresses[node],
-            self.http[node],
+            self.address(node),
+            self.http(node),
         );
         fs::write(self.config_path(node), text).unwrap();
     }
@@ -130,20 +146,22 @@ impl Cluster {
         (params.signed_by(&key, &self.authority).unwrap(), key)
     }
 
-    pub(super) fn credentials(&self, role: Role, name: &str) -> Credentials {
+    /// Issues a certificate of this cluster.
+    pub fn credentials(&self, role: Role, name: &str) -> Credentials {
         let (certificate, key) = self.issue(CLUSTER, role, name);
         let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der()).into();
         let authority = self.authority.der().clone();
         Credentials::new(vec![authority], vec![certificate.der().clone()], key).unwrap()
     }
 
-    pub(super) async fn client(&self, node: usize, role: Role) -> Client {
+    /// Connects a client with this role to a node.
+    pub async fn client(&self, node: usize, role: Role) -> FrameClient {
         let credentials = self.credentials(role, "tester");
-        Client::connect(self.address(node), &credentials).await
+        FrameClient::connect(self.address(node), &credentials).await
     }
 }
 
-pub(super) fn name(node: usize) -> String {
+fn name(node: usize) -> String {
     format!("n{}", node + 1)
 }
 
@@ -152,24 +170,15 @@ fn write_secret(path: &Path, text: &str) {
     fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
 }
 
-pub(super) fn free_udp() -> SocketAddr {
-    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.local_addr().unwrap()
-}
-
-fn free_tcp() -> SocketAddr {
-    let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    socket.local_addr().unwrap()
-}
-
 /// A node that runs on a thread of this process.
-pub(super) struct Running {
+pub struct EmbeddedNode {
     stop: Stop,
     thread: Option<JoinHandle<Result<ExitReason, ServeError>>>,
 }
 
-impl Running {
-    pub(super) fn start(config: NodeConfig) -> Self {
+impl EmbeddedNode {
+    /// Starts a node with this configuration.
+    pub fn start(config: NodeConfig) -> Self {
         let stop = Stop::default();
         let stopped = stop.clone();
         let thread = thread::spawn(move || serve_within(&config, &stopped));
@@ -180,21 +189,23 @@ impl Running {
     }
 
     /// Waits for a node that stops without being asked.
-    pub(super) fn outcome(mut self) -> Result<ExitReason, ServeError> {
+    pub fn outcome(mut self) -> Result<ExitReason, ServeError> {
         self.thread.take().unwrap().join().unwrap()
     }
 
-    pub(super) fn ask_to_stop(&self) {
+    /// Begins a graceful stop, as SIGTERM does.
+    pub fn ask_to_stop(&self) {
         self.stop.gently();
     }
 
-    pub(super) fn stop(self) -> Result<ExitReason, ServeError> {
+    /// Stops the node gracefully, and waits for its end.
+    pub fn stop(self) -> Result<ExitReason, ServeError> {
         self.ask_to_stop();
         self.outcome()
     }
 }
 
-impl Drop for Running {
+impl Drop for EmbeddedNode {
     fn drop(&mut self) {
         self.stop.now();
         if let Some(thread) = self.thread.take() {
@@ -204,27 +215,25 @@ impl Drop for Running {
 }
 
 /// A connection with one stream.
-pub(super) struct Client {
+pub struct FrameClient {
     _endpoint: Endpoint,
-    pub(super) connection: Connection,
+    /// The QUIC connection.
+    pub connection: Connection,
     send: SendStream,
     recv: RecvStream,
     reader: FrameReader,
     next: u64,
 }
 
-impl Client {
+impl FrameClient {
     /// Connects, with retries until the node answers.
-    pub(super) async fn connect(address: SocketAddr, credentials: &Credentials) -> Self {
-        loop {
-            match Self::try_connect(address, credentials, Alpn::Client).await {
-                Ok(client) => return client,
-                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        }
+    pub async fn connect(address: SocketAddr, credentials: &Credentials) -> Self {
+        let connect = async || Self::try_connect(address, credentials, Alpn::Client).await;
+        wait_until_async("the node accepts a client", connect).await
     }
 
-    pub(super) async fn try_connect(
+    /// Connects once, and exchanges hellos.
+    pub async fn try_connect(
         address: SocketAddr,
         credentials: &Credentials,
         alpn: Alpn,
@@ -259,12 +268,13 @@ impl Client {
         Ok(client)
     }
 
-    pub(super) async fn write(&mut self, bytes: &[u8]) -> Result<(), String> {
+    /// Sends these bytes unchanged.
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), String> {
         self.send.write_all(bytes).await.map_err(|e| e.to_string())
     }
 
-    /// The next answer. A node may announce a ring at any time, above all soon after its start.
-    pub(super) async fn read(&mut self) -> Result<Frame, String> {
+    /// Reads the next answer. Skips announcements of rings, which a node may send at any time.
+    pub async fn read(&mut self) -> Result<Frame, String> {
         loop {
             let frame = self.frame().await?;
             if (frame.id, frame.kind) != (0, kind::RING_IS) {
@@ -274,7 +284,7 @@ impl Client {
     }
 
     /// Waits until the node announces a ring that is `wanted`, without asking for it.
-    pub(super) async fn told(&mut self, wanted: impl Fn(&Ring) -> bool) {
+    pub async fn told(&mut self, wanted: impl Fn(&Ring) -> bool) {
         loop {
             let frame = self.frame().await.unwrap();
             assert_eq!((frame.id, frame.kind), (0, kind::RING_IS));
@@ -298,7 +308,8 @@ impl Client {
         }
     }
 
-    pub(super) async fn try_ask(&mut self, request: &Request) -> Result<Response, String> {
+    /// Sends a request, and reads its answer. `Err` means that the connection has ended.
+    pub async fn try_ask(&mut self, request: &Request) -> Result<Response, String> {
         self.next += 1;
         let mut out = BytesMut::new();
         request.append_to(&mut out, self.next).unwrap();
@@ -308,7 +319,8 @@ impl Client {
         Ok(Response::decode(frame.kind, &frame.body).unwrap())
     }
 
-    pub(super) async fn ask(&mut self, request: &Request) -> Response {
+    /// Like [`try_ask`](Self::try_ask), on a connection that must stay open.
+    pub async fn ask(&mut self, request: &Request) -> Response {
         self.try_ask(request).await.unwrap()
     }
 }

@@ -1,0 +1,59 @@
+//! Runs the curl commands of the README and of the chapter on HTTP against a cluster.
+
+#![allow(clippy::unwrap_used, reason = "anything unexpected fails the test")]
+
+use std::process::Command;
+
+use quorate_harness::{Dev, bash};
+
+const README: &str = include_str!("../../README.md");
+const HTTP: &str = include_str!("../../node/docs/http.md");
+
+/// The curl commands of the first block that has some, each with the variables that it needs.
+fn curls(document: &str) -> Vec<String> {
+    let blocks = document.split("```sh\n").skip(1);
+    let mut blocks = blocks.map(|block| block.split("```").next().unwrap());
+    let block = blocks.find(|block| block.contains("curl ")).unwrap();
+    let (curls, variables): (Vec<&str>, Vec<&str>) =
+        block.lines().partition(|line| line.starts_with("curl "));
+    // A stream of events never ends.
+    let curls = curls
+        .into_iter()
+        .filter(|line| !line.starts_with("curl -N"));
+    curls
+        .map(|curl| format!("{}\n{curl}", variables.join("\n")))
+        .collect()
+}
+
+#[test]
+fn the_commands_for_curl_are_answered_as_the_texts_say() {
+    let curl = Command::new("curl").arg("--version").output();
+    curl.expect("this test needs curl (Debian: apt-get install curl)");
+    let dev = Dev::start();
+    let mut context = String::new();
+    let commands = [curls(README), curls(HTTP)].concat();
+    assert!(commands.len() > 8, "{commands:?}");
+    for command in commands {
+        let http = dev.ports.http(1).to_string();
+        let command = command.replace("127.0.0.1:8400", &http);
+        let output = bash(dev.dir.path(), &command.replace("CONTEXT", &context))
+            .output()
+            .unwrap();
+        let said = String::from_utf8(output.stdout).unwrap();
+        assert!(output.status.success(), "{command}: {said}");
+        let status = said.lines().next().unwrap_or_default();
+        if let Some(code) = command.split("# ").nth(1).and_then(|text| text.get(..3))
+            && code.chars().all(|c| c.is_ascii_digit())
+        {
+            assert!(status.contains(code), "{command}: {said}");
+        } else if command.contains("curl -i") {
+            assert!(status.starts_with("HTTP/1.1 2"), "{command}: {said}");
+        }
+        let header = said
+            .lines()
+            .find_map(|line| line.strip_prefix("x-quorate-context: "));
+        if let Some(found) = header {
+            found.trim().clone_into(&mut context);
+        }
+    }
+}

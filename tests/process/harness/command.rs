@@ -1,0 +1,172 @@
+//! Runs commands, and reads what they answer.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Write as _},
+    path::Path,
+    process::{Child, ChildStdout, Command, Output, Stdio},
+};
+
+use serde_json::Value;
+
+use crate::programs::quorate;
+
+/// The result of a command.
+#[derive(Debug)]
+pub struct Ended {
+    /// The exit code, or -1 if a signal ended the command.
+    pub exit: i32,
+    /// The standard output as JSON, or as a string if it is not one JSON value.
+    pub json: Value,
+}
+
+impl Ended {
+    /// Returns the error code, or `"none"`.
+    pub fn code(&self) -> &str {
+        self.json["error"]["code"].as_str().unwrap_or("none")
+    }
+
+    /// Returns the values in the answer to a get, sorted.
+    pub fn values(&self) -> Vec<&str> {
+        let siblings = self.json["siblings"].as_array();
+        let siblings = siblings.unwrap_or_else(|| panic!("no siblings: {}", self.json));
+        let mut values: Vec<_> = siblings
+            .iter()
+            .filter_map(|s| s["value"].as_str())
+            .collect();
+        values.sort_unstable();
+        values
+    }
+
+    /// Returns the causal context in the answer.
+    pub fn context(&self) -> &str {
+        let context = self.json["context"].as_str();
+        context.unwrap_or_else(|| panic!("no context: {}", self.json))
+    }
+
+    /// Returns the answer, as `Err` if the command failed.
+    pub fn result(self) -> Result<Value, Value> {
+        if self.exit == 0 {
+            Ok(self.json)
+        } else {
+            Err(self.json)
+        }
+    }
+}
+
+/// Parses the output of a command.
+pub fn ended(output: &Output) -> Ended {
+    let text = String::from_utf8_lossy(&output.stdout);
+    Ended {
+        exit: output.status.code().unwrap_or(-1),
+        json: serde_json::from_str(&text).unwrap_or_else(|_| Value::String(text.into_owned())),
+    }
+}
+
+/// Splits a command line at its spaces.
+pub fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Returns a command that runs in `dir`, and does not see the profile or the state of the user.
+pub(crate) fn isolated(program: impl AsRef<Path>, dir: &Path) -> Command {
+    let mut command = Command::new(program.as_ref());
+    command
+        .current_dir(dir)
+        .env("XDG_STATE_HOME", dir.join("state"))
+        .env("XDG_CONFIG_HOME", dir.join("config"))
+        .env_remove("QUORATE_PROFILE");
+    command
+}
+
+/// Returns a `quorate` command that runs in `dir`.
+pub fn quorate_in(dir: &Path) -> Command {
+    isolated(quorate(), dir)
+}
+
+/// Runs `quorate` in `dir`, with JSON output.
+pub fn run_in(dir: &Path, args: &[&str]) -> Ended {
+    let output = quorate_in(dir)
+        .args(["--output", "json"])
+        .args(args)
+        .output();
+    ended(&output.unwrap())
+}
+
+/// Returns a command that runs a line of Bash in `dir`, with `quorate` on its `PATH`.
+pub fn bash(dir: &Path, line: &str) -> Command {
+    let programs = quorate().parent().unwrap().display();
+    let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
+    let mut command = isolated("bash", dir);
+    command.args(["-c", line]).env("PATH", path);
+    command
+}
+
+/// Sends a signal, such as `"TERM"`, to a process.
+pub fn signal(pid: u32, name: &str) {
+    // The shell has `kill` built in. Minimal systems lack the program of that name.
+    let line = format!("kill -{name} {pid}");
+    let status = Command::new("sh").args(["-c", &line]).status();
+    assert!(status.unwrap().success(), "{line}");
+}
+
+/// Replaces the directory `to` with a copy of `from`.
+pub fn copy_dir(from: &Path, to: &Path) {
+    if to.exists() {
+        fs::remove_dir_all(to).unwrap();
+    }
+    let status = Command::new("cp").arg("-r").args([from, to]).status();
+    assert!(status.unwrap().success(), "{} is copied", from.display());
+}
+
+/// A running program that reads lines and prints lines of JSON, such as `quorate shell`. Dropping it
+/// closes its pipes, which ends the program.
+#[derive(Debug)]
+pub struct Dialogue {
+    child: Child,
+    answers: BufReader<ChildStdout>,
+}
+
+impl Dialogue {
+    /// Starts the program.
+    pub fn start(command: &mut Command) -> Self {
+        let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+        let answers = BufReader::new(child.stdout.take().unwrap());
+        Self { child, answers }
+    }
+
+    /// Returns the process id of the program.
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Sends a line.
+    pub fn say(&mut self, line: &str) {
+        writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
+    }
+
+    /// Reads the next answer.
+    pub fn answer(&mut self) -> Value {
+        let mut line = String::new();
+        self.answers.read_line(&mut line).unwrap();
+        serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line:?}"))
+    }
+
+    /// Sends a line, and reads its answer.
+    pub fn ask(&mut self, line: &str) -> Value {
+        self.say(line);
+        self.answer()
+    }
+
+    /// Closes the program's input, waits for its end, and returns its exit code.
+    pub fn end(mut self) -> Option<i32> {
+        self.child.wait().unwrap().code()
+    }
+
+    /// Like [`end`](Self::end), but closes the program's output first.
+    pub fn stop_reading(mut self) -> Option<i32> {
+        drop(self.answers);
+        self.child.wait().unwrap().code()
+    }
+}

@@ -1,0 +1,73 @@
+//! Gives each cluster ports on loopback that no other test uses, in this process or in another.
+
+use std::{
+    net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
+    sync::atomic::{AtomicU32, Ordering},
+};
+
+/// All blocks lie below the ephemeral range. An outgoing connection could otherwise take the port of a
+/// killed node before the node restarts.
+const FIRST: u16 = 11_000;
+const BLOCKS: u32 = 1_000;
+const NODES_MAX: u16 = 10;
+const BLOCK_PORTS: u16 = 2 * NODES_MAX;
+/// How far `quorate dev` puts its Redis ports below its QUIC ports.
+const REDIS_BELOW: u16 = 1_000;
+
+/// The ports for up to ten nodes, which are numbered from 1. They are reserved until this is dropped.
+///
+/// A block has 20 ports. QUIC uses the first ten on UDP, and HTTP the last ten on TCP. The Redis
+/// ports fall on the first ten TCP ports of a lower block, which that block does not use.
+#[derive(Debug)]
+pub struct Ports {
+    base: u16,
+    /// Holds the last UDP port of the block, which marks the block as taken.
+    _reservation: UdpSocket,
+}
+
+impl Ports {
+    /// Reserves a free block.
+    pub fn reserve() -> Self {
+        // Counting on, instead of starting over, lets the nodes of a finished test end in peace.
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let mut blocks = (0..BLOCKS).map(|_| {
+            let block = (std::process::id() + NEXT.fetch_add(1, Ordering::Relaxed)) % BLOCKS;
+            FIRST + u16::try_from(block).unwrap() * BLOCK_PORTS
+        });
+        blocks
+            .find_map(Self::try_reserve)
+            .expect("a block of ports is free")
+    }
+
+    fn try_reserve(base: u16) -> Option<Self> {
+        let ports = Self {
+            base,
+            _reservation: UdpSocket::bind(loopback(base + BLOCK_PORTS - 1)).ok()?,
+        };
+        // Other programs, and nodes that a killed test has left behind, hold no reservation. Probe
+        // by connecting: a socket bound as a probe could live on in a process that another test forks.
+        let mut tcp = (1..=NODES_MAX).flat_map(|number| [ports.http(number), ports.redis(number)]);
+        let is_free = tcp.all(|address| TcpStream::connect(address).is_err());
+        is_free.then_some(ports)
+    }
+
+    /// Returns the QUIC address of a node.
+    pub fn quic(&self, number: u16) -> SocketAddr {
+        assert!((1..=NODES_MAX).contains(&number), "no port for n{number}");
+        loopback(self.base + number - 1)
+    }
+
+    /// Returns the HTTP address of a node.
+    pub fn http(&self, number: u16) -> SocketAddr {
+        loopback(self.quic(number).port() + NODES_MAX)
+    }
+
+    /// Returns the address on which a node of `quorate dev` serves Redis clients.
+    pub fn redis(&self, number: u16) -> SocketAddr {
+        loopback(self.quic(number).port() - REDIS_BELOW)
+    }
+}
+
+fn loopback(port: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, port).into()
+}

@@ -1,0 +1,85 @@
+//! Waits for a state by polling, with one deadline for all tests.
+
+use std::{
+    fmt::Debug,
+    time::{Duration, Instant},
+};
+
+/// How long a test waits for any state. The limit only ends a test that hangs; it measures nothing.
+pub const PATIENCE: Duration = Duration::from_mins(3);
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// The result of one poll. `true`, `Some` and `Ok` end the wait.
+pub trait Attempt {
+    /// What the wait returns.
+    type Output;
+
+    /// Returns the output, or a description of the state that was found instead.
+    fn into_result(self) -> Result<Self::Output, String>;
+}
+
+impl Attempt for bool {
+    type Output = ();
+
+    fn into_result(self) -> Result<(), String> {
+        self.then_some(()).ok_or_else(|| "false".to_owned())
+    }
+}
+
+impl<T> Attempt for Option<T> {
+    type Output = T;
+
+    fn into_result(self) -> Result<T, String> {
+        self.ok_or_else(|| "None".to_owned())
+    }
+}
+
+impl<T, E: Debug> Attempt for Result<T, E> {
+    type Output = T;
+
+    fn into_result(self) -> Result<T, String> {
+        self.map_err(|error| format!("{error:?}"))
+    }
+}
+
+/// Calls `poll` until it succeeds, and returns its output.
+///
+/// # Panics
+///
+/// After [`PATIENCE`], with `what` and the result of the last poll.
+#[track_caller]
+pub fn wait_until<A: Attempt>(what: &str, mut poll: impl FnMut() -> A) -> A::Output {
+    let began = Instant::now();
+    loop {
+        match poll().into_result() {
+            Ok(output) => return output,
+            Err(found) => std::thread::sleep(next_pause(began, what, &found)),
+        }
+    }
+}
+
+/// Like [`wait_until`], for async tests.
+pub async fn wait_until_async<A: Attempt>(
+    what: &str,
+    mut poll: impl AsyncFnMut() -> A,
+) -> A::Output {
+    let began = Instant::now();
+    loop {
+        match poll().await.into_result() {
+            Ok(output) => return output,
+            Err(found) => tokio::time::sleep(next_pause(began, what, &found)).await,
+        }
+    }
+}
+
+/// Returns a tenth of the time waited so far, so that short waits end promptly and long ones cost little.
+#[track_caller]
+fn next_pause(began: Instant, what: &str, found: &str) -> Duration {
+    let waited = began.elapsed();
+    assert!(
+        waited < PATIENCE,
+        "waited {waited:.0?} until {what}; the last poll found {found}"
+    );
+    (waited / 10).clamp(PAUSE_MIN, PAUSE_MAX)
+}
