@@ -5,12 +5,17 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Parser, Subcommand, builder::FalseyValueParser};
-
-use super::{
-    admin, backup, check, data, dev::options::Dev, examples::examples, export, import, maintenance,
-    output::Format, ring, serve, tls,
-};
 use quorate_server::text::parse_timeout;
+
+use crate::cli::{
+    bulk::{backup, export, import},
+    cluster::{admin, check, ring},
+    data,
+    help::examples::examples,
+    maintenance,
+    nodes::{dev::options::Dev, serve, tls},
+    terminal::output::Format,
+};
 
 /// Headings in help texts.
 const CONNECTION: &str = "Connection";

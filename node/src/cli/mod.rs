@@ -9,48 +9,30 @@
     reason = "a command is a person's program: it reads clocks, starts processes and makes files"
 )]
 
-mod admin;
-mod backup;
-mod check;
-mod compact;
-mod complete;
+mod bulk;
+mod cluster;
 mod data;
-mod dev;
-mod examples;
-mod export;
+mod dispatch;
+mod failure;
 mod grammar;
-mod hints;
-mod import;
-mod input;
-mod lines;
+mod help;
 mod maintenance;
-mod manual;
-mod output;
-mod progress;
-mod prompt;
-mod record;
-mod repair;
-mod ring;
-mod salvage;
-mod serve;
-mod session;
+mod nodes;
 mod shell;
-mod state;
-mod tally;
-mod tls;
-mod watch;
-mod words;
+mod terminal;
 
 use std::{env, ffi::OsString};
 
 use clap::FromArgMatches as _;
+use quorate_server::telemetry;
 
 use self::{
+    dispatch::Session,
+    failure::Failure,
     grammar::{Cli, Command},
-    output::{Format, Out, fail},
-    session::Session,
+    help::manual,
+    terminal::output::{self, Format, Out, fail},
 };
-use quorate_server::{telemetry, view::failure::Failure};
 
 /// Runs the command line of this process; returns the exit code.
 #[must_use]

@@ -31,7 +31,7 @@ use crate::{
     view,
     view::{
         data::{ReadView, WriteView},
-        failure::Failure,
+        error::error_json,
     },
 };
 
@@ -200,7 +200,7 @@ fn bytes_of(siblings: &[Version]) -> usize {
 }
 
 fn failed(error: ErrorBody) -> (StatusCode, Value) {
-    (status(error.code), Failure::from(error).to_json())
+    (status(error.code), error_json(&error))
 }
 
 fn begin(web: &Arc<Web>, principal: &Principal, operation: Operation, timeout_ms: u32) -> Begun {

@@ -11,7 +11,7 @@ use axum::{
 use quorate_wire::{ErrorBody, ErrorCode};
 use serde_json::{Value, json};
 
-use crate::view::failure::Failure;
+use crate::view::error::error_json;
 
 /// An error as an HTTP answer.
 #[derive(Debug)]
@@ -91,7 +91,7 @@ impl From<ErrorBody> for Refusal {
         let status = status(error.code);
         let refusal = Self {
             status,
-            json: Failure::from(error).to_json(),
+            json: error_json(&error),
             headers: Vec::new(),
         };
         if status == StatusCode::SERVICE_UNAVAILABLE {

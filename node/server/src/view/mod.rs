@@ -7,7 +7,7 @@
 
 pub mod cluster;
 pub mod data;
-pub mod failure;
+pub mod error;
 pub mod ring;
 
 use serde::Serialize;

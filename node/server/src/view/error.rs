@@ -1,0 +1,30 @@
+//! Errors as JSON: `{"error": {"code": ..., "message": ..., ...}}`.
+
+use quorate_wire::{ErrorBody, ErrorCode};
+use serde_json::{Value, json};
+
+/// Returns the JSON of an error. The fields of `details` appear beside `code` and `message`.
+pub fn json(code: ErrorCode, message: &str, details: &Value) -> Value {
+    let mut error = json!({ "code": code.as_str(), "message": message });
+    if let (Some(error), Some(details)) = (error.as_object_mut(), details.as_object()) {
+        error.extend(details.clone());
+    }
+    json!({ "error": error })
+}
+
+/// Returns the optional fields of a node's error: `limit` and `stored_on`.
+pub fn details(body: &ErrorBody) -> Value {
+    let mut details = json!({});
+    if let Some(limit) = &body.limit {
+        details["limit"] = json!(limit);
+    }
+    if !body.stored_on.is_empty() {
+        details["stored_on"] = json!(body.stored_on);
+    }
+    details
+}
+
+/// Returns the JSON of a node's error.
+pub(crate) fn error_json(body: &ErrorBody) -> Value {
+    json(body.code, &body.message, &details(body))
+}

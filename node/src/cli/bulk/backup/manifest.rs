@@ -1,0 +1,279 @@
+//! What a backup contains: `backup.json`, written last.
+//!
+//! A backup is a directory. Each bucket has numbered pairs of files: `carts.1.jsonl.gz` has the
+//! records, one per line, and `carts.1.keys.gz` has their keys, so that damaged records can be
+//! named. While a backup is written, its manifest is called `unfinished.json`, and says where an
+//! interrupted one continues.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use quorate_ring::Token;
+use quorate_wire::{BucketInfo, ErrorCode};
+use serde::{Deserialize, Serialize};
+
+use super::folder::Folder;
+use crate::cli::failure::Failure;
+
+/// The format of backups. A change that older releases would misread gets the next number.
+const FORMAT: u32 = 1;
+const FINISHED: &str = "backup.json";
+const UNFINISHED: &str = "unfinished.json";
+/// The names by which a directory with a backup is recognised.
+pub(super) const MANIFESTS: [&str; 2] = [FINISHED, UNFINISHED];
+
+/// The table of contents.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    format: u32,
+    /// The release that wrote it.
+    pub(super) quorate: String,
+    /// Names this backup in those that build on it.
+    pub(super) id: String,
+    /// The id of the cluster.
+    pub(super) cluster: String,
+    /// With this seed, keys have their tokens, and thus their order.
+    pub(super) seed: u32,
+    pub(super) began: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) ended: Option<String>,
+    /// The earlier backup that this one builds on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) since: Option<Since>,
+    /// The buckets that were chosen. An interrupted backup goes on with them.
+    pub(super) chosen: Vec<String>,
+    pub(super) buckets: Vec<Part>,
+}
+
+/// An earlier backup. This one has only what has changed since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Since {
+    /// Its directory or address; only the last part if it lies beside this one.
+    pub(super) target: String,
+    id: String,
+}
+
+/// A bucket.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Part {
+    pub(super) settings: BucketInfo,
+    /// The number of keys that the bucket had, also if they are in an earlier backup.
+    pub(super) keys: u64,
+    /// The number of keys whose values were read. The listing has shown that the others are unchanged.
+    #[serde(default)]
+    pub(super) read: u64,
+    pub(super) siblings: u64,
+    /// Bytes of keys and values.
+    pub(super) bytes: u64,
+    pub(super) files: Vec<Pair>,
+    /// Keys that no replica could read, in base64.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) unreadable: Vec<String>,
+    /// Where an unfinished bucket continues; absent if it is complete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) next: Option<Next>,
+}
+
+/// The place in a bucket up to which it has been written.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Next {
+    cursor: String,
+    /// The last key, in base64; empty if there was none.
+    key: String,
+}
+
+/// A pair of files.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Pair {
+    /// The name without the ending.
+    pub(super) name: String,
+    pub(super) records: u64,
+    /// Size of the file with the records.
+    pub(super) bytes: u64,
+    /// BLAKE3 of the file with the records.
+    pub(super) blake3: String,
+    /// BLAKE3 of the file with their keys.
+    pub(super) keys_blake3: String,
+}
+
+impl Pair {
+    pub(super) fn records_file(&self) -> String {
+        format!("{}.jsonl.gz", self.name)
+    }
+
+    pub(super) fn keys_file(&self) -> String {
+        format!("{}.keys.gz", self.name)
+    }
+}
+
+impl Next {
+    pub(super) fn new(cursor: &[u8], key: &[u8]) -> Self {
+        Self {
+            cursor: encode(cursor),
+            key: encode(key),
+        }
+    }
+
+    pub(super) fn cursor(&self) -> Bytes {
+        decode(&self.cursor)
+    }
+
+    pub(super) fn key(&self) -> Bytes {
+        decode(&self.key)
+    }
+}
+
+pub(super) fn encode(bytes: &[u8]) -> String {
+    STANDARD.encode(bytes)
+}
+
+pub(super) fn decode(text: &str) -> Bytes {
+    STANDARD.decode(text).unwrap_or_default().into()
+}
+
+/// A key's place in the order of a backup.
+pub(super) type Place = (Token, Bytes);
+
+impl Manifest {
+    pub(super) fn new(id: String, cluster: String, seed: u32, began: String) -> Self {
+        Self {
+            format: FORMAT,
+            quorate: env!("CARGO_PKG_VERSION").to_owned(),
+            id,
+            cluster,
+            seed,
+            began,
+            ..Self::default()
+        }
+    }
+
+    /// The manifest of a finished backup.
+    pub(super) fn open(folder: &Folder) -> Result<Self, Failure> {
+        let at = folder.name();
+        match Self::read(folder, FINISHED)? {
+            Some(manifest) => Ok(manifest),
+            None if Self::unfinished(folder)?.is_some() => Err(Failure::usage(format!(
+                "the backup in {at} is not finished; run `quorate backup {at}` again to finish it"
+            ))),
+            None => Err(Failure::new(
+                ErrorCode::NotFound,
+                format!("there is no backup in {at}"),
+            )),
+        }
+    }
+
+    /// Whether the directory has a finished backup.
+    pub(super) fn exists(folder: &Folder) -> Result<bool, Failure> {
+        Ok(folder.read(FINISHED)?.is_some())
+    }
+
+    /// The manifest of an interrupted backup.
+    pub(super) fn unfinished(folder: &Folder) -> Result<Option<Self>, Failure> {
+        Self::read(folder, UNFINISHED)
+    }
+
+    fn read(folder: &Folder, name: &str) -> Result<Option<Self>, Failure> {
+        /// What every format has.
+        #[derive(Deserialize)]
+        struct Any {
+            format: u32,
+            /// Absent in backups of 0.1.0.
+            checksum: Option<String>,
+        }
+        let Some(bytes) = folder.read(name)? else {
+            return Ok(None);
+        };
+        let at = folder.at(name);
+        let damaged =
+            |error| Failure::new(ErrorCode::Internal, format!("{at} is damaged: {error}"));
+        let Any { format, checksum } = serde_json::from_slice(&bytes).map_err(damaged)?;
+        if format > FORMAT {
+            return Err(Failure::usage(format!(
+                "{at} has format {format}, written by a newer release; this one reads {FORMAT}"
+            )));
+        }
+        let rest = bytes
+            .splitn(3, |byte| *byte == b'\n')
+            .last()
+            .unwrap_or_default();
+        if checksum.is_some_and(|checksum| checksum != blake3::hash(rest).to_string()) {
+            let message = format!(
+                "{at} is damaged: its checksum is wrong. If you can repair the text, delete the line \
+                 with the checksum"
+            );
+            return Err(Failure::new(ErrorCode::Internal, message));
+        }
+        serde_json::from_slice(&bytes).map_err(damaged).map(Some)
+    }
+
+    /// Stores it while the backup is being written.
+    pub(super) fn store(&self, folder: &Folder) -> Result<(), Failure> {
+        folder.write(UNFINISHED, &self.to_json()?)
+    }
+
+    /// Stores it at the end.
+    pub(super) fn finish(&self, folder: &Folder) -> Result<(), Failure> {
+        folder.write(FINISHED, &self.to_json()?)?;
+        folder.remove(UNFINISHED)
+    }
+
+    /// Removes a bucket and its files from a backup that is being written.
+    pub(super) fn remove(&mut self, folder: &Folder, bucket: &str) -> Result<(), Failure> {
+        let parts = self
+            .buckets
+            .extract_if(.., |part| part.settings.name == bucket);
+        let files: Vec<Pair> = parts.flat_map(|part| part.files).collect();
+        self.store(folder)?;
+        for pair in files {
+            folder.remove(&pair.records_file())?;
+            folder.remove(&pair.keys_file())?;
+        }
+        Ok(())
+    }
+
+    /// The text of the file. Its second line has the BLAKE3 of all following lines.
+    fn to_json(&self) -> Result<Vec<u8>, Failure> {
+        let json = serde_json::to_string_pretty(self);
+        let json = json.map_err(|error| Failure::usage(error.to_string()))?;
+        let rest = json.trim_start_matches("{\n");
+        let checksum = blake3::hash(rest.as_bytes());
+        Ok(format!("{{\n  \"checksum\": \"{checksum}\",\n{rest}").into_bytes())
+    }
+
+    pub(super) fn part(&self, bucket: &str) -> Option<&Part> {
+        let mut parts = self.buckets.iter();
+        parts.find(|part| part.settings.name == bucket)
+    }
+
+    pub(super) fn place(&self, bucket: &str, key: Bytes) -> Place {
+        (Token::of(self.seed, bucket, &key), key)
+    }
+}
+
+impl Since {
+    /// Refers from the backup in `folder` to the finished one in `earlier`.
+    pub(super) fn new(folder: &Folder, earlier: &Folder) -> Result<Self, Failure> {
+        Ok(Self {
+            target: folder.refer_to(earlier)?,
+            id: Manifest::open(earlier)?.id,
+        })
+    }
+
+    /// The earlier backup.
+    pub(super) fn open(&self, folder: &Folder) -> Result<(Folder, Manifest), Failure> {
+        let earlier = folder.earlier(&self.target)?;
+        let manifest = Manifest::open(&earlier).map_err(|failure| {
+            Failure::usage(format!(
+                "the backup in {} builds on an earlier one: {failure}",
+                folder.name()
+            ))
+        })?;
+        if manifest.id == self.id {
+            return Ok((earlier, manifest));
+        }
+        Err(Failure::usage(format!(
+            "the backup in {} builds on another one than that in {}",
+            folder.name(),
+            earlier.name()
+        )))
+    }
+}

@@ -1,0 +1,246 @@
+//! Reads the records of a bucket from a backup and the earlier ones that it builds on.
+
+use std::{
+    cell::RefCell,
+    collections::HashMap,
+    io::Read,
+    iter::{self, Peekable},
+};
+
+use bytes::Bytes;
+use flate2::bufread::{GzDecoder, MultiGzDecoder};
+use quorate_wire::ErrorCode;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    folder::Folder,
+    manifest::{Manifest, Pair, Place},
+};
+use crate::cli::{
+    bulk::record::{self, Outline, Record},
+    failure::Failure,
+};
+
+/// The hash of a deleted key.
+pub(super) const DELETED: u64 = 0;
+
+/// What a backup has of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Known {
+    /// The hash of its line, or [`DELETED`].
+    pub(super) hash: u64,
+    /// Absent for a deleted key, and in backups of 0.1.0.
+    pub(super) outline: Option<Outline>,
+}
+
+/// A record of a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Found {
+    /// It is as it was written. Without siblings, the key was deleted.
+    Intact(Record),
+    /// It cannot be read.
+    Damaged,
+}
+
+#[derive(Deserialize)]
+struct Block {
+    at: usize,
+    keys: Vec<KnownLine>,
+}
+
+#[derive(Deserialize)]
+struct KnownLine {
+    key: Option<String>,
+    key_base64: Option<String>,
+    hash: u64,
+    outline: Option<Outline>,
+}
+
+/// A backup and the earlier ones that it builds on, the newest first.
+#[derive(Debug)]
+pub(super) struct Chain {
+    pub(super) layers: Vec<(Folder, Manifest)>,
+}
+
+/// What is wrong with the files of a bucket.
+#[derive(Debug, Default)]
+pub(super) struct Damage {
+    /// Damaged records whose keys are not known.
+    pub(super) unnamed: u64,
+    /// The damaged or missing files.
+    pub(super) files: Vec<String>,
+}
+
+impl Chain {
+    pub(super) fn open(folder: Folder) -> Result<Self, Failure> {
+        let manifest = Manifest::open(&folder)?;
+        let mut layers = vec![(folder, manifest)];
+        while let Some((folder, manifest)) = layers.last()
+            && let Some(since) = &manifest.since
+        {
+            let earlier = since.open(folder)?;
+            layers.push(earlier);
+        }
+        Ok(Self { layers })
+    }
+
+    /// The newest backup.
+    pub(super) fn newest(&self) -> &Manifest {
+        &self.layers[0].1
+    }
+
+    /// What is known of each key of a bucket, in order.
+    pub(super) fn known<'a>(&'a self, bucket: &'a str) -> impl Iterator<Item = (Place, Known)> {
+        let layers = self.layers.iter().map(|(folder, manifest)| {
+            let files = manifest.part(bucket).map_or(&[][..], |part| &part.files);
+            let blocks = files
+                .iter()
+                .flat_map(move |pair| blocks(folder, pair).unwrap_or_default());
+            let keys = blocks.flat_map(|(_, keys)| keys);
+            keys.map(move |(key, known)| (manifest.place(bucket, key), known))
+        });
+        newest(layers.collect())
+    }
+
+    /// Looks up the outlines of a bucket's keys, which must be asked for in order.
+    pub(super) fn outlines<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Bytes) -> Option<Outline> {
+        let mut known = self.known(bucket).peekable();
+        move |key| {
+            let place = self.newest().place(bucket, key.clone());
+            while known.next_if(|(there, _)| *there < place).is_some() {}
+            known.next_if(|(there, _)| *there == place)?.1.outline
+        }
+    }
+
+    /// The newest record of each key of a bucket, in order. Damage is noted on the way.
+    pub(super) fn records<'a>(
+        &'a self,
+        bucket: &'a str,
+        damage: &'a RefCell<Damage>,
+    ) -> impl Iterator<Item = (Place, Found)> {
+        let layers = self.layers.iter().map(|(folder, manifest)| {
+            let files = manifest.part(bucket).map_or(&[][..], |part| &part.files);
+            let records = files
+                .iter()
+                .flat_map(move |pair| read(folder, pair, &mut damage.borrow_mut()));
+            records.map(move |(key, found)| (manifest.place(bucket, key), found))
+        });
+        newest(layers.collect())
+    }
+}
+
+/// Checks that a backup can be built on: its keys can be read, and no file is missing or truncated.
+/// The records of an unfinished backup are read as well, because they become part of the result.
+pub(super) fn check(folder: &Folder, manifest: &Manifest, advice: &str) -> Result<(), Failure> {
+    for pair in manifest.buckets.iter().flat_map(|part| &part.files) {
+        let records = pair.records_file();
+        let is_whole = if manifest.ended.is_some() {
+            folder.size(&records)? == Some(pair.bytes)
+        } else {
+            let data = folder.read(&records)?;
+            data.is_some_and(|data| blake3::hash(&data).to_string() == pair.blake3)
+        };
+        let damaged = if !is_whole {
+            records
+        } else if blocks(folder, pair).is_none() {
+            pair.keys_file()
+        } else {
+            continue;
+        };
+        let message = format!("{} is damaged or missing; {advice}", folder.at(&damaged));
+        return Err(Failure::new(ErrorCode::Internal, message));
+    }
+    Ok(())
+}
+
+/// Merges layers that are in order. Of each place, only the newest layer counts.
+fn newest<T>(layers: Vec<impl Iterator<Item = (Place, T)>>) -> impl Iterator<Item = (Place, T)> {
+    let mut layers: Vec<Peekable<_>> = layers.into_iter().map(Iterator::peekable).collect();
+    iter::from_fn(move || {
+        let heads = layers.iter_mut().filter_map(Peekable::peek);
+        let first = heads.map(|(place, _)| place).min()?.clone();
+        let mut here = layers
+            .iter_mut()
+            .filter_map(|layer| layer.next_if(|(place, _)| *place == first));
+        let found = here.next();
+        here.for_each(drop);
+        found
+    })
+}
+
+/// The blocks of a file: where each begins, and its keys with their hashes. `None` if the file with
+/// the keys is missing or damaged.
+type Blocks = Vec<(usize, Vec<(Bytes, Known)>)>;
+
+fn blocks(folder: &Folder, pair: &Pair) -> Option<Blocks> {
+    let bytes = folder.read(&pair.keys_file()).ok()??;
+    if blake3::hash(&bytes).to_string() != pair.keys_blake3 {
+        return None;
+    }
+    let mut text = Vec::new();
+    let mut decoder = MultiGzDecoder::new(&bytes[..]);
+    decoder.read_to_end(&mut text).ok()?;
+    let lines = text
+        .split(|byte| *byte == b'\n')
+        .filter(|line| !line.is_empty());
+    let block = |line| {
+        let block: Block = serde_json::from_slice(line).ok()?;
+        let keys = block.keys.into_iter().map(|known| {
+            let key = record::bytes("key", known.key, known.key_base64).ok()?;
+            let KnownLine { hash, outline, .. } = known;
+            Some((key, Known { hash, outline }))
+        });
+        Some((block.at, keys.collect::<Option<_>>()?))
+    };
+    lines.map(block).collect()
+}
+
+/// The records of a file.
+fn read(folder: &Folder, pair: &Pair, damage: &mut Damage) -> Vec<(Bytes, Found)> {
+    let data = folder.read(&pair.records_file()).ok().flatten();
+    let whole = data
+        .as_ref()
+        .is_some_and(|data| blake3::hash(data).to_string() == pair.blake3);
+    let blocks = blocks(folder, pair);
+    if !whole {
+        damage.files.push(folder.at(&pair.records_file()));
+    }
+    if blocks.is_none() {
+        damage.files.push(folder.at(&pair.keys_file()));
+    }
+    let data = data.unwrap_or_default();
+    let Some(blocks) = blocks.filter(|_| !whole) else {
+        let found = lines(MultiGzDecoder::new(&data[..]));
+        damage.unnamed += pair.records.saturating_sub(found.len() as u64);
+        return found
+            .into_iter()
+            .map(|record| (record.key.clone(), Found::Intact(record)))
+            .collect();
+    };
+    let mut found = Vec::new();
+    for (at, keys) in blocks {
+        let block = lines(GzDecoder::new(data.get(at..).unwrap_or_default()));
+        let block = block.into_iter().map(|record| (record.key.clone(), record));
+        let mut block: HashMap<Bytes, Record> = block.collect();
+        for (key, Known { hash, .. }) in keys {
+            // The decoder also returns what it has read before it notices damage.
+            let record = block.remove(&key).filter(|record| match hash {
+                DELETED => record.siblings.is_empty(),
+                hash => xxh3_64(&record.to_line()) == hash,
+            });
+            found.push((key, record.map_or(Found::Damaged, Found::Intact)));
+        }
+    }
+    found
+}
+
+/// The records that can be read.
+fn lines(mut text: impl Read) -> Vec<Record> {
+    let mut bytes = Vec::new();
+    let _ = text.read_to_end(&mut bytes);
+    let lines = bytes
+        .split(|byte| *byte == b'\n')
+        .filter(|line| !line.is_empty());
+    lines.filter_map(|line| Record::parse(line).ok()).collect()
+}

@@ -1,0 +1,503 @@
+//! `quorate restore`: brings a backup into a cluster of any size.
+
+use std::{
+    cell::RefCell,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use quorate_client::Client;
+use quorate_core::cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name};
+use quorate_server::view::{self, data::BucketKeyView};
+use quorate_wire::{BucketInfo, BucketOptions, ErrorCode};
+use serde_json::json;
+use tokio::task::JoinSet;
+
+use super::{
+    folder::Folder,
+    manifest::Part,
+    read::{Chain, Damage, Found},
+    sum::Sum,
+};
+use crate::cli::{
+    bulk::{
+        progress::{Progress, stuck_on_full_disks},
+        record::{Apply, Began, Outcome, Policy, Record, check_limits, still_exists},
+        tally::Tally,
+    },
+    failure::Failure,
+    terminal::{
+        output::{Out, note},
+        quoting::show_key,
+    },
+};
+
+/// The number of keys that are written at a time, and the bytes of their values.
+const WRITES: usize = 128;
+const BYTES: u64 = 64 << 20;
+/// The maximum number of keys that are listed because they could not be written.
+const FAILURES_TOLD: usize = 10;
+
+/// Bring the buckets of a backup into this cluster.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Restore {
+    /// The directory of the backup, or its address in an object store.
+    target: PathBuf,
+    /// Only this bucket; may be given several times.
+    #[arg(long)]
+    bucket: Vec<String>,
+    /// Restore the one bucket under another name.
+    #[arg(long = "as", value_name = "NAME")]
+    name: Option<String>,
+    /// Add the keys that are missing, and change no other.
+    #[arg(long, conflicts_with = "replace")]
+    merge: bool,
+    /// Give each key of the backup its old values again, unless it is written meanwhile; other keys stay.
+    #[arg(long)]
+    replace: bool,
+    /// Change nothing, and tell what would be done.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// What became of the keys of a bucket.
+#[derive(Debug, Default)]
+struct Counts {
+    added: u64,
+    replaced: u64,
+    same: u64,
+    kept: u64,
+    expired: u64,
+    failed: Vec<(Bytes, Failure)>,
+}
+
+/// A bucket of the backup, and where it goes.
+struct Goal<'a> {
+    part: &'a Part,
+    /// The bucket in this cluster, if it exists.
+    bucket: Option<BucketInfo>,
+    name: &'a str,
+}
+
+impl Restore {
+    /// Runs the restore. `patience` is the maximum time for one key; without it there is no limit.
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        patience: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        let began = Instant::now();
+        let chain = Chain::open(Folder::open(&self.target)?)?;
+        let goals = self.goals(client, &chain).await?;
+        // The start decides what `--replace` spares. It also dates the values where the last write
+        // wins, and gives strong keys their versions.
+        let is_timed = goals
+            .iter()
+            .any(|goal| goal.part.settings.mode != "siblings");
+        let start = if self.replace || (is_timed && !self.dry_run) {
+            Some(Began::ask(client, began, patience).await?)
+        } else {
+            None
+        };
+        let tally = Arc::new(Tally::default());
+        let keys: u64 = goals.iter().map(|goal| goal.part.keys).sum();
+        let progress = Progress::start(tally.clone(), "keys", {
+            let tally = tally.clone();
+            move || Some((tally.done_count(), keys))
+        });
+        let (mut sum, mut rows, mut ended) = (Sum::default(), Vec::new(), Ok(()));
+        for goal in &goals {
+            let apply = self.apply(client, patience, start, goal).await;
+            let restored = match apply {
+                Ok(apply) => tokio::select! {
+                    biased;
+                    counts = self.restore(&chain, goal, apply, &tally, &mut sum) => counts,
+                    failure = self.stuck(client, &tally, keys), if patience.is_none() => Err(failure),
+                },
+                Err(failure) => Err(failure),
+            };
+            match restored {
+                Ok(counts) => rows.push((goal.name, counts)),
+                Err(failure) => {
+                    ended = Err(failure);
+                    break;
+                }
+            }
+        }
+        progress.end().await;
+        ended?;
+        self.report(&sum, &rows, began, out)
+    }
+
+    /// How to finish a restore that has left keys out.
+    fn resume(&self) -> String {
+        let option = if self.replace { "--replace" } else { "--merge" };
+        format!("repeat the restore with {option}. Until then, some keys may lack siblings")
+    }
+
+    /// Returns if full disks have stopped the restore of all `keys`.
+    async fn stuck(&self, client: &Client, tally: &Tally, keys: u64) -> Failure {
+        let mut failure = stuck_on_full_disks(client, tally, &self.resume()).await;
+        let done = tally.done_count();
+        failure.message = format!("{failure}; {done} of {keys} keys were done before");
+        failure
+    }
+
+    /// Checks everything that could be refused, before anything is written.
+    async fn goals<'a>(
+        &'a self,
+        client: &Client,
+        chain: &'a Chain,
+    ) -> Result<Vec<Goal<'a>>, Failure> {
+        let parts = &chain.newest().buckets;
+        for name in &self.bucket {
+            if chain.newest().part(name).is_none() {
+                let message = format!("the backup has no bucket {name}");
+                return Err(Failure::new(ErrorCode::UnknownBucket, message));
+            }
+        }
+        let wanted =
+            |part: &&Part| self.bucket.is_empty() || self.bucket.contains(&part.settings.name);
+        let parts: Vec<&Part> = parts.iter().filter(wanted).collect();
+        if self.name.is_some() && parts.len() != 1 {
+            let message = format!(
+                "--as is for one bucket, not {}; --bucket chooses it",
+                parts.len()
+            );
+            return Err(Failure::usage(message));
+        }
+        let existing = client.buckets().await?;
+        let mut goals = Vec::new();
+        for part in parts {
+            let name = self.name.as_ref().unwrap_or(&part.settings.name);
+            check_name(name)?;
+            let bucket = existing.iter().find(|bucket| bucket.name == *name);
+            if let Some(bucket) = bucket {
+                self.check(client, part, bucket).await?;
+            } else if part.settings.n < REPLICAS {
+                note(&format!(
+                    "bucket {name} gets only n={}, as in the backup; for more replicas, create it first",
+                    part.settings.n
+                ));
+            }
+            goals.push(Goal {
+                part,
+                bucket: bucket.cloned(),
+                name,
+            });
+        }
+        Ok(goals)
+    }
+
+    async fn check(
+        &self,
+        client: &Client,
+        part: &Part,
+        bucket: &BucketInfo,
+    ) -> Result<(), Failure> {
+        let (name, mode) = (&bucket.name, &bucket.mode);
+        if part.settings.mode != *mode {
+            return Err(Failure::usage(format!(
+                "bucket {name} has mode {mode}, and its backup has {}; --as restores it under \
+                 another name",
+                part.settings.mode
+            )));
+        }
+        if self.merge || self.replace {
+            return Ok(());
+        }
+        let mut keys = client.keys(name.as_str()).limit(1);
+        if let Some(key) = keys.next().await {
+            key?;
+            if self.dry_run {
+                note(&format!(
+                    "bucket {name} has keys, so the restore needs --merge or --replace"
+                ));
+                return Ok(());
+            }
+            return Err(Failure::new(
+                ErrorCode::Conflict,
+                format!(
+                    "bucket {name} has keys; nothing was restored. --merge adds those that are \
+                     missing, also after an interrupted restore; --replace gives all keys of the \
+                     backup their old values; --dry-run counts them"
+                ),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Prepares the bucket. `None` if it does not exist, and nothing shall be changed.
+    async fn apply(
+        &self,
+        client: &Client,
+        patience: Option<Duration>,
+        began: Option<Began>,
+        goal: &Goal<'_>,
+    ) -> Result<Option<Arc<Apply>>, Failure> {
+        let settings = &goal.part.settings;
+        let is_plain = !(self.merge || self.replace || self.dry_run);
+        let is_default = goal.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
+        // The old cluster went on after the backup, and gave out versions that the backup lacks.
+        // The floor of the backup counts too, in case the clocks were ahead when it was set.
+        let strong = began.filter(|_| settings.mode == "strong" && !self.dry_run);
+        let above_backup = settings
+            .version_floor
+            .map_or(0, |old| old.saturating_add(1 << 40));
+        let version_floor = strong.map(|began| began.version_floor().max(above_backup));
+        let bucket = match &goal.bucket {
+            None if self.dry_run => return Ok(None),
+            None => {
+                let settings = BucketInfo {
+                    version_floor,
+                    ..settings.clone()
+                };
+                create(client, goal.name, &settings).await?
+            }
+            Some(_) if version_floor.is_some() => raise(client, goal.name, version_floor).await?,
+            // Every cluster begins with this bucket. The settings of all others were somebody's choice.
+            Some(bucket) if is_plain && is_default && bucket.n == settings.n => {
+                note(&format!(
+                    "bucket {DEFAULT_BUCKET} gets the settings of the backup"
+                ));
+                let changes = BucketOptions {
+                    n: None,
+                    mode: None,
+                    ..options(settings)
+                };
+                client.set_bucket(goal.name, changes).await?
+            }
+            Some(bucket) => bucket.clone(),
+        };
+        let policy = if self.replace {
+            Policy::Replace
+        } else {
+            Policy::Keep
+        };
+        Ok(Some(Arc::new(Apply {
+            client: client.clone(),
+            bucket,
+            policy,
+            began,
+            dry_run: self.dry_run,
+            patience,
+        })))
+    }
+
+    async fn restore(
+        &self,
+        chain: &Chain,
+        goal: &Goal<'_>,
+        apply: Option<Arc<Apply>>,
+        tally: &Arc<Tally>,
+        sum: &mut Sum,
+    ) -> Result<Counts, Failure> {
+        let mut counts = Counts::default();
+        let settings = &goal.part.settings;
+        // The bucket that a dry run does not create.
+        let planned = BucketInfo {
+            name: goal.name.to_owned(),
+            ..settings.clone()
+        };
+        let damage = RefCell::new(Damage::default());
+        let (mut writes, mut bytes) = (JoinSet::new(), 0);
+        for ((_, key), found) in chain.records(&settings.name, &damage) {
+            let record = match found {
+                // The key was deleted before the backup.
+                Found::Intact(record) if record.siblings.is_empty() => continue,
+                Found::Intact(record) => record,
+                Found::Damaged => {
+                    sum.damaged.push((settings.name.clone(), key));
+                    continue;
+                }
+            };
+            let Some(apply) = &apply else {
+                let outcome = check_limits(&planned, &record).map(|()| Outcome::Added);
+                counts.take(Ok((record, outcome)), sum)?;
+                continue;
+            };
+            bytes += record.bytes();
+            let (apply, tally) = (apply.clone(), tally.clone());
+            writes.spawn(async move {
+                let outcome = apply.run(&record, &tally).await;
+                tally.done(1);
+                (record, outcome)
+            });
+            while (writes.len() >= WRITES || bytes >= BYTES)
+                && let Some(written) = writes.join_next().await
+            {
+                bytes -= counts.take(written, sum)?;
+            }
+        }
+        while let Some(written) = writes.join_next().await {
+            counts.take(written, sum)?;
+        }
+        if let Some(apply) = &apply {
+            still_exists(&apply.client, &apply.bucket).await?;
+        }
+        sum.take(damage.into_inner());
+        sum.unreadable(goal.part);
+        Ok(counts)
+    }
+
+    fn report(
+        &self,
+        sum: &Sum,
+        rows: &[(&str, Counts)],
+        began: Instant,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        let failed: usize = rows.iter().map(|(_, counts)| counts.failed.len()).sum();
+        let exit = sum.exit() | u8::from(failed != 0);
+        let mut json = sum.json(began);
+        json["dry_run"] = json!(self.dry_run);
+        let buckets = rows.iter().map(|(name, counts)| counts.json(name));
+        json["buckets"] = buckets.collect();
+        out.answer(json, || {
+            let would = if self.dry_run { "would be " } else { "" };
+            let mut lines = Vec::new();
+            for (name, counts) in rows {
+                lines.push(format!(
+                    "{name}: {} keys {would}added, {} {would}replaced, {} already as in the backup, \
+                     {} with other values {would}kept",
+                    counts.added, counts.replaced, counts.same, counts.kept
+                ));
+                if counts.expired != 0 {
+                    lines.push(format!("{name}: {} keys have expired since", counts.expired));
+                }
+                let failed = counts.failed.iter().take(FAILURES_TOLD);
+                lines.extend(failed.map(|(key, failure)| {
+                    format!("not restored: {name} {}: {failure}", show_key(key))
+                }));
+                if counts.failed.len() > FAILURES_TOLD {
+                    let more = counts.failed.len() - FAILURES_TOLD;
+                    lines.push(format!("not restored: {more} more keys of {name}"));
+                }
+            }
+            if failed != 0 && !self.dry_run {
+                lines.push(format!("Remove the cause; then {}", self.resume()));
+            }
+            lines.extend(sum.lines());
+            if exit == 0 && !self.dry_run {
+                lines.push(verdict(rows));
+            }
+            lines
+        })?;
+        Ok(exit)
+    }
+}
+
+/// The last line of a restore without failures.
+fn verdict(rows: &[(&str, Counts)]) -> String {
+    let sum = |count: fn(&Counts) -> u64| rows.iter().map(|(_, counts)| count(counts)).sum::<u64>();
+    let keys = match sum(|counts| counts.expired) {
+        0 => "every key of the backup is there".to_owned(),
+        expired => format!("{expired} keys have expired; every other key of the backup is there"),
+    };
+    match sum(|counts| counts.kept) {
+        0 => format!("ok  {keys}, with its values"),
+        kept => format!("ok  {keys}, {kept} with other values"),
+    }
+}
+
+impl Counts {
+    /// Counts a record, and returns its size in bytes.
+    fn take(
+        &mut self,
+        written: Result<(Record, Result<Outcome, Failure>), tokio::task::JoinError>,
+        sum: &mut Sum,
+    ) -> Result<u64, Failure> {
+        let (record, outcome) =
+            written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
+        match outcome {
+            Ok(Outcome::Added) => self.added += 1,
+            Ok(Outcome::Replaced) => self.replaced += 1,
+            Ok(Outcome::Same) => self.same += 1,
+            Ok(Outcome::Kept) => self.kept += 1,
+            Ok(Outcome::Expired) => {
+                self.expired += 1;
+                return Ok(record.bytes());
+            }
+            Err(failure) if failure.code == ErrorCode::Denied => return Err(failure),
+            Err(failure) => {
+                let bytes = record.bytes();
+                self.failed.push((record.key, failure));
+                return Ok(bytes);
+            }
+        }
+        sum.count(&record);
+        Ok(record.bytes())
+    }
+
+    fn json(&self, name: &str) -> serde_json::Value {
+        let failed = self.failed.iter().map(|(key, failure)| {
+            let mut json = view::json(BucketKeyView::new(name, key));
+            json["code"] = json!(failure.code.as_str());
+            json["message"] = json!(failure.message);
+            json
+        });
+        json!({
+            "bucket": name, "added": self.added, "replaced": self.replaced, "same": self.same,
+            "kept": self.kept, "expired": self.expired, "failed": failed.collect::<Vec<_>>(),
+        })
+    }
+}
+
+/// Creates a bucket with the settings of the old one.
+async fn create(client: &Client, name: &str, info: &BucketInfo) -> Result<BucketInfo, Failure> {
+    client
+        .create_bucket(name, options(info))
+        .await
+        .map_err(|error| {
+            let mut failure = Failure::from(error);
+            failure.message = format!("bucket {name} cannot be created: {}", failure.message);
+            failure
+        })
+}
+
+/// Raises the versions of an existing strong bucket.
+async fn raise(
+    client: &Client,
+    name: &str,
+    version_floor: Option<u64>,
+) -> Result<BucketInfo, Failure> {
+    let changes = BucketOptions {
+        version_floor,
+        ..BucketOptions::default()
+    };
+    client.set_bucket(name, changes).await.map_err(|error| {
+        let mut failure = Failure::from(error);
+        failure.message = format!(
+            "bucket {name} was not restored, because its versions cannot be raised: {failure}"
+        );
+        failure
+    })
+}
+
+/// The settings for a new bucket. A strong one has fewer.
+fn options(info: &BucketInfo) -> BucketOptions {
+    let common = BucketOptions {
+        n: Some(info.n),
+        mode: Some(info.mode.clone()),
+        ttl_ms: Some(info.ttl_ms),
+        value_bytes_max: Some(info.value_bytes_max),
+        version_floor: info.version_floor,
+        ..BucketOptions::default()
+    };
+    if info.mode == "strong" {
+        return common;
+    }
+    BucketOptions {
+        r: Some(info.r),
+        w: Some(info.w),
+        pr: Some(info.pr),
+        pw: Some(info.pw),
+        sloppy: Some(info.sloppy),
+        siblings_warn: Some(info.siblings_warn),
+        siblings_max: Some(info.siblings_max),
+        ..common
+    }
+}

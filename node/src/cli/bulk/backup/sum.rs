@@ -1,0 +1,90 @@
+//! Counts what a backup has, and names what is damaged.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use quorate_server::view::{self, data::BucketKeyView};
+use serde_json::{Value, json};
+
+use super::{
+    manifest::{Part, decode},
+    read::Damage,
+};
+use crate::cli::{bulk::record::Record, terminal::quoting::show_key};
+
+/// The maximum number of damaged keys that are printed for people.
+const KEYS_TOLD: usize = 20;
+
+/// What was copied, or read.
+#[derive(Debug, Default)]
+pub(super) struct Sum {
+    pub(super) keys: u64,
+    pub(super) siblings: u64,
+    pub(super) bytes: u64,
+    /// Keys that cannot be read, each with its bucket.
+    pub(super) damaged: Vec<(String, Bytes)>,
+    unnamed: u64,
+    files: Vec<String>,
+}
+
+impl Sum {
+    pub(super) fn count(&mut self, record: &Record) {
+        self.keys += 1;
+        self.siblings += record.siblings.len() as u64;
+        self.bytes += record.bytes();
+    }
+
+    pub(super) fn take(&mut self, damage: Damage) {
+        self.unnamed += damage.unnamed;
+        self.files.extend(damage.files);
+    }
+
+    /// Adds the keys that could not be read when the backup was made.
+    pub(super) fn unreadable(&mut self, part: &Part) {
+        let keys = part.unreadable.iter();
+        let keys = keys.map(|key| (part.settings.name.clone(), decode(key)));
+        self.damaged.extend(keys);
+    }
+
+    /// 1 if anything is missing or damaged.
+    pub(super) fn exit(&self) -> u8 {
+        u8::from(!self.damaged.is_empty() || self.unnamed != 0 || !self.files.is_empty())
+    }
+
+    pub(super) fn json(&self, began: Instant) -> Value {
+        let damaged = self.damaged.iter();
+        let damaged = damaged.map(|(bucket, key)| view::json(BucketKeyView::new(bucket, key)));
+        json!({
+            "keys": self.keys, "siblings": self.siblings, "bytes": self.bytes,
+            "damaged": damaged.collect::<Vec<_>>(), "damaged_unnamed": self.unnamed,
+            "damaged_files": self.files,
+            "seconds": (began.elapsed().as_secs_f64() * 1e3).round() / 1e3,
+        })
+    }
+
+    /// Names what is damaged.
+    pub(super) fn lines(&self) -> Vec<String> {
+        let mut lines: Vec<String> = Vec::new();
+        lines.extend(
+            self.files
+                .iter()
+                .map(|file| format!("damaged file: {file}")),
+        );
+        let keys = self.damaged.iter().take(KEYS_TOLD);
+        lines.extend(keys.map(|(bucket, key)| format!("damaged: {bucket} {}", show_key(key))));
+        if self.damaged.len() > KEYS_TOLD {
+            let more = self.damaged.len() - KEYS_TOLD;
+            lines.push(format!(
+                "{more} more keys are damaged; --output json has all"
+            ));
+        }
+        if self.unnamed != 0 {
+            lines.push(format!(
+                "{} more keys are damaged; their names, too. If an earlier backup has them, a restore \
+                 gives them those older values",
+                self.unnamed
+            ));
+        }
+        lines
+    }
+}

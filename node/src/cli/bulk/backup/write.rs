@@ -1,0 +1,233 @@
+//! Writes the records of one bucket into files.
+
+use std::{
+    io::Write as _,
+    iter::Peekable,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use flate2::{Compression, write::GzEncoder};
+use quorate_server::view::data::KeyView;
+use serde::Serialize;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    folder::Folder,
+    manifest::{Manifest, Next, Pair, Part, Place, encode},
+    read::{DELETED, Known},
+};
+use crate::cli::{
+    bulk::record::{Read, Record},
+    failure::Failure,
+};
+
+/// Lines are compressed in blocks of about this size, so that a damaged byte costs one block.
+const BLOCK_BYTES: usize = 64 << 10;
+/// A file ends after about this many bytes of lines. An interrupted backup repeats the last one.
+const FILE_BYTES: usize = 16 << 20;
+/// The same after this time, for backups that are slow or have few changes.
+const FILE_TIME: Duration = Duration::from_secs(30);
+
+/// A block in the file with the keys.
+#[derive(Serialize)]
+struct BlockView<'a> {
+    /// Where the block begins in the file with the records.
+    at: usize,
+    keys: Vec<KnownView<'a>>,
+}
+
+#[derive(Serialize)]
+struct KnownView<'a> {
+    #[serde(flatten)]
+    key: KeyView<'a>,
+    #[serde(flatten)]
+    known: Known,
+}
+
+/// Writes the last bucket of a manifest.
+pub(super) struct Writer<'a, I: Iterator<Item = (Place, Known)>> {
+    folder: &'a Folder,
+    tag: String,
+    manifest: &'a mut Manifest,
+    /// What earlier backups have of this bucket, in order.
+    earlier: Peekable<I>,
+    /// The last key that was listed.
+    last: Bytes,
+    lines: Vec<u8>,
+    keys: Vec<(Bytes, Known)>,
+    data: Vec<u8>,
+    index: Vec<u8>,
+    /// Records and bytes of lines in this file.
+    records: u64,
+    bytes: usize,
+    began: Instant,
+}
+
+impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
+    pub(super) fn new(folder: &'a Folder, manifest: &'a mut Manifest, earlier: I) -> Self {
+        let mut writer = Self {
+            folder,
+            tag: folder.tag(),
+            manifest,
+            earlier: earlier.peekable(),
+            last: Bytes::new(),
+            lines: Vec::new(),
+            keys: Vec::new(),
+            data: Vec::new(),
+            index: Vec::new(),
+            records: 0,
+            bytes: 0,
+            began: Instant::now(),
+        };
+        // After an interruption, skip the keys of the earlier backup that were already compared.
+        if let Some(next) = writer.part().next.clone()
+            && !next.key().is_empty()
+        {
+            writer.last = next.key();
+            let last = writer.place(next.key());
+            while writer
+                .earlier
+                .next_if(|(place, _)| *place <= last)
+                .is_some()
+            {}
+        }
+        writer
+    }
+
+    fn part(&mut self) -> &mut Part {
+        if self.manifest.buckets.is_empty() {
+            self.manifest.buckets.push(Part::default());
+        }
+        let last = self.manifest.buckets.len() - 1;
+        &mut self.manifest.buckets[last]
+    }
+
+    fn place(&mut self, key: Bytes) -> Place {
+        let bucket = self.part().settings.name.clone();
+        self.manifest.place(&bucket, key)
+    }
+
+    /// Writes a page. The last one ends the bucket.
+    pub(super) fn take(&mut self, page: Read) -> Result<(), Failure> {
+        let unreadable = page.damaged.iter().map(|(key, _)| encode(key));
+        self.part().unreadable.extend(unreadable);
+        self.part().read += page.records.len() as u64;
+        let mut records = page.records.into_iter().peekable();
+        for (key, outline) in page.outlines {
+            let place = self.place(key.clone());
+            self.delete_before(Some(&place))?;
+            let known = self.earlier.next_if(|(there, _)| *there == place);
+            if let Some(record) = records.next_if(|record| record.key == key) {
+                let line = record.to_line();
+                let (hash, outline) = (xxh3_64(&line), Some(outline));
+                if known.is_none_or(|(_, known)| known.hash != hash) {
+                    self.add(record.key, Known { hash, outline }, &line)?;
+                }
+            }
+            let part = self.part();
+            part.keys += 1;
+            part.siblings += outline.siblings;
+            part.bytes += outline.bytes;
+            self.last = key;
+        }
+        match page.cursor {
+            Some(cursor) if self.bytes >= FILE_BYTES || self.began.elapsed() > FILE_TIME => {
+                self.began = Instant::now();
+                self.end_file(Some(&cursor))
+            }
+            Some(_) => Ok(()),
+            None => {
+                self.delete_before(None)?;
+                self.end_file(None)
+            }
+        }
+    }
+
+    /// Keys that earlier backups have, and that no longer exist, were deleted.
+    fn delete_before(&mut self, place: Option<&Place>) -> Result<(), Failure> {
+        let before = |there: &Place| place.is_none_or(|place| there < place);
+        while let Some(((_, key), known)) = self.earlier.next_if(|(there, _)| before(there)) {
+            let is_there = self.part().unreadable.contains(&encode(&key));
+            if known.hash != DELETED && !is_there {
+                let record = Record {
+                    key,
+                    siblings: Vec::new(),
+                };
+                let line = record.to_line();
+                let (hash, outline) = (DELETED, None);
+                self.add(record.key, Known { hash, outline }, &line)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, key: Bytes, known: Known, line: &[u8]) -> Result<(), Failure> {
+        self.lines.extend_from_slice(line);
+        self.lines.push(b'\n');
+        self.keys.push((key, known));
+        self.records += 1;
+        self.bytes += line.len();
+        if self.lines.len() >= BLOCK_BYTES {
+            self.end_block()?;
+        }
+        Ok(())
+    }
+
+    fn end_block(&mut self) -> Result<(), Failure> {
+        if self.keys.is_empty() {
+            return Ok(());
+        }
+        let keys = self.keys.iter().map(|(key, known)| KnownView {
+            key: KeyView::new(key),
+            known: *known,
+        });
+        let block = BlockView {
+            at: self.data.len(),
+            keys: keys.collect(),
+        };
+        let json = serde_json::to_vec(&block).map_err(|e| Failure::usage(e.to_string()))?;
+        self.index.extend_from_slice(&json);
+        self.index.push(b'\n');
+        let data = std::mem::take(&mut self.data);
+        self.data = compress(data, &self.lines)?;
+        self.lines.clear();
+        self.keys.clear();
+        Ok(())
+    }
+
+    fn end_file(&mut self, cursor: Option<&[u8]>) -> Result<(), Failure> {
+        self.end_block()?;
+        let (data, index) = (
+            std::mem::take(&mut self.data),
+            std::mem::take(&mut self.index),
+        );
+        let keys = compress(Vec::new(), &index)?;
+        let records = std::mem::take(&mut self.records);
+        self.bytes = 0;
+        let next = cursor.map(|cursor| Next::new(cursor, &self.last));
+        let (folder, tag) = (self.folder, self.tag.clone());
+        let part = self.part();
+        if records != 0 {
+            let pair = Pair {
+                name: format!("{}.{}{tag}", part.settings.name, part.files.len() + 1),
+                records,
+                bytes: data.len() as u64,
+                blake3: blake3::hash(&data).to_string(),
+                keys_blake3: blake3::hash(&keys).to_string(),
+            };
+            folder.write(&pair.records_file(), &data)?;
+            folder.write(&pair.keys_file(), &keys)?;
+            part.files.push(pair);
+        }
+        part.next = next;
+        self.manifest.store(self.folder)
+    }
+}
+
+/// Appends a compressed block.
+fn compress(to: Vec<u8>, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
+    let mut encoder = GzEncoder::new(to, Compression::fast());
+    encoder.write_all(bytes)?;
+    Ok(encoder.finish()?)
+}

@@ -1,0 +1,161 @@
+//! `quorate export`: prints a bucket, in a form that `import` can read.
+//!
+//! In jsonl, a line is a record: a key with all its siblings, from which `import` makes the same
+//! key again. In tsv, a line has key, tab and value, and siblings follow one another. Values that do
+//! not fit into tsv are left out and reported: those with a newline or a CR at the end, and those
+//! whose key has a tab or newline.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::Client;
+use quorate_server::view::data::{BucketKeyView, ValueView};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::{
+    record::{Pages, Record, still_exists},
+    tally::Tally,
+};
+use crate::cli::{
+    failure::Failure,
+    terminal::{
+        output::{Out, note},
+        quoting::show_key,
+    },
+};
+
+/// Print every key of a bucket with its values.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Export {
+    /// The bucket.
+    bucket: String,
+    /// The format of a line.
+    #[arg(long, value_enum, default_value_t = ExportFormat::Jsonl)]
+    format: ExportFormat,
+    /// Replicas that each read waits for; the bucket's r if not given. With 1, a single surviving
+    /// replica is enough. If all replicas are read, this also repairs them.
+    #[arg(long)]
+    r: Option<u8>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum ExportFormat {
+    /// A key with all its siblings, as JSON.
+    Jsonl,
+    /// Key, tab, value.
+    Tsv,
+}
+
+/// Counts what an import would not restore exactly.
+#[derive(Debug, Default)]
+struct Odd {
+    siblings: u64,
+    expiring: u64,
+    left_out: u64,
+}
+
+/// A value that is not printed as it is.
+#[derive(Serialize)]
+struct Entry<'a> {
+    #[serde(flatten)]
+    key: BucketKeyView<'a>,
+    #[serde(flatten)]
+    value: ValueView<'a>,
+}
+
+impl Export {
+    /// Runs the export. `patience` is how long a read is repeated while too few replicas answer.
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        patience: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        let (tally, mut odd) = (Tally::default(), Odd::default());
+        let bucket = client.bucket(&self.bucket).await?;
+        let mut pages = Pages::new(client, &self.bucket, self.r, patience, Bytes::new(), &tally);
+        out.begin_items();
+        while let Some(page) = pages.next().await? {
+            if let Some((_, failure)) = page.damaged.into_iter().next() {
+                return Err(failure);
+            }
+            for record in &page.records {
+                match self.format {
+                    ExportFormat::Jsonl => {
+                        let line = record.to_line();
+                        out.item_bytes(&line, || {
+                            serde_json::from_slice(&line).unwrap_or(Value::Null)
+                        })?;
+                    }
+                    ExportFormat::Tsv => self.print(record, out, &mut odd)?,
+                }
+            }
+        }
+        out.flush()?;
+        still_exists(client, &bucket).await?;
+        Ok(odd.tell())
+    }
+
+    fn print(&self, record: &Record, out: &mut Out, odd: &mut Odd) -> Result<(), Failure> {
+        let key = &record.key;
+        odd.siblings += u64::from(record.siblings.len() > 1);
+        odd.expiring += u64::from(
+            record
+                .siblings
+                .iter()
+                .any(|sibling| sibling.expires_at_ms.is_some()),
+        );
+        for value in record.siblings.iter().map(|sibling| &sibling.value) {
+            if key.contains(&b'\t') || key.contains(&b'\n') {
+                odd.leave_out(key, "a tab or newline in its key");
+            } else if value.contains(&b'\n') {
+                odd.leave_out(key, "a newline in its value");
+            } else if value.ends_with(b"\r") {
+                odd.leave_out(key, "a CR at the end of its value");
+            } else {
+                let entry = Entry {
+                    key: BucketKeyView::new(&self.bucket, key),
+                    value: ValueView::new(value),
+                };
+                out.item_bytes(&[key, &b"\t"[..], value].concat(), || entry)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Odd {
+    fn leave_out(&mut self, key: &[u8], why: &str) {
+        if self.left_out == 0 {
+            note(&format!(
+                "key {} has {why}, which is no tsv: left out",
+                show_key(key)
+            ));
+        }
+        self.left_out += 1;
+    }
+
+    /// Reports the counts, and returns the exit code.
+    fn tell(&self) -> u8 {
+        if self.siblings != 0 {
+            note(&format!(
+                "keys with siblings: {}, all printed; an import makes the last of them the value",
+                self.siblings
+            ));
+        }
+        if self.expiring != 0 {
+            note(&format!(
+                "keys that expire: {}; only jsonl holds their expiry",
+                self.expiring
+            ));
+        }
+        if self.left_out != 0 {
+            note(&format!(
+                "{} values left out; jsonl can hold them",
+                self.left_out
+            ));
+        }
+        u8::from(self.left_out != 0)
+    }
+}

@@ -1,0 +1,468 @@
+//! Reads keys and values from the lines of a file.
+//!
+//! In jsonl, a line is a record as `export` writes it, or it is the value, and one of its fields is
+//! the key. In tsv, a line has key, tab and value; further tabs belong to the value. In csv, the
+//! first line has the names of the columns, and each other row becomes a JSON object; so it is in
+//! tsv if a column is named as the key. Columns that a row leaves out at its end are empty.
+//!
+//! A line ends with LF or CRLF, and its other bytes are not changed. A byte order mark and empty
+//! lines are skipped. Files in UTF-16 or with CR alone are refused as a whole, because their lines
+//! would be misread.
+
+use std::{
+    collections::BTreeMap,
+    io::{self, BufRead},
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use serde_json::{json, value::RawValue};
+use tokio::sync::mpsc;
+
+use crate::cli::{bulk::record::Record, failure::Failure};
+
+/// The number of lines that are read ahead.
+const QUEUE: usize = 64;
+/// Longer lines are not read ahead.
+const LONG_BYTES: usize = 8 << 20;
+/// The bytes with which some editors begin UTF-8 files.
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// Empty lines that are appended to a table. The parser skips them unless a quote is still open, which it
+/// would not report by itself.
+const TABLE_END: &str = "\n\r\r\n\n\r\r\r\n";
+
+/// The format of a line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum LineFormat {
+    /// One JSON object per line.
+    Jsonl,
+    /// Key, tab, value.
+    Tsv,
+    /// Columns with names.
+    Csv,
+}
+
+impl LineFormat {
+    /// Guesses the format from the beginning of a file and its name.
+    pub(crate) fn guess(begin: &[u8], file: &Path) -> Result<Self, Failure> {
+        let begin = begin.strip_prefix(BYTE_ORDER_MARK).unwrap_or(begin);
+        let begin = begin.trim_ascii_start();
+        let first = begin.split(|byte| *byte == b'\n').next();
+        if first.is_some_and(is_utf16) {
+            Err(utf16())
+        } else if begin.starts_with(b"{") || begin.is_empty() {
+            Ok(Self::Jsonl)
+        } else if file
+            .extension()
+            .is_some_and(|ending| ending.eq_ignore_ascii_case("csv"))
+        {
+            Ok(Self::Csv)
+        } else if first.is_some_and(|line| line.contains(&b'\t')) {
+            Ok(Self::Tsv)
+        } else if begin.starts_with(b"[") {
+            let message = "a JSON array is not read: each object needs a line of its own, which \
+                           `jq -c '.[]'` gives them";
+            Err(Failure::usage(message))
+        } else {
+            let message = "the first line does not show the format; --format says it";
+            Err(Failure::usage(message))
+        }
+    }
+}
+
+/// One line of input.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Line {
+    /// The number of the line, from 1.
+    pub(crate) number: u64,
+    pub(crate) key: Bytes,
+    pub(crate) value: Bytes,
+}
+
+/// A line that cannot be stored.
+#[derive(Debug)]
+pub(crate) struct BadLine {
+    pub(crate) number: u64,
+    pub(crate) message: String,
+}
+
+/// Parses lines into keys and values.
+#[derive(Clone, Debug)]
+pub(crate) struct Lines {
+    pub(crate) format: LineFormat,
+    /// The field or column that contains the key. Without it, the lines of jsonl are records, and
+    /// tsv has no names of columns.
+    pub(crate) field: Option<String>,
+    /// The maximum length of a line in bytes. A longer value could not be stored.
+    pub(crate) bytes_max: usize,
+}
+
+/// A line, or the error that ended the input.
+pub(crate) type Read = Result<Result<Line, BadLine>, Failure>;
+
+impl Lines {
+    /// Whether each line is a record, as `export` writes it.
+    pub(crate) fn has_records(&self) -> bool {
+        self.format == LineFormat::Jsonl && self.field.is_none()
+    }
+
+    /// Reads all lines in a thread of its own, because reading may block. Stops when the receiver
+    /// is dropped.
+    pub(crate) fn read(
+        self,
+        input: Box<dyn BufRead + Send>,
+        read: Arc<AtomicU64>,
+    ) -> mpsc::Receiver<Read> {
+        let (told, lines) = mpsc::channel(QUEUE);
+        std::thread::spawn(move || {
+            let ended = match self.format {
+                LineFormat::Csv => self.each_row(input, &read, &told),
+                LineFormat::Tsv if self.field.is_some() => self.each_row(input, &read, &told),
+                LineFormat::Jsonl | LineFormat::Tsv => self.each(input, &read, &told),
+            };
+            if let Err(error) = ended {
+                let _ = told.blocking_send(Err(error));
+            }
+        });
+        lines
+    }
+
+    fn each(
+        &self,
+        mut input: Box<dyn BufRead + Send>,
+        read: &AtomicU64,
+        told: &mpsc::Sender<Read>,
+    ) -> Result<(), Failure> {
+        let mut number = 0;
+        loop {
+            let mut line = Vec::new();
+            let length = read_line(&mut *input, &mut line, self.bytes_max)?;
+            if length == 0 {
+                return Ok(());
+            }
+            number += 1;
+            read.fetch_add(length, Ordering::Relaxed);
+            if number == 1 {
+                let newline = (line.len() as u64) < length && line.len() <= self.bytes_max;
+                self.check_encoding(&line, newline)?;
+                if line.starts_with(BYTE_ORDER_MARK) {
+                    line.drain(..BYTE_ORDER_MARK.len());
+                }
+            }
+            // Queue a long line only behind an empty queue, so that few of them are in memory.
+            while line.len() > LONG_BYTES && told.capacity() < QUEUE && !told.is_closed() {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            let most = self.bytes_max;
+            let parsed = if most < line.len() {
+                Err(format!("the line is longer than {most} bytes"))
+            } else {
+                line.truncate(line.strip_suffix(b"\r").map_or(line.len(), <[u8]>::len));
+                let blank = match self.format {
+                    LineFormat::Jsonl => line.trim_ascii().is_empty(),
+                    LineFormat::Tsv | LineFormat::Csv => line.is_empty(),
+                };
+                if blank {
+                    continue;
+                }
+                self.parse(line.into())
+            };
+            let parsed = match parsed {
+                Ok((key, value)) => Ok(Line { number, key, value }),
+                Err(message) => Err(BadLine { number, message }),
+            };
+            if told.blocking_send(Ok(parsed)).is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads a table, in which a row may have several lines.
+    fn each_row(
+        &self,
+        mut input: Box<dyn BufRead + Send>,
+        read: &AtomicU64,
+        told: &mpsc::Sender<Read>,
+    ) -> Result<(), Failure> {
+        let first = input.fill_buf()?;
+        if is_utf16(&first[..first.len().min(64)]) {
+            return Err(utf16());
+        }
+        if first.starts_with(BYTE_ORDER_MARK) {
+            input.consume(BYTE_ORDER_MARK.len());
+        }
+        let mut dialect = csv::ReaderBuilder::new();
+        dialect.flexible(true);
+        if self.format == LineFormat::Tsv {
+            dialect.delimiter(b'\t').quoting(false);
+        }
+        let mut table = dialect.from_reader(io::Read::chain(input, TABLE_END.as_bytes()));
+        let unread = |error: csv::Error| Failure::usage(error.to_string());
+        let names = table.headers().map_err(unread)?.clone();
+        let field = self.field.as_deref().unwrap_or_default();
+        let Some(key) = names.iter().position(|name| name == field) else {
+            let names: Vec<&str> = names.iter().collect();
+            return Err(Failure::usage(format!(
+                "there is no column {field:?} among {}",
+                names.join(", ")
+            )));
+        };
+        let mut row = csv::StringRecord::new();
+        loop {
+            let parsed = match table.read_record(&mut row) {
+                Ok(false) => return Ok(()),
+                Ok(true) if row.as_slice().ends_with(TABLE_END) => Err(
+                    "a quote is never closed, so the rest of the file was not imported".to_owned(),
+                ),
+                Ok(true) if row.len() > names.len() => Err(format!(
+                    "the row has {} columns, and the first line names only {}",
+                    row.len(),
+                    names.len()
+                )),
+                Ok(true) if row.get(key).is_none_or(str::is_empty) => {
+                    Err(format!("column {field:?} is empty"))
+                }
+                Ok(true) => Ok((
+                    Bytes::copy_from_slice(row[key].as_bytes()),
+                    object(&names, &row),
+                )),
+                Err(error) if matches!(error.kind(), csv::ErrorKind::Io(_)) => {
+                    return Err(unread(error));
+                }
+                Err(error) => Err(error.to_string()),
+            };
+            let place = table.position();
+            read.store(place.byte(), Ordering::Relaxed);
+            let number = row
+                .position()
+                .map_or_else(|| place.line(), csv::Position::line);
+            let parsed = match parsed {
+                Ok((key, value)) => Ok(Line { number, key, value }),
+                Err(message) => Err(BadLine { number, message }),
+            };
+            if told.blocking_send(Ok(parsed)).is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Checks the encoding by the first line, and refuses the file before anything is stored.
+    /// `newline` says whether that line ended with LF.
+    fn check_encoding(&self, first: &[u8], newline: bool) -> Result<(), Failure> {
+        if is_utf16(first) {
+            return Err(utf16());
+        }
+        let mut lines = first.split(|byte| *byte == b'\r');
+        let is_line = |part: &[u8]| self.parse(Bytes::copy_from_slice(part)).is_ok();
+        if !newline && lines.next().is_some_and(is_line) && lines.next().is_some_and(is_line) {
+            return Err(Failure::usage(
+                "the lines of the input end with CR alone, which is not read; nothing was \
+                 imported. To convert it: tr '\\r' '\\n' < FILE",
+            ));
+        }
+        Ok(())
+    }
+
+    fn parse(&self, line: Bytes) -> Result<(Bytes, Bytes), String> {
+        let key = match (self.format, &self.field) {
+            (LineFormat::Jsonl, Some(field)) => field_of(field, &line)?,
+            (LineFormat::Jsonl, None) => {
+                let record = Record::parse(&line);
+                let advice = "this is no line of an export; for other JSON, --key names the field \
+                              that contains the key";
+                record.map_err(|error| format!("{advice}: {error}"))?.key
+            }
+            (LineFormat::Tsv | LineFormat::Csv, _) => {
+                let tab = line.iter().position(|byte| *byte == b'\t');
+                let tab = tab.ok_or("there is no tab between key and value")?;
+                return match line.slice(..tab) {
+                    key if key.is_empty() => Err("the key is empty".to_owned()),
+                    key => Ok((key, line.slice(tab + 1..))),
+                };
+            }
+        };
+        Ok((key, line))
+    }
+}
+
+fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {
+    let object: BTreeMap<String, &RawValue> =
+        serde_json::from_slice(line).map_err(|error| format!("this is no JSON object: {error}"))?;
+    let value = object.get(field);
+    let value = value.ok_or_else(|| format!("there is no field {field:?}"))?;
+    match value.get().as_bytes() {
+        [b'"', ..] => match serde_json::from_str::<String>(value.get()) {
+            Ok(text) if text.is_empty() => Err(format!("field {field:?} is empty")),
+            Ok(text) => Ok(text.into()),
+            Err(error) => Err(format!("field {field:?} is no text: {error}")),
+        },
+        // Keep the digits as written: as floating-point numbers, two long ids could become the
+        // same key.
+        digits @ [b'-' | b'0'..=b'9', ..] => Ok(Bytes::copy_from_slice(digits)),
+        _ => Err(format!("field {field:?} is neither text nor a number")),
+    }
+}
+
+/// A row as a JSON object, with its columns in their order.
+fn object(names: &csv::StringRecord, row: &csv::StringRecord) -> Bytes {
+    let fields = names.iter().zip(row.iter().chain(std::iter::repeat("")));
+    let fields = fields.map(|(name, value)| format!("{}:{}", json!(name), json!(value)));
+    format!("{{{}}}", fields.collect::<Vec<_>>().join(",")).into()
+}
+
+fn utf16() -> Failure {
+    Failure::usage(
+        "the input is UTF-16, which is not read; nothing was imported. To convert it: iconv -f \
+         UTF-16 -t UTF-8 FILE",
+    )
+}
+
+/// Whether the line looks like UTF-16: it has a byte order mark, or every other byte is zero.
+fn is_utf16(line: &[u8]) -> bool {
+    let marked = line.starts_with(b"\xff\xfe") || line.starts_with(b"\xfe\xff");
+    let zeros = |from| line.iter().skip(from).step_by(2).all(|byte| *byte == 0);
+    (marked && line.contains(&0)) || (line.len() >= 2 && (zeros(0) || zeros(1)))
+}
+
+/// Reads a line without its newline. Of a line that is too long, only `bytes_max + 1` bytes are
+/// kept. Returns the number of bytes read.
+fn read_line(input: &mut dyn BufRead, line: &mut Vec<u8>, bytes_max: usize) -> io::Result<u64> {
+    let mut length = 0;
+    loop {
+        let chunk = match input.fill_buf() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            chunk => chunk?,
+        };
+        let end = chunk.iter().position(|byte| *byte == b'\n');
+        let take = end.unwrap_or(chunk.len());
+        let room = (bytes_max + 1).saturating_sub(line.len());
+        line.extend_from_slice(&chunk[..take.min(room)]);
+        let used = take + usize::from(end.is_some());
+        input.consume(used);
+        length += used as u64;
+        if end.is_some() || used == 0 {
+            return Ok(length);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lines(format: LineFormat) -> Lines {
+        Lines {
+            format,
+            field: (format != LineFormat::Tsv).then(|| "id".to_owned()),
+            bytes_max: 40,
+        }
+    }
+
+    fn all(format: LineFormat, text: &'static [u8]) -> Vec<Result<(Bytes, Bytes), u64>> {
+        let read = Arc::new(AtomicU64::new(0));
+        let mut told = lines(format).read(Box::new(text), read.clone());
+        let mut found = Vec::new();
+        while let Some(line) = told.blocking_recv() {
+            let line = line.unwrap();
+            found.push(line.map(|l| (l.key, l.value)).map_err(|bad| bad.number));
+        }
+        assert_eq!(read.load(Ordering::Relaxed), text.len() as u64);
+        found
+    }
+
+    fn pair(key: &'static str, value: &'static [u8]) -> (Bytes, Bytes) {
+        (key.into(), Bytes::from_static(value))
+    }
+
+    #[test]
+    fn a_json_line_is_kept_as_it_is_and_keyed_by_its_field() {
+        let text =
+            b" {\"id\": \"a\\u00e9\"} \n\n{\"id\":7}\n{\"id\":null}\n[1]\n{\n{\"id\":\"\"}\n\
+            {\"id\":\"much too long a line for it, really\"}\n{\"id\":\"z\"}";
+        let expected = [
+            Ok(pair("aé", b" {\"id\": \"a\\u00e9\"} ")),
+            Ok(pair("7", b"{\"id\":7}")),
+            Err(4),
+            Err(5),
+            Err(6),
+            Err(7),
+            Err(8),
+            Ok(pair("z", b"{\"id\":\"z\"}")),
+        ];
+        assert_eq!(all(LineFormat::Jsonl, text), expected);
+    }
+
+    #[test]
+    fn a_number_is_a_key_with_the_digits_as_written() {
+        let text = b"{\"id\":18446744073709551616}\n{\"id\":18446744073709551617}\n\
+            {\"id\":-1.50}\n{\"id\":1e3}\n{\"id\":true}\n{\"id\":[1]}";
+        let found = all(LineFormat::Jsonl, text);
+        let keys = found
+            .iter()
+            .map(|line| line.as_ref().map(|(key, _)| &key[..]));
+        let expected = [
+            Ok(&b"18446744073709551616"[..]),
+            Ok(b"18446744073709551617"),
+            Ok(b"-1.50"),
+            Ok(b"1e3"),
+            Err(&5),
+            Err(&6),
+        ];
+        assert_eq!(keys.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn a_tsv_line_is_split_at_its_first_tab() {
+        let text = b"k\tv\tw\nno tab\n\tv\nk\t\n \n\xff\t\xfe\n";
+        let mut found = all(LineFormat::Tsv, text);
+        let bytes = found.pop().unwrap().unwrap();
+        assert_eq!((&bytes.0[..], &bytes.1[..]), (&b"\xff"[..], &b"\xfe"[..]));
+        let expected = [
+            Ok(pair("k", b"v\tw")),
+            Err(2),
+            Err(3),
+            Ok(pair("k", b"")),
+            Err(5),
+        ];
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn a_byte_order_mark_and_the_end_of_a_line_belong_to_no_key_and_no_value() {
+        let text = b"\xef\xbb\xbfk\tv\r\n\r\nl\ta\rb\tc\r\nm\tw\r";
+        let expected = [
+            Ok(pair("k", b"v")),
+            Ok(pair("l", b"a\rb\tc")),
+            Ok(pair("m", b"w")),
+        ];
+        assert_eq!(all(LineFormat::Tsv, text), expected);
+        let text = b"\xef\xbb\xbf{\"id\":1}\r\n{\"id\":2}\r\n";
+        let expected = [Ok(pair("1", b"{\"id\":1}")), Ok(pair("2", b"{\"id\":2}"))];
+        assert_eq!(all(LineFormat::Jsonl, text), expected);
+        // A single line that ends with LF.
+        let text = b"k\ta\rb\tc\n";
+        assert_eq!(all(LineFormat::Tsv, text), [Ok(pair("k", b"a\rb\tc"))]);
+    }
+
+    #[test]
+    fn a_file_that_would_be_read_as_garbage_is_refused() {
+        let (tsv, jsonl) = (LineFormat::Tsv, LineFormat::Jsonl);
+        for (format, text, why) in [
+            (tsv, &b"\xff\xfek\0\t\0v\0\n\0"[..], "UTF-16"),
+            (tsv, b"\xfe\xff\0k\0\t\0v\0\n", "UTF-16"),
+            (jsonl, b"{\0\"\0i\0d\0\"\0:\x001\0}\0\n\0", "UTF-16"),
+            (tsv, b"k\tv\rl\tw\r", "CR alone"),
+            (jsonl, b"{\"id\":1}\r{\"id\":2}", "CR alone"),
+        ] {
+            let mut told = lines(format).read(Box::new(text), Arc::default());
+            let failure = told.blocking_recv().unwrap().unwrap_err();
+            assert!(failure.message.contains(why), "{failure}");
+            assert!(told.blocking_recv().is_none());
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! Writes the lines of a subset of the keys, one after the other.
+//!
+//! The first write of a line requires that the key has no live value, and uses the line's own
+//! operation id. In a new import that suffices; in a repeated one, the node recognises the id and
+//! returns the earlier result. If there is another live value, the worker reads the key and
+//! replaces what it has read. If the line was written before and replaced since, it is postponed to
+//! the end, because a later line of the same file has usually replaced it.
+//!
+//! In a bucket with a time to live, each import has ids of its own: a write that the node
+//! recognises would not renew the value.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_client::{Client, Context, OpId};
+use quorate_wire::{BucketInfo, ErrorCode};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::lines::Line;
+use crate::cli::{
+    bulk::{
+        record::{Apply, Outcome, Policy, Record},
+        tally::{Tally, Tries},
+    },
+    failure::Failure,
+};
+
+/// The maximum number of lines that a worker postpones. Further ones are written at once.
+const LATER_MAX: usize = 256;
+
+/// A line, and the memory reserved for it.
+pub(super) struct Job {
+    pub(super) line: Line,
+    pub(super) _room: OwnedSemaphorePermit,
+}
+
+/// The result of the first write of a line.
+enum Written {
+    /// It is acknowledged.
+    Yes,
+    /// It was applied before, and has been replaced since.
+    Before,
+    /// The key has a live value, which this line must replace.
+    Taken,
+}
+
+pub(super) struct Worker {
+    client: Client,
+    bucket: String,
+    /// What all operation ids derive from: the bucket, and this import if values expire.
+    scope: Vec<u8>,
+    /// Writes the lines that are records.
+    apply: Option<Apply>,
+    patience: Option<Duration>,
+    tally: Arc<Tally>,
+    /// The number of lines so far for each key, by the key's hash. A collision costs only an extra
+    /// read.
+    seen: HashMap<u64, u32>,
+    later: BTreeMap<Bytes, (Line, u32)>,
+}
+
+impl Worker {
+    pub(super) fn new(
+        client: Client,
+        bucket: &BucketInfo,
+        has_records: bool,
+        patience: Option<Duration>,
+        tally: Arc<Tally>,
+    ) -> Self {
+        let apply = has_records.then(|| Apply {
+            client: client.clone(),
+            bucket: bucket.clone(),
+            policy: Policy::Replace,
+            began: None,
+            dry_run: false,
+            patience,
+        });
+        let mut scope = bucket.name.clone().into_bytes();
+        if bucket.ttl_ms > 0 {
+            scope.extend(client.op_id().as_bytes());
+        }
+        Self {
+            client,
+            scope,
+            bucket: bucket.name.clone(),
+            apply,
+            patience,
+            tally,
+            seen: HashMap::new(),
+            later: BTreeMap::new(),
+        }
+    }
+
+    /// Writes all lines of the queue. Stops early only at an error that would affect every line.
+    pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<Job>) -> Result<(), Failure> {
+        while let Some(Job { line, _room }) = jobs.recv().await {
+            let times = self.seen.entry(xxh3_64(&line.key)).or_default();
+            let nth = *times;
+            *times += 1;
+            if self.later.remove(&line.key).is_some() {
+                // This line would have replaced the postponed one, so that one is done.
+                self.tally.done(1);
+            }
+            let result = self.write(&line, nth).await;
+            if nth > 0 && result.is_ok() {
+                self.tally.replaced();
+            }
+            self.note(line.number, result)?;
+        }
+        for (_, (line, nth)) in std::mem::take(&mut self.later) {
+            let result = self.replace(&line, nth).await;
+            self.note(line.number, result.map(|()| true))?;
+        }
+        Ok(())
+    }
+
+    /// Counts a line. `false` means that it was postponed.
+    fn note(&self, number: u64, result: Result<bool, Failure>) -> Result<(), Failure> {
+        match result {
+            Ok(true) => self.tally.done(1),
+            Ok(false) => {}
+            Err(failure) => {
+                if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) {
+                    return Err(failure);
+                }
+                self.tally.failed(number, &failure);
+            }
+        }
+        Ok(())
+    }
+
+    async fn write(&mut self, line: &Line, nth: u32) -> Result<bool, Failure> {
+        if let Some(apply) = &self.apply {
+            let record = Record::parse(&line.value).map_err(Failure::usage)?;
+            if matches!(apply.run(&record, &self.tally).await?, Outcome::Expired) {
+                self.tally.expired();
+            }
+            return Ok(true);
+        }
+        if nth == 0 {
+            match self.write_first(line).await? {
+                Written::Yes => return Ok(true),
+                Written::Before if self.later.len() < LATER_MAX => {
+                    self.later.insert(line.key.clone(), (line.clone(), nth));
+                    return Ok(false);
+                }
+                Written::Before | Written::Taken => {}
+            }
+        }
+        self.replace(line, nth).await.map(|()| true)
+    }
+
+    /// Writes a line whose key probably has no value yet.
+    async fn write_first(&self, line: &Line) -> Result<Written, Failure> {
+        let op = operation(&self.scope, line, 0, None);
+        let mut tries = Tries::new(&self.tally, self.patience);
+        loop {
+            let put = self
+                .client
+                .put(self.bucket.as_str(), &line.key, line.value.clone());
+            match put.op_id(op).if_absent().send().await {
+                Ok(written) => {
+                    let ours = written
+                        .siblings
+                        .iter()
+                        .any(|s| s.op_id == op.as_bytes()[..]);
+                    return Ok(if ours { Written::Yes } else { Written::Before });
+                }
+                Err(error) => {
+                    let body = error.body().clone();
+                    if matches!(body.code, ErrorCode::Conflict | ErrorCode::TooManySiblings) {
+                        return Ok(Written::Taken);
+                    }
+                    tries.again(body.into()).await?;
+                }
+            }
+        }
+    }
+
+    /// Replaces all current versions of the key with a line.
+    async fn replace(&self, line: &Line, nth: u32) -> Result<(), Failure> {
+        let mut tries = Tries::new(&self.tally, self.patience);
+        let mut seen = self.read(line, &mut tries).await?;
+        loop {
+            let op = operation(&self.scope, line, nth, seen.as_ref());
+            let put = self
+                .client
+                .put(self.bucket.as_str(), &line.key, line.value.clone());
+            let put = match &seen {
+                Some(context) => put.context(context),
+                None => put,
+            };
+            match put.op_id(op).send().await {
+                Ok(_) => return Ok(()),
+                Err(error) => {
+                    let body = error.body().clone();
+                    if matches!(
+                        body.code,
+                        ErrorCode::TooManySiblings | ErrorCode::OpIdReused
+                    ) {
+                        // Another write came in between, so read the key again first.
+                        tries.pause(body.into()).await?;
+                        seen = self.read(line, &mut tries).await?;
+                    } else {
+                        tries.again(body.into()).await?;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn read(&self, line: &Line, tries: &mut Tries<'_>) -> Result<Option<Context>, Failure> {
+        loop {
+            match self
+                .client
+                .get(self.bucket.as_str(), &line.key)
+                .send()
+                .await
+            {
+                Ok(got) => return Ok(got.context),
+                Err(error) => tries.again(error.body().clone().into()).await?,
+            }
+        }
+    }
+}
+
+/// The operation id of the `nth` line with its key, which replaces the versions in the context.
+fn operation(scope: &[u8], line: &Line, nth: u32, context: Option<&Context>) -> OpId {
+    let mut hasher = blake3::Hasher::new_derive_key("quorate 2026 import operation");
+    let context = context.map(|context| &context.as_bytes()[..]);
+    for part in [scope, &line.key, &line.value] {
+        hasher.update(&(part.len() as u64).to_le_bytes());
+        hasher.update(part);
+    }
+    hasher.update(&nth.to_le_bytes());
+    hasher.update(context.unwrap_or_default());
+    let mut id = [0; 16];
+    hasher.finalize_xof().fill(&mut id);
+    OpId::from_bytes(id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_operation_id_follows_from_bucket_key_and_line() {
+        let line = |key: &'static str, value: &'static str| Line {
+            number: 1,
+            key: key.into(),
+            value: value.into(),
+        };
+        let id = operation(b"b", &line("k", "v"), 0, None);
+        let again = Line {
+            number: 9,
+            ..line("k", "v")
+        };
+        assert_eq!(operation(b"b", &again, 0, None), id);
+        let seen = Context::from_bytes(Bytes::from_static(b"c"));
+        for other in [
+            operation(b"c", &line("k", "v"), 0, None),
+            operation(b"b", &line("kv", ""), 0, None),
+            operation(b"b", &line("k", "w"), 0, None),
+            operation(b"b", &line("k", "v"), 1, None),
+            operation(b"b", &line("k", "v"), 0, Some(&seen)),
+        ] {
+            assert_ne!(other, id);
+        }
+    }
+}

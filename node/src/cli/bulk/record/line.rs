@@ -1,0 +1,189 @@
+//! A key with all its values, as one line of JSON: what `export` prints, `import` reads, and
+//! backups consist of.
+//!
+//! ```text
+//! {"key":"cart","siblings":[{"value":"milk"},{"value":"eggs","expires_at_ms":1798761600000}]}
+//! ```
+//!
+//! Keys and values that are not UTF-8 are in `key_base64` and `value_base64`. A key without
+//! siblings was deleted: a backup that builds on an earlier one has such lines.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use quorate_server::view::data::{KeyView, ValueView};
+use quorate_wire::Version;
+use serde::{Deserialize, Serialize};
+
+/// A key with all its live values.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub(crate) key: Bytes,
+    pub(crate) siblings: Vec<Sibling>,
+}
+
+/// A value, and when it expires.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Sibling {
+    pub(crate) value: Bytes,
+    pub(crate) expires_at_ms: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct RecordView<'a> {
+    #[serde(flatten)]
+    key: KeyView<'a>,
+    siblings: Vec<SiblingView<'a>>,
+}
+
+#[derive(Serialize)]
+struct SiblingView<'a> {
+    #[serde(flatten)]
+    value: ValueView<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at_ms: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RecordLine {
+    key: Option<String>,
+    key_base64: Option<String>,
+    siblings: Vec<SiblingLine>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SiblingLine {
+    value: Option<String>,
+    value_base64: Option<String>,
+    expires_at_ms: Option<u64>,
+}
+
+impl Record {
+    /// The live values that a read has returned.
+    pub(crate) fn new(key: Bytes, versions: Vec<Version>) -> Self {
+        let siblings = versions.into_iter().filter_map(|version| {
+            Some(Sibling {
+                value: version.value?,
+                expires_at_ms: version.expires_at_ms,
+            })
+        });
+        let mut siblings: Vec<Sibling> = siblings.collect();
+        // Their order has no meaning. Equal records shall have equal lines.
+        siblings.sort_unstable();
+        Self { key, siblings }
+    }
+
+    /// The line without its newline.
+    pub(crate) fn to_line(&self) -> Vec<u8> {
+        let siblings = self.siblings.iter().map(|sibling| SiblingView {
+            value: ValueView::new(&sibling.value),
+            expires_at_ms: sibling.expires_at_ms,
+        });
+        let view = RecordView {
+            key: KeyView::new(&self.key),
+            siblings: siblings.collect(),
+        };
+        // Maps with keys that are text cannot fail.
+        serde_json::to_vec(&view).unwrap_or_default()
+    }
+
+    /// The reverse of [`to_line`](Self::to_line).
+    pub(crate) fn parse(line: &[u8]) -> Result<Self, String> {
+        let parsed: RecordLine = serde_json::from_slice(line).map_err(|error| error.to_string())?;
+        let key = bytes("key", parsed.key, parsed.key_base64)?;
+        if key.is_empty() {
+            return Err("the key is empty".to_owned());
+        }
+        let siblings = parsed.siblings.into_iter().map(|sibling| {
+            Ok(Sibling {
+                value: bytes("value", sibling.value, sibling.value_base64)?,
+                expires_at_ms: sibling.expires_at_ms,
+            })
+        });
+        Ok(Self {
+            key,
+            siblings: siblings.collect::<Result<_, String>>()?,
+        })
+    }
+
+    /// The number of bytes of key and values.
+    pub(crate) fn bytes(&self) -> u64 {
+        let values = self.siblings.iter().map(|sibling| sibling.value.len());
+        (self.key.len() + values.sum::<usize>()) as u64
+    }
+}
+
+/// The bytes of a field that is either text or base64.
+pub(crate) fn bytes(
+    field: &str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Bytes, String> {
+    match (text, base64) {
+        (Some(text), None) => Ok(text.into()),
+        (None, Some(code)) => match STANDARD.decode(code) {
+            Ok(bytes) => Ok(bytes.into()),
+            Err(error) => Err(format!("{field}_base64: {error}")),
+        },
+        (Some(_), Some(_)) | (None, None) => {
+            Err(format!("a record has either {field} or {field}_base64"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_holds_every_byte_of_a_record() {
+        let sibling = |value: &'static [u8], expires_at_ms| Sibling {
+            value: Bytes::from_static(value),
+            expires_at_ms,
+        };
+        let all_bytes: Vec<u8> = (0..=255).collect();
+        for (key, siblings, line) in [
+            (
+                &b"cart"[..],
+                vec![sibling(b"milk\n", None), sibling(b"\xff", Some(7))],
+                Some(concat!(
+                    r#"{"key":"cart","siblings":[{"value":"milk\n"},"#,
+                    r#"{"value_base64":"/w==","expires_at_ms":7}]}"#
+                )),
+            ),
+            (
+                b"\xff",
+                vec![],
+                Some(r#"{"key_base64":"/w==","siblings":[]}"#),
+            ),
+            (&all_bytes, vec![sibling(b"", None)], None),
+        ] {
+            let record = Record {
+                key: Bytes::copy_from_slice(key),
+                siblings,
+            };
+            let written = record.to_line();
+            if let Some(line) = line {
+                assert_eq!(std::str::from_utf8(&written).unwrap(), line);
+            }
+            assert!(!written.contains(&b'\n'));
+            assert_eq!(Record::parse(&written).unwrap(), record);
+        }
+    }
+
+    #[test]
+    fn other_lines_are_refused() {
+        for line in [
+            r#"{"id":1}"#,
+            r#"{"key":"k"}"#,
+            r#"{"key":"","siblings":[]}"#,
+            r#"{"key":"k","key_base64":"aw==","siblings":[]}"#,
+            r#"{"key":"k","siblings":[{}]}"#,
+            r#"{"key":"k","siblings":[{"value_base64":"?"}]}"#,
+            r#"{"key":"k","siblings":[{"value":"v","ttl":5}]}"#,
+        ] {
+            assert!(Record::parse(line.as_bytes()).is_err(), "{line}");
+        }
+    }
+}

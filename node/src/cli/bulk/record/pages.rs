@@ -1,0 +1,276 @@
+//! Reads a whole bucket, page by page.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_client::{Client, Got, Keys, Page, ReadError};
+use quorate_core::versions::listed_digest;
+use quorate_wire::{BucketInfo, ErrorCode};
+use serde::{Deserialize, Serialize};
+
+use super::line::Record;
+use crate::cli::{
+    bulk::tally::{Tally, Tries},
+    failure::Failure,
+};
+
+/// How long a read is repeated while too few replicas answer, unless somebody says otherwise.
+const PATIENCE: Duration = Duration::from_mins(1);
+/// The number of concurrent reads.
+const READS: usize = 128;
+/// The maximum number of keys in a page.
+const KEYS: u64 = 1_000;
+/// The size of a page in bytes, if its values are as long as those before.
+const BYTES: u64 = 16 << 20;
+/// Shares of the time are in thousandths.
+const SHARE_ALL: u32 = 1_000;
+/// More than the nodes grant their own work at least: somebody waits for a backup.
+const SHARE_LEAST: u32 = 200;
+const REST_MAX: Duration = Duration::from_secs(2);
+
+/// All keys of a bucket with their values, in the order of their tokens. While one page is read,
+/// the next one is listed.
+pub(crate) struct Pages<'a> {
+    reader: Reader<'a>,
+    keys: Keys<'a>,
+    next: Option<Page>,
+    /// The number of keys in the next page. The first one is small, to learn how long values are.
+    most: u32,
+    earlier: Box<Earlier<'a>>,
+}
+
+/// Looks up a key's outline in an earlier backup. Keys are looked up in order.
+type Earlier<'a> = dyn FnMut(&Bytes) -> Option<Outline> + Send + 'a;
+
+/// A key's state without its values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Outline {
+    /// What a listing shows as long as the key has these values.
+    digest: u64,
+    pub(crate) siblings: u64,
+    /// Bytes of the key and its values.
+    pub(crate) bytes: u64,
+}
+
+/// Reads the values of keys.
+#[derive(Clone, Copy)]
+struct Reader<'a> {
+    client: &'a Client,
+    bucket: &'a str,
+    r: Option<u8>,
+    is_paced: bool,
+    patience: Duration,
+    tally: &'a Tally,
+}
+
+/// A page that has been read.
+#[derive(Debug, Default)]
+pub(crate) struct Read {
+    pub(crate) records: Vec<Record>,
+    /// All keys in order: those of the records, and the unchanged ones that were not read.
+    pub(crate) outlines: Vec<(Bytes, Outline)>,
+    /// The keys that no replica can read, and why.
+    pub(crate) damaged: Vec<(Bytes, Failure)>,
+    /// Where the next page begins.
+    pub(crate) cursor: Option<Bytes>,
+    /// The least share of the time that a node can spare.
+    share: u32,
+}
+
+impl<'a> Pages<'a> {
+    /// Lists and reads each key from `r` replicas, or as many as the bucket says. The cursor is that
+    /// of an earlier page, or empty. While too few replicas answer, a read is repeated for `patience`.
+    pub(crate) fn new(
+        client: &'a Client,
+        bucket: &'a str,
+        r: Option<u8>,
+        patience: Option<Duration>,
+        cursor: Bytes,
+        tally: &'a Tally,
+    ) -> Self {
+        let reader = Reader {
+            client,
+            bucket,
+            r,
+            is_paced: false,
+            patience: patience.unwrap_or(PATIENCE),
+            tally,
+        };
+        let keys = client.keys(bucket).after(cursor);
+        Self {
+            reader,
+            keys: match r {
+                Some(r) => keys.r(r),
+                None => keys,
+            },
+            next: None,
+            most: 16,
+            earlier: Box::new(|_| None),
+        }
+    }
+
+    /// Yields to other clients, as the background work of the nodes does.
+    pub(crate) const fn paced(mut self) -> Self {
+        self.reader.is_paced = true;
+        self
+    }
+
+    /// Does not read the keys that are still as `earlier` describes them.
+    pub(crate) fn since(mut self, earlier: Box<Earlier<'a>>) -> Self {
+        self.earlier = earlier;
+        self
+    }
+
+    /// The next page; `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Read>, Failure> {
+        let page = match self.next.take() {
+            Some(page) => page,
+            None => match list(&mut self.keys, self.most, self.reader.tries()).await? {
+                Some(page) => page,
+                None => return Ok(None),
+            },
+        };
+        let listed = page.keys.iter().zip(&page.digests);
+        let unchanged = listed.map(|(key, digest)| {
+            (self.earlier)(key).filter(|outline| Some(outline.digest) == *digest)
+        });
+        let mut unchanged: Vec<_> = unchanged.collect();
+        // Always read the first key of a page: only answers to reads say how busy the nodes are.
+        if let Some(first) = unchanged.first_mut() {
+            *first = None;
+        }
+        let began = Instant::now();
+        let listed = list(&mut self.keys, self.most, self.reader.tries());
+        let read = self.reader.read(page, unchanged);
+        let (listed, read) = tokio::join!(listed, read);
+        self.next = listed?;
+        let read = read?;
+        let bytes: u64 = read.outlines.iter().map(|(_, outline)| outline.bytes).sum();
+        if let Some(each) = bytes.checked_div(read.outlines.len() as u64) {
+            let most = (BYTES / each.max(1)).min(KEYS);
+            // A request may wait behind a whole page, so pages shrink with the share.
+            self.most = (u32::try_from(most).unwrap_or(1) * read.share / SHARE_ALL).max(1);
+        }
+        if read.share < SHARE_ALL {
+            let rest = began.elapsed() * (SHARE_ALL - read.share) / read.share;
+            tokio::time::sleep(rest.min(REST_MAX)).await;
+        }
+        Ok(Some(read))
+    }
+}
+
+impl<'a> Reader<'a> {
+    fn tries(self) -> Tries<'a> {
+        Tries::new(self.tally, Some(self.patience))
+    }
+
+    async fn read(self, page: Page, unchanged: Vec<Option<Outline>>) -> Result<Read, Failure> {
+        let mut tries = self.tries();
+        let mut results: Vec<Option<Result<Got, ReadError>>> = vec![None; page.keys.len()];
+        loop {
+            let open = results.iter().enumerate();
+            let open: Vec<usize> = open
+                .filter(|(at, result)| result.is_none() && unchanged[*at].is_none())
+                .map(|(at, _)| at)
+                .collect();
+            if open.is_empty() {
+                break;
+            }
+            let mut reads = self
+                .client
+                .get_many(self.bucket, open.iter().map(|at| &page.keys[*at]))
+                .background(self.is_paced);
+            if let Some(r) = self.r {
+                reads = reads.r(r);
+            }
+            let mut failed = Vec::new();
+            for (at, result) in open.into_iter().zip(reads.concurrency(READS).send().await) {
+                match result {
+                    Err(error) if is_passing(&error) => failed.push((at, error)),
+                    result => results[at] = Some(result),
+                }
+            }
+            if let Some((_, error)) = failed.last()
+                && let Err(failure) = tries.again(error.clone().into()).await
+            {
+                // Keys whose copies the listing has found damaged must not hold up all others.
+                if failed.iter().any(|(at, _)| page.digests[*at].is_some()) {
+                    return Err(failure);
+                }
+                for (at, error) in failed {
+                    results[at] = Some(Err(error));
+                }
+            }
+        }
+        let shares = results
+            .iter()
+            .flatten()
+            .flatten()
+            .filter_map(|got| got.share);
+        let mut read = Read {
+            share: shares.fold(SHARE_ALL, u32::min).max(SHARE_LEAST),
+            cursor: page.cursor,
+            ..Read::default()
+        };
+        for ((key, result), unchanged) in page.keys.into_iter().zip(results).zip(unchanged) {
+            let Some(result) = result else {
+                read.outlines
+                    .extend(unchanged.map(|outline| (key, outline)));
+                continue;
+            };
+            match result {
+                // A key may have been deleted after it was listed.
+                Ok(got) if got.siblings.is_empty() => {}
+                Ok(got) => {
+                    // Not the digest of the listing, which may have seen a write that the read has not.
+                    let digest = listed_digest(got.siblings.iter().map(|version| &version.dot));
+                    let record = Record::new(key.clone(), got.siblings);
+                    let outline = Outline {
+                        digest,
+                        siblings: record.siblings.len() as u64,
+                        bytes: record.bytes(),
+                    };
+                    read.outlines.push((key, outline));
+                    read.records.push(record);
+                }
+                Err(error) if is_passing(&error) || error.body().code == ErrorCode::Internal => {
+                    read.damaged.push((key, error.into()));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.tally.done(read.outlines.len() as u64);
+        Ok(read)
+    }
+}
+
+/// Fails with `unknown_bucket` if the bucket was dropped, even if another one has its name now.
+pub(crate) async fn still_exists(client: &Client, bucket: &BucketInfo) -> Result<(), Failure> {
+    let ids = client.bucket(&bucket.name).await?.id.zip(bucket.id);
+    if ids.is_none_or(|(now, then)| now == then) {
+        return Ok(());
+    }
+    let message = format!(
+        "bucket {} was dropped and created again meanwhile; repeat the command",
+        bucket.name
+    );
+    Err(Failure::new(ErrorCode::UnknownBucket, message))
+}
+
+async fn list(
+    keys: &mut Keys<'_>,
+    most: u32,
+    mut tries: Tries<'_>,
+) -> Result<Option<Page>, Failure> {
+    loop {
+        match keys.page(most).await {
+            None => return Ok(None),
+            Some(Ok(page)) => return Ok(Some(page)),
+            Some(Err(error)) => tries.again(error.into()).await?,
+        }
+    }
+}
+
+fn is_passing(error: &ReadError) -> bool {
+    matches!(error, ReadError::Unavailable(_) | ReadError::Overloaded(_))
+}

@@ -1,0 +1,515 @@
+//! `ring stage`, `plan`, `commit`, `unstage`, `abort`, `transfers` and `wait`.
+//!
+//! If another command usually follows, the answer shows it.
+
+use std::{
+    io::{self, IsTerminal as _},
+    time::{Duration, Instant},
+};
+
+use quorate_client::Client;
+use quorate_core::runtime::api::NOT_EMPTY;
+use quorate_server::{
+    text::{duration, size},
+    view::ring::{PlanView, TransfersView, fraction},
+};
+use quorate_wire::{PlanReply, RingAnswer, RingRequest, TransferRow};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::cli::{
+    failure::Failure,
+    help::examples::examples,
+    maintenance::repair::Told,
+    terminal::{
+        output::{Format, Out, note},
+        watch::Screen,
+    },
+};
+
+/// The interval between queries of a running change.
+const LOOK: Duration = Duration::from_millis(300);
+/// How long `ring wait` waits without `--timeout`.
+const WAIT: Duration = Duration::from_mins(10);
+
+/// Stage a change of the ring.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Stage {
+    /// Give a node that has joined the cluster its share of the data.
+    #[command(after_help = examples(&["ring stage join n4 --zone b --weight 2"]))]
+    Join {
+        /// Its name, as in cluster status.
+        node: String,
+        /// Its zone, if it differs from the node's own setting.
+        #[arg(long)]
+        zone: Option<String>,
+        /// Its weight, if it differs from the node's own setting.
+        #[arg(long)]
+        weight: Option<u32>,
+    },
+    /// Move a node's data to the other nodes, and remove it from the ring.
+    #[command(after_help = examples(&["ring stage leave n3"]))]
+    Leave {
+        /// Its name.
+        node: String,
+    },
+    /// Remove a dead node that will not come back.
+    #[command(after_help = examples(&["ring stage remove n3 --dead"]))]
+    Remove {
+        /// Its name.
+        node: String,
+        /// Confirm that it is gone for good: data that only it had is lost.
+        #[arg(long, required = true)]
+        dead: bool,
+    },
+    /// Replace a member that is up by a node that has joined. For a dead one, stage remove and join.
+    #[command(after_help = examples(&["ring stage replace n3 n4"]))]
+    Replace {
+        /// The name of the member to replace.
+        old: String,
+        /// The name of the new node, which must not be a member yet.
+        new: String,
+    },
+    /// Change a node's share of the data.
+    #[command(after_help = examples(&["ring stage weight n1 2"]))]
+    Weight {
+        /// Its name.
+        node: String,
+        /// Its share, relative to the other nodes.
+        weight: u32,
+    },
+    /// Change the zone of a node.
+    #[command(after_help = examples(&["ring stage zone n2 b"]))]
+    Zone {
+        /// Its name.
+        node: String,
+        /// Its new zone.
+        zone: String,
+    },
+    /// Double or halve the number of partitions.
+    #[command(after_help = examples(&["ring stage resize 128"]))]
+    Resize {
+        /// The new number of partitions: a power of two, 8 to 65,536.
+        partitions: u32,
+    },
+}
+
+impl Stage {
+    fn request(&self) -> RingRequest {
+        let mut asked = RingRequest::default();
+        let verb = match self {
+            Self::Join { node, zone, weight } => {
+                asked.node.clone_from(node);
+                asked.zone.clone_from(zone);
+                asked.weight = *weight;
+                "join"
+            }
+            Self::Leave { node } => {
+                asked.node.clone_from(node);
+                "leave"
+            }
+            Self::Remove { node, .. } => {
+                asked.node.clone_from(node);
+                "remove"
+            }
+            Self::Replace { old, new } => {
+                asked.node.clone_from(old);
+                asked.other.clone_from(new);
+                "replace"
+            }
+            Self::Weight { node, weight } => {
+                asked.node.clone_from(node);
+                asked.weight = Some(*weight);
+                "weight"
+            }
+            Self::Zone { node, zone } => {
+                asked.node.clone_from(node);
+                asked.zone = Some(zone.clone());
+                "zone"
+            }
+            Self::Resize { partitions } => {
+                asked.partitions = *partitions;
+                "resize"
+            }
+        };
+        verb.clone_into(&mut asked.verb);
+        asked
+    }
+
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let answer = ask(client, self.request()).await?;
+        if let Self::Remove { node, .. } = self
+            && !answer.staged.contains(&format!("remove {node} --dead"))
+        {
+            // The node had no place in the ring, so it was forgotten at once and nothing is staged.
+            let mut json = state_json(&answer);
+            json["forgotten"] = json!(node);
+            return out.answer(json, || vec![answer.note.clone()]);
+        }
+        out.answer(state_json(&answer), || {
+            let mut lines = vec!["staged".to_owned()];
+            lines.extend(answer.staged.iter().map(|change| format!("  {change}")));
+            lines.push("next   quorate ring plan        discard   quorate ring unstage".to_owned());
+            lines
+        })
+    }
+}
+
+async fn ask(client: &Client, request: RingRequest) -> Result<RingAnswer, Failure> {
+    Ok(client.change_ring(request).await?)
+}
+
+async fn simple(client: &Client, verb: &str) -> Result<RingAnswer, Failure> {
+    let verb = verb.to_owned();
+    let request = RingRequest {
+        verb,
+        ..RingRequest::default()
+    };
+    ask(client, request).await
+}
+
+fn state_json(answer: &RingAnswer) -> Value {
+    json!({ "epoch": answer.epoch, "state": answer.state, "staged": answer.staged })
+}
+
+fn state_line(answer: &RingAnswer) -> String {
+    format!("ring {} {}   {}", answer.epoch, answer.state, answer.note)
+}
+
+/// `ring plan`.
+pub(crate) async fn plan(client: &Client, out: &mut Out) -> Result<(), Failure> {
+    let answer = simple(client, "plan").await?;
+    let plan = answer.plan.clone().unwrap_or_default();
+    out.answer(PlanView::new(&answer, &plan), || plan_lines(&answer, &plan))
+}
+
+fn plan_lines(answer: &RingAnswer, plan: &PlanReply) -> Vec<String> {
+    let staged = answer.staged.join(", ");
+    let (digest, epoch) = (&plan.digest, answer.epoch);
+    let mut lines = vec![
+        format!("plan {digest} on ring {epoch}   (staged: {staged})"),
+        "NODE      ZONE        NOW    AFTER       IN      OUT".to_owned(),
+    ];
+    for node in &plan.nodes {
+        lines.push(format!(
+            "{:<9} {:<8} {:>6}   {:>6}   {:>6}   {:>6}",
+            node.name, node.zone, node.before, node.after, node.moves_in, node.moves_out
+        ));
+    }
+    let bytes: u64 = plan.moves.iter().map(|step| step.bytes).sum();
+    lines.push(format!(
+        "{} replicas move, about {}; {:.1}% of all, the minimum is {:.1}%",
+        plan.moves.len(),
+        size(bytes),
+        fraction(plan.moved_share_ppm) * 100.0,
+        fraction(plan.minimum_share_ppm) * 100.0,
+    ));
+    lines.push(format!(
+        "fullest node {:.2} of the mean (was {:.2})",
+        fraction(plan.balance_after_ppm),
+        fraction(plan.balance_before_ppm),
+    ));
+    lines.extend(plan.warnings.iter().map(|text| format!("warning  {text}")));
+    lines.push(format!(
+        "apply    {}          discard   quorate ring unstage",
+        plan.commit
+    ));
+    lines
+}
+
+/// How long a commit waits for the first report of a node that has just started.
+const REPORTS_WITHIN: Duration = Duration::from_secs(5);
+
+/// Apply the plan with this digest.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Commit {
+    /// Apply it without a majority of the members, if that is gone for good; needs the cluster's
+    /// name. Stop the others first: if they are only cut off, every lock can have two holders.
+    #[arg(long)]
+    force: bool,
+    /// The plan's digest; with --force the cluster's name and the digest.
+    #[arg(required = true, num_args = 1..=2)]
+    words: Vec<String>,
+}
+
+impl Commit {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let (cluster, digest) = match (self.force, &self.words[..]) {
+            (true, [cluster, digest]) => (cluster.clone(), digest.clone()),
+            (false, [digest]) => (String::new(), digest.clone()),
+            _ => {
+                let usage = "quorate ring commit DIGEST, or commit --force CLUSTER-NAME DIGEST";
+                return Err(Failure::usage(usage));
+            }
+        };
+        let request = RingRequest {
+            verb: "commit".to_owned(),
+            digest,
+            force: self.force,
+            cluster,
+            ..RingRequest::default()
+        };
+        let began = Instant::now();
+        let answer = loop {
+            match client.change_ring(request.clone()).await {
+                Err(error)
+                    if error.body().limit.as_deref() == Some(NOT_EMPTY)
+                        && began.elapsed() < REPORTS_WITHIN =>
+                {
+                    tokio::time::sleep(REPORTS_WITHIN / 50).await;
+                }
+                answer => break answer?,
+            }
+        };
+        out.answer(state_json(&answer), || {
+            let next = "watch    quorate ring transfers --watch      stop      quorate ring abort";
+            let lines = [
+                Some(state_line(&answer)),
+                blocked(&answer),
+                Some(next.to_owned()),
+            ];
+            lines.into_iter().flatten().collect()
+        })
+    }
+}
+
+/// `ring unstage` and `ring abort`.
+pub(crate) async fn word(client: &Client, verb: &str, out: &mut Out) -> Result<(), Failure> {
+    let answer = simple(client, verb).await?;
+    out.answer(state_json(&answer), || vec![state_line(&answer)])
+}
+
+fn transfers_lines(answer: &RingAnswer) -> Vec<String> {
+    let mut lines = vec![
+        state_line(answer),
+        "NODE      STATE  STEP      TRANSFERS          BYTES  CLEANUP".to_owned(),
+    ];
+    for row in &answer.transfers {
+        let (up, step) = (if row.up { "up" } else { "down" }, row.adopted);
+        lines.push(format!(
+            "{:<9} {:<6} {:<8} {:>5} of {:<5} {:>14}  {}",
+            row.node,
+            up,
+            if step { "adopted" } else { "waiting" },
+            row.done,
+            row.total,
+            size(row.bytes),
+            if row.clean {
+                "nothing"
+            } else {
+                "not known yet"
+            },
+        ));
+    }
+    lines.extend(blocked(answer).map(|text| format!("! {text}")));
+    lines
+}
+
+/// Show the progress of a change.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Transfers {
+    /// Repeat until the ring is stable.
+    #[arg(long)]
+    watch: bool,
+}
+
+/// The progress of a change, with its speed once that is known.
+#[derive(Serialize)]
+struct Watched<'a> {
+    #[serde(flatten)]
+    transfers: TransfersView<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bytes_per_second: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seconds_left: Option<u64>,
+}
+
+impl<'a> Watched<'a> {
+    fn new(answer: &'a RingAnswer) -> Self {
+        Self {
+            transfers: TransfersView::new(answer),
+            bytes_per_second: None,
+            seconds_left: None,
+        }
+    }
+}
+
+/// Measures the speed of a change since the first query.
+struct Pace {
+    begun: Instant,
+    epoch: u64,
+    done: u32,
+    bytes: u64,
+}
+
+impl Pace {
+    fn of(answer: &RingAnswer) -> Self {
+        let (done, _, bytes) = Self::sums(answer);
+        Self {
+            begun: Instant::now(),
+            epoch: answer.epoch,
+            done,
+            bytes,
+        }
+    }
+
+    /// Completed transfers, all transfers, and bytes received, summed over all nodes.
+    fn sums(answer: &RingAnswer) -> (u32, u32, u64) {
+        let rows = answer.transfers.iter();
+        rows.fold((0, 0, 0), |(done, total, bytes), row| {
+            (done + row.done, total + row.total, bytes + row.bytes)
+        })
+    }
+
+    /// The bytes per second of all nodes together, and the seconds left at the present speed. Each
+    /// step of a change has its own transfers, so a new step restarts the measurement.
+    fn look(&mut self, answer: &RingAnswer) -> Option<(u64, u64)> {
+        let (done, total, bytes) = Self::sums(answer);
+        if answer.epoch != self.epoch || done < self.done || bytes < self.bytes {
+            *self = Self::of(answer);
+        }
+        let millis = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let (since, left) = (
+            u64::from(done - self.done),
+            u64::from(total - done.min(total)),
+        );
+        if since == 0 || left == 0 || millis == 0 {
+            return None;
+        }
+        let per_second = (bytes - self.bytes).saturating_mul(1_000) / millis;
+        Some((per_second, left * millis / since / 1_000))
+    }
+}
+
+impl Transfers {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let people = out.format() == Format::Table && !out.is_kept();
+        let mut screen = (people && io::stdout().is_terminal()).then(Screen::default);
+        let mut told = Vec::new();
+        let mut pace: Option<Pace> = None;
+        loop {
+            let answer = simple(client, "transfers").await?;
+            let mut lines = transfers_lines(&answer);
+            let mut view = Watched::new(&answer);
+            let left = pace.get_or_insert_with(|| Pace::of(&answer)).look(&answer);
+            if let Some((per_second, seconds)) = left {
+                let speed = size(per_second);
+                lines.push(format!("{speed}/s, about {} left", duration(seconds)));
+                view.bytes_per_second = Some(per_second);
+                view.seconds_left = Some(seconds);
+            }
+            let over = !self.watch || is_over(&answer);
+            if !over && out.format() == Format::Json && !out.is_kept() && lines != told {
+                out.answer(&view, Vec::new)?;
+            }
+            match &mut screen {
+                Some(screen) if self.watch => screen.show(&lines)?,
+                _ if over => return out.answer(view, || lines),
+                _ if people && lines != told => lines.iter().for_each(|line| note(line)),
+                _ => {}
+            }
+            if over {
+                return Ok(());
+            }
+            told = lines;
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+}
+
+fn is_over(answer: &RingAnswer) -> bool {
+    let done = answer.transfers.iter().all(|row| row.adopted && row.clean);
+    answer.state == "stable" && done
+}
+
+/// The names of the matching nodes, if there are any.
+fn names(answer: &RingAnswer, matches: impl Fn(&TransferRow) -> bool) -> Option<String> {
+    let rows = answer.transfers.iter().filter(|row| matches(row));
+    let names: Vec<&str> = rows.map(|row| row.node.as_str()).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// Says what to do if the change cannot end because nodes are down.
+fn blocked(answer: &RingAnswer) -> Option<String> {
+    let has_ended = |row: &TransferRow| answer.state == "stable" && row.adopted && row.clean;
+    let down = names(answer, |row| !row.up && !has_ended(row))?;
+    let what = if answer.state == "stable" {
+        "this ring is not confirmed by"
+    } else {
+        "the change waits for"
+    };
+    Some(format!(
+        "{what} nodes that are down: {down}. Start them. Give up those that are lost \
+         for good: quorate ring stage remove NODE --dead, then quorate ring plan"
+    ))
+}
+
+/// Why a change is not over. Names only the first cause, because the other nodes wait for that.
+fn delay(answer: &RingAnswer) -> String {
+    let cause = |what: &str, matches: fn(&TransferRow) -> bool| {
+        names(answer, matches).map(|names| format!("{what} {names}"))
+    };
+    let cleans = || cause("old copies are being removed on", |row| !row.clean);
+    blocked(answer)
+        .or_else(|| cause("this step is not confirmed by", |row| !row.adopted))
+        .or_else(|| cause("data is moving to", |row| row.done < row.total))
+        .or_else(|| cleans().filter(|_| answer.state == "stable"))
+        .unwrap_or_else(|| "the members are agreeing on the next step".to_owned())
+}
+
+/// `ring wait`: waits until the ring is stable, every member has adopted it, and every cleanup is
+/// done.
+pub(crate) async fn wait(
+    client: &Client,
+    limit: Option<Duration>,
+    out: &mut Out,
+) -> Result<(), Failure> {
+    let until = tokio::time::Instant::now() + limit.unwrap_or(WAIT);
+    let mut told = Told::default();
+    loop {
+        let answer = simple(client, "transfers").await?;
+        if is_over(&answer) {
+            return out.answer(TransfersView::new(&answer), || vec![state_line(&answer)]);
+        }
+        let delay = delay(&answer);
+        if until <= tokio::time::Instant::now() {
+            let (epoch, state) = (answer.epoch, &answer.state);
+            let message = format!("ring {epoch} is {state} and not finished: {delay}");
+            let code = quorate_wire::ErrorCode::UnknownOutcome;
+            return Err(Failure::new(code, message));
+        }
+        told.waits_for(&[delay]);
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(epoch: u64, done: u32, bytes: u64) -> RingAnswer {
+        let row = TransferRow {
+            done,
+            total: 10,
+            bytes,
+            ..TransferRow::default()
+        };
+        RingAnswer {
+            epoch,
+            transfers: vec![row],
+            ..RingAnswer::default()
+        }
+    }
+
+    #[test]
+    fn the_time_left_follows_the_pace_since_it_is_watched() {
+        let mut pace = Pace::of(&answer(2, 1, 100));
+        assert_eq!(pace.look(&answer(2, 1, 100)), None);
+        pace.begun -= Duration::from_secs(4);
+        let (per_second, seconds) = pace.look(&answer(2, 3, 4_100)).unwrap();
+        assert!((990..=1_000).contains(&per_second), "{per_second}");
+        assert_eq!(seconds, 14);
+        assert_eq!(pace.look(&answer(3, 0, 0)), None, "another step");
+        assert_eq!((pace.epoch, pace.done), (3, 0));
+    }
+}

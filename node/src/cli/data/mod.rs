@@ -1,0 +1,605 @@
+//! `put`, `get`, `delete`, `increment`, `append`, `keys` and `explain`.
+
+pub(super) mod last_context;
+
+use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
+
+use quorate_client::{Client, Context, Got, OpId, Put as Write, WriteError, Written};
+use quorate_server::{
+    text::{hex, parse_duration, rfc3339, show_value},
+    view::data::{ExplainView, KeyView, ReadView, WriteView},
+};
+use quorate_wire::{AgreementReport, ErrorCode, ExplainReply, RoundReport, Version};
+use serde_json::json;
+
+use self::last_context::Seen;
+use crate::cli::{
+    bulk::record::still_exists,
+    failure::Failure,
+    terminal::{
+        input::{Encoding, Source},
+        output::Out,
+        quoting::{program, quote, show_key},
+    },
+};
+
+/// The options of all writes.
+#[derive(Debug, clap::Args)]
+pub(crate) struct WriteOptions {
+    /// The context of an earlier answer: the write replaces exactly the versions of that answer.
+    /// `last` means your last get, put or delete of this key.
+    #[arg(long)]
+    context: Option<String>,
+    /// Distinct nodes that must have the write on disk; the bucket's w if not given.
+    #[arg(long)]
+    w: Option<u8>,
+    /// How many of those must be primaries.
+    #[arg(long)]
+    pw: Option<u8>,
+    /// Whether fallbacks may replace unavailable primaries.
+    #[arg(long)]
+    sloppy: Option<bool>,
+    /// The id of this operation, 32 hex digits; the same id twice is applied once.
+    #[arg(long)]
+    op_id: Option<OpId>,
+    /// Refuse unless the live versions are exactly those of this context. Exact only in strong
+    /// buckets.
+    #[arg(long, conflicts_with_all = ["context", "if_absent", "if_version"])]
+    if_match: Option<String>,
+    /// Refuse if there is a live value. Exact only in strong buckets.
+    #[arg(long, conflicts_with_all = ["context", "if_version"])]
+    if_absent: bool,
+    /// Refuse unless the key has this version; 0 means that it does not exist. Only in strong
+    /// buckets.
+    #[arg(long, value_name = "VERSION", conflicts_with = "context")]
+    if_version: Option<u64>,
+}
+
+/// Write a value.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Put {
+    /// Its bucket; `default` is there from the start.
+    bucket: String,
+    /// The key, 1 to 4,096 bytes.
+    #[arg(allow_negative_numbers = true)]
+    key: OsString,
+    /// The value; `-` reads it from stdin.
+    #[arg(allow_negative_numbers = true)]
+    value: Option<OsString>,
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    options: WriteOptions,
+    /// Time to live, for example 1h; 0s means no expiry.
+    #[arg(long, value_parser = parse_duration, allow_negative_numbers = true)]
+    ttl: Option<Duration>,
+}
+
+/// Read a key.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Get {
+    /// Its bucket.
+    bucket: String,
+    /// The key.
+    #[arg(allow_negative_numbers = true)]
+    key: OsString,
+    #[command(flatten)]
+    encoding: Encoding,
+    /// Replicas that must answer; the bucket's r if not given.
+    #[arg(long)]
+    r: Option<u8>,
+    /// How many of those must be primaries.
+    #[arg(long)]
+    pr: Option<u8>,
+    /// Print only the bytes of the value.
+    #[arg(long)]
+    value: bool,
+}
+
+/// Delete a key. Without --context or --blind, it is read first, and only what was read is deleted;
+/// in a strong bucket, whatever is there.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Delete {
+    /// Its bucket.
+    bucket: String,
+    /// The key.
+    #[arg(allow_negative_numbers = true)]
+    key: OsString,
+    #[command(flatten)]
+    encoding: Encoding,
+    #[command(flatten)]
+    options: WriteOptions,
+    /// Write a tombstone without reading; existing values stay as siblings.
+    #[arg(long, conflicts_with_all = ["context", "if_match"])]
+    blind: bool,
+}
+
+/// Add to a number in a strong bucket.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Increment {
+    /// Its bucket.
+    bucket: String,
+    /// The key. One that does not exist counts as 0.
+    #[arg(allow_negative_numbers = true)]
+    key: OsString,
+    /// What to add; a negative number subtracts.
+    #[arg(allow_negative_numbers = true, default_value_t = 1)]
+    by: i64,
+    #[command(flatten)]
+    encoding: Encoding,
+    /// The id of this operation, 32 hex digits; the same id twice is applied once.
+    #[arg(long)]
+    op_id: Option<OpId>,
+}
+
+/// Append to a value in a strong bucket.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Append {
+    /// Its bucket.
+    bucket: String,
+    /// The key.
+    #[arg(allow_negative_numbers = true)]
+    key: OsString,
+    /// What to append; `-` reads it from stdin.
+    #[arg(allow_negative_numbers = true)]
+    value: Option<OsString>,
+    #[command(flatten)]
+    source: Source,
+    /// The id of this operation, 32 hex digits; the same id twice is applied once.
+    #[arg(long)]
+    op_id: Option<OpId>,
+}
+
+/// List the keys of a bucket.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Keys {
+    /// The bucket.
+    bucket: String,
+    /// Only keys that begin with this.
+    #[arg(long, default_value = "")]
+    prefix: OsString,
+    /// Maximum number of keys.
+    #[arg(long)]
+    limit: Option<u64>,
+}
+
+/// Show where a key lives and what each replica holds.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Explain {
+    /// Its bucket.
+    bucket: String,
+    /// The key.
+    #[arg(allow_negative_numbers = true)]
+    key: OsString,
+    #[command(flatten)]
+    encoding: Encoding,
+}
+
+/// Parses a context. None if the text is `last` and the last answer about the key showed nothing.
+fn context(
+    text: &str,
+    client: &Client,
+    bucket: &str,
+    key: &[u8],
+) -> Result<Option<Context>, Failure> {
+    if text == "last" {
+        return last_context::last(client, bucket, key);
+    }
+    let context = Context::from_text(text);
+    context
+        .map(Some)
+        .map_err(|error| Failure::new(ErrorCode::BadContext, error.to_string()))
+}
+
+macro_rules! apply_options {
+    ($write:ident, $seen:ident, $options:expr, $context:expr) => {{
+        let (options, context) = ($options, $context);
+        if let Some(text) = &options.context
+            && let Some(context) = context(text)?
+        {
+            $write = $write.context(&context);
+            $seen = Some(context);
+        }
+        if let Some(text) = &options.if_match {
+            $write = match context(text)? {
+                Some(context) => $write.if_match(&context),
+                None => $write.if_absent(),
+            };
+        }
+        if options.if_absent {
+            $write = $write.if_absent();
+        }
+        if let Some(version) = options.if_version {
+            $write = $write.if_version(version);
+        }
+        if let Some(w) = options.w {
+            $write = $write.w(w);
+        }
+        if let Some(pw) = options.pw {
+            $write = $write.pw(pw);
+        }
+        if let Some(sloppy) = options.sloppy {
+            $write = $write.sloppy(sloppy);
+        }
+    }};
+}
+
+/// The error of a write. If the write may have been applied, the message shows how to repeat it as
+/// the same operation. That needs the original context, because `last` may have changed by then.
+fn unwritten(error: &WriteError, id: OpId, seen: Option<&Context>) -> Failure {
+    let mut failure = Failure::from(error.body().clone());
+    if failure.code == ErrorCode::UnknownOutcome && error.body().limit.is_none() {
+        failure.details["op_id"] = json!(id.to_string());
+        let context = seen.map(|seen| format!(" --context {}", seen.to_text()));
+        let context = context.unwrap_or_default();
+        let message = &mut failure.message;
+        *message = format!(
+            "{message}. Read the key, or repeat this with --op-id {id}{context}, which \
+             applies it once"
+        );
+    }
+    failure
+}
+
+/// What the writer has seen. If the answer has siblings from other writers, its context covers
+/// them, but their values were not shown.
+fn seen_by_writer(written: &Written) -> Seen {
+    let ours = |version: &Version| version.op_id == written.op_id.as_bytes()[..];
+    if written.siblings.iter().all(ours) {
+        Seen::All(written.context.clone())
+    } else {
+        Seen::Part
+    }
+}
+
+impl Put {
+    /// Whether the value is read from stdin.
+    pub(crate) fn reads_stdin(&self) -> bool {
+        self.source.reads_stdin(self.value.as_deref())
+    }
+
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let key = self.source.encoding.bytes(&self.key)?;
+        let value = self.source.value(self.value.as_deref())?;
+        let mut put = client.put(self.bucket.as_str(), &key, value);
+        let id = self.options.op_id.unwrap_or_else(|| client.op_id());
+        put = match self.options.op_id {
+            Some(id) => put.op_id(id),
+            None => put.new_op_id(id),
+        };
+        let mut seen = None;
+        apply_options!(put, seen, &self.options, |text| {
+            context(text, client, &self.bucket, &key)
+        });
+        if let Some(ttl) = self.ttl {
+            put = put.ttl(ttl);
+        }
+        let reply = put.send().await;
+        let written = reply.map_err(|error| unwritten(&error, id, seen.as_ref()))?;
+        last_context::remember(client, &self.bucket, &key, &seen_by_writer(&written));
+        out.answer(WriteView::new(&self.bucket, &key, &written), || {
+            written_lines(&self.bucket, &key, &written)
+        })
+    }
+}
+
+impl Delete {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let key = self.encoding.bytes(&self.key)?;
+        let mut delete = client.delete(self.bucket.as_str(), &key);
+        let id = self.options.op_id.unwrap_or_else(|| client.op_id());
+        delete = match self.options.op_id {
+            Some(id) => delete.op_id(id),
+            None => delete.new_op_id(id),
+        };
+        let mut seen = None;
+        apply_options!(delete, seen, &self.options, |text| {
+            let context = context(text, client, &self.bucket, &key)?;
+            // Without a context, the delete would remove versions that nobody has read.
+            context.map(Some).ok_or_else(|| {
+                let key = show_key(&key);
+                let message = format!("the last answer about key {key} showed nothing to delete");
+                Failure::new(ErrorCode::NotFound, message)
+            })
+        });
+        let options = &self.options;
+        let told =
+            options.context.is_some() || options.if_match.is_some() || options.if_version.is_some();
+        if !told && !self.blind {
+            let read = client.get(self.bucket.as_str(), &key).send().await?;
+            let is_strong = read.version.is_some();
+            if !is_strong && options.op_id.is_some() {
+                let message = "a delete with an operation id may have been applied before, and \
+                    could now delete a newer value. Add the --context of the first attempt, or \
+                    --blind";
+                return Err(Failure::new(ErrorCode::InvalidArgument, message));
+            }
+            if let Some(context) = read.context.filter(|_| !is_strong) {
+                delete = delete.context(&context);
+                seen = Some(context);
+            }
+        }
+        let reply = delete.send().await;
+        let written = reply.map_err(|error| unwritten(&error, id, seen.as_ref()))?;
+        last_context::remember(client, &self.bucket, &key, &seen_by_writer(&written));
+        out.answer(WriteView::new(&self.bucket, &key, &written), || {
+            written_lines(&self.bucket, &key, &written)
+        })
+    }
+}
+
+impl Increment {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let key = self.encoding.bytes(&self.key)?;
+        let write = client.increment(self.bucket.as_str(), &key, self.by);
+        update(client, (&self.bucket, &key), write, self.op_id, out).await
+    }
+}
+
+impl Append {
+    /// Whether the value is read from stdin.
+    pub(crate) fn reads_stdin(&self) -> bool {
+        self.source.reads_stdin(self.value.as_deref())
+    }
+
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let key = self.source.encoding.bytes(&self.key)?;
+        let value = self.source.value(self.value.as_deref())?;
+        let write = client.append(self.bucket.as_str(), &key, value);
+        update(client, (&self.bucket, &key), write, self.op_id, out).await
+    }
+}
+
+async fn update(
+    client: &Client,
+    (bucket, key): (&str, &[u8]),
+    write: Write<'_>,
+    named: Option<OpId>,
+    out: &mut Out,
+) -> Result<(), Failure> {
+    let id = named.unwrap_or_else(|| client.op_id());
+    let write = match named {
+        Some(id) => write.op_id(id),
+        None => write.new_op_id(id),
+    };
+    let written = write.send().await;
+    let written = written.map_err(|error| unwritten(&error, id, None))?;
+    out.answer(WriteView::new(bucket, key, &written), || {
+        written_lines(bucket, key, &written)
+    })
+}
+
+/// The commands that read the siblings of a key and replace them with one value.
+fn resolving(bucket: &str, key: &[u8]) -> [String; 2] {
+    let (program, bucket) = (program(), quote(bucket.as_bytes()));
+    let (last, merged) = ("--context last", "'<merged value>'");
+    // An argument cannot contain a NUL byte, and one that begins with a dash would be parsed as an
+    // option.
+    let (before, key, merged) = match key {
+        key if key.contains(&0) => ("--hex ", hex(key), "'<merged value in hex>'"),
+        [b'-', ..] => ("-- ", quote(key), merged),
+        _ => ("", quote(key), merged),
+    };
+    let get = format!("{program} get {before}{bucket} {key}");
+    let put = match before {
+        "" => format!("{program} put {bucket} {key} {last} {merged}"),
+        _ => format!("{program} put {last} {before}{bucket} {key} {merged}"),
+    };
+    [get, put]
+}
+
+fn written_lines(bucket: &str, key: &[u8], written: &Written) -> Vec<String> {
+    let durable = match &written.durable_on[..] {
+        [] => format!("in the memory of {}", written.stored_on.join(", ")),
+        nodes => format!("durable on {}", nodes.join(", ")),
+    };
+    if let Some(version) = written.version {
+        let sum = written.number.map(|sum| sum.to_string());
+        let mut lines: Vec<String> = sum.into_iter().collect();
+        lines.push(format!("ok  version {version}  {durable}"));
+        return lines;
+    }
+    let mut lines = vec![format!("ok  {durable}")];
+    let count = written.siblings.iter().filter(|v| !v.tombstone).count();
+    let is_own = |v: &&Version| v.op_id == written.op_id.as_bytes()[..];
+    let deletes = written
+        .siblings
+        .iter()
+        .find(is_own)
+        .is_some_and(|own| own.tombstone);
+    if count > 1 || (deletes && count > 0) {
+        lines.push(if deletes {
+            format!("    the key still has values ({count}): this delete had not seen them")
+        } else {
+            format!("    {count} siblings now: this write had not seen the others")
+        });
+        let [get, put] = resolving(bucket, key);
+        lines.push(format!("to resolve:  {get}"));
+        lines.push(format!("             {put}"));
+    }
+    lines.push(format!("context {}", written.context.to_text()));
+    lines
+}
+
+impl Get {
+    async fn read(&self, client: &Client, key: &[u8]) -> Result<Got, Failure> {
+        let mut get = client.get(self.bucket.as_str(), key);
+        if let Some(r) = self.r {
+            get = get.r(r);
+        }
+        if let Some(pr) = self.pr {
+            get = get.pr(pr);
+        }
+        let got = get.send().await?;
+        let seen = match &got.context {
+            Some(_) if self.value && got.siblings.len() > 1 => Seen::Part,
+            Some(context) => Seen::All(context.clone()),
+            None => Seen::Nothing,
+        };
+        last_context::remember(client, &self.bucket, key, &seen);
+        Ok(got)
+    }
+
+    /// A missing key is not an error, but the exit code is 3.
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
+        let key = self.encoding.bytes(&self.key)?;
+        let got = self.read(client, &key).await?;
+        if self.value {
+            let key = show_key(&key);
+            return match got.siblings.as_slice() {
+                [] => {
+                    let message = format!("there is no key {key} in bucket {:?}", self.bucket);
+                    Err(Failure::new(ErrorCode::NotFound, message))
+                }
+                [one] => {
+                    let value = one.value.as_deref().unwrap_or_default();
+                    out.bytes(value).map(|()| 0)
+                }
+                many => {
+                    let message = format!(
+                        "key {key} has {} siblings and --value prints one: read it without \
+                         --value, merge, and write with --context last",
+                        many.len()
+                    );
+                    Err(Failure::new(ErrorCode::Conflict, message))
+                }
+            };
+        }
+        out.answer(ReadView::new(&self.bucket, &key, &got), || {
+            got_lines(&self.bucket, &key, &got)
+        })?;
+        Ok(if got.siblings.is_empty() { 3 } else { 0 })
+    }
+}
+
+fn got_lines(bucket: &str, key: &[u8], got: &Got) -> Vec<String> {
+    let answered = match got.fallbacks {
+        0 => format!("{} of {} replicas answered", got.answered, got.asked),
+        some => format!(
+            "{} replicas answered, and {some} nodes that keep writes for those that are down",
+            got.answered.saturating_sub(some)
+        ),
+    };
+    let mut lines = vec![match got.siblings.len() {
+        0 => format!("not found    {answered}"),
+        1 => format!("1 value    {answered}"),
+        many => format!("{many} siblings, written concurrently    {answered}"),
+    }];
+    // The order of dots means nothing to people.
+    let mut siblings: Vec<&Version> = got.siblings.iter().collect();
+    siblings.sort_by_key(|sibling| sibling.written_at_ms);
+    for (number, sibling) in (1..).zip(siblings) {
+        let value = show_value(sibling.value.as_deref().unwrap_or_default());
+        let when = rfc3339(sibling.written_at_ms);
+        let end = sibling.expires_at_ms.map(rfc3339);
+        let end = end.map_or_else(String::new, |end| format!("    expires {end}"));
+        lines.push(format!("  {number}  {value}    {when}{end}"));
+    }
+    if let Some(version) = got.version {
+        lines.push(format!("version {version}"));
+        return lines;
+    }
+    let Some(context) = &got.context else {
+        return lines;
+    };
+    lines.push(format!("context {}", context.to_text()));
+    if got.siblings.len() > 1 {
+        lines.push(format!("to resolve:  {}", resolving(bucket, key)[1]));
+    }
+    lines
+}
+
+impl Keys {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let bucket = client.bucket(&self.bucket).await?;
+        let mut keys = client.keys(self.bucket.as_str());
+        keys = keys.prefix(self.prefix.as_bytes());
+        if let Some(limit) = self.limit {
+            keys = keys.limit(limit);
+        }
+        out.begin_items();
+        while let Some(key) = keys.next().await {
+            let key = key?;
+            out.item(|| KeyView::new(&key), || show_key(&key))?;
+        }
+        out.flush()?;
+        still_exists(client, &bucket).await
+    }
+}
+
+impl Explain {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let key = self.encoding.bytes(&self.key)?;
+        let reply = client.explain(self.bucket.as_str(), &key).send().await?;
+        out.answer(ExplainView::new(&self.bucket, &key, &reply), || {
+            explained_lines(&key, &reply)
+        })
+    }
+}
+
+fn explained_lines(key: &[u8], reply: &ExplainReply) -> Vec<String> {
+    let (key, token, partition) = (show_key(key), reply.token, reply.partition);
+    let mut lines = vec![format!(
+        "key {key}   token 0x{token:016x}   partition {partition}"
+    )];
+    for (number, replica) in (1..).zip(&reply.replicas) {
+        let versions = match (replica.versions.len(), &replica.agreement) {
+            (_, Some(agreement)) => agreement_text(agreement),
+            (0, None) => String::new(),
+            (1, None) => format!("1 version    {}", clock_text(&replica.clock)),
+            (many, None) => format!(
+                "{:<12} {}",
+                format!("{many} versions"),
+                clock_text(&replica.clock)
+            ),
+        };
+        let line = format!(
+            "  {number} {:<8} {:<8} {:<8} {versions}",
+            replica.node, replica.role, replica.state,
+        );
+        lines.push(line.trim_end().to_owned());
+    }
+    for hint in &reply.hints {
+        let clock = clock_text(&hint.clock);
+        lines.push(format!(
+            "  hint on {} for {} {clock}",
+            hint.holder, hint.owner
+        ));
+    }
+    if !reply.fallbacks.is_empty() {
+        lines.push(format!("  fallbacks {}", reply.fallbacks.join(", ")));
+    }
+    lines
+}
+
+fn agreement_text(agreement: &AgreementReport) -> String {
+    let round =
+        |round: &RoundReport| format!("round {}.{} of {}", round.epoch, round.number, round.node);
+    let mut text = format!(
+        "version {} from {}",
+        agreement.version,
+        round(&agreement.round)
+    );
+    if !agreement.accepted {
+        text.push_str(", a copy that does not count for a majority");
+    }
+    if agreement.promised != agreement.round {
+        text = format!("{text}; promised {}", round(&agreement.promised));
+    }
+    text
+}
+
+/// A clock in short form. The first characters of an actor's id suffice to distinguish actors.
+fn clock_text(clock: &[(String, u64)]) -> String {
+    let entries = clock
+        .iter()
+        .map(|(actor, count)| match actor.split_once(':') {
+            Some((id, epoch)) => format!("{}:{epoch}:{count}", id.get(..8).unwrap_or(id)),
+            None => format!("{actor}:{count}"),
+        });
+    let entries: Vec<String> = entries.collect();
+    match entries.as_slice() {
+        [] => String::new(),
+        some => format!("clock {}", some.join(" ")),
+    }
+}

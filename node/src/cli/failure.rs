@@ -1,0 +1,73 @@
+//! The error type of all commands.
+
+use std::{fmt, io};
+
+use quorate_client::{ReadError, WriteError};
+use quorate_server::view;
+use quorate_wire::{ErrorBody, ErrorCode};
+use serde_json::{Value, json};
+
+/// A failed command. Its error code determines the exit code.
+#[derive(Clone, Debug)]
+pub(crate) struct Failure {
+    pub(crate) code: ErrorCode,
+    pub(crate) message: String,
+    /// Further fields of the JSON.
+    pub(crate) details: Value,
+    /// What a person could do next. Not part of the JSON.
+    pub(crate) advice: Option<String>,
+}
+
+impl Failure {
+    pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self {
+            code,
+            message: message.into(),
+            details: json!({}),
+            advice: None,
+        }
+    }
+
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::InvalidArgument, message)
+    }
+
+    pub(crate) fn to_json(&self) -> Value {
+        view::error::json(self.code, &self.message, &self.details)
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl From<ErrorBody> for Failure {
+    fn from(body: ErrorBody) -> Self {
+        Self {
+            code: body.code,
+            details: view::error::details(&body),
+            message: body.message,
+            advice: None,
+        }
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::new(ErrorCode::Internal, error.to_string())
+    }
+}
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Self {
+        Self::from(error.body().clone())
+    }
+}
+
+impl From<WriteError> for Failure {
+    fn from(error: WriteError) -> Self {
+        Self::from(error.body().clone())
+    }
+}

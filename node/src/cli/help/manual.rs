@@ -1,0 +1,193 @@
+//! The built-in manual: a cheat sheet, man pages and shell completions.
+//!
+//! All of them are generated from the grammar that also parses commands, so they cannot become
+//! outdated. A test parses every example.
+
+use std::{fs, io};
+
+use clap::{Command as Grammar, CommandFactory as _};
+use serde_json::json;
+
+use super::examples::examples_of;
+use crate::cli::{
+    failure::Failure,
+    grammar::{Cli, Command, Manual, RingCommand},
+    terminal::output::{Out, note},
+};
+
+/// The grammar of the command line, with examples in every help text.
+pub(crate) fn grammar() -> Grammar {
+    Cli::command()
+}
+
+/// The error for an unknown command, with the most similar one that exists.
+pub(crate) fn unknown(command: &Command) -> Option<Failure> {
+    let (group, words) = if let Command::Other(words) = command {
+        ("", words)
+    } else if let Command::Ring(RingCommand::Other(words)) = command {
+        ("ring ", words)
+    } else {
+        return None;
+    };
+    let word = words.first().map_or("", String::as_str);
+    let meant = match similar(group.trim_end(), word) {
+        Some(meant) => format!("; did you mean `{group}{meant}`?"),
+        None => format!("; see quorate {group}--help"),
+    };
+    Some(Failure::usage(format!(
+        "there is no command `{group}{word}`{meant}"
+    )))
+}
+
+/// The most similar command in a group or below it, if one is similar enough.
+fn similar(group: &str, word: &str) -> Option<String> {
+    let grammar = Cli::command();
+    let outer = match group {
+        "" => &grammar,
+        group => grammar.find_subcommand(group)?,
+    };
+    let near = commands(outer, "").into_iter().map(|(path, command)| {
+        let depth = path.matches(' ').count();
+        (strsim::osa_distance(command.get_name(), word), depth, path)
+    });
+    // Prefer the smallest distance, then the shortest path.
+    let (change, _, path) = near.min()?;
+    // Up to a third of the letters may be wrong.
+    (3 * change <= word.len()).then_some(path)
+}
+
+/// All visible commands below `outer`, each with its path, in the order of the help texts.
+fn commands<'a>(outer: &'a Grammar, path: &str) -> Vec<(String, &'a Grammar)> {
+    let mut found = Vec::new();
+    for inner in outer.get_subcommands().filter(|inner| !inner.is_hide_set()) {
+        let path = format!("{path} {}", inner.get_name());
+        found.push((path.trim_start().to_owned(), inner));
+        found.extend(commands(inner, &path));
+    }
+    found
+}
+
+impl Manual {
+    pub(crate) fn run(&self, out: &mut Out) -> Result<(), Failure> {
+        match self {
+            Self::Cheat => cheat(out),
+            Self::Completions { shell } => {
+                let mut script = Vec::new();
+                clap_complete::generate(*shell, &mut grammar(), "quorate", &mut script);
+                out.bytes(&script)
+            }
+            Self::Man { dir } => {
+                fs::create_dir_all(dir).map_err(|error| unwritten(dir, &error))?;
+                let written = clap_mangen::generate_to(grammar(), dir);
+                written.map_err(|error| unwritten(dir, &error))?;
+                note(&format!(
+                    "wrote the manual to {0}; man {0}/quorate.1 shows the first page",
+                    dir.display()
+                ));
+                Ok(())
+            }
+        }
+    }
+}
+
+fn unwritten(dir: &std::path::Path, error: &io::Error) -> Failure {
+    Failure::usage(format!("cannot write to {}: {error}", dir.display()))
+}
+
+/// Prints the description of each command, followed by its examples.
+fn cheat(out: &mut Out) -> Result<(), Failure> {
+    let grammar = grammar();
+    out.begin_items();
+    for (name, command) in commands(&grammar, "") {
+        let about = command.get_about();
+        let about = about.map(ToString::to_string).unwrap_or_default();
+        for (at, text) in examples_of(command).iter().enumerate() {
+            let title = if at == 0 {
+                format!("{about}\n")
+            } else {
+                String::new()
+            };
+            out.item(
+                || json!({ "command": name, "example": text, "about": about }),
+                || format!("{title}    {text}"),
+            )?;
+        }
+    }
+    out.flush()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser as _;
+
+    /// All commands in the README and the chapters.
+    fn told() -> Vec<String> {
+        let texts = [
+            include_str!("../../../../README.md"),
+            include_str!("../../../docs/consistency.md"),
+            include_str!("../../../docs/http.md"),
+            include_str!("../../../docs/operations.md"),
+            include_str!("../../../../benches/README.md"),
+        ];
+        let lines = texts.iter().flat_map(|text| text.lines());
+        let commands = lines.filter_map(|line| {
+            let typed = line.trim_start().trim_start_matches("$ ");
+            let is_code = line.starts_with("    ") || line.starts_with("$ ");
+            let in_chapter = line.starts_with("quorate ");
+            (typed.starts_with("quorate ") && (is_code || in_chapter)).then_some(typed)
+        });
+        let ends = [" #", " >", " |", " &", ";", " \\"];
+        let whole = commands.map(|text| {
+            let end = ends.iter().filter_map(|end| text.find(end)).min();
+            text[..end.unwrap_or(text.len())].to_owned()
+        });
+        whole.collect()
+    }
+
+    #[test]
+    fn every_command_that_people_are_told_to_type_is_understood() {
+        let told = told();
+        assert!(told.len() > 30, "{told:?}");
+        for text in told {
+            let words = shlex::split(&text).unwrap();
+            let cli = Cli::try_parse_from(words).unwrap_or_else(|e| panic!("{text}: {e}"));
+            assert!(unknown(&cli.command).is_none(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_misspelt_command_is_recognised() {
+        assert_eq!(similar("", "exprot").as_deref(), Some("export"));
+        assert_eq!(similar("", "dlete").as_deref(), Some("delete"));
+        assert_eq!(similar("ring", "comit").as_deref(), Some("commit"));
+        assert_eq!(similar("", "plan").as_deref(), Some("ring plan"));
+        assert_eq!(similar("", "jion").as_deref(), Some("ring stage join"));
+        assert_eq!(similar("", "frobnicate"), None);
+        assert_eq!(similar("", ""), None);
+    }
+
+    #[test]
+    fn every_command_has_an_example() {
+        let grammar = grammar();
+        let found = commands(&grammar, "");
+        assert!(found.len() > 40);
+        for (name, command) in found {
+            let is_group = command.is_subcommand_required_set();
+            assert_eq!(examples_of(command).is_empty(), is_group, "{name}");
+        }
+    }
+
+    #[test]
+    fn every_example_is_understood_as_the_command_it_is_of() {
+        for (name, command) in commands(&grammar(), "") {
+            for text in examples_of(command) {
+                let text = text.split(" > ").next().unwrap();
+                let cli = Cli::try_parse_from(text.split(' '));
+                let cli = cli.unwrap_or_else(|error| panic!("{error}"));
+                assert!(unknown(&cli.command).is_none(), "{text}");
+                assert!(text.contains(&name), "{text} is no example of {name}");
+            }
+        }
+    }
+}

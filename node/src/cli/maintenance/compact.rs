@@ -1,0 +1,154 @@
+//! `quorate compact`: makes every node give back the space of data that is gone, and waits for that.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use quorate_client::Client;
+use quorate_server::text::size;
+use quorate_wire::{CompactionStatus, ErrorCode, MaintenanceRequest};
+use serde_json::{Value, json};
+
+use crate::cli::{
+    failure::Failure,
+    terminal::output::{Out, note},
+};
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+const WAIT: Duration = Duration::from_hours(24);
+/// A node that is silent for this long is left out. A store that reopens is silent for a moment.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// Give back the disk space of deleted, expired, dropped and moved data now; exit code 1 if a node cannot.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Compact {}
+
+/// What is known of one node.
+#[derive(Debug)]
+struct Node {
+    /// Its last answer.
+    status: CompactionStatus,
+    heard: Instant,
+    /// The number of the request that it has to fulfil; none if it knows of no request.
+    goal: Option<u64>,
+    bytes_before: Option<u64>,
+}
+
+impl Node {
+    fn hear(&mut self, status: CompactionStatus, verb: &str) {
+        if status.silent {
+            return;
+        }
+        // A node that has restarted has forgotten the request.
+        self.goal = self.goal.filter(|goal| status.wished >= *goal);
+        if verb == "compact" {
+            self.goal.get_or_insert(status.wished);
+        }
+        self.bytes_before.get_or_insert(status.disk_bytes);
+        (self.status, self.heard) = (status, Instant::now());
+    }
+
+    fn has_ended(&self) -> bool {
+        self.goal.is_some_and(|goal| self.status.fulfilled >= goal)
+    }
+
+    /// Why the node has not given its space back, if it is not going to.
+    fn failure(&self) -> Option<&str> {
+        if self.has_ended() {
+            return self.status.failure.as_deref();
+        }
+        (self.heard.elapsed() > SILENCE_MAX).then_some("it does not answer")
+    }
+
+    fn line(&self) -> String {
+        let CompactionStatus { node, percent, .. } = &self.status;
+        let step = if self.failure().is_some() {
+            "failed".to_owned()
+        } else if self.has_ended() {
+            "done".to_owned()
+        } else if self.status.silent {
+            "no answer".to_owned()
+        } else if self.status.scrubbing {
+            format!("scanning {percent}%")
+        } else {
+            format!("rewriting {percent}%")
+        };
+        let before = size(self.bytes_before.unwrap_or(0));
+        let now = size(self.status.disk_bytes);
+        format!("{node:<10} {step:<15} {before:>10} {now:>10}")
+    }
+
+    fn json(&self) -> Value {
+        json!({
+            "node": self.status.node, "done": self.has_ended() && self.failure().is_none(),
+            "bytes_before": self.bytes_before, "bytes": self.status.disk_bytes,
+            "failure": self.failure(),
+        })
+    }
+}
+
+fn lines(nodes: &BTreeMap<String, Node>) -> Vec<String> {
+    let mut lines = vec!["NODE       STEP                BEFORE        NOW".to_owned()];
+    lines.extend(nodes.values().map(Node::line));
+    for (name, node) in nodes {
+        lines.extend(
+            node.failure()
+                .map(|why| format!("{name} is not compacted: {why}")),
+        );
+    }
+    lines
+}
+
+impl Compact {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        timeout: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        let until = Instant::now() + timeout.unwrap_or(WAIT);
+        let (mut nodes, mut told) = (BTreeMap::new(), Vec::new());
+        let mut verb = "compact";
+        loop {
+            let request = MaintenanceRequest {
+                verb: verb.to_owned(),
+                ..MaintenanceRequest::default()
+            };
+            let mut is_unasked = false;
+            for status in client.maintain(request).await?.compactions {
+                let node = nodes.entry(status.node.clone()).or_insert_with(|| Node {
+                    status: status.clone(),
+                    heard: Instant::now(),
+                    goal: None,
+                    bytes_before: None,
+                });
+                let answers = !status.silent;
+                node.hear(status, verb);
+                is_unasked |= answers && node.goal.is_none();
+            }
+            verb = if is_unasked { "compact" } else { "compactions" };
+            let json = json!({ "nodes": nodes.values().map(Node::json).collect::<Vec<_>>() });
+            let has_failed = |node: &Node| node.failure().is_some();
+            if nodes
+                .values()
+                .all(|node| node.has_ended() || has_failed(node))
+            {
+                out.answer(json, || lines(&nodes))?;
+                return Ok(u8::from(nodes.values().any(has_failed)));
+            }
+            if Instant::now() >= until {
+                let message = "the compaction is not finished; the nodes go on with it";
+                let mut failure = Failure::new(ErrorCode::UnknownOutcome, message.to_owned());
+                failure.details = json;
+                return Err(failure);
+            }
+            let lines = lines(&nodes);
+            if lines != told {
+                note(&lines.join("\n"));
+                told = lines;
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! `quorate hints`: shows the hints that nodes keep for each other.
+
+use quorate_client::Client;
+use quorate_server::text::size;
+use quorate_wire::{HintStatus, MaintenanceReply};
+use serde_json::{Value, json};
+
+use super::repair::silent;
+use crate::cli::{
+    failure::Failure,
+    terminal::{
+        output::Out,
+        watch::{self, Look},
+    },
+};
+
+/// Show the hints that nodes keep for each other, and how fast they are delivered.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Hints {
+    /// Repeat until Ctrl-C.
+    #[arg(long)]
+    watch: bool,
+}
+
+impl Hints {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let look = async || {
+            let reply = client.repair("hints", "").await?;
+            Ok(Look {
+                json: hints_json(&reply),
+                lines: lines(&reply),
+            })
+        };
+        if self.watch {
+            return watch::watch(out, look).await;
+        }
+        let Look { json, lines } = look().await?;
+        out.answer(json, || lines)
+    }
+}
+
+/// The seconds until all hints are delivered, at the present rate.
+fn seconds_left(kept: &HintStatus) -> Option<u64> {
+    (kept.count * 60).checked_div(kept.per_minute)
+}
+
+fn hints_json(reply: &MaintenanceReply) -> Value {
+    let row = |kept: &HintStatus| {
+        json!({
+            "holder": kept.holder, "owner": kept.owner, "count": kept.count,
+            "bytes": kept.bytes, "oldest_seconds": kept.oldest_ms / 1_000,
+            "per_minute": kept.per_minute, "seconds_left": seconds_left(kept),
+            "trouble": kept.trouble,
+        })
+    };
+    let rows: Vec<Value> = reply.kept.iter().map(row).collect();
+    json!({ "total": reply.hints, "hints": rows, "reasons": reply.reasons })
+}
+
+fn lines(reply: &MaintenanceReply) -> Vec<String> {
+    let mut lines = Vec::new();
+    if reply.kept.is_empty() && silent(reply).next().is_some() {
+        lines.push("no hints on the nodes that answered".to_owned());
+    } else if reply.kept.is_empty() {
+        lines.push("no hints: no write waits for its delivery".to_owned());
+    } else {
+        lines.push(format!(
+            "{:<10} {:<10} {:>9} {:>10} {:>9} {:>9} {:>9}",
+            "HOLDER", "OWNER", "COUNT", "BYTES", "OLDEST", "PER MIN", "LEFT"
+        ));
+    }
+    for kept in &reply.kept {
+        let left = seconds_left(kept).map_or_else(|| "-".to_owned(), |left| format!("{left} s"));
+        let line = format!(
+            "{:<10} {:<10} {:>9} {:>10} {:>9} {:>9} {left:>9}  {}",
+            kept.holder,
+            kept.owner,
+            kept.count,
+            size(kept.bytes),
+            format!("{} s", kept.oldest_ms / 1_000),
+            kept.per_minute,
+            kept.trouble,
+        );
+        lines.push(line.trim_end().to_owned());
+    }
+    lines.extend(reply.reasons.iter().map(|reason| format!("! {reason}")));
+    lines
+}

@@ -1,0 +1,185 @@
+//! `repair` and `cluster wait-converged`.
+
+use std::time::{Duration, Instant};
+
+use quorate_client::Client;
+use quorate_server::view::{self, cluster::SyncView};
+use quorate_wire::{ErrorCode, MaintenanceReply, PairStatus};
+
+use crate::cli::{
+    failure::Failure,
+    terminal::output::{Out, note},
+};
+
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+const WAIT_CONVERGED: Duration = Duration::from_mins(1);
+const WAIT_REPAIR: Duration = Duration::from_mins(10);
+
+/// Compare all replicas now, and repair the differences.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Repair {
+    /// Only replicas that hold keys of this bucket.
+    bucket: Option<String>,
+    /// Return when every pair has been compared and agrees.
+    #[arg(long)]
+    wait: bool,
+}
+
+async fn ask(
+    client: &Client,
+    verb: &str,
+    bucket: Option<&str>,
+) -> Result<MaintenanceReply, Failure> {
+    Ok(client.repair(verb, bucket.unwrap_or_default()).await?)
+}
+
+fn lines(reply: &MaintenanceReply) -> Vec<String> {
+    let mut lines = vec![format!(
+        "{:<10} {:<10} {:>2}  {:<6} {:>12} {:>8} {:>10} {:>12}",
+        "NODE", "PEER", "N", "TREES", "AGREED", "BEHIND", "MOVED", "BYTES"
+    )];
+    for pair in &reply.pairs {
+        let agreed = pair.agreed_ms_ago.map_or_else(
+            || "never".to_owned(),
+            |ms| format!("{}.{} s ago", ms / 1_000, ms % 1_000 / 100),
+        );
+        lines.push(format!(
+            "{:<10} {:<10} {:>2}  {:<6} {:>12} {:>8} {:>10} {:>12}  {}",
+            pair.node,
+            pair.peer,
+            pair.n,
+            if pair.equal { "equal" } else { "differ" },
+            agreed,
+            pair.behind_keys,
+            pair.moved_keys,
+            pair.moved_bytes,
+            pair.trouble,
+        ));
+    }
+    lines
+}
+
+/// The reasons that name nodes without an answer.
+pub(super) fn silent(reply: &MaintenanceReply) -> impl Iterator<Item = &String> {
+    reply
+        .reasons
+        .iter()
+        .filter(|reason| reason.contains("answer"))
+}
+
+/// The pairs that have not been compared yet, and the nodes that do not answer.
+fn missing(reply: &MaintenanceReply) -> Vec<String> {
+    let undone = reply.pairs.iter().filter(|pair| !pair.done).map(|pair| {
+        let PairStatus {
+            node,
+            peer,
+            trouble,
+            ..
+        } = pair;
+        let trouble = if trouble.is_empty() {
+            "not compared yet"
+        } else {
+            trouble
+        };
+        format!("{node} and {peer}: {trouble}")
+    });
+    silent(reply).cloned().chain(undone).collect()
+}
+
+fn late(what: &str, reasons: &[String], reply: &MaintenanceReply) -> Failure {
+    let message = format!("{what}: {}", reasons.join("; "));
+    let mut failure = Failure::new(ErrorCode::UnknownOutcome, message);
+    failure.details = view::json(SyncView::new(reply));
+    failure
+}
+
+/// The last reason for waiting that was shown.
+#[derive(Default)]
+pub(crate) struct Told(String);
+
+impl Told {
+    /// Shows the first reason if it is news.
+    pub(crate) fn waits_for(&mut self, reasons: &[String]) {
+        let first = reasons.first().cloned().unwrap_or_default();
+        if first != self.0 {
+            note(&format!("waiting: {first}"));
+            self.0 = first;
+        }
+    }
+}
+
+impl Repair {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        timeout: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
+        let until = Instant::now() + timeout.unwrap_or(WAIT_REPAIR);
+        let mut told = Told::default();
+        let bucket = self.bucket.as_deref();
+        let mut reply = ask(client, "compare", bucket).await?;
+        if !self.wait {
+            return out.answer(SyncView::new(&reply), || {
+                let mut lines = vec![format!("comparing {} pairs of replicas", reply.pairs.len())];
+                lines.extend(silent(&reply).map(|reason| format!("! {reason}")));
+                lines
+            });
+        }
+        loop {
+            let missing = missing(&reply);
+            if missing.is_empty() {
+                return out.answer(SyncView::new(&reply), || lines(&reply));
+            }
+            if until <= Instant::now() {
+                return Err(late("not all pairs have been compared", &missing, &reply));
+            }
+            told.waits_for(&missing);
+            tokio::time::sleep(LOOK_EVERY).await;
+            reply = ask(client, "roots", bucket).await?;
+        }
+    }
+}
+
+/// A node whose copies do not count yet, if there is one.
+async fn rebuilding(client: &Client) -> Result<Option<String>, Failure> {
+    let nodes = client.status().await?.nodes.into_iter();
+    let mut names = nodes.filter(|node| node.rebuilding).map(|node| node.name);
+    Ok(names.next())
+}
+
+/// `cluster wait-converged`.
+pub(crate) async fn wait_converged(
+    client: &Client,
+    timeout: Option<Duration>,
+    out: &mut Out,
+) -> Result<(), Failure> {
+    let until = Instant::now() + timeout.unwrap_or(WAIT_CONVERGED);
+    let mut told = Told::default();
+    loop {
+        let mut reply = ask(client, "roots", None).await;
+        if let Ok(reply) = &mut reply
+            && reply.converged
+            && let Ok(Some(node)) = rebuilding(client).await
+        {
+            reply.converged = false;
+            reply.reasons = vec![format!("{node} is rebuilding")];
+        }
+        let now = Instant::now();
+        match reply {
+            Ok(reply) if reply.converged => {
+                return out.answer(SyncView::new(&reply), || vec!["converged".to_owned()]);
+            }
+            Ok(reply) if until <= now => {
+                return Err(late("not converged", &reply.reasons, &reply));
+            }
+            Ok(reply) => told.waits_for(&reply.reasons),
+            Err(failure) if until <= now => {
+                let message = format!("not converged: {failure}");
+                return Err(Failure::new(ErrorCode::UnknownOutcome, message));
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}

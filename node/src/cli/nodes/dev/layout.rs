@@ -1,0 +1,313 @@
+//! Creates and extends the directory of a dev cluster: certificates, configurations, client
+//! profile.
+//!
+//! `client.toml` is written last, so its presence means that the directory is complete. A marker
+//! exists while the directory is being filled; an interrupted attempt is then cleared and repeated.
+//! A directory with any other content is refused.
+
+use std::{
+    collections::BTreeSet,
+    fmt::Write as _,
+    fs::{self, File, TryLockError},
+    io,
+    path::{Path, PathBuf},
+};
+
+use quorate_wire::ErrorCode;
+
+use super::{network, options::Shape, seat::Seat};
+use crate::cli::{failure::Failure, nodes::tls};
+
+const PROFILE: &str = "client.toml";
+const MARKER: &str = ".incomplete";
+const LOCK: &str = ".lock";
+const TOKEN: &str = "http.token";
+/// How far the ports for Redis clients are below those for QUIC.
+const REDIS_BELOW: u16 = 1_000;
+
+/// The ports of a node for QUIC, HTTP and Redis clients.
+type Ports = (u16, u16, u16);
+
+impl Shape {
+    /// Checks that the options agree with an existing directory, whose shape cannot be changed.
+    pub(super) fn check(&self, seats: &[Seat]) -> Result<(), Failure> {
+        let zones = seats.iter().map(|seat| &seat.zone);
+        let zones = zones.collect::<BTreeSet<_>>().len();
+        let first = &seats[0];
+        let redis = first.redis.map_or(0, |redis| redis.port());
+        for (flag, given, is) in [
+            ("--nodes", self.nodes, seats.len()),
+            ("--base-port", self.base_port, first.quic.port().into()),
+            ("--base-http", self.base_http, first.http.port().into()),
+            ("--base-redis", self.base_redis, redis.into()),
+            ("--zones", self.zones, zones),
+        ] {
+            if given.is_some_and(|given| usize::from(given) != is) {
+                return Err(Failure::usage(format!(
+                    "this directory's cluster was made with {flag} {is}: leave {flag} out, use \
+                     another --dir, or begin anew with --fresh"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// The same with what is not given taken from an existing cluster.
+    pub(super) fn or_as(&self, seats: &[Seat]) -> Self {
+        let first = &seats[0];
+        let zones = seats.iter().map(|seat| &seat.zone);
+        let zones = zones.collect::<BTreeSet<_>>().len();
+        let (nodes, zones) = (u16::try_from(seats.len()), u16::try_from(zones));
+        let redis = first.redis.map(|redis| redis.port());
+        let (quic, http) = (first.quic.port(), first.http.port());
+        Self {
+            nodes: self.nodes.or_else(|| nodes.ok()),
+            base_port: Some(self.base_port.unwrap_or(quic)),
+            base_http: Some(self.base_http.unwrap_or(http)),
+            base_redis: self.base_redis.or(redis),
+            zones: self.zones.or_else(|| zones.ok()),
+        }
+    }
+
+    fn nodes(&self) -> u16 {
+        self.nodes.unwrap_or(3)
+    }
+
+    fn zone(&self, number: u16) -> String {
+        format!("z{}", (number - 1) % self.zones.unwrap_or(1) + 1)
+    }
+
+    /// The ports of a node for QUIC, HTTP and Redis clients.
+    fn ports(&self, number: u16) -> Result<Ports, Failure> {
+        let port = |base: u16| {
+            let port = base.checked_add(number - 1);
+            let message = || format!("there are not {number} ports from {base} on");
+            port.ok_or_else(|| Failure::usage(message()))
+        };
+        let base = self.base_port.unwrap_or(7400);
+        let below = if base > REDIS_BELOW {
+            base - REDIS_BELOW
+        } else {
+            6400
+        };
+        Ok((
+            port(base)?,
+            port(self.base_http.unwrap_or(8400))?,
+            port(self.base_redis.unwrap_or(below))?,
+        ))
+    }
+}
+
+/// Ensures that only one process at a time creates or starts a cluster in a directory.
+pub(super) struct Lock {
+    _file: File,
+}
+
+impl Lock {
+    /// Locks the directory, and creates it if necessary.
+    pub(super) fn take(dir: &Path) -> Result<Self, Failure> {
+        let problem = |error: io::Error| Failure::usage(format!("{}: {error}", dir.display()));
+        fs::create_dir_all(dir).map_err(problem)?;
+        let file = File::create(dir.join(LOCK)).map_err(problem)?;
+        match file.try_lock() {
+            Ok(()) => Ok(Self { _file: file }),
+            Err(TryLockError::WouldBlock) => {
+                let message = format!("another `quorate dev` is starting in {}", dir.display());
+                Err(Failure::new(ErrorCode::Conflict, message))
+            }
+            Err(TryLockError::Error(error)) => Err(problem(error)),
+        }
+    }
+}
+
+/// A directory that holds a dev cluster.
+pub(super) struct Layout {
+    dir: PathBuf,
+}
+
+impl Layout {
+    /// Whether the directory contains a complete cluster.
+    pub(super) fn exists(dir: &Path) -> bool {
+        dir.join(PROFILE).exists()
+    }
+
+    pub(super) fn of(dir: &Path) -> Result<Self, Failure> {
+        Seat::all(dir)?;
+        Ok(Self {
+            dir: dir.to_owned(),
+        })
+    }
+
+    /// The bearer token for HTTP, created on first use.
+    pub(super) fn token(dir: &Path) -> Result<String, Failure> {
+        let path = dir.join(TOKEN);
+        if !path.exists() {
+            let token = tls::token(&dir.join("ca"), "admin", "dev-admin", None)?;
+            tls::write(&path, &format!("{token}\n"), 0o600)?;
+        }
+        Ok(fs::read_to_string(path)?.trim().to_owned())
+    }
+
+    /// Removes the cluster with all its data. The empty directory remains.
+    pub(super) fn remove(&self) -> Result<(), Failure> {
+        clear(&self.dir)
+    }
+
+    /// Creates the files of a new cluster.
+    pub(super) fn make(dir: &Path, shape: &Shape) -> Result<Self, Failure> {
+        let marker = dir.join(MARKER);
+        if marker.exists() {
+            clear(dir)?;
+        }
+        let mut entries = fs::read_dir(dir)?.filter_map(Result::ok);
+        if let Some(entry) = entries.find(|entry| entry.file_name() != LOCK) {
+            let message = format!(
+                "{} is no dev cluster and not empty ({} is there): use another --dir",
+                dir.display(),
+                entry.file_name().display()
+            );
+            return Err(Failure::usage(message));
+        }
+        shape.ports(shape.nodes())?;
+        File::create(&marker)?;
+        tls::ignore(dir, "*")?;
+        let layout = Self {
+            dir: dir.to_owned(),
+        };
+        match layout.fill(shape) {
+            Ok(()) => {
+                fs::remove_file(&marker)?;
+                Ok(layout)
+            }
+            Err(failure) => {
+                // The first error is the useful one.
+                let _ = layout.remove();
+                Err(failure)
+            }
+        }
+    }
+
+    fn fill(&self, shape: &Shape) -> Result<(), Failure> {
+        let ca = self.dir.join("ca");
+        tls::authority(&ca, "dev", None)?;
+        let (mut members, mut addresses) = (String::new(), Vec::new());
+        for number in 1..=shape.nodes() {
+            let (port, ..) = shape.ports(number)?;
+            let _ = write!(
+                members,
+                "\n[[members]]\nname = \"n{number}\"\naddress = \"127.0.0.1:{port}\"\n\
+                 zone = \"{}\"\nweight = 1\n",
+                shape.zone(number)
+            );
+            addresses.push(format!("\"127.0.0.1:{port}\""));
+        }
+        let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = 256\n{members}");
+        for number in 1..=shape.nodes() {
+            self.furnish(
+                number,
+                shape.ports(number)?,
+                &shape.zone(number),
+                ("", &cluster),
+            )?;
+        }
+        tls::client(&ca, "admin", &self.dir.join("client"), "dev-admin", None)?;
+        self.write_profile(&addresses)
+    }
+
+    /// Creates the certificate and configuration of one node. `before` and `after` are added to the
+    /// configuration before and after its `[tls]` section.
+    fn furnish(
+        &self,
+        number: u16,
+        (port, http, redis): Ports,
+        zone: &str,
+        (before, after): (&str, &str),
+    ) -> Result<(), Failure> {
+        let home = self.dir.join(format!("node{number}"));
+        let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
+        let ca = self.dir.join("ca");
+        tls::node(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
+        let cut = network::FILE;
+        let text = format!(
+            "name = \"n{number}\"\nlisten = \"127.0.0.1:{port}\"\n\
+             http = \"127.0.0.1:{http}\"\nredis = \"127.0.0.1:{redis}\"\n\
+             data_dir = \"data\"\nzone = \"{zone}\"\n\
+             drain_grace_seconds = 0\ndev_cut_file = \"../{cut}\"\n{before}\n[tls]\n\
+             ca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\nkey = \"tls/node.key\"\n\
+             cluster_key = \"tls/cluster.key\"\n{after}"
+        );
+        Ok(fs::write(home.join("node.toml"), text)?)
+    }
+
+    fn write_profile(&self, addresses: &[String]) -> Result<(), Failure> {
+        let profile = format!(
+            "nodes = [{}]\nca = \"client/ca.pem\"\ncert = \"client/client.pem\"\n\
+             key = \"client/client.key\"\n",
+            addresses.join(", ")
+        );
+        Ok(fs::write(self.dir.join(PROFILE), profile)?)
+    }
+
+    /// Creates the files of one more node, which joins through the existing ones.
+    pub(super) fn add(&self) -> Result<Seat, Failure> {
+        let seats = Seat::all(&self.dir)?;
+        let first = &seats[0];
+        let count = u16::try_from(seats.len()).unwrap_or(u16::MAX);
+        let port = |first: u16| {
+            let port = first.checked_add(count);
+            port.ok_or_else(|| Failure::usage("there is no port left for another node"))
+        };
+        let redis = first.redis.map_or(6400, |redis| redis.port());
+        let ports = (
+            port(first.quic.port())?,
+            port(first.http.port())?,
+            port(redis)?,
+        );
+        let zones: BTreeSet<&String> = seats.iter().map(|seat| &seat.zone).collect();
+        let zone = format!("z{}", usize::from(count) % zones.len() + 1);
+        let mut addresses: Vec<String> = seats
+            .iter()
+            .map(|seat| format!("\"{}\"", seat.quic))
+            .collect();
+        let join = format!("join = [{}]\n", addresses.join(", "));
+        self.furnish(count + 1, ports, &zone, (&join, ""))?;
+        let seat = Seat::find(&self.dir, count + 1)?;
+        addresses.push(format!("\"{}\"", seat.quic));
+        self.write_profile(&addresses)?;
+        Ok(seat)
+    }
+
+    /// Reverts [`add`](Self::add).
+    pub(super) fn take_back(&self, seat: &Seat) -> Result<(), Failure> {
+        fs::remove_dir_all(seat.home())?;
+        let seats = Seat::all(&self.dir)?;
+        let addresses = seats.iter().map(|seat| format!("\"{}\"", seat.quic));
+        self.write_profile(&addresses.collect::<Vec<_>>())
+    }
+}
+
+/// Removes all files of a dev cluster, and `client.toml` first: without it the directory is
+/// incomplete.
+fn clear(dir: &Path) -> Result<(), Failure> {
+    let profile = dir.join(PROFILE);
+    if profile.exists() {
+        File::create(dir.join(MARKER))?;
+        fs::remove_file(profile)?;
+    }
+    let mut marked = None;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_name() == LOCK {
+            continue;
+        }
+        if entry.file_name() == MARKER {
+            marked = Some(entry.path());
+        } else if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(entry.path())?;
+        } else {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    // The marker goes last, so that an interrupted removal can be continued.
+    marked.map_or(Ok(()), |path| Ok(fs::remove_file(path)?))
+}

@@ -1,0 +1,118 @@
+//! `quorate dev cut` and `heal`: writes the file from which the nodes learn who is cut off.
+//!
+//! Cuts add up, and last until `heal`, also if nodes restart. `server::cut` drops the packets.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
+
+use quorate_server::cut::{READING_AGE_MAX, Sides};
+
+use super::seat::Seat;
+use crate::cli::failure::Failure;
+
+/// The name of the file in the cluster's directory.
+pub(super) const FILE: &str = "cut";
+
+/// The network of a dev cluster.
+pub(super) struct Network {
+    file: PathBuf,
+    seats: Vec<Seat>,
+    /// At least one side, and none is empty.
+    sides: Vec<Vec<SocketAddr>>,
+}
+
+impl Network {
+    /// Reads the present state. A node that was added since the cut belongs to the largest side.
+    pub(super) fn of(dir: &Path) -> Result<Self, Failure> {
+        let mut network = Self::whole(dir)?;
+        let Sides(mut sides) = Sides::read(&network.file)?;
+        let all = network.sides.concat();
+        for side in &mut sides {
+            side.retain(|node| all.contains(node));
+        }
+        sides.retain(|side| !side.is_empty());
+        let placed = sides.concat();
+        if let Some(largest) = sides.iter_mut().max_by_key(|side| side.len()) {
+            largest.extend(all.iter().filter(|node| !placed.contains(node)));
+            network.sides = sides;
+        }
+        Ok(network)
+    }
+
+    /// The network without cuts, whatever the file says.
+    pub(super) fn whole(dir: &Path) -> Result<Self, Failure> {
+        let seats = Seat::all(dir)?;
+        Ok(Self {
+            file: dir.join(FILE),
+            sides: vec![seats.iter().map(|seat| seat.quic).collect()],
+            seats,
+        })
+    }
+
+    /// The present network, with one more cut between these nodes and all others.
+    pub(super) fn cut(dir: &Path, numbers: &[u16]) -> Result<Self, Failure> {
+        let mut network = Self::of(dir)?;
+        if let Some(seat) = network.seats.iter().find(|seat| !seat.can_be_cut) {
+            return Err(Failure::usage(format!(
+                "nothing was cut, because {} would ignore it: add dev_cut_file = \"../{FILE}\" at \
+                 the top of its node.toml, and restart it",
+                seat.name
+            )));
+        }
+        let address = |number: &u16| Ok(Seat::numbered(dir, *number)?.quic);
+        let named: Vec<_> = numbers
+            .iter()
+            .map(address)
+            .collect::<Result<_, Failure>>()?;
+        if network.seats.iter().all(|seat| named.contains(&seat.quic)) {
+            let message = "these are all nodes, so nothing was cut: name those of one side only";
+            return Err(Failure::usage(message));
+        }
+        let halves = network.sides.iter().flat_map(|side| {
+            let halves = side.iter().partition(|node| !named.contains(node));
+            <[Vec<SocketAddr>; 2]>::from(halves)
+        });
+        network.sides = halves.filter(|side| !side.is_empty()).collect();
+        Ok(network)
+    }
+
+    /// Writes the file, and returns when it holds on every node.
+    pub(super) async fn apply(&self) -> Result<(), Failure> {
+        // Nodes must never read half of the file.
+        let draft = self.file.with_extension(std::process::id().to_string());
+        fs::write(&draft, Sides(self.sides.clone()).to_string())?;
+        fs::rename(&draft, &self.file)?;
+        tokio::time::sleep(READING_AGE_MAX).await;
+        Ok(())
+    }
+
+    pub(super) fn is_cut(&self) -> bool {
+        self.sides.len() > 1
+    }
+
+    /// The names of the nodes on each side.
+    pub(super) fn names(&self) -> Vec<Vec<&str>> {
+        let names = self.sides.iter().map(|side| {
+            let seats = self.seats.iter().filter(|seat| side.contains(&seat.quic));
+            seats.map(|seat| seat.name.as_str()).collect()
+        });
+        names.collect()
+    }
+
+    /// The state, and how to reach each side. `heal` is the command that ends the cut.
+    pub(super) fn describe(&self, heal: &str) -> String {
+        if !self.is_cut() {
+            return "the network is whole".to_owned();
+        }
+        let sides: Vec<String> = self.names().iter().map(|side| side.join(" ")).collect();
+        let mut lines = vec![format!("the network is cut: {}", sides.join(" | "))];
+        for (names, side) in sides.iter().zip(&self.sides) {
+            lines.push(format!("  to ask {names}:  --pin --node {}", side[0]));
+        }
+        lines.push(format!("  to end the cut:  {heal}"));
+        lines.join("\n")
+    }
+}

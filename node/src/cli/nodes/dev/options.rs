@@ -1,0 +1,76 @@
+//! The options of `quorate dev`.
+
+use std::path::PathBuf;
+
+use super::seat;
+use crate::cli::help::examples::examples;
+
+/// Run a cluster on this machine.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Dev {
+    #[command(subcommand)]
+    pub(super) verb: Option<Verb>,
+    #[command(flatten)]
+    pub(super) shape: Shape,
+    /// Directory for certificates, configuration and data.
+    #[arg(long, default_value = "quorate-dev", global = true)]
+    pub(super) dir: PathBuf,
+    /// Start with an empty cluster of the same shape: stop the running nodes and delete their data.
+    #[arg(long)]
+    pub(super) fresh: bool,
+    /// Return once the cluster is ready and leave it running.
+    #[arg(long)]
+    pub(super) detach: bool,
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum Verb {
+    /// Stop all nodes.
+    #[command(after_help = examples(&["dev stop"]))]
+    Stop,
+    /// Start one more node, which joins the cluster and waits for a place in its ring.
+    #[command(after_help = examples(&["dev add"]))]
+    Add,
+    /// Start, stop, kill, pause or resume one node.
+    #[command(after_help = examples(&["dev node kill n2", "dev node start n2"]))]
+    Node {
+        /// What to do.
+        #[arg(value_parser = ["start", "stop", "kill", "pause", "resume"])]
+        action: String,
+        /// Its name or number: n2, or 2.
+        #[arg(value_name = "NODE", value_parser = seat::number)]
+        number: u16,
+    },
+    /// Cut the network between some nodes and all others. Clients still reach both sides.
+    ///
+    /// Packets vanish in both directions until `dev heal`, also if nodes restart. Cuts add up.
+    #[command(after_help = examples(&["dev cut n3", "dev cut n1,n2"]))]
+    Cut {
+        /// The nodes of one side: n3, or n1,n2.
+        #[arg(value_name = "NODES", required = true, value_delimiter = ',', value_parser = seat::number)]
+        numbers: Vec<u16>,
+    },
+    /// End all cuts of the network.
+    #[command(after_help = examples(&["dev heal"]))]
+    Heal,
+}
+
+/// The number of nodes, their ports and zones.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Shape {
+    /// How many nodes: 3 if not given.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
+    pub(super) nodes: Option<u16>,
+    /// QUIC port of the first node: 7400 if not given.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    pub(super) base_port: Option<u16>,
+    /// HTTP port of the first node: 8400 if not given.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    pub(super) base_http: Option<u16>,
+    /// Port of the first node for Redis clients: 1000 below its QUIC port if not given.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    pub(super) base_redis: Option<u16>,
+    /// How many zones the nodes are spread over: 1 if not given.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
+    pub(super) zones: Option<u16>,
+}

@@ -1,0 +1,153 @@
+//! `quorate shell`: runs many commands over one connection.
+//!
+//! On a terminal, there is a prompt and the usual output. Otherwise a program is assumed: it gets
+//! exactly one line of JSON per command, in order. The line has the answer and the field `exit`; a
+//! stream becomes one list of items. An error is an answer like any other.
+
+pub(super) mod complete;
+pub(super) mod prompt;
+
+use clap::{Command as Grammar, FromArgMatches as _};
+use serde_json::{Value, json};
+
+use self::{
+    complete::Words,
+    prompt::{Interrupt, Prompt},
+};
+use crate::cli::{
+    dispatch::{Session, Target},
+    failure::Failure,
+    grammar::{Cli, Command},
+    help::manual,
+    terminal::{
+        output::{Format, Out, fail, line, note},
+        quoting,
+    },
+};
+
+/// Runs commands until the input ends.
+pub(crate) async fn run(session: Session, format: Format) -> Result<(), Failure> {
+    let mut shell = Shell::new(session, format);
+    let words = Words::new(manual::grammar(), &[("exit", &[]), ("quit", &[])]);
+    let mut prompt = Prompt::start("quorate> ", Interrupt::Clears, words);
+    if prompt.is_terminal() {
+        note("any command, without the word quorate; Tab completes, exit ends, help lists them");
+    }
+    while let Some(text) = prompt.next().await {
+        if !prompt.is_terminal() {
+            if let Some(answer) = shell.answer(&text).await {
+                line(&answer.to_string())?;
+            }
+        } else if matches!(text.trim_ascii(), b"exit" | b"quit") {
+            break;
+        } else {
+            // Biased: Ctrl-C interrupts the running command, not the shell.
+            tokio::select! {
+                biased;
+                _ = tokio::signal::ctrl_c() => note("interrupted"),
+                () = shell.obey(&text) => {}
+            }
+        }
+    }
+    shell.session.close().await;
+    Ok(())
+}
+
+/// Parses and runs single lines.
+pub(crate) struct Shell {
+    grammar: Grammar,
+    pub(crate) session: Session,
+    format: Format,
+}
+
+/// The meaning of a line.
+enum Wish {
+    Nothing,
+    Help(String),
+    Run(Box<Parsed>),
+}
+
+struct Parsed {
+    command: Command,
+    target: Target,
+    format: Format,
+}
+
+impl Shell {
+    pub(crate) fn new(session: Session, format: Format) -> Self {
+        Self {
+            grammar: manual::grammar().no_binary_name(true),
+            session,
+            format,
+        }
+    }
+
+    /// Runs a command for a program, and returns its line of JSON. None for an empty line.
+    async fn answer(&mut self, text: &[u8]) -> Option<Value> {
+        let mut out = Out::keeping();
+        let result = match self.parse(text) {
+            Ok(Wish::Nothing) => return None,
+            Ok(Wish::Help(help)) => Ok((json!({ "help": help }), 0)),
+            Ok(Wish::Run(parsed)) => {
+                let target = &parsed.target;
+                let run = self.session.execute_at(target, &parsed.command, &mut out);
+                Box::pin(run).await.map(|exit| (out.kept(), exit))
+            }
+            Err(failure) => Err(failure),
+        };
+        let (mut answer, exit) =
+            result.unwrap_or_else(|failure| (failure.to_json(), failure.code.exit_code()));
+        answer["exit"] = json!(exit);
+        Some(answer)
+    }
+
+    /// Runs a command for a person, and prints its output.
+    pub(crate) async fn obey(&mut self, text: &[u8]) {
+        let (result, format) = match self.parse(text) {
+            Ok(Wish::Nothing) => return,
+            Ok(Wish::Help(help)) => (line(&help), self.format),
+            Ok(Wish::Run(parsed)) => {
+                let mut out = Out::stdout(parsed.format);
+                let target = &parsed.target;
+                let run = self.session.execute_at(target, &parsed.command, &mut out);
+                (Box::pin(run).await.map(drop), parsed.format)
+            }
+            Err(failure) => (Err(failure), self.format),
+        };
+        if let Err(failure) = result {
+            fail(&failure, format);
+        }
+    }
+
+    fn parse(&mut self, text: &[u8]) -> Result<Wish, Failure> {
+        let words = quoting::split(text);
+        let words = words.ok_or_else(|| Failure::usage("a quote is not closed"))?;
+        let words = match &words[..] {
+            [] => return Ok(Wish::Nothing),
+            [first, rest @ ..] if quoting::is_program(first) => rest,
+            all => all,
+        };
+        let matches = match self.grammar.try_get_matches_from_mut(words) {
+            Ok(matches) => matches,
+            Err(error) if error.use_stderr() => {
+                return Err(crate::cli::terminal::output::bad_arguments(&error));
+            }
+            Err(help) => return Ok(Wish::Help(help.to_string())),
+        };
+        let cli = Cli::from_arg_matches(&matches)
+            .map_err(|error| crate::cli::terminal::output::bad_arguments(&error))?;
+        let put = matches!(&cli.command, Command::Put(put) if put.reads_stdin());
+        let import = matches!(&cli.command, Command::Import(import) if import.reads_stdin());
+        let append = matches!(&cli.command, Command::Append(append) if append.reads_stdin());
+        if put || append || import {
+            let message = "stdin is where the commands come from: give the file's name";
+            return Err(Failure::usage(message));
+        }
+        let said = matches.value_source("output") == Some(clap::parser::ValueSource::CommandLine);
+        Ok(Wish::Run(Box::new(Parsed {
+            target: self.session.target.overridden(&cli, &matches),
+            format: if said { cli.output } else { self.format },
+            command: cli.command,
+        })))
+    }
+}

@@ -1,0 +1,6 @@
+//! Input and output that all commands share: arguments, answers, tables and quoting.
+
+pub(super) mod input;
+pub(super) mod output;
+pub(super) mod quoting;
+pub(super) mod watch;

@@ -1,0 +1,199 @@
+//! The output of commands.
+//!
+//! Answers go to stdout, as a table or as JSON. Notes and progress go to stderr. If the reader of
+//! stdout closes it, the program ends quietly.
+
+use std::io::{self, BufWriter, Write};
+
+use quorate_server::view::{self, data::ValueView};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::cli::failure::Failure;
+
+/// How answers are written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Format {
+    /// A table for people.
+    #[default]
+    Table,
+    /// One JSON object, or one per line for streams.
+    Json,
+}
+
+/// The failure for arguments that cannot be parsed.
+pub(crate) fn bad_arguments(error: &clap::Error) -> Failure {
+    let text = error.to_string();
+    Failure::usage(text.trim_start_matches("error: ").trim_end())
+}
+
+/// The destination of answers: stdout, or the single line of JSON that `quorate shell` prints for
+/// each command.
+#[derive(Debug)]
+pub(crate) struct Out {
+    format: Format,
+    sink: Sink,
+}
+
+#[derive(Debug)]
+enum Sink {
+    Stdout(BufWriter<Stdout>),
+    Kept(Value),
+}
+
+impl Out {
+    /// Prints answers to stdout.
+    pub(crate) fn stdout(format: Format) -> Self {
+        let sink = Sink::Stdout(BufWriter::new(Stdout));
+        Self { format, sink }
+    }
+
+    /// Keeps the answer as JSON; see [`kept`](Self::kept).
+    pub(crate) fn keeping() -> Self {
+        Self {
+            format: Format::Json,
+            sink: Sink::Kept(json!({})),
+        }
+    }
+
+    pub(crate) const fn format(&self) -> Format {
+        self.format
+    }
+
+    /// Whether answers are kept, because a program expects exactly one per command.
+    pub(crate) const fn is_kept(&self) -> bool {
+        matches!(self.sink, Sink::Kept(_))
+    }
+
+    /// The answer that was kept, or the items of a stream.
+    pub(crate) fn kept(self) -> Value {
+        match self.sink {
+            Sink::Kept(value) => value,
+            Sink::Stdout(_) => json!({}),
+        }
+    }
+
+    /// Writes the whole answer of a command: as JSON, or as lines for people.
+    pub(crate) fn answer(
+        &mut self,
+        view: impl Serialize,
+        lines: impl FnOnce() -> Vec<String>,
+    ) -> Result<(), Failure> {
+        match (&mut self.sink, self.format) {
+            (Sink::Kept(kept), _) => *kept = view::json(view),
+            (Sink::Stdout(out), Format::Json) => writeln!(out, "{}", view::json(view))?,
+            (Sink::Stdout(out), Format::Table) => {
+                for text in lines() {
+                    writeln!(out, "{text}")?;
+                }
+            }
+        }
+        self.flush()
+    }
+
+    /// Starts a stream of items, which may be empty.
+    pub(crate) fn begin_items(&mut self) {
+        if let Sink::Kept(kept) = &mut self.sink {
+            *kept = json!({ "items": [] });
+        }
+    }
+
+    /// Writes one item of a stream.
+    pub(crate) fn item<V: Serialize>(
+        &mut self,
+        view: impl FnOnce() -> V,
+        text: impl FnOnce() -> String,
+    ) -> Result<(), Failure> {
+        match (&mut self.sink, self.format) {
+            (Sink::Kept(kept), _) => {
+                if let Some(items) = kept["items"].as_array_mut() {
+                    items.push(view::json(view()));
+                }
+            }
+            (Sink::Stdout(out), Format::Json) => writeln!(out, "{}", view::json(view()))?,
+            (Sink::Stdout(out), Format::Table) => writeln!(out, "{}", text())?,
+        }
+        Ok(())
+    }
+
+    /// Writes one item of a stream as bytes, whatever the format.
+    pub(crate) fn item_bytes<V: Serialize>(
+        &mut self,
+        bytes: &[u8],
+        view: impl FnOnce() -> V,
+    ) -> Result<(), Failure> {
+        if let Sink::Stdout(out) = &mut self.sink {
+            out.write_all(bytes)?;
+            out.write_all(b"\n")?;
+            return Ok(());
+        }
+        self.item(view, String::new)
+    }
+
+    /// Writes bytes unchanged.
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        match &mut self.sink {
+            Sink::Kept(kept) => *kept = view::json(ValueView::new(bytes)),
+            Sink::Stdout(out) => out.write_all(bytes)?,
+        }
+        self.flush()
+    }
+
+    pub(crate) fn flush(&mut self) -> Result<(), Failure> {
+        if let Sink::Stdout(out) = &mut self.sink {
+            out.flush()?;
+        }
+        Ok(())
+    }
+}
+
+/// The standard output. A write to it ends the program if the reader has closed the pipe.
+#[derive(Debug)]
+pub(crate) struct Stdout;
+
+impl Write for Stdout {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        io::stdout().write(bytes).inspect_err(exit_if_pipe_closed)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stdout().flush().inspect_err(exit_if_pipe_closed)
+    }
+}
+
+/// Exits with code 0 if a write to stdout failed because the reader wants no more, as in
+/// `quorate keys b | head`.
+pub(crate) fn exit_if_pipe_closed(error: &io::Error) {
+    if error.kind() == io::ErrorKind::BrokenPipe {
+        std::process::exit(0);
+    }
+}
+
+/// Prints a failure, and returns its exit code.
+pub(crate) fn fail(failure: &Failure, format: Format) -> u8 {
+    match format {
+        Format::Json => {
+            let _ = line(&failure.to_json().to_string());
+        }
+        Format::Table => {
+            note(&format!("error: {failure}"));
+            if let Some(advice) = &failure.advice {
+                note(&format!("hint: {advice}"));
+            }
+        }
+    }
+    failure.code.exit_code()
+}
+
+/// Writes one line to stdout.
+pub(crate) fn line(text: &str) -> Result<(), Failure> {
+    let mut out = Stdout;
+    writeln!(out, "{text}")?;
+    Ok(out.flush()?)
+}
+
+/// Writes a line to stderr that is not part of the answer.
+pub(crate) fn note(text: &str) {
+    // Ignore errors: a note is not essential.
+    let _ = writeln!(io::stderr().lock(), "{text}");
+}

@@ -1,0 +1,87 @@
+//! Repeats a query and shows each new answer: `--watch`.
+//!
+//! On a terminal, the newest answer replaces the previous one. Elsewhere, each answer that differs
+//! from the last is appended, as a table or as a line of JSON, so that it can be stored or piped.
+//! The program continues even if the cluster does not answer for a while.
+
+use std::{
+    io::{IsTerminal as _, Write as _},
+    time::Duration,
+};
+
+use quorate_wire::ErrorCode;
+use serde_json::Value;
+
+use super::output::{Format, Out, Stdout};
+use crate::cli::failure::Failure;
+
+/// The interval between queries.
+const EVERY: Duration = Duration::from_secs(1);
+
+/// An answer, in both formats.
+pub(crate) struct Look {
+    pub(crate) json: Value,
+    pub(crate) lines: Vec<String>,
+}
+
+/// Repeats the query `look` until the program is ended.
+pub(crate) async fn watch(
+    out: &mut Out,
+    mut look: impl AsyncFnMut() -> Result<Look, Failure>,
+) -> Result<(), Failure> {
+    if out.is_kept() {
+        let message = "--watch never ends, so it cannot be used by a program that waits for the \
+            answer";
+        return Err(Failure::usage(message));
+    }
+    let mut screen = Screen::default();
+    let mut told = Value::Null;
+    loop {
+        let look = match look().await {
+            Ok(look) => look,
+            Err(failure) if failure.code == ErrorCode::Unavailable => Look {
+                json: failure.to_json(),
+                lines: vec![format!("error: {failure}")],
+            },
+            Err(failure) => return Err(failure),
+        };
+        if look.json != told {
+            match out.format() {
+                Format::Json => out.answer(&look.json, Vec::new)?,
+                Format::Table => screen.show(&look.lines)?,
+            }
+            told = look.json;
+        }
+        tokio::time::sleep(EVERY).await;
+    }
+}
+
+/// Stdout. On a terminal, each answer is drawn over the previous one.
+#[derive(Default)]
+pub(crate) struct Screen {
+    drawn: bool,
+}
+
+impl Screen {
+    pub(crate) fn show(&mut self, lines: &[String]) -> Result<(), Failure> {
+        let terminal = std::io::stdout().is_terminal();
+        let mut text = String::new();
+        match (terminal, self.drawn) {
+            (true, false) => text.push_str("\x1b[2J\x1b[H"),
+            (true, true) => text.push_str("\x1b[H"),
+            (false, true) => text.push('\n'),
+            (false, false) => {}
+        }
+        for line in lines {
+            text.push_str(line);
+            // Clear the rest of a line that was longer before.
+            text.push_str(if terminal { "\x1b[K\n" } else { "\n" });
+        }
+        if terminal {
+            text.push_str("\x1b[J");
+        }
+        self.drawn = true;
+        Stdout.write_all(text.as_bytes())?;
+        Ok(Stdout.flush()?)
+    }
+}
