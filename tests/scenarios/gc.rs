@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::{
-    message::{BucketId, Message, RpcId},
-    storage::format,
-};
+use quorate_core::message::{Message, RpcId};
 use quorate_ring::{Phase, RingEpoch};
 use quorate_sim::{
     Options,
@@ -104,14 +101,10 @@ fn gc_then_recreate_then_late_message() {
     story.wait(15_000);
     assert_eq!(held(&story), 0);
     let late = |story: &mut Story, to: usize| {
-        let store_key = &story.world.layout.store_keys[0];
-        let (token, bucket, key) = format::parse_object_key(store_key).unwrap();
         let message = Message::Replicate {
             id: RpcId(1),
             epoch: RingEpoch::FIRST,
-            bucket: BucketId(bucket),
-            token,
-            key: store_key.slice_ref(key),
+            key: story.world.layout.record_keys[0].clone(),
             record: old.clone(),
             generation: 0,
         };

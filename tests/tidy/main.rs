@@ -58,6 +58,7 @@ const STRAIGHT: [&str; 10] = [
 /// The modules of the core, from the bottom to the top. Each imports only from lower layers.
 /// A file belongs to the longest path that is listed for it.
 const LAYERS: &[&[&str]] = &[
+    &["storage/key"],
     &[
         "runtime/governor",
         "runtime/limits",
@@ -83,7 +84,7 @@ const LAYERS: &[&[&str]] = &[
     &["sync"],
     &["lifecycle"],
     &["rebalance"],
-    &["node/prefetch", "node/view"],
+    &["node/view"],
     &["node/parts"],
     &["node"],
     &["node/fixture"],

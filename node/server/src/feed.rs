@@ -9,8 +9,7 @@
 
 use std::{collections::VecDeque, sync::Mutex};
 
-use bytes::Bytes;
-use quorate_core::{message::BucketId, runtime::event::Event};
+use quorate_core::{message::BucketId, runtime::event::Event, storage::RecordKey};
 use quorate_gossip::{Event as Membership, State};
 use quorate_ring::NodeId;
 use serde_json::{Value, json};
@@ -47,8 +46,8 @@ pub(super) struct Names<'a> {
 
 impl Names<'_> {
     /// An event about one key.
-    fn of_key(&self, kind: &str, bucket: BucketId, key: &Bytes) -> Value {
-        let mut json = view::json(BucketKeyView::new(&(self.bucket)(bucket), key));
+    fn of_key(&self, kind: &str, key: &RecordKey) -> Value {
+        let mut json = view::json(BucketKeyView::new(&(self.bucket)(key.bucket), &key.key));
         json["kind"] = json!(kind);
         json
     }
@@ -116,17 +115,17 @@ fn told(event: &Event, names: &Names<'_>) -> Option<Value> {
             };
             json!({ "kind": "membership", "node": name(update.node), "state": state })
         }
-        Event::CorruptRecord { bucket, key } => names.of_key("corrupt_record", *bucket, key),
-        Event::EqualDotsDiffer { bucket, key, from } => {
-            let mut json = names.of_key("equal_dots_differ", *bucket, key);
+        Event::CorruptRecord { key } => names.of_key("corrupt_record", key),
+        Event::EqualDotsDiffer { key, from } => {
+            let mut json = names.of_key("equal_dots_differ", key);
             json["node"] = json!(name(*from));
             json
         }
         Event::DamagedMessage { from } => {
             json!({ "kind": "damaged_message", "node": name(*from) })
         }
-        Event::ManySiblings { bucket, key, count } => {
-            let mut json = names.of_key("many_siblings", *bucket, key);
+        Event::ManySiblings { key, count } => {
+            let mut json = names.of_key("many_siblings", key);
             json["count"] = json!(count);
             json
         }
@@ -220,8 +219,7 @@ mod tests {
     fn a_repeated_event_takes_the_place_of_the_earlier_one_and_names_its_key() {
         let feed = Feed::default();
         let siblings = |key: &'static [u8], count| Event::ManySiblings {
-            bucket: BucketId(1),
-            key: Bytes::from_static(key),
+            key: RecordKey::new(0, BucketId(1), key.into()),
             count,
         };
         tell(&feed, &siblings(b"busy", 25));

@@ -20,10 +20,7 @@ use quorate_client::tls::{Alpn, Credentials, Expiry, TlsError};
 use quorate_core::{
     cluster::pending::Welcome,
     message::{Message, Principal},
-    node::{
-        Node,
-        prefetch::{GROUP, Input},
-    },
+    node::Node,
     runtime::{
         api::{Moment, Output, RequestId, Surroundings},
         event::Event,
@@ -255,15 +252,11 @@ impl Host {
             }
             Some((frame.id, decode_request(&frame, lane)?))
         });
-        self.handle_all(
-            &mut inner,
-            requests,
-            |(_, request)| Input::Request(request),
-            |inner, (frame, request)| {
-                let lane = lane.clone();
-                inner.begin(now, Asker::Lane { lane, frame }, from, request);
-            },
-        );
+        for (frame, request) in requests {
+            let lane = lane.clone();
+            inner.begin(now, Asker::Lane { lane, frame }, from, request);
+            self.carry_out(&mut inner);
+        }
         if !cancelled.is_empty() {
             let mut ids = BTreeSet::new();
             for (id, waiting) in &mut inner.waiting {
@@ -309,54 +302,24 @@ impl Host {
         let mut inner = self.inner();
         let now = self.clock.now();
         let frames = frames.into_iter();
-        self.handle_all(
-            &mut inner,
-            frames.filter_map(|frame| decode_message(frame, &self.metrics)),
-            |message| Input::Message(message),
-            |inner, message| {
-                if let Message::Gossip(gossip) = &message {
-                    self.metrics.gossip.received(&gossip.kind);
-                }
-                inner.node.handle_message(now, from, message);
-            },
-        );
+        for message in frames.filter_map(|frame| decode_message(frame, &self.metrics)) {
+            if let Message::Gossip(gossip) = &message {
+                self.metrics.gossip.received(&gossip.kind);
+            }
+            inner.node.handle_message(now, from, message);
+            self.carry_out(&mut inner);
+        }
         self.drain(&mut inner);
     }
 
     fn completions(&self, groups: &mut Vec<Vec<Completion>>) {
         let mut inner = self.inner();
         let now = self.clock.now();
-        self.handle_all(
-            &mut inner,
-            groups.drain(..).flatten(),
-            |completion| Input::Completion(completion),
-            |inner, completion| inner.node.handle_completion(now, completion),
-        );
-        self.drain(&mut inner);
-    }
-
-    /// Handles inputs in their order. The node prefetches the records for a group of them.
-    fn handle_all<T>(
-        &self,
-        inner: &mut Inner,
-        mut inputs: impl Iterator<Item = T>,
-        show: impl Fn(&T) -> Input<'_>,
-        mut handle: impl FnMut(&mut Inner, T),
-    ) {
-        let most = inputs.size_hint().1.unwrap_or(GROUP);
-        let mut group = Vec::with_capacity(most.min(GROUP));
-        loop {
-            group.extend(inputs.by_ref().take(GROUP));
-            match group.len() {
-                0 => return,
-                1 => {}
-                _ => inner.node.prefetch(group.iter().map(&show)),
-            }
-            for input in group.drain(..) {
-                handle(inner, input);
-                self.carry_out(inner);
-            }
+        for completion in groups.drain(..).flatten() {
+            inner.node.handle_completion(now, completion);
+            self.carry_out(&mut inner);
         }
+        self.drain(&mut inner);
     }
 
     fn timeout(&self) {

@@ -16,17 +16,17 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::Minted { .. } => {
             metrics.minted.inc();
         }
-        Event::CorruptRecord { bucket, key } => {
+        Event::CorruptRecord { key } => {
             metrics.corrupt.inc();
-            let (bucket, key) = (bucket.0, mark(key));
+            let (bucket, key) = (key.bucket.0, mark(&key.key));
             tracing::error!(
                 bucket,
                 key,
                 "a stored record is damaged; it will be repaired"
             );
         }
-        Event::EqualDotsDiffer { bucket, key, from } => {
-            let (bucket, key, from) = (bucket.0, mark(key), name(*from));
+        Event::EqualDotsDiffer { key, from } => {
+            let (bucket, key, from) = (key.bucket.0, mark(&key.key), name(*from));
             tracing::error!(bucket, key, from, "two values under one dot: not merged");
         }
         Event::DamagedMessage { from } => {
@@ -37,8 +37,8 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             metrics.repaired(*blocking);
             tracing::debug!(replica = name(*replica), blocking, "read repair");
         }
-        Event::ManySiblings { bucket, key, count } => {
-            let (bucket, key) = (bucket.0, mark(key));
+        Event::ManySiblings { key, count } => {
+            let (bucket, key) = (key.bucket.0, mark(&key.key));
             tracing::warn!(bucket, key, count, "many siblings");
         }
         Event::Refused { limit } => {
@@ -54,9 +54,9 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
                  future; the next write of each key gets a higher one"
             );
         }
-        Event::StampAhead { bucket, key, stamp } => {
+        Event::StampAhead { key, stamp } => {
             metrics.stamps_ahead.inc();
-            let (bucket, key) = (bucket.0, mark(key));
+            let (bucket, key) = (key.bucket.0, mark(&key.key));
             tracing::debug!(bucket, key, %stamp, "a record has a timestamp in the future");
         }
         Event::Agreement { step } => metrics.agreement(step.as_str()),
@@ -214,7 +214,7 @@ fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metr
         Event::Collected { gone, key, .. } => {
             metrics.background.collected(*gone);
             tracing::debug!(
-                key = mark(key),
+                key = mark(&key.key),
                 gone,
                 "a tombstone was removed: all owners agreed"
             );

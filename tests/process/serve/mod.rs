@@ -12,7 +12,6 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use quorate_client::tls::{Alpn, Role};
-use quorate_core::node::prefetch::GROUP;
 use quorate_harness::{
     embedded::{CLUSTER, EmbeddedCluster, EmbeddedNode, FrameClient},
     quorate, signal, wait_until_async,
@@ -310,7 +309,7 @@ async fn a_large_batch_is_answered_in_order_even_if_a_bucket_name_is_too_long() 
     });
     let mut out = BytesMut::new();
     too_long.append_to(&mut out, 1).unwrap();
-    let last = 3 * GROUP as u64;
+    let last = 192;
     for id in 2..=last {
         Request::Ring.append_to(&mut out, id).unwrap();
     }

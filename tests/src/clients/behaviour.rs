@@ -51,9 +51,13 @@ impl World {
         if get.seen.is_empty() {
             return Ok(());
         }
+        let mut keys = self.layout.record_keys.iter();
+        let key = keys
+            .find(|known| known.key == get.key)
+            .expect("the workload reads only its own keys");
         let open = |sealed: &Bytes| {
             let secret = ContextKey::new(CONTEXT_SECRET);
-            let opened = secret.open(CLUSTER, self.layout.bucket.0, &get.key, sealed);
+            let opened = secret.open(CLUSTER, key, sealed);
             opened.map(|context| context.clock)
         };
         let mut seen = Clock::new();

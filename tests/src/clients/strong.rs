@@ -130,8 +130,8 @@ impl StrongClients {
     /// The extra delay of a message to a node. For a while, the same nodes hear of all votes late, so
     /// that together they miss what a majority agrees on.
     pub(crate) fn delay(&mut self, now: u64, to: usize, message: &Message) -> u64 {
-        let is_ours = if let Message::Fetch { bucket, .. } = message {
-            Some(*bucket) == self.bucket
+        let is_ours = if let Message::Fetch { key, .. } = message {
+            Some(key.bucket) == self.bucket
         } else {
             matches!(message, Message::Strong { .. })
         };
@@ -296,7 +296,7 @@ impl World {
                 self.now,
                 format_args!("fault: strong key {key} rots on {node}"),
             );
-            self.processes[node].disk.rot(&stored);
+            self.processes[node].disk.rot(&stored.store_key());
             self.strong.harmed.insert(node);
         }
     }
@@ -509,11 +509,10 @@ impl World {
             for key in 0..self.strong.registers.len() {
                 let (owners, stored) = self.layout.strong_place(&name(key), self.options.replicas);
                 let has_version = |owner: &usize| {
-                    let bytes = self.processes[*owner].disk.synced(Table::Objects, &stored);
-                    let decode = |(bytes, bucket): (Bytes, BucketId)| {
-                        format::decode(bucket.0, &name(key), &bytes).ok()
-                    };
-                    let record = bytes.zip(self.layout.strong).and_then(decode);
+                    let bytes = self.processes[*owner]
+                        .disk
+                        .synced(Table::Objects, &stored.store_key());
+                    let record = bytes.and_then(|bytes| format::decode(&stored, &bytes).ok());
                     *owner != node
                         && record.is_some_and(|record| !record.container.clock().is_empty())
                 };

@@ -9,7 +9,6 @@
 
 use std::sync::Arc;
 
-use quorate_core::storage::format;
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Ring, Token};
 
 use crate::{
@@ -82,8 +81,7 @@ impl World {
 
     /// The owners of a key in some ring.
     pub(crate) fn owners_in(&self, ring: &Ring, key: usize) -> Vec<usize> {
-        let stored = &self.layout.store_keys[key];
-        let (token, ..) = format::parse_object_key(stored).expect("made by the layout");
+        let token = self.layout.record_keys[key].token;
         let preference = ring.preference(Token::new(token));
         let owners = preference.owners(usize::from(self.options.replicas));
         owners.iter().filter_map(|id| self.number(*id)).collect()

@@ -121,7 +121,7 @@ impl World {
         let Message::Replicate {
             id,
             epoch,
-            token,
+            key,
             generation,
             ..
         } = message
@@ -136,7 +136,7 @@ impl World {
         else {
             return;
         };
-        if *epoch < config.epoch && !config.admits(*epoch, Token::new(*token)) {
+        if *epoch < config.epoch && !config.admits(*epoch, Token::new(key.token)) {
             return;
         }
         // With `clone`, the directory may be a copy from a node that never agreed to refuse old
@@ -150,7 +150,7 @@ impl World {
         let known = config.epoch.max(*epoch);
         let new = Taken {
             known,
-            token: *token,
+            token: key.token,
             too_old: None,
             sound: 0,
         };
@@ -278,7 +278,6 @@ impl World {
     fn sends(&mut self, node: usize, config: &ClusterConfig, message: &Message) -> Ruling {
         let Message::Replicate {
             id,
-            token,
             key,
             record,
             generation,
@@ -297,16 +296,20 @@ impl World {
             return Ok(());
         }
         self.message_oracle.life(node).sent.insert(*id, *generation);
-        let number = self.workload.keys().iter().position(|known| known == key);
+        let number = self
+            .layout
+            .record_keys
+            .iter()
+            .position(|known| known == key);
         let number = number.and_then(|number| u32::try_from(number).ok());
         let ring = config.reading();
         let owners = ring
-            .preference(Token::new(*token))
+            .preference(Token::new(key.token))
             .owners(usize::from(self.options.replicas));
         let (Some(number), true) = (number, owners.contains(&self.processes[node].id)) else {
             return Ok(());
         };
-        let Ok(sent) = format::decode(self.layout.bucket.0, key, record) else {
+        let Ok(sent) = format::decode(key, record) else {
             return Ok(());
         };
         let clock = sent.container.clock();
@@ -368,8 +371,7 @@ impl World {
         let Some(machine) = self.processes[node].machine.as_ref() else {
             return Ok(());
         };
-        let name = &self.workload.keys()[key];
-        let Ok(gone) = format::decode(self.layout.bucket.0, name, value) else {
+        let Ok(gone) = format::decode(&self.layout.record_keys[key], value) else {
             return Ok(());
         };
         let clock = gone.container.clock();

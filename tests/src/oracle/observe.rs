@@ -66,7 +66,7 @@ impl World {
                 if let (Some(stamp), Some(index)) = (stamp, self.history.find_number(op.id)) {
                     self.check_stamp(index, *stamp);
                 }
-                self.check_minted(node, key, *dot, *op);
+                self.check_minted(node, &key.key, *dot, *op);
                 false
             }
             NodeEvent::StoreFailed { .. } => true,
@@ -76,8 +76,8 @@ impl World {
                 false
             }
             NodeEvent::TreeCorrected { leaves } => self.check_corrected(node, *leaves),
-            NodeEvent::CorruptRecord { key, .. } => {
-                self.reported.insert((node, key.clone()));
+            NodeEvent::CorruptRecord { key } => {
+                self.reported.insert((node, key.key.clone()));
                 false
             }
             NodeEvent::EqualDotsDiffer { .. } => self.never("causality (P2, W1, W4)", event),
@@ -532,8 +532,7 @@ impl World {
     }
 
     fn decode(&self, key: u32, bytes: &Bytes) -> Option<Record> {
-        let name = &self.workload.keys()[place(key)];
-        format::decode(self.layout.bucket.0, name, bytes).ok()
+        format::decode(&self.layout.record_keys[place(key)], bytes).ok()
     }
 
     /// The operations that a context covers: the versions listed beside it, and deletes and expired
@@ -543,11 +542,9 @@ impl World {
         let context = context?;
         let mut ops = listing.ops.clone();
         if self.deleted.contains(&listing.key) {
-            let name = &self.workload.keys()[place(listing.key)];
+            let key = &self.layout.record_keys[place(listing.key)];
             let secret = ContextKey::new(CONTEXT_SECRET);
-            let opened = secret
-                .open(CLUSTER, self.layout.bucket.0, name, context)
-                .ok()?;
+            let opened = secret.open(CLUSTER, key, context).ok()?;
             let named = opened.seen.len();
             for op in opened.seen {
                 if let Some(index) = self.history.find_number(op.id)

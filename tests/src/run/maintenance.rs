@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::storage::{format, trie::leaf_of};
+use quorate_core::storage::trie::leaf_of;
 use quorate_wire::{MaintenanceRequest, Request, RingRequest, Verified};
 
 use crate::{
@@ -159,8 +159,8 @@ impl World {
                 nodes.extend(owners.iter().find(|owner| **owner != nodes[0]));
             }
             // If a leaf cannot be listed, the scrub does not find further damage in it.
-            let token = format::parse_object_key(&self.layout.store_keys[place(key)]);
-            if !repairable || !struck.insert(token.map(|(token, ..)| leaf_of(token))) {
+            let token = self.layout.record_keys[place(key)].token;
+            if !repairable || !struck.insert(leaf_of(token)) {
                 continue;
             }
             for node in nodes {

@@ -10,7 +10,10 @@ use std::{
 };
 
 use quorate_core::{
-    storage::format::{self, Record},
+    storage::{
+        RecordKey,
+        format::{self, Record},
+    },
     versions::Container,
 };
 use xxhash_rust::xxh3::xxh3_128;
@@ -98,7 +101,7 @@ impl Pool {
 
     fn add(&mut self, container: Container, events: Events) -> Id {
         let record = Record::of(container);
-        let bytes = format::encode(events.into(), b"", &record);
+        let bytes = format::encode(&RecordKey::first(0), &record);
         let hash = xxh3_128(&bytes) ^ u128::from(events);
         let next = Id::try_from(self.known.len() + 1).expect("memory ends before ids do");
         let id = *self.ids.entry(hash).or_insert(next);

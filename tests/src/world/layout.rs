@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::{Catalogue, DEFAULT_BUCKET},
     message::BucketId,
-    storage::format,
+    storage::RecordKey,
 };
 use quorate_ring::{Member, NodeId, Partitions, Ring, Token};
 use quorate_wire::BucketOptions;
@@ -32,6 +32,8 @@ pub struct Layout {
     pub owners: Vec<Vec<usize>>,
     /// Per key: the names of its owners.
     pub owner_names: Vec<Vec<String>>,
+    /// Per key: the key of its record.
+    pub record_keys: Vec<RecordKey>,
     /// Per key: the key of its record in the store.
     pub store_keys: Vec<Bytes>,
 }
@@ -54,6 +56,7 @@ impl Layout {
             names: names.to_vec(),
             owners: Vec::new(),
             owner_names: Vec::new(),
+            record_keys: Vec::new(),
             store_keys: Vec::new(),
             ring: Arc::new(ring),
         };
@@ -74,24 +77,25 @@ impl Layout {
         let names = owners.iter().map(|&node| self.names[node].clone());
         self.owner_names.push(names.collect());
         self.owners.push(owners);
-        self.store_keys
-            .push(format::object_key(token.get(), self.bucket.0, key));
+        let key = RecordKey::new(token.get(), self.bucket, key.clone());
+        self.store_keys.push(key.store_key());
+        self.record_keys.push(key);
     }
 
-    /// The owners of a strong key in the founding ring, and the key of its record in the store.
+    /// The owners of a strong key in the founding ring, and the key of its record.
     ///
     /// # Panics
     ///
     /// If there is no strong bucket.
     #[must_use]
-    pub fn strong_place(&self, key: &[u8], replicas: u8) -> (Vec<usize>, Bytes) {
+    pub fn strong_place(&self, key: &[u8], replicas: u8) -> (Vec<usize>, RecordKey) {
         let token = Token::of(self.ring.seed(), STRONG_BUCKET, key);
         let preference = self.ring.preference(token);
         let owners = preference.owners(usize::from(replicas));
         let bucket = self.strong.expect("the run has strong keys");
         (
             owners.iter().map(|id| self.index(*id)).collect(),
-            format::object_key(token.get(), bucket.0, key),
+            RecordKey::new(token.get(), bucket, Bytes::copy_from_slice(key)),
         )
     }
 
@@ -105,9 +109,8 @@ impl Layout {
     /// Updates the owners of all keys for a new ring. Former owners keep their place in
     /// `owner_names`, because answers in flight may still name them.
     pub fn follow(&mut self, ring: &Ring, replicas: u8) {
-        for (at, stored) in self.store_keys.iter().enumerate() {
-            let (token, ..) = format::parse_object_key(stored).expect("made here");
-            let preference = ring.preference(Token::new(token));
+        for (at, key) in self.record_keys.iter().enumerate() {
+            let preference = ring.preference(Token::new(key.token));
             let owners = preference.owners(usize::from(replicas));
             self.owners[at] = owners.iter().map(|id| self.index(*id)).collect();
             for node in self.owners[at].clone() {

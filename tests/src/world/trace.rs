@@ -75,7 +75,7 @@ pub fn fingerprint(message: &Message) -> u64 {
         Message::Forwarded { id, .. } => name(2, *id, &[]),
         Message::Replicate { id, record, .. } => name(3, *id, record),
         Message::Replicated { id, .. } => name(4, *id, &[]),
-        Message::Fetch { id, key, .. } => name(5, *id, key),
+        Message::Fetch { id, key, .. } => name(5, *id, &key.key),
         Message::Fetched { id, state, .. } => match state {
             ReplicaState::Absent => name(6, *id, &[]),
             ReplicaState::Present(record) => name(7, *id, record),
@@ -160,7 +160,7 @@ impl fmt::Write for Head {
 pub fn weight(message: &Message) -> usize {
     HEAD_BYTES
         + match message {
-            Message::Replicate { key, record, .. } => key.len() + record.len(),
+            Message::Replicate { key, record, .. } => key.key.len() + record.len(),
             Message::Fetched {
                 state: ReplicaState::Present(record),
                 ..

@@ -24,14 +24,13 @@ use crate::{
     identity::{Identity, META_CATALOGUE_KEY, state::Lifecycle},
     message::{Message, RpcId},
     node::options::Options,
-    replica::Address,
     runtime::{
         api::{Moment, Surroundings},
         event::Event,
         limits::Limits,
         outbox::{CatalogueWaiter, Outbox, Then},
     },
-    storage::{Write, gap::Gap},
+    storage::{RecordKey, Write, gap::Gap},
     versions::ContextKey,
 };
 
@@ -313,7 +312,7 @@ impl Cluster {
 
     /// The key's replicas in the second ring, whose quorum a write needs as well. Empty if no
     /// change moves the key.
-    pub(crate) fn others(&self, address: &Address, n: u8) -> Vec<NodeId> {
+    pub(crate) fn others(&self, address: &RecordKey, n: u8) -> Vec<NodeId> {
         let token = Token::new(address.token);
         let Some(other) = self.other.as_ref().filter(|_| self.config.moved(token)) else {
             return Vec::new();
@@ -322,7 +321,7 @@ impl Cluster {
     }
 
     /// The key's replicas in the ring that reads ask.
-    pub(crate) fn owners(&self, address: &Address) -> Vec<NodeId> {
+    pub(crate) fn owners(&self, address: &RecordKey) -> Vec<NodeId> {
         let n = self.catalogue.replicas(address.bucket).unwrap_or(0);
         let preference = self.ring.preference(Token::new(address.token));
         preference.owners(usize::from(n)).to_vec()
@@ -330,7 +329,7 @@ impl Cluster {
 
     /// Nodes that may keep hints for replicas of the key, in order. Replicas in either ring are
     /// excluded.
-    pub(crate) fn fallbacks(&self, address: &Address, n: u8) -> Vec<NodeId> {
+    pub(crate) fn fallbacks(&self, address: &RecordKey, n: u8) -> Vec<NodeId> {
         let token = Token::new(address.token);
         let mut holders = self.owners(address);
         holders.extend(self.others(address, n));
@@ -350,18 +349,18 @@ impl Cluster {
     }
 
     /// The fallbacks that this node reaches.
-    pub(crate) fn fallbacks_in_reach(&self, address: &Address, n: u8) -> Vec<NodeId> {
+    pub(crate) fn fallbacks_in_reach(&self, address: &RecordKey, n: u8) -> Vec<NodeId> {
         let mut all = self.fallbacks(address, n);
         all.retain(|node| self.reaches(*node));
         all
     }
 
     /// True if this node is a replica of the key in either ring.
-    pub(crate) fn belongs_here(&self, address: &Address) -> bool {
+    pub(crate) fn belongs_here(&self, address: &RecordKey) -> bool {
         self.belongs_to(self.me, address)
     }
 
-    pub(crate) fn belongs_to(&self, node: NodeId, address: &Address) -> bool {
+    pub(crate) fn belongs_to(&self, node: NodeId, address: &RecordKey) -> bool {
         let n = self.catalogue.replicas(address.bucket).unwrap_or(0);
         let preference = self.ring.preference(Token::new(address.token));
         preference.owners(usize::from(n)).contains(&node) || self.others(address, n).contains(&node)
@@ -373,16 +372,16 @@ impl Cluster {
         names
     }
 
-    /// The key's address and its replicas, in order of preference.
-    pub(crate) fn locate(&self, bucket: &Bucket, key: &Bytes) -> (Address, Vec<NodeId>) {
+    /// Returns the record key for a client's key in a bucket.
+    pub(crate) fn record_key(&self, bucket: &Bucket, key: &Bytes) -> RecordKey {
         let token = Token::of(self.ring.seed(), &bucket.info.name, key);
-        let address = Address {
-            token: token.get(),
-            bucket: bucket.id,
-            key: key.clone(),
-            hint_for: None,
-        };
-        let preference = self.ring.preference(token);
+        RecordKey::new(token.get(), bucket.id, key.clone())
+    }
+
+    /// Returns the record key and its replicas, in order of preference.
+    pub(crate) fn locate(&self, bucket: &Bucket, key: &Bytes) -> (RecordKey, Vec<NodeId>) {
+        let address = self.record_key(bucket, key);
+        let preference = self.ring.preference(Token::new(address.token));
         (
             address,
             preference.owners(usize::from(bucket.info.n)).to_vec(),
@@ -393,7 +392,7 @@ impl Cluster {
     /// read or created.
     pub(crate) fn replicate(
         &self,
-        address: &Address,
+        address: &RecordKey,
         id: RpcId,
         record: &Bytes,
         generation: u64,
@@ -401,9 +400,7 @@ impl Cluster {
         Message::Replicate {
             id,
             epoch: self.ring.epoch(),
-            bucket: address.bucket,
-            token: address.token,
-            key: address.key.clone(),
+            key: address.clone(),
             record: record.clone(),
             generation,
         }

@@ -6,12 +6,8 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    message::{
-        gc::{Candidate, Goal},
-        sync::Place,
-    },
-    replica::Address,
-    storage::generations::slot_of,
+    message::gc::{Candidate, Goal},
+    storage::{RecordKey, generations::slot_of},
     versions::{Container, digest},
 };
 
@@ -21,7 +17,7 @@ pub(crate) const WAITING_MAX: usize = 16_384;
 /// A key that the scan has found.
 #[derive(Clone, Debug)]
 pub(crate) struct GcCandidate {
-    pub(crate) address: Address,
+    pub(crate) address: RecordKey,
     digest: u128,
     pub(super) goal: Goal,
     pub(super) touched_at_ms: u64,
@@ -32,7 +28,7 @@ pub(crate) struct GcCandidate {
 impl GcCandidate {
     /// None if there is nothing to collect: some version is not a tombstone, and no epoch is
     /// closed.
-    pub(crate) fn of(address: &Address, container: &Container) -> Option<Self> {
+    pub(crate) fn of(address: &RecordKey, container: &Container) -> Option<Self> {
         let closed = container.closed_epochs().len();
         let goal = if container.is_all_tombstones() {
             Goal::Collect
@@ -58,7 +54,7 @@ impl GcCandidate {
 /// The keys that wait for a round, and the number of tombstones.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    waiting: BTreeMap<u8, BTreeMap<Address, (u128, Goal)>>,
+    waiting: BTreeMap<u8, BTreeMap<RecordKey, (u128, Goal)>>,
     count: usize,
     /// Tombstones found in this pass of the scan, and in the last complete one.
     met: u64,
@@ -105,9 +101,8 @@ impl Queue {
         while taken.len() < ROUND_KEYS_MAX
             && let Some((address, (digest, goal))) = keys.pop_first()
         {
-            let place = Place::from(&address);
             taken.push(Candidate {
-                place,
+                place: address,
                 digest,
                 goal,
             });
@@ -124,8 +119,8 @@ impl Queue {
         let keys = self.waiting.entry(slot).or_default();
         for candidate in candidates {
             let entry = (candidate.digest, candidate.goal);
-            let address = Address::from(&candidate.place);
-            self.count += usize::from(keys.insert(address, entry).is_none());
+
+            self.count += usize::from(keys.insert(candidate.place, entry).is_none());
         }
     }
 
@@ -150,7 +145,7 @@ mod tests {
     use crate::message::BucketId;
 
     fn candidate(slot: u8, key: u8) -> Candidate {
-        let place = Place {
+        let place = RecordKey {
             token: u64::from(slot) << 56,
             bucket: BucketId(1),
             key: Bytes::copy_from_slice(&[key]),

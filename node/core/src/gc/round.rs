@@ -18,7 +18,6 @@ use crate::{
         Class, Message, RpcId,
         gc::{Candidate, GcMessage, GcReadiness},
     },
-    replica::Address,
     runtime::{context::Cx, event::Event, notice::News},
     storage::generations::Generations,
 };
@@ -148,7 +147,7 @@ impl TombstoneGc {
         waiting.extend(members.into_iter().map(|node| (node, Vec::new())));
         let mut keys = Vec::new();
         for candidate in candidates {
-            let owners = cx.cluster.owners(&Address::from(&candidate.place));
+            let owners = cx.cluster.owners(&candidate.place);
             if owners.first() != Some(&cx.cluster.me) {
                 continue;
             }
@@ -199,7 +198,7 @@ impl TombstoneGc {
                 let asked = asked.into_iter().zip(agreed);
                 let refused = asked.filter_map(|(key, agreed)| (!agreed).then_some(key));
                 for key in refused {
-                    let address = Address::from(&round.keys[key].candidate.place);
+                    let address = round.keys[key].candidate.place.clone();
                     // A proposer may have died before it replaced the tombstone.
                     let is_strong = cx.cluster.catalogue.strong(address.bucket).is_some();
                     if round.refused.insert(key) && is_strong {

@@ -18,7 +18,6 @@ use crate::{
         ring::{Progress, RingMessage},
     },
     node::fixture::{Bench, member, node},
-    replica::Address,
     runtime::event::Event,
     storage::generations::{Generations, slot_of},
     versions::digest,
@@ -37,7 +36,7 @@ fn deleted() -> (Bench, String) {
 
 /// The background scan finds the tombstone, and a round is due.
 fn scan(bench: &mut Bench, key: &str) {
-    let address = Address::from(&bench.place(key));
+    let address = bench.place(key);
     let record = bench.stored(key).expect("it has a tombstone");
     let found = GcCandidate::of(&address, &record.container).expect("there is nothing else");
     bench.node.parts.gc.candidates.found(vec![found], |_| true);
@@ -223,10 +222,8 @@ fn a_member_that_keeps_a_hint_of_the_slot_does_not_agree_to_a_fence() {
     let body = HintMessage::Store {
         epoch: bench.config().epoch,
         record: bench.record(&key, "older"),
-        owner: bench.node.shared.cluster.owners(&Address::from(&place))[0],
-        bucket: place.bucket,
-        token: place.token,
-        key: place.key,
+        owner: bench.node.shared.cluster.owners(&place)[0],
+        key: place.clone(),
         generation: 0,
     };
     let id = RpcId(1);

@@ -16,9 +16,9 @@ use crate::{
         Class, Message, RpcId,
         gc::{Candidate, GcMessage, GcReadiness, Goal},
     },
-    replica::{Address, Caller, Done, GcRequest, Held, Job},
+    replica::{Caller, Done, GcRequest, Held, Job},
     runtime::{context::Cx, event::Event},
-    storage::format::Vote,
+    storage::{RecordKey, format::Vote},
     versions::{Container, digest},
 };
 
@@ -30,7 +30,7 @@ enum Making {
     Vote {
         slot: u8,
         asked: Vec<Candidate>,
-        agreed: BTreeSet<Address>,
+        agreed: BTreeSet<RecordKey>,
         /// The fence must be above the rounds and versions of strong keys that are collected:
         /// whoever has no record any more goes by its write generation.
         floor: u64,
@@ -139,7 +139,7 @@ impl Voter {
         };
         self.tasks.insert(task, open);
         for candidate in candidates {
-            let address = Address::from(&candidate.place);
+            let address = candidate.place;
             let job = if commits {
                 Job::Gc(GcRequest {
                     digest: candidate.digest,
@@ -154,7 +154,7 @@ impl Voter {
     }
 
     /// The replica has completed one job of a task.
-    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &Address, done: Done) {
+    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &RecordKey, done: Done) {
         let Some(open) = self.tasks.get_mut(&task) else {
             return;
         };
@@ -163,8 +163,7 @@ impl Voter {
             (Making::Commit { generation, .. }, Done::GcRequest(before)) => {
                 let container = &before.record.container;
                 return cx.out.event(Event::Collected {
-                    bucket: address.bucket,
-                    key: address.key.clone(),
+                    key: address.clone(),
                     generation: *generation,
                     gone: container.is_all_tombstones(),
                     state: Box::new(container.clone()),
@@ -181,7 +180,7 @@ impl Voter {
                 Done::Read(held),
             ) => {
                 let mut asked = asked.iter();
-                let candidate = asked.find(|asked| Address::from(&asked.place) == *address);
+                let candidate = asked.find(|asked| asked.place == *address);
                 if candidate.is_some_and(|candidate| agrees(cx, &held, candidate)) {
                     agreed.insert(address.clone());
                     let of_key = |container| floor_of(cx, address, container);
@@ -212,7 +211,7 @@ impl Voter {
                 generation: cx.replica.generations.of(slot).max(floor),
                 agreed: asked
                     .iter()
-                    .map(|candidate| agreed.contains(&Address::from(&candidate.place)))
+                    .map(|candidate| agreed.contains(&candidate.place))
                     .collect(),
             },
             Making::Commit { done, .. } => GcMessage::Committed { done },
@@ -270,7 +269,7 @@ fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
     let settled = !stored.record.vote.is_some_and(open);
     let epoch = cx.cluster.ring.epoch().get();
     settled
-        && floor_of(cx, &Address::from(&candidate.place), container) >> 32 <= epoch
+        && floor_of(cx, &candidate.place, container) >> 32 <= epoch
         && ripe
         && !stored.record.suspect
         && digest(container) == candidate.digest
@@ -278,7 +277,7 @@ fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
 
 /// The highest round and version of a strong key; zero for other keys. The version counts from the
 /// bucket's floor, because the next version of the key is that floor plus the generation.
-fn floor_of(cx: &Cx<'_>, address: &Address, container: &Container) -> u64 {
+fn floor_of(cx: &Cx<'_>, address: &RecordKey, container: &Container) -> u64 {
     let floor = cx.cluster.catalogue.version_floor(address.bucket);
     let stamp = container
         .ballot()

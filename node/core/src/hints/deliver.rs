@@ -13,14 +13,14 @@ use quorate_ring::NodeId;
 use super::targets;
 use crate::{
     message::{Class, Message, RpcId, Verdict, hint::HintMessage},
-    replica::{Address, Done, Held, Job, OpKey, Stored},
+    replica::{Done, Held, Job, Location, OpKey, Stored},
     runtime::{
         context::{Cx, OLD_GENERATION},
         notice::{News, Notice, Outcome},
         operation::{Answer, Flow, Operation, Spawned},
         resend::Resend,
     },
-    storage::generations::slot_of,
+    storage::{RecordKey, generations::slot_of},
 };
 
 /// How long to wait for a receiver that does not answer.
@@ -39,15 +39,15 @@ pub(crate) struct DeliverOp {
     key: OpKey,
     owner: NodeId,
     /// Where the hint is stored.
-    address: Address,
+    address: RecordKey,
     step: Step,
     resend: Resend,
     deadline: Instant,
 }
 
 impl DeliverOp {
-    pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, owner: NodeId, address: Address) -> Self {
-        cx.submit(key, &address, Job::Read);
+    pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, owner: NodeId, address: RecordKey) -> Self {
+        cx.submit(key, Location::hint(address.clone(), owner), Job::Read);
         let now = cx.now.mono;
         let mut resend = Resend::new(cx.limits.replica_limit_max / 2);
         // Nothing is sent until the store has read the hint.
@@ -62,6 +62,10 @@ impl DeliverOp {
         }
     }
 
+    fn location(&self) -> Location {
+        Location::hint(self.address.clone(), self.owner)
+    }
+
     fn send(&self, cx: &mut Cx<'_>) {
         let Step::Sent(stored, silent, generation) = &self.step else {
             return;
@@ -69,9 +73,7 @@ impl DeliverOp {
         for node in silent {
             let body = HintMessage::Deliver {
                 epoch: cx.cluster.ring.epoch(),
-                bucket: self.address.bucket,
-                token: self.address.token,
-                key: self.address.key.clone(),
+                key: self.address.clone(),
                 record: stored.bytes.clone(),
                 generation: *generation,
             };
@@ -108,7 +110,7 @@ impl Operation for DeliverOp {
                 let to = targets(cx, self.owner, &self.address).unwrap_or_default();
                 if to.is_empty() && cx.cluster.catalogue.is_dropped(self.address.bucket) {
                     self.step = Step::Deleting(Outcome::Changed);
-                    cx.submit(self.key, &self.address, Job::Drop(stored.bytes.clone()));
+                    cx.submit(self.key, self.location(), Job::Drop(stored.bytes.clone()));
                     return self.wait();
                 }
                 if to.is_empty() {
@@ -123,7 +125,7 @@ impl Operation for DeliverOp {
             (Step::Reading, Done::Read(Held::Absent | Held::Unreadable)) => {
                 // The hint is damaged, or was deleted while the index was being filled.
                 self.step = Step::Deleting(Outcome::Gone);
-                cx.submit(self.key, &self.address, Job::Drop(bytes::Bytes::new()));
+                cx.submit(self.key, self.location(), Job::Drop(bytes::Bytes::new()));
                 self.wait()
             }
             (Step::Deleting(outcome), Done::Stored { .. }) => {
@@ -160,7 +162,7 @@ impl Operation for DeliverOp {
                     let record = stored.bytes.clone();
                     self.step = Step::Deleting(Outcome::Delivered);
                     // This deletes the hint only if it is still the one that was sent.
-                    cx.submit(self.key, &self.address, Job::Drop(record));
+                    cx.submit(self.key, self.location(), Job::Drop(record));
                 }
                 return self.wait();
             }
@@ -179,7 +181,7 @@ impl Operation for DeliverOp {
                 }
                 let job = cx.quarantine(stored.bytes.clone());
                 self.step = Step::Deleting(Outcome::Changed);
-                cx.submit(self.key, &self.address, job);
+                cx.submit(self.key, self.location(), job);
                 return self.wait();
             }
             Verdict::Overloaded(limit) => format!("limit {limit} is reached"),

@@ -28,9 +28,9 @@ use self::inquiry::Inquiries;
 use crate::{
     cluster::Cluster,
     message::hint::HintTotals,
-    replica::{Address, OpKey, Replica, Sum},
+    replica::{OpKey, Replica, Sum},
     runtime::{context::Cx, event::Event, notice::Outcome, outbox::Purpose, resend::Resend},
-    storage::{Command, Found, Table},
+    storage::{Command, Found, RecordKey, Table},
 };
 
 /// Maximum and minimum number of hints in one batch.
@@ -50,13 +50,13 @@ const PAGE_ITEMS: usize = 512;
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Hints to deliver: the intended replica, and the key.
-pub(crate) type Wanted = Vec<(NodeId, Address)>;
+pub(crate) type Wanted = Vec<(NodeId, RecordKey)>;
 
 /// Progress of delivery to one replica.
 #[derive(Debug)]
 struct Lane {
     /// The last key of the previous batch.
-    after: Option<Address>,
+    after: Option<RecordKey>,
     resend: Resend,
     trouble: String,
     metered: u64,
@@ -319,7 +319,7 @@ impl Lane {
                     Some(down) => blocked = Some(*down),
                     None => {
                         share.keys -= 1;
-                        wanted.push((owner, address.hint(owner)));
+                        wanted.push((owner, address.clone()));
                     }
                 },
             }
@@ -344,7 +344,7 @@ impl Lane {
 /// if it owns the key now and after the current ring change. Otherwise it is every current and
 /// future owner that was not declared dead. The list is empty if the bucket was dropped; None if
 /// the bucket is unknown.
-pub(crate) fn targets(cx: &Cx<'_>, owner: NodeId, address: &Address) -> Option<Vec<NodeId>> {
+pub(crate) fn targets(cx: &Cx<'_>, owner: NodeId, address: &RecordKey) -> Option<Vec<NodeId>> {
     if cx.cluster.catalogue.is_dropped(address.bucket) {
         return Some(Vec::new());
     }

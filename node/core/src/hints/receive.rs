@@ -10,13 +10,13 @@ use crate::{
         inquiry::{INQUIRIES_MAX, Inquiry},
     },
     message::{Class, Message, RpcId, Verdict, hint::HintMessage},
-    replica::{Address, Caller, Done, Held, Job, Merge, Refusal},
+    replica::{Caller, Done, Held, Job, Location, Merge, Refusal},
     runtime::{
         context::{Cx, OLD_GENERATION, UNHEARD},
         event::Event,
         operation::{Answer, Operations},
     },
-    storage::format,
+    storage::{RecordKey, format},
     versions::Container,
 };
 
@@ -33,38 +33,32 @@ impl Hints {
         id: RpcId,
         body: HintMessage,
     ) {
-        let own = |bucket, token, key| Address {
-            token,
-            bucket,
-            key,
-            hint_for: None,
-        };
         match body {
             HintMessage::Store {
-                bucket,
-                token,
                 key,
                 owner,
                 record,
                 generation,
                 ..
             } => {
-                let address = own(bucket, token, key).hint(owner);
-                store_hint(cx, (from, id), &address, &record, generation);
+                store_hint(
+                    cx,
+                    (from, id),
+                    Location::hint(key, owner),
+                    &record,
+                    generation,
+                );
             }
             HintMessage::Deliver {
-                bucket,
-                token,
                 key,
                 record,
                 generation,
                 ..
             } => {
-                let address = own(bucket, token, key);
-                receive_hint(cx, (from, id), &address, &record, generation);
+                receive_hint(cx, (from, id), &key, &record, generation);
             }
-            HintMessage::Ask { bucket, token, key } => {
-                self.inquire(cx, from, id, &own(bucket, token, key));
+            HintMessage::Ask { key } => {
+                self.inquire(cx, from, id, &key);
             }
             HintMessage::Count => {
                 let body = HintMessage::Counted {
@@ -83,7 +77,7 @@ impl Hints {
         }
     }
 
-    fn inquire(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, address: &Address) {
+    fn inquire(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, address: &RecordKey) {
         let index = cx.replica.hints();
         let owners = index.of_key(address);
         let crowded = self.inquiries.open.len() >= INQUIRIES_MAX;
@@ -104,16 +98,16 @@ impl Hints {
         self.inquiries.open.insert(number, inquiry);
         for owner in owners {
             let caller = Caller::Inquiry(number);
-            cx.submit_for(caller, &address.hint(owner), Job::Read);
+            cx.submit_for(caller, Location::hint(address.clone(), owner), Job::Read);
         }
     }
 
-    pub(crate) fn inquired(&mut self, cx: &mut Cx<'_>, number: u64, address: &Address, done: Done) {
+    pub(crate) fn inquired(&mut self, cx: &mut Cx<'_>, number: u64, hint: &Location, done: Done) {
         let Some(inquiry) = self.inquiries.open.get_mut(&number) else {
             return;
         };
         inquiry.left -= 1;
-        match (done, address.hint_for) {
+        match (done, hint.hint_for) {
             (Done::Read(Held::Present(stored)), Some(owner)) => {
                 inquiry.bytes += stored.bytes.len();
                 if inquiry.bytes <= HELD_BYTES_MAX {
@@ -147,16 +141,16 @@ impl Hints {
 fn store_hint(
     cx: &mut Cx<'_>,
     (from, id): (NodeId, RpcId),
-    address: &Address,
+    hint: Location,
     record: &bytes::Bytes,
     generation: u64,
 ) {
-    let refused = match format::decode(address.bucket.0, &address.key, record) {
+    let refused = match format::decode(&hint.key, record) {
         Err(_) => {
             cx.out.event(Event::DamagedMessage { from });
             Verdict::Failed("the record arrived damaged".to_owned())
         }
-        Ok(_) if address.hint_for == Some(cx.cluster.me) => {
+        Ok(_) if hint.hint_for == Some(cx.cluster.me) => {
             Verdict::Failed("a node keeps no hints for itself".to_owned())
         }
         Ok(decoded) if cx.cluster.surroundings.disk_low && !is_deleted(&decoded.container) => {
@@ -166,7 +160,7 @@ fn store_hint(
         }
         Ok(decoded) => {
             let job = Job::Merge(Merge::of(decoded, record.clone(), generation));
-            cx.submit_for(Caller::Peer(from, id), address, job);
+            cx.submit_for(Caller::Peer(from, id), hint, job);
             return;
         }
     };
@@ -179,11 +173,11 @@ fn store_hint(
 fn receive_hint(
     cx: &mut Cx<'_>,
     (from, id): (NodeId, RpcId),
-    address: &Address,
+    address: &RecordKey,
     record: &bytes::Bytes,
     generation: u64,
 ) {
-    let verdict = match format::decode(address.bucket.0, &address.key, record) {
+    let verdict = match format::decode(address, record) {
         Err(_) => {
             cx.out.event(Event::DamagedMessage { from });
             Verdict::Failed("the record arrived damaged".to_owned())
@@ -215,7 +209,7 @@ fn inform(cx: &mut Cx<'_>, inquiry: Inquiry) {
 pub(crate) fn answer_holder(
     cx: &mut Cx<'_>,
     (node, id): (NodeId, RpcId),
-    address: &Address,
+    address: &RecordKey,
     done: Done,
 ) {
     let verdict = match done {
@@ -245,8 +239,7 @@ pub(crate) fn answer_holder(
         Done::Refused(refusal) => {
             if refusal == Refusal::EqualDotsDiffer {
                 cx.out.event(Event::EqualDotsDiffer {
-                    bucket: address.bucket,
-                    key: address.key.clone(),
+                    key: address.clone(),
                     from: node,
                 });
             }

@@ -23,13 +23,11 @@ use crate::{
 fn keeper(key: &str) -> (Bench, NodeId) {
     let mut bench = Bench::new(5);
     let place = bench.place(key);
-    let owner = bench.node.shared.cluster.owners(&(&place).into())[0];
+    let owner = bench.node.shared.cluster.owners(&place)[0];
     let body = HintMessage::Store {
         epoch: bench.node.view().config().epoch,
-        bucket: place.bucket,
-        token: place.token,
         record: bench.record(key, "kept"),
-        key: place.key,
+        key: place,
         owner,
         generation: 0,
     };
@@ -115,10 +113,8 @@ fn a_node_keeps_no_hint_for_itself() {
     let place = bench.place(&key);
     let body = HintMessage::Store {
         epoch: bench.node.view().config().epoch,
-        bucket: place.bucket,
-        token: place.token,
         record: bench.record(&key, "kept"),
-        key: place.key,
+        key: place,
         owner: node(1),
         generation: 0,
     };
@@ -136,10 +132,8 @@ fn a_hint_that_has_changed_since_it_was_sent_stays() {
     let newer = put(None, &mut minter(8), 8, &[], Some("newer"));
     let body = HintMessage::Store {
         epoch: bench.config().epoch,
-        record: record(place.bucket, &key, newer),
-        bucket: place.bucket,
-        token: place.token,
-        key: place.key,
+        record: record(&place, newer),
+        key: place,
         owner,
         generation: 0,
     };
@@ -215,9 +209,7 @@ fn the_owner_confirms_what_it_has_on_disk() {
     let place = bench.place(&key);
     let body = HintMessage::Deliver {
         epoch: bench.config().epoch,
-        bucket: place.bucket,
-        token: place.token,
-        key: place.key,
+        key: place,
         record: bench.record(&key, "kept"),
         generation: 0,
     };
@@ -245,11 +237,7 @@ fn a_reader_gets_all_hints_of_a_key() {
     let key = Bench::new(5).key(false);
     let (mut bench, owner) = keeper(&key);
     let place = bench.place(&key);
-    let body = HintMessage::Ask {
-        bucket: place.bucket,
-        token: place.token,
-        key: place.key,
-    };
+    let body = HintMessage::Ask { key: place };
     bench.hear(3, Message::Hint { id: RpcId(1), body });
     let told = bench.take(|message| match message {
         Message::Hint {
@@ -277,10 +265,8 @@ fn without_disk_space_a_node_keeps_only_deletes_for_others() {
         let version = put(None, &mut minter(9), 9, &[], value);
         let body = HintMessage::Store {
             epoch: bench.config().epoch,
-            record: record(place.bucket, &key, version),
-            bucket: place.bucket,
-            token: place.token,
-            key: place.key,
+            record: record(&place, version),
+            key: place,
             owner: node(3),
             generation: 0,
         };

@@ -280,9 +280,9 @@ impl Comparison {
 /// True if the replica contains every version of the quarantined record, and its clock covers the
 /// record's clock.
 pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes) -> bool {
-    let decoded = Quarantined::parse(key).and_then(|Quarantined { bucket, key, .. }| {
+    let decoded = Quarantined::parse(key).and_then(|Quarantined { key, .. }| {
         let (_, record) = quarantine::unwrap(value)?;
-        let decode = |bytes| format::decode(bucket, &key, bytes).ok();
+        let decode = |bytes| format::decode(&key, bytes).ok();
         Some((decode(&record)?.container, decode(replica)?))
     });
     decoded.is_some_and(|(quarantined, replica)| {

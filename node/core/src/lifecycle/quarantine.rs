@@ -25,10 +25,7 @@ use crate::{
         directory::{Directory, NEVER, Step},
         rebuild::Rebuild,
     },
-    message::{
-        BucketId, Message, hint::HintMessage, maintenance::MaintenanceMessage, ring::RingMessage,
-    },
-    replica::Address,
+    message::{Message, hint::HintMessage, maintenance::MaintenanceMessage, ring::RingMessage},
     runtime::{
         context::{Cx, QUARANTINING},
         event::Event,
@@ -36,10 +33,9 @@ use crate::{
         outbox::{Purpose, Then},
     },
     storage::{
-        Command, Table, Ticket, Unreadable, Write, format,
+        Command, RecordKey, Table, Ticket, Unreadable, Write,
         generations::META_GENERATIONS_KEY,
-        quarantine,
-        quarantine::{Quarantined, Why},
+        quarantine::{self, Quarantined, Why},
         trees,
         trie::{LEAVES, leaf_of},
     },
@@ -252,27 +248,20 @@ fn quarantine_writes(
     record: &Bytes,
 ) -> Vec<Write> {
     let parsed = match table {
-        Table::Hints => format::parse_hint_key(store_key),
+        Table::Hints => RecordKey::parse_hint(store_key).map(|(owner, key)| (Some(owner), key)),
         Table::Objects | Table::Meta | Table::Trees => {
-            format::parse_object_key(store_key).map(|(token, bucket, key)| (0, token, bucket, key))
+            RecordKey::parse(store_key).map(|key| (None, key))
         }
     };
-    let Some((hint_for, token, bucket, key)) = parsed else {
+    let Some((hint_for, key)) = parsed else {
         return Vec::new();
     };
-    let address = Address {
-        token,
-        bucket: BucketId(bucket),
-        key: store_key.slice_ref(key),
-        hint_for: None,
-    };
-    if table == Table::Objects && cx.cluster.owners(&address) == [cx.cluster.me] {
+
+    if table == Table::Objects && cx.cluster.owners(&key) == [cx.cluster.me] {
         return Vec::new();
     }
     let quarantined = Quarantined {
-        token,
-        bucket,
-        key: address.key,
+        key,
         hint_for,
         since_ms: cx.now.wall_ms,
     };
@@ -291,7 +280,7 @@ fn quarantine_writes(
 
 /// Where to continue after a range that the store cannot read; none if nothing follows.
 fn past_the_unreadable(table: Table, start: &Bytes) -> Option<Bytes> {
-    let (token, ..) = format::parse_object_key(start).unwrap_or((0, 0, &[]));
+    let token = RecordKey::parse(start).map_or(0, |key| key.token);
     let next = leaf_of(token) + 1;
     (table == Table::Objects && next < LEAVES).then(|| edge(next))
 }

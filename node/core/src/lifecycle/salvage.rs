@@ -19,7 +19,7 @@ use crate::{
         outbox::{Purpose, Then},
     },
     storage::{
-        Command, Table, Ticket, Unreadable, Write, format,
+        Command, Table, Ticket, Unreadable, Write,
         quarantine::{QUARANTINE_END, QUARANTINE_PREFIX, Quarantined},
     },
     sync::merkle::forest::successor,
@@ -196,8 +196,7 @@ impl Directory {
     fn compare(&mut self, cx: &mut Cx<'_>, mut comparison: Box<Comparison>) {
         while let Some((key, value)) = comparison.records.last() {
             if let Some(quarantined) = Quarantined::parse(key) {
-                let start =
-                    format::object_key(quarantined.token, quarantined.bucket, &quarantined.key);
+                let start = quarantined.key.store_key();
                 let end = successor(&start);
                 return self.read_for(
                     cx,

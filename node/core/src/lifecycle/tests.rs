@@ -205,9 +205,7 @@ fn during_a_quarantine_no_record_is_sent() {
     let fetch = Message::Fetch {
         id: RpcId(1),
         epoch: bench.config().epoch,
-        bucket: place.bucket,
-        token: place.token,
-        key: place.key,
+        key: place,
         full_max: None,
     };
     bench.hear(2, fetch);
@@ -265,9 +263,7 @@ fn a_lost_directory_is_refilled_before_it_counts() {
     let key = bench.key(true);
     let place = bench.place(&key);
     let item = Item {
-        bucket: place.bucket,
-        token: place.token,
-        key: place.key,
+        key: place,
         record: bench.record(&key, "kept"),
         generation: u64::MAX,
     };

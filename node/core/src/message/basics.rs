@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 use super::fields::{codes, frame_id, share, slice, unknown};
+use crate::storage::RecordKey;
 
 /// Identifies a request of a node. The answer carries it back. Unique within a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -15,10 +16,6 @@ impl RpcId {
         Self(frame_id())
     }
 }
-
-/// Identifies a bucket for ever. The name of a dropped bucket may be reused, its id may not.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct BucketId(pub u64);
 
 /// Traffic classes. Each has its own lane, so that bulk transfers cannot delay control messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -143,12 +140,9 @@ impl<'de> Deserialize<'de> for Verdict {
 /// A key in the answer to a scan, with its record as a digest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScannedKey {
-    /// The key's token.
-    #[serde(rename = "t")]
-    pub token: u64,
-    /// The key.
-    #[serde(rename = "k", with = "slice")]
-    pub key: Bytes,
+    /// The record's key.
+    #[serde(rename = "k")]
+    pub key: RecordKey,
     /// The record with its values left out: each live value is present but empty. No bytes if the
     /// record is unreadable.
     #[serde(rename = "r", with = "slice")]

@@ -138,34 +138,6 @@ pub(super) mod fetched {
     }
 }
 
-/// The position after which a scan continues.
-pub(super) mod position {
-    use super::{Bytes, Deserialize, Deserializer, Serialize, Serializer, slice};
-
-    #[derive(Serialize, Deserialize)]
-    struct Position {
-        token: u64,
-        #[serde(with = "slice")]
-        key: Bytes,
-    }
-
-    #[expect(clippy::ref_option, reason = "serde passes references")]
-    pub(crate) fn serialize<S: Serializer>(
-        after: &Option<(u64, Bytes)>,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        let after = after.clone().map(|(token, key)| Position { token, key });
-        after.serialize(serializer)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Option<(u64, Bytes)>, D::Error> {
-        let after = Option::<Position>::deserialize(deserializer)?;
-        Ok(after.map(|Position { token, key }| (token, key)))
-    }
-}
-
 /// An announcement has the fields of the announced directory.
 pub(super) mod announce {
     use super::{

@@ -3,10 +3,8 @@
 use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    fields::{codes, halves, is_default},
-    sync::Place,
-};
+use super::fields::{codes, halves, is_default};
+use crate::storage::RecordKey;
 
 /// What to do with a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,8 +19,8 @@ pub enum Goal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
     /// The key.
-    #[serde(flatten)]
-    pub place: Place,
+    #[serde(rename = "k")]
+    pub place: RecordKey,
     /// Digest of its versions and clock.
     #[serde(flatten, with = "digest")]
     pub digest: u128,

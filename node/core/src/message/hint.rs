@@ -9,10 +9,10 @@ use quorate_ring::{NodeId, RingEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    basics::{BucketId, Verdict},
+    basics::Verdict,
     fields::{empty, rows, slice},
 };
-use crate::versions::Clock;
+use crate::{storage::RecordKey, versions::Clock};
 
 /// Totals of the hints that a node keeps for one other node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,15 +39,9 @@ pub enum HintMessage {
         /// The sender's epoch.
         #[serde(rename = "e")]
         epoch: RingEpoch,
-        /// Bucket of the key.
-        #[serde(rename = "b")]
-        bucket: BucketId,
-        /// Token of the key.
-        #[serde(rename = "t")]
-        token: u64,
-        /// The key.
-        #[serde(rename = "k", with = "slice")]
-        key: Bytes,
+        /// The record's key.
+        #[serde(rename = "k")]
+        key: RecordKey,
         /// The node that the hint is meant for.
         #[serde(rename = "o")]
         owner: NodeId,
@@ -64,15 +58,9 @@ pub enum HintMessage {
         /// The sender's epoch.
         #[serde(rename = "e")]
         epoch: RingEpoch,
-        /// Bucket of the key.
-        #[serde(rename = "b")]
-        bucket: BucketId,
-        /// Token of the key.
-        #[serde(rename = "t")]
-        token: u64,
-        /// The key.
-        #[serde(rename = "k", with = "slice")]
-        key: Bytes,
+        /// The record's key.
+        #[serde(rename = "k")]
+        key: RecordKey,
         /// In the format of `storage::format`.
         #[serde(rename = "r", with = "slice")]
         record: Bytes,
@@ -93,15 +81,9 @@ pub enum HintMessage {
     /// Asks for all hints of a key.
     #[serde(rename = "243")]
     Ask {
-        /// Bucket of the key.
-        #[serde(rename = "b")]
-        bucket: BucketId,
-        /// Token of the key.
-        #[serde(rename = "t")]
-        token: u64,
-        /// The key.
-        #[serde(rename = "k", with = "slice")]
-        key: Bytes,
+        /// The record's key.
+        #[serde(rename = "k")]
+        key: RecordKey,
     },
     /// The answer to `Ask`.
     #[serde(rename = "244")]
@@ -148,10 +130,10 @@ impl HintMessage {
     pub fn weight(&self) -> usize {
         20 + match self {
             Self::Store { key, record, .. } | Self::Deliver { key, record, .. } => {
-                40 + key.len() + record.len()
+                40 + key.key.len() + record.len()
             }
             Self::Delivered { clock, .. } => 8 + 26 * clock.len(),
-            Self::Ask { key, .. } => 40 + key.len(),
+            Self::Ask { key, .. } => 40 + key.key.len(),
             Self::Held { hints, .. } => {
                 let records = hints.iter().map(|(_, record)| 12 + record.len());
                 records.sum()

@@ -7,10 +7,8 @@ use bytes::Bytes;
 use quorate_wire::CompactionStatus;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    fields::{is_default, rows, slice},
-    sync::Place,
-};
+use super::fields::{is_default, rows, slice};
+use crate::storage::RecordKey;
 
 /// Maximum number of records in one page of an inspection.
 pub const INSPECT_ITEMS_MAX: usize = 128;
@@ -52,8 +50,8 @@ pub struct ScrubProgress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {
     /// The key.
-    #[serde(flatten)]
-    pub place: Place,
+    #[serde(rename = "k")]
+    pub place: RecordKey,
     /// Hash of its versions and clock; zero if it has none. None if the record is unreadable.
     #[serde(rename = "h", skip_serializing_if = "Option::is_none")]
     pub hash: Option<u64>,

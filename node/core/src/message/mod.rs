@@ -27,11 +27,9 @@ use quorate_ring::{NodeUuid, RingEpoch};
 use quorate_wire::{NodeStatus, Response, WriteRequest};
 use serde::{Deserialize, Serialize};
 
-pub use self::basics::{
-    BucketId, Class, Principal, ReplicaState, Role, RpcId, ScannedKey, Verdict,
-};
+pub use self::basics::{Class, Principal, ReplicaState, Role, RpcId, ScannedKey, Verdict};
 use self::{
-    bodies::{WriteFields, alone, announce, fetched, position},
+    bodies::{WriteFields, alone, announce, fetched},
     fields::{codes, is_default, nanoseconds, response, slice},
     gc::GcMessage,
     hint::HintMessage,
@@ -40,7 +38,11 @@ use self::{
     strong::StrongMessage,
     sync::TreeMessage,
 };
-use crate::identity::table::{Announcement, KnownIncarnation, Opinion};
+pub use crate::storage::BucketId;
+use crate::{
+    identity::table::{Announcement, KnownIncarnation, Opinion},
+    storage::RecordKey,
+};
 
 codes!(opinion: Opinion { Welcome, Another, Refused });
 
@@ -90,15 +92,9 @@ pub enum Message {
         /// The sender's epoch.
         #[serde(rename = "e")]
         epoch: RingEpoch,
-        /// Bucket of the key.
-        #[serde(rename = "b")]
-        bucket: BucketId,
-        /// Token of the key.
-        #[serde(rename = "t")]
-        token: u64,
-        /// The key.
-        #[serde(rename = "k", with = "slice")]
-        key: Bytes,
+        /// The record's key.
+        #[serde(rename = "k")]
+        key: RecordKey,
         /// In the format of `storage::format`.
         #[serde(rename = "r", with = "slice")]
         record: Bytes,
@@ -123,15 +119,9 @@ pub enum Message {
         /// The sender's epoch.
         #[serde(rename = "e")]
         epoch: RingEpoch,
-        /// Bucket of the key.
-        #[serde(rename = "b")]
-        bucket: BucketId,
-        /// Token of the key.
-        #[serde(rename = "t")]
-        token: u64,
-        /// The key.
-        #[serde(rename = "k", with = "slice")]
-        key: Bytes,
+        /// The record's key.
+        #[serde(rename = "k")]
+        key: RecordKey,
         /// Bytes of values above which the replica may send a digest. None asks for a full read.
         #[serde(rename = "m", skip_serializing_if = "Option::is_none")]
         full_max: Option<u32>,
@@ -170,9 +160,9 @@ pub enum Message {
         first: u64,
         /// Last token of the range, included.
         last: u64,
-        /// Continue after this (token, key). None starts at the beginning of the range.
-        #[serde(default, skip_serializing_if = "Option::is_none", with = "position")]
-        after: Option<(u64, Bytes)>,
+        /// Continue after this key. None starts at the beginning of the range.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        after: Option<RecordKey>,
         /// Return only keys with this prefix.
         #[serde(with = "slice")]
         prefix: Bytes,
@@ -185,11 +175,11 @@ pub enum Message {
         /// From [`Message::Scan`].
         #[serde(skip, default = "RpcId::received")]
         id: RpcId,
-        /// In order of (token, key).
+        /// In the order of their keys.
         items: Vec<ScannedKey>,
         /// Where this page ends. None at the end of the range.
-        #[serde(default, skip_serializing_if = "Option::is_none", with = "position")]
-        end: Option<(u64, Bytes)>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        end: Option<RecordKey>,
         /// The reason, if the scan failed.
         #[serde(skip_serializing_if = "Option::is_none")]
         error: Option<String>,

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use quorate_ring::RingEpoch;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{
-    basics::BucketId,
-    fields::{empty, halves, is_default, slice, unknown},
+use super::fields::{empty, halves, is_default, slice, unknown};
+use crate::{
+    rebalance::paxos::{Ballot, Vote},
+    storage::RecordKey,
 };
-use crate::rebalance::paxos::{Ballot, Vote};
 
 /// A node's progress with the current ring change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,15 +49,9 @@ pub struct Progress {
 /// A record that is being transferred to a new owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
-    /// Bucket of the key.
-    #[serde(rename = "b")]
-    pub bucket: BucketId,
-    /// Token of the key.
-    #[serde(rename = "t")]
-    pub token: u64,
-    /// The key.
-    #[serde(rename = "k", with = "slice")]
-    pub key: Bytes,
+    /// The record's key.
+    #[serde(rename = "k")]
+    pub key: RecordKey,
     /// In the format of `storage::format`.
     #[serde(rename = "r", with = "slice")]
     pub record: Bytes,

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use quorate_ring::{NodeUuid, RingEpoch};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    basics::BucketId,
-    fields::{halves, is_default, slice},
-};
-use crate::versions::{
-    Actor, Stamp,
-    strong::{Ballot, Round},
+use super::fields::{halves, is_default, slice};
+use crate::{
+    storage::RecordKey,
+    versions::{
+        Actor, Stamp,
+        strong::{Ballot, Round},
+    },
 };
 
 /// A round as one map.
@@ -59,15 +59,9 @@ pub enum StrongMessage {
         /// The sender's epoch.
         #[serde(rename = "e")]
         epoch: RingEpoch,
-        /// Bucket of the key.
-        #[serde(rename = "b")]
-        bucket: BucketId,
-        /// Token of the key.
-        #[serde(rename = "t")]
-        token: u64,
-        /// The key.
-        #[serde(rename = "k", with = "slice")]
-        key: Bytes,
+        /// The record's key.
+        #[serde(rename = "k")]
+        key: RecordKey,
         /// The round.
         #[serde(rename = "p")]
         round: RoundName,
@@ -88,15 +82,9 @@ pub enum StrongMessage {
         /// The sender's epoch.
         #[serde(rename = "e")]
         epoch: RingEpoch,
-        /// Bucket of the key.
-        #[serde(rename = "b")]
-        bucket: BucketId,
-        /// Token of the key.
-        #[serde(rename = "t")]
-        token: u64,
-        /// The key.
-        #[serde(rename = "k", with = "slice")]
-        key: Bytes,
+        /// The record's key.
+        #[serde(rename = "k")]
+        key: RecordKey,
         /// The state.
         #[serde(rename = "r", with = "slice")]
         record: Bytes,

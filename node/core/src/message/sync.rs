@@ -8,10 +8,13 @@ use quorate_ring::{NodeId, RingEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    basics::{BucketId, ReplicaState},
-    fields::{codes, is_default, share, slice},
+    basics::ReplicaState,
+    fields::{codes, is_default},
 };
-use crate::{storage::trie::Prefix, versions::Clock};
+use crate::{
+    storage::{RecordKey, trie::Prefix},
+    versions::Clock,
+};
 
 /// Maximum number of prefixes in one request.
 pub const ASK_MAX: usize = 64;
@@ -89,20 +92,6 @@ pub enum TreeReadiness {
 
 codes!(readiness: TreeReadiness { Ready, Building, OtherRing });
 
-/// The position of a key in the store.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Place {
-    /// Its token.
-    #[serde(rename = "t")]
-    pub token: u64,
-    /// Its bucket.
-    #[serde(rename = "b")]
-    pub bucket: BucketId,
-    /// The key.
-    #[serde(rename = "k", with = "slice")]
-    pub key: Bytes,
-}
-
 /// A summary of a node's record of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holds {
@@ -122,7 +111,7 @@ pub enum Holds {
 #[serde(from = "EntryFields", into = "EntryFields")]
 pub struct Entry {
     /// The key.
-    pub place: Place,
+    pub place: RecordKey,
     /// The node's record of it.
     pub holds: Holds,
 }
@@ -130,10 +119,7 @@ pub struct Entry {
 /// An entry as one map. Without a clock, the record is unreadable.
 #[derive(Serialize, Deserialize)]
 struct EntryFields {
-    t: u64,
-    b: BucketId,
-    #[serde(with = "slice")]
-    k: Bytes,
+    k: RecordKey,
     #[serde(skip_serializing_if = "Option::is_none")]
     c: Option<Clock>,
     h: u64,
@@ -145,22 +131,15 @@ impl From<Entry> for EntryFields {
             Holds::Record { clock, hash } => (Some(clock), hash),
             Holds::Unreadable => (None, 0),
         };
-        Self {
-            t: place.token,
-            b: place.bucket,
-            k: place.key,
-            c,
-            h,
-        }
+        Self { k: place, c, h }
     }
 }
 
 impl From<EntryFields> for Entry {
-    fn from(EntryFields { t, b, k, c, h }: EntryFields) -> Self {
-        let (token, bucket, key) = (t, b, k);
+    fn from(EntryFields { k, c, h }: EntryFields) -> Self {
         let record = |clock| Holds::Record { clock, hash: h };
         Self {
-            place: Place { token, bucket, key },
+            place: k,
             holds: c.map_or(Holds::Unreadable, record),
         }
     }
@@ -234,7 +213,7 @@ pub enum TreeMessage {
         leaves: Vec<u32>,
         /// Continue after this key.
         #[serde(rename = "a", skip_serializing_if = "Option::is_none")]
-        after: Option<Place>,
+        after: Option<RecordKey>,
     },
     /// The answer to `AskLeaves`, in order.
     #[serde(rename = "253")]
@@ -254,21 +233,21 @@ pub enum TreeMessage {
     Pull {
         /// Their keys.
         #[serde(rename = "i")]
-        places: Vec<Place>,
+        places: Vec<RecordKey>,
     },
     /// The answer to `Pull`. It may contain fewer records than requested.
     #[serde(rename = "255")]
     Pulled {
         /// Key, record, and the sender's write generation when it read the record.
         #[serde(rename = "i", with = "records")]
-        records: Vec<(Place, ReplicaState, u64)>,
+        records: Vec<(RecordKey, ReplicaState, u64)>,
     },
     /// Sends records to be merged and stored.
     #[serde(rename = "256")]
     Push {
         /// Key, record, and the sender's write generation when it read the record.
         #[serde(rename = "i", with = "records")]
-        records: Vec<(Place, Bytes, u64)>,
+        records: Vec<(RecordKey, Bytes, u64)>,
     },
     /// Confirms that the records are merged and stored.
     #[serde(rename = "257")]
@@ -301,14 +280,11 @@ pub enum TreeMessage {
 mod records {
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-    use super::{BucketId, Bytes, Place, ReplicaState, is_default, share};
+    use super::{Bytes, RecordKey, ReplicaState, is_default};
 
     #[derive(Serialize, Deserialize)]
     struct Fields<'a> {
-        t: u64,
-        b: BucketId,
-        #[serde(borrow, with = "serde_bytes")]
-        k: &'a [u8],
+        k: RecordKey,
         s: u8,
         #[serde(borrow, with = "serde_bytes")]
         r: &'a [u8],
@@ -348,15 +324,13 @@ mod records {
     }
 
     pub(super) fn serialize<'a, T: State, S: Serializer>(
-        records: &'a [(Place, T, u64)],
+        records: &'a [(RecordKey, T, u64)],
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        let fields = |(place, state, generation): &'a (Place, T, u64)| {
+        let fields = |(place, state, generation): &'a (RecordKey, T, u64)| {
             let (s, r) = state.to_code();
             Fields {
-                t: place.token,
-                b: place.bucket,
-                k: &place.key,
+                k: place.clone(),
                 s,
                 r,
                 g: *generation,
@@ -367,12 +341,9 @@ mod records {
 
     pub(super) fn deserialize<'de, T: State, D: Deserializer<'de>>(
         deserializer: D,
-    ) -> Result<Vec<(Place, T, u64)>, D::Error> {
+    ) -> Result<Vec<(RecordKey, T, u64)>, D::Error> {
         let records = Vec::<Fields<'_>>::deserialize(deserializer)?.into_iter();
-        let record = |Fields { t, b, k, s, r, g }| {
-            let (token, bucket, key) = (t, b, share(k));
-            Ok((Place { token, bucket, key }, T::from_code(s, r)?, g))
-        };
+        let record = |Fields { k, s, r, g }| Ok((k, T::from_code(s, r)?, g));
         records.map(record).collect()
     }
 }
@@ -381,7 +352,7 @@ impl TreeMessage {
     /// Approximate size of the message in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
-        let place = |place: &Place| 28 + place.key.len();
+        let place = |place: &RecordKey| 28 + place.key.len();
         20 + match self {
             Self::Ask {
                 branches, doubtful, ..

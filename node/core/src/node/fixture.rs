@@ -27,18 +27,15 @@ use quorate_wire::{
 
 use crate::{
     cluster::{Cluster, pending::META_MEMBERS_KEY},
-    identity,
     identity::{
-        Identity, Incarnations, META_CATALOGUE_KEY, META_IDENTITY_KEY,
+        self, Identity, Incarnations, META_CATALOGUE_KEY, META_IDENTITY_KEY,
         table::{META_INCARNATIONS_KEY, Opinion},
     },
     message::{
-        BucketId, Message, Principal, Role, RpcId, Verdict,
+        Message, Principal, Role, RpcId, Verdict,
         ring::{Item, RingMessage},
-        sync::Place,
     },
     node::{Node, Options, StoredRing},
-    replica::Address,
     runtime::{
         api::{KnownMembers, Moment, Output, RequestId},
         context::Shared,
@@ -47,7 +44,9 @@ use crate::{
         outbox::Outbox,
     },
     storage::{
-        Command, Completion, Table, Write, format, format::Record, quarantine::QUARANTINE_PREFIX,
+        Command, Completion, RecordKey, Table, Write,
+        format::{self, Record},
+        quarantine::QUARANTINE_PREFIX,
     },
     versions::{
         Container, ContextKey,
@@ -133,15 +132,15 @@ pub(crate) fn shared(members: usize) -> Shared {
 }
 
 /// The address of a key in the default bucket.
-pub(crate) fn address(cluster: &Cluster, key: &str) -> Address {
+pub(crate) fn address(cluster: &Cluster, key: &str) -> RecordKey {
     let bucket = cluster.catalogue.find("default").expect("it always exists");
     let key = Bytes::copy_from_slice(key.as_bytes());
     cluster.locate(&bucket, &key).0
 }
 
 /// The bytes of a key's record with these versions.
-pub(crate) fn record(bucket: BucketId, key: &str, container: Container) -> Bytes {
-    format::encode(bucket.0, key.as_bytes(), &Record::of(container))
+pub(crate) fn record(key: &RecordKey, container: Container) -> Bytes {
+    format::encode(key, &Record::of(container))
 }
 
 /// Takes the messages that a part has sent. Its other effects are dropped.
@@ -315,7 +314,9 @@ impl Bench {
                 return requested;
             }
             for (from, (id, tokens, after)) in pulls {
-                let within = records.iter().filter(|item| tokens.contains(&item.token));
+                let within = records
+                    .iter()
+                    .filter(|item| tokens.contains(&item.key.token));
                 let message = RingMessage::Page {
                     after,
                     items: within.cloned().collect(),
@@ -536,14 +537,14 @@ impl Bench {
 
     /// Puts these bytes on the disk as the record of a key, without the knowledge of the node.
     pub(crate) fn plant(&mut self, key: &str, record: Bytes) {
-        let address = Address::from(&self.place(key));
+        let address = self.place(key);
         let at = (Table::Objects, address.store_key());
         self.disk.insert(at, record);
     }
 
     /// The bytes that the disk has for a key.
     pub(crate) fn raw(&self, key: &str) -> Option<Bytes> {
-        let address = Address::from(&self.place(key));
+        let address = self.place(key);
         let at = (Table::Objects, address.store_key());
         self.disk.get(&at).cloned()
     }
@@ -557,7 +558,7 @@ impl Bench {
 
     /// The record of a key on the disk.
     pub(crate) fn stored(&self, key: &str) -> Option<Record> {
-        let record = format::decode(self.place(key).bucket.0, key.as_bytes(), &self.raw(key)?);
+        let record = format::decode(&self.place(key), &self.raw(key)?);
         Some(record.expect("the record is readable"))
     }
 
@@ -701,11 +702,11 @@ impl Bench {
     /// The record of a key that another replica has written once.
     pub(crate) fn record(&self, key: &str, value: &str) -> Bytes {
         let container = put(None, &mut minter(9), 9, &[], Some(value));
-        record(self.place(key).bucket, key, container)
+        record(&self.place(key), container)
     }
 
-    pub(crate) fn place(&self, key: &str) -> Place {
-        Place::from(&address(&self.node.shared.cluster, key))
+    pub(crate) fn place(&self, key: &str) -> RecordKey {
+        address(&self.node.shared.cluster, key)
     }
 
     /// Whether the node counts its own copies towards quorums.
@@ -720,7 +721,7 @@ impl Bench {
     }
 
     /// A key whose address and owners meet a condition.
-    pub(crate) fn key_with(&self, meets: impl Fn(&Address, &[NodeId]) -> bool) -> String {
+    pub(crate) fn key_with(&self, meets: impl Fn(&RecordKey, &[NodeId]) -> bool) -> String {
         let cluster = &self.node.shared.cluster;
         let mut keys = (0..100_000).map(|number| format!("key-{number}"));
         let found = keys.find(|key| {

@@ -7,7 +7,7 @@
 pub(crate) mod fixture;
 pub(crate) mod options;
 mod parts;
-pub mod prefetch;
+
 pub(crate) mod view;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -22,10 +22,7 @@ use crate::{
     hints::Hints,
     lifecycle::{directory::Directory, generations::not_come_back},
     message::{Message, Principal, maintenance::ScrubProgress},
-    node::{
-        parts::Parts,
-        prefetch::{Input, prefetch},
-    },
+    node::parts::Parts,
     rebalance::change::RingChange,
     request::{
         admin::status::compare_catalogues,
@@ -99,12 +96,6 @@ impl Node {
             compare_catalogues(&mut node.shared.cx(), &mut node.parts.operations, true);
         node.pump();
         Ok(node)
-    }
-
-    /// Makes the next inputs cheaper, and changes nothing. Pass at most
-    /// [`GROUP`](crate::node::prefetch::GROUP) inputs, just before they are handled.
-    pub fn prefetch<'a>(&self, inputs: impl Iterator<Item = Input<'a>>) {
-        prefetch(&self.shared, &self.parts.sync, inputs);
     }
 
     /// Handles a client's request. Exactly one [`Output::Reply`] follows.
@@ -314,7 +305,7 @@ impl Node {
         loop {
             // Before the commands: a write stores the sum of its leaf, which includes all changes.
             while let Some(change) = self.shared.replica.poll_change() {
-                if change.address.is_hint() {
+                if change.location.is_hint() {
                     self.parts.hints.changed(self.shared.cluster.now.mono);
                 } else {
                     if change.mends() {
@@ -331,8 +322,9 @@ impl Node {
             }
             if let Some(news) = self.shared.out.poll_first() {
                 self.parts.hear(&mut self.shared, news);
-            } else if let Some((caller, address, done)) = self.shared.replica.poll_done() {
-                self.parts.deliver(&mut self.shared, caller, &address, done);
+            } else if let Some((caller, location, done)) = self.shared.replica.poll_done() {
+                self.parts
+                    .deliver(&mut self.shared, caller, &location, done);
             } else if let Some((key, notice)) = self.shared.out.poll_notice() {
                 self.parts
                     .operations
@@ -343,8 +335,8 @@ impl Node {
             } else if let Some(news) = self.shared.out.poll_news() {
                 self.parts.hear(&mut self.shared, news);
             } else if let Some(damage) = self.shared.replica.poll_damaged() {
-                if !damage.address().is_hint() {
-                    self.parts.sync.doubted(damage.address().token);
+                if !damage.location().is_hint() {
+                    self.parts.sync.doubted(damage.location().key.token);
                 }
                 let (operations, totals) =
                     (&mut self.parts.operations, &mut self.parts.damage_totals);

@@ -25,7 +25,7 @@ use crate::{
     },
     node::view::View,
     rebalance::change::RingChange,
-    replica::{Address, Caller, Done},
+    replica::{Caller, Done, Location},
     request::{
         admin::status::catalogue_stored,
         begin::{begin, begin_forwarded, check_role},
@@ -477,9 +477,10 @@ impl Parts {
         &mut self,
         shared: &mut Shared,
         caller: Caller,
-        address: &Address,
+        location: &Location,
         done: Done,
     ) {
+        let address = &location.key;
         let is_stored = matches!(done, Done::Stored { .. } | Done::Strong(_));
         let cx = &mut shared.cx();
         if let Some((node, id)) = caller.voted_for()
@@ -494,7 +495,7 @@ impl Parts {
             Caller::Holder(node, id) | Caller::Receipt(node, id) => {
                 answer_holder(cx, (node, id), address, done);
             }
-            Caller::Inquiry(number) => self.hints.inquired(cx, number, address, done),
+            Caller::Inquiry(number) => self.hints.inquired(cx, number, location, done),
             Caller::Gc(task) => self.gc.voter.done(cx, task, address, done),
             Caller::Op(key)
                 if is_stored && !cx.may_acknowledge() && self.operations.counts_copies(key) =>

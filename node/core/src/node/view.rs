@@ -16,20 +16,15 @@ use crate::{
     hints::Hints,
     identity::state::Lifecycle,
     lifecycle::directory::Directory,
-    message::{
-        BucketId, Message, RpcId,
-        hint::HintTotals,
-        ring::Progress,
-        sync::{PairReport, Place},
-    },
+    message::{BucketId, Message, RpcId, hint::HintTotals, ring::Progress, sync::PairReport},
     rebalance::change::RingChange,
-    replica::Address,
     request::{admin::status, local_scan::LocalScans, recover::DamageTotals},
     runtime::{
         api::{Gauges, Moment},
         context::Shared,
         operation::Operations,
     },
+    storage::RecordKey,
     sync::{
         anti_entropy::AntiEntropy,
         inspect::{INSPECTIONS_MAX, Inspections},
@@ -271,8 +266,8 @@ impl<'a> View<'a> {
     /// Whether this node stores, or is about to store, a hint of this key. Also true while that is
     /// unknown.
     #[must_use]
-    pub fn holds_hint_of(self, place: &Place) -> bool {
-        self.shared.replica.holds_hint_of(&Address::from(place))
+    pub fn holds_hint_of(self, place: &RecordKey) -> bool {
+        self.shared.replica.holds_hint_of(place)
     }
 
     /// Whether this node stores, or is about to store, any hint in a partition of the ring that

@@ -11,16 +11,15 @@ use quorate_ring::{NodeId, Phase, Token};
 
 use super::progress::REST;
 use crate::{
-    message::BucketId,
     rebalance::{change::RingChange, transfers::Cleanup},
-    replica::{Address, Caller, OpKey},
+    replica::{Caller, Location, OpKey},
     runtime::{
         context::Cx,
         operation::Operations,
         outbox::{Purpose, Then},
     },
     storage::{
-        Ticket, Unreadable, Write, format,
+        RecordKey, Ticket, Unreadable, Write,
         generations::{Generations, slot_of},
         ring::META_CLEAN_KEY,
     },
@@ -45,7 +44,7 @@ impl RingChange {
             return;
         }
         let now = cx.now.mono;
-        let stray = |address: &Address| !address.is_hint() && !cx.cluster.belongs_here(address);
+        let stray = |copy: &Location| !copy.is_hint() && !cx.cluster.belongs_here(&copy.key);
         let strays = operations.strays(cx.cluster.me) || cx.replica.in_work().any(stray);
         let cleanup = self.rebalance.cleanup.get_or_insert(Cleanup {
             ticket: None,
@@ -144,19 +143,18 @@ impl RingChange {
 }
 
 /// A record that this node does not own, with its owners.
-fn stray(cx: &Cx<'_>, store_key: &Bytes, record: &Bytes) -> Option<(Address, Vec<NodeId>, Bytes)> {
-    let (token, bucket, key) = format::parse_object_key(store_key)?;
-    let n = cx.cluster.catalogue.replicas(BucketId(bucket))?;
-    let owners = cx.cluster.ring.preference(Token::new(token));
+fn stray(
+    cx: &Cx<'_>,
+    store_key: &Bytes,
+    record: &Bytes,
+) -> Option<(RecordKey, Vec<NodeId>, Bytes)> {
+    let address = RecordKey::parse(store_key)?;
+    let n = cx.cluster.catalogue.replicas(address.bucket)?;
+    let owners = cx.cluster.ring.preference(Token::new(address.token));
     let owners = owners.owners(usize::from(n));
     if owners.contains(&cx.cluster.me) {
         return None;
     }
-    let address = Address {
-        token,
-        bucket: BucketId(bucket),
-        key: store_key.slice_ref(key),
-        hint_for: None,
-    };
+
     Some((address, owners.to_vec(), record.clone()))
 }

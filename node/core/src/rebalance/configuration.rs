@@ -23,7 +23,6 @@ use crate::{
         paxos::Acceptor,
         transfers::Rebalance,
     },
-    replica::Address,
     request::replicas::ask_again,
     runtime::{
         context::Cx,
@@ -31,7 +30,7 @@ use crate::{
         operation::{Answer, Operations},
         outbox::Then,
     },
-    storage::{Write, ring::META_CONFIG_KEY},
+    storage::{RecordKey, Write, ring::META_CONFIG_KEY},
 };
 
 impl RingChange {
@@ -75,23 +74,18 @@ impl RingChange {
     /// until its configuration is known, or refused.
     pub(crate) fn admits(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) -> bool {
         let (id, epoch, token) = match message {
-            Message::Replicate {
-                id, epoch, token, ..
-            }
-            | Message::Fetch {
-                id, epoch, token, ..
-            }
+            Message::Replicate { id, epoch, key, .. }
+            | Message::Fetch { id, epoch, key, .. }
             | Message::Strong {
                 id,
                 body:
-                    StrongMessage::Prepare { epoch, token, .. }
-                    | StrongMessage::Accept { epoch, token, .. },
+                    StrongMessage::Prepare { epoch, key, .. } | StrongMessage::Accept { epoch, key, .. },
             }
             | Message::Hint {
                 id,
                 body:
-                    HintMessage::Store { epoch, token, .. } | HintMessage::Deliver { epoch, token, .. },
-            } => (*id, *epoch, Some(*token)),
+                    HintMessage::Store { epoch, key, .. } | HintMessage::Deliver { epoch, key, .. },
+            } => (*id, *epoch, Some(key.token)),
             Message::Scan { id, epoch, .. }
             | Message::Ring {
                 id,
@@ -294,7 +288,7 @@ impl RingChange {
         cx: &mut Cx<'_>,
         node: NodeId,
         id: RpcId,
-        address: &Address,
+        address: &RecordKey,
     ) -> bool {
         !self.fenced.is_empty()
             && self.was_waiting(node, id)

@@ -14,18 +14,18 @@ use quorate_ring::{NodeId, Phase};
 use crate::{
     lifecycle::directory::Directory,
     message::{
-        BucketId, RpcId,
+        RpcId,
         ring::{Item, RingMessage},
     },
     rebalance::{change::RingChange, transfers::Serving},
-    replica::{Address, Caller, Job, OpKey},
+    replica::{Caller, Job, OpKey},
     runtime::{
         context::Cx,
         operation::Operations,
         outbox::{Purpose, Then},
     },
     storage::{
-        Ticket, Unreadable, Write, format,
+        RecordKey, Ticket, Unreadable, Write, format,
         generations::{Generations, slot_of},
         ring::META_PULLED_KEY,
     },
@@ -210,25 +210,16 @@ fn readable(
     record: Bytes,
     generations: &Generations,
 ) -> Option<Item> {
-    let (token, bucket, key) = format::parse_object_key(store_key)?;
-    let bucket = BucketId(bucket);
-    let key = store_key.slice_ref(key);
-    if format::decode(bucket.0, &key, &record).is_err() {
-        let address = Address {
-            token,
-            bucket,
-            key,
-            hint_for: None,
-        };
-        cx.submit_for(Caller::Nobody, &address, Job::Read);
+    let key = RecordKey::parse(store_key)?;
+    if format::decode(&key, &record).is_err() {
+        cx.submit_for(Caller::Nobody, &key, Job::Read);
         return None;
     }
+    let generation = generations.of(slot_of(key.token));
     Some(Item {
-        bucket,
-        token,
         key,
         record,
-        generation: generations.of(slot_of(token)),
+        generation,
     })
 }
 

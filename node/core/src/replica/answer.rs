@@ -3,13 +3,15 @@
 use bytes::Bytes;
 
 use super::{
-    address::Address,
     held::{Held, Stored},
     job::Refusal,
 };
 use crate::{
     message::{Message, ReplicaState, RpcId},
-    storage::format::{self, Record},
+    storage::{
+        RecordKey,
+        format::{self, Record},
+    },
     versions::ReceiveError,
 };
 
@@ -18,7 +20,7 @@ use crate::{
 /// its values. `accepted` is for strong keys.
 pub(crate) fn fetched(
     id: RpcId,
-    (address, held): (&Address, &Held),
+    (key, held): (&RecordKey, &Held),
     counts: bool,
     generation: u64,
     (full_max, accepted): (Option<u32>, bool),
@@ -32,7 +34,7 @@ pub(crate) fn fetched(
             let suspect = doubtful || stored.record.suspect;
             digest = !suspect && full_max.is_some_and(|max| is_larger(stored, max));
             let bytes = if digest {
-                without_values(address, &stored.record)
+                without_values(key, &stored.record)
             } else {
                 stored.bytes.clone()
             };
@@ -60,13 +62,13 @@ fn is_larger(stored: &Stored, max: u32) -> bool {
     max < stored.bytes.len() && max < values()
 }
 
-fn without_values(address: &Address, record: &Record) -> Bytes {
+fn without_values(key: &RecordKey, record: &Record) -> Bytes {
     let record = Record {
         container: record.container.without_values(),
         suspect: record.suspect,
         vote: record.vote,
     };
-    format::encode(address.bucket.0, &address.key, &record)
+    format::encode(key, &record)
 }
 
 pub(super) fn refusal(error: &ReceiveError) -> Refusal {

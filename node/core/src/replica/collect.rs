@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use super::{
     Replica,
-    address::Address,
     held::{Held, hold},
     job::{Caller, Done, Entry, GcRequest, InFlight, Refusal},
+    location::Location,
 };
 use crate::{
     message::gc::Goal,
@@ -21,14 +21,14 @@ impl Replica {
         &mut self,
         tickets: &mut u64,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         caller: Caller,
         (idle, agreed): (bool, GcRequest),
     ) {
         let stored = match &entry.durable {
             Held::Present(stored) if idle && !stored.record.suspect => Arc::clone(stored),
             Held::Present(_) | Held::Absent | Held::Unreadable => {
-                return self.not_collected(address, caller);
+                return self.not_collected(location, caller);
             }
         };
         let container = &stored.record.container;
@@ -36,34 +36,34 @@ impl Replica {
         let ballot = container.ballot();
         let open = |vote: Vote| ballot.is_none_or(|ballot| ballot.round < vote.promised);
         if stored.record.vote.is_some_and(open) {
-            return self.not_collected(address, caller);
+            return self.not_collected(location, caller);
         }
         // A write since the vote is not covered by the agreement, and would be lost.
         if digest(container) != agreed.digest {
-            return self.not_collected(address, caller);
+            return self.not_collected(location, caller);
         }
         let ticket = match agreed.goal {
             Goal::Collect if !container.is_all_tombstones() => {
-                return self.not_collected(address, caller);
+                return self.not_collected(location, caller);
             }
             Goal::Collect => {
                 entry.latest = Held::Absent;
                 let write = Write::Delete {
                     table: Table::Objects,
-                    key: address.store_key(),
+                    key: location.store_key(),
                 };
-                self.write(tickets, address, vec![write])
+                self.write(tickets, location, vec![write])
             }
             Goal::Compact => {
-                entry.latest = hold(address, container.compacted(), false);
+                entry.latest = hold(&location.key, container.compacted(), false);
                 let Held::Present(compacted) = &entry.latest else {
-                    return self.not_collected(address, caller);
+                    return self.not_collected(location, caller);
                 };
-                self.put(tickets, address, &compacted.bytes.clone(), false)
+                self.put(tickets, location, &compacted.bytes.clone(), false)
             }
         };
         let done = Done::GcRequest(stored);
-        self.done.push_back((caller, address.clone(), done));
+        self.done.push_back((caller, location.clone(), done));
         entry.writes.push(InFlight {
             ticket,
             state: entry.latest.clone(),
@@ -71,8 +71,8 @@ impl Replica {
         });
     }
 
-    fn not_collected(&mut self, address: &Address, caller: Caller) {
+    fn not_collected(&mut self, location: &Location, caller: Caller) {
         let done = Done::Refused(Refusal::PreconditionFailed);
-        self.done.push_back((caller, address.clone(), done));
+        self.done.push_back((caller, location.clone(), done));
     }
 }

@@ -3,12 +3,11 @@
 use std::{borrow::Cow, sync::Arc};
 
 use super::{
-    Replica,
-    address::Address,
-    admission,
+    Replica, admission,
     answer::refusal,
     held::{Held, hold},
     job::{Caller, Done, Entry, Intent, Refusal, Waits},
+    location::Location,
 };
 use crate::versions::{Coordinated, Kept, coordinate, receive};
 
@@ -16,18 +15,18 @@ impl Replica {
     pub(super) fn coordinate(
         &mut self,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         caller: Caller,
         intent: Intent,
     ) -> Waits {
-        match self.try_coordinate(entry, address, intent) {
+        match self.try_coordinate(entry, location, intent) {
             Ok((done, waits)) => {
-                self.done.push_back((caller, address.clone(), done));
+                self.done.push_back((caller, location.clone(), done));
                 waits
             }
             Err(refusal) => {
                 let done = Done::Refused(refusal);
-                self.done.push_back((caller, address.clone(), done));
+                self.done.push_back((caller, location.clone(), done));
                 Waits::No
             }
         }
@@ -36,7 +35,7 @@ impl Replica {
     fn try_coordinate(
         &mut self,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         intent: Intent,
     ) -> Result<(Done, Waits), Refusal> {
         let suspect = entry.latest.is_suspect();
@@ -72,7 +71,7 @@ impl Replica {
                 container,
                 rule,
             } => {
-                entry.latest = hold(address, container, suspect);
+                entry.latest = hold(&location.key, container, suspect);
                 let Held::Present(stored) = &entry.latest else {
                     unreachable!("just put there")
                 };
@@ -93,7 +92,7 @@ impl Replica {
                     retry.now_ms,
                 );
                 if changed {
-                    entry.latest = hold(address, known, suspect);
+                    entry.latest = hold(&location.key, known, suspect);
                 }
                 let Held::Present(stored) = &entry.latest else {
                     unreachable!("the operation was found in it")

@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use super::address::Address;
+use super::location::Location;
 
 /// Identifies one damage of one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,16 +26,16 @@ pub(crate) struct DamageId(u64);
 #[derive(Debug)]
 pub(crate) enum Damage {
     /// The record is unreadable.
-    Unreadable(Address),
+    Unreadable(Location),
     /// The record was written over an unreadable one, and not all other replicas have been asked
     /// yet.
-    Suspect(Address),
+    Suspect(Location),
 }
 
 impl Damage {
-    pub(crate) const fn address(&self) -> &Address {
-        let (Self::Unreadable(address) | Self::Suspect(address)) = self;
-        address
+    pub(crate) const fn location(&self) -> &Location {
+        let (Self::Unreadable(location) | Self::Suspect(location)) = self;
+        location
     }
 }
 
@@ -51,8 +51,8 @@ struct Known {
 pub(super) struct Damages {
     max: usize,
     last: u64,
-    known: BTreeMap<Address, Known>,
-    order: BTreeMap<DamageId, Address>,
+    known: BTreeMap<Location, Known>,
+    order: BTreeMap<DamageId, Location>,
 }
 
 impl Damages {
@@ -70,21 +70,21 @@ impl Damages {
     }
 
     /// The known damage of a record, if there is any.
-    pub(super) fn id(&self, address: &Address) -> Option<DamageId> {
-        self.known.get(address).map(|known| known.id)
+    pub(super) fn id(&self, location: &Location) -> Option<DamageId> {
+        self.known.get(location).map(|known| known.id)
     }
 
     /// Notes that a record was read and is damaged.
     pub(super) fn found(&mut self, damage: &Damage) {
-        let address = damage.address();
+        let location = damage.location();
         let (again, written) = match damage {
-            Damage::Unreadable(_) => (self.known.get(address).is_some_and(|k| k.written), false),
+            Damage::Unreadable(_) => (self.known.get(location).is_some_and(|k| k.written), false),
             Damage::Suspect(_) => (false, true),
         };
         if again {
-            self.recovered(address);
+            self.recovered(location);
         }
-        if self.known.contains_key(address) {
+        if self.known.contains_key(location) {
             return;
         }
         if self.max <= self.known.len()
@@ -94,20 +94,20 @@ impl Damages {
         }
         self.last += 1;
         let id = DamageId(self.last);
-        self.order.insert(id, address.clone());
-        self.known.insert(address.clone(), Known { id, written });
+        self.order.insert(id, location.clone());
+        self.known.insert(location.clone(), Known { id, written });
     }
 
     /// Notes that a record is being written, but is still suspect.
-    pub(super) fn written(&mut self, address: &Address) {
-        if let Some(known) = self.known.get_mut(address) {
+    pub(super) fn written(&mut self, location: &Location) {
+        if let Some(known) = self.known.get_mut(location) {
             known.written = true;
         }
     }
 
     /// Notes that a complete record is being written, which repairs the damage.
-    pub(super) fn recovered(&mut self, address: &Address) {
-        if let Some(known) = self.known.remove(address) {
+    pub(super) fn recovered(&mut self, location: &Location) {
+        if let Some(known) = self.known.remove(location) {
             self.order.remove(&known.id);
         }
     }
@@ -118,44 +118,43 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::message::BucketId;
+    use crate::storage::{BucketId, RecordKey};
 
-    fn address(key: u8) -> Address {
-        Address {
-            token: u64::from(key),
-            bucket: BucketId(1),
-            key: Bytes::copy_from_slice(&[key]),
-            hint_for: None,
-        }
+    fn location(key: u8) -> Location {
+        Location::own(RecordKey::new(
+            key.into(),
+            BucketId(1),
+            Bytes::copy_from_slice(&[key]),
+        ))
     }
 
     fn unreadable(key: u8) -> Damage {
-        Damage::Unreadable(address(key))
+        Damage::Unreadable(location(key))
     }
 
     #[test]
     fn damage_found_twice_is_one_until_something_is_written_over_it() {
         let mut damages = Damages::new(8);
         damages.found(&unreadable(1));
-        let first = damages.id(&address(1));
+        let first = damages.id(&location(1));
         damages.found(&unreadable(1));
-        assert_eq!(damages.id(&address(1)), first);
-        damages.written(&address(1));
-        damages.found(&Damage::Suspect(address(1)));
-        assert_eq!(damages.id(&address(1)), first);
+        assert_eq!(damages.id(&location(1)), first);
+        damages.written(&location(1));
+        damages.found(&Damage::Suspect(location(1)));
+        assert_eq!(damages.id(&location(1)), first);
         damages.found(&unreadable(1));
-        assert!(first < damages.id(&address(1)));
+        assert!(first < damages.id(&location(1)));
     }
 
     #[test]
     fn damage_after_recovery_is_another_one() {
         let mut damages = Damages::new(8);
         damages.found(&unreadable(1));
-        let first = damages.id(&address(1));
-        damages.recovered(&address(1));
-        assert_eq!(damages.id(&address(1)), None);
+        let first = damages.id(&location(1));
+        damages.recovered(&location(1));
+        assert_eq!(damages.id(&location(1)), None);
         damages.found(&unreadable(1));
-        assert!(first < damages.id(&address(1)));
+        assert!(first < damages.id(&location(1)));
     }
 
     #[test]
@@ -164,8 +163,8 @@ mod tests {
         for key in 1..=3 {
             damages.found(&unreadable(key));
         }
-        assert_eq!(damages.id(&address(1)), None);
-        assert!(damages.id(&address(2)).is_some() && damages.id(&address(3)).is_some());
+        assert_eq!(damages.id(&location(1)), None);
+        assert!(damages.id(&location(2)).is_some() && damages.id(&location(3)).is_some());
         assert_eq!((damages.len(), damages.order.len()), (2, 2));
     }
 }

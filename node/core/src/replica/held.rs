@@ -6,9 +6,11 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use super::address::Address;
 use crate::{
-    storage::format::{self, Record, Vote},
+    storage::{
+        RecordKey,
+        format::{self, Record, Vote},
+    },
     versions::Container,
 };
 
@@ -47,8 +49,8 @@ pub(crate) enum Held {
 
 impl Held {
     /// Decodes bytes that were read from the store.
-    pub(crate) fn decode(bucket: u64, key: &[u8], bytes: &Bytes) -> Self {
-        match format::decode(bucket, key, bytes) {
+    pub(crate) fn decode(key: &RecordKey, bytes: &Bytes) -> Self {
+        match format::decode(key, bytes) {
             Ok(record) => Self::Present(Arc::new(Stored::new(record, bytes.clone()))),
             Err(_) => Self::Unreadable,
         }
@@ -70,13 +72,13 @@ impl Held {
     }
 }
 
-pub(crate) fn hold(address: &Address, container: Container, suspect: bool) -> Held {
-    hold_vote(address, container, suspect, None)
+pub(crate) fn hold(key: &RecordKey, container: Container, suspect: bool) -> Held {
+    hold_vote(key, container, suspect, None)
 }
 
 /// As [`hold`], with this replica's vote on a strong key.
 pub(crate) fn hold_vote(
-    address: &Address,
+    key: &RecordKey,
     container: Container,
     suspect: bool,
     vote: Option<Vote>,
@@ -86,7 +88,7 @@ pub(crate) fn hold_vote(
         suspect,
         vote,
     };
-    let bytes = format::encode_and_share(address.bucket.0, &address.key, &mut record);
+    let bytes = format::encode_and_share(key, &mut record);
     Held::Present(Arc::new(Stored::new(record, bytes)))
 }
 
@@ -97,14 +99,9 @@ mod tests {
 
     #[test]
     fn a_value_is_in_memory_once() {
-        let address = Address {
-            token: 1,
-            bucket: BucketId(2),
-            key: Bytes::from_static(b"key"),
-            hint_for: None,
-        };
+        let key = RecordKey::new(1, BucketId(2), "key".into());
         let container = sample::put(None, &mut sample::minter(1), 1, &[], Some("value"));
-        let Held::Present(stored) = hold(&address, container, false) else {
+        let Held::Present(stored) = hold(&key, container, false) else {
             panic!("a record is held");
         };
         let (_, sibling) = stored.record.container.siblings().next().unwrap();

@@ -13,11 +13,11 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use super::{
-    address::Address,
     held::{Held, Stored},
     job::Job,
+    location::Location,
 };
-use crate::storage::{Table, Write, format::Record};
+use crate::storage::{RecordKey, Table, Write, format::Record};
 
 /// Overhead of a hint, in bytes, counted in addition to its record and key.
 const HINT_BYTES: usize = 256;
@@ -35,7 +35,7 @@ pub(super) struct Known {
 /// All hints for one replica.
 #[derive(Debug, Default)]
 pub(super) struct Owed {
-    pub(super) keys: BTreeMap<Address, Known>,
+    pub(super) keys: BTreeMap<RecordKey, Known>,
     bytes: usize,
 }
 
@@ -118,46 +118,53 @@ impl HintIndex {
     pub(crate) fn after<'a>(
         &'a self,
         owner: NodeId,
-        after: Option<&'a Address>,
-    ) -> impl Iterator<Item = &'a Address> + 'a {
+        after: Option<&'a RecordKey>,
+    ) -> impl Iterator<Item = &'a RecordKey> + 'a {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         let owed = self.owners.get(&owner);
         let keys = owed.map(|owed| owed.keys.range((start, Bound::Unbounded)));
-        keys.into_iter().flatten().map(|(address, _)| address)
+        keys.into_iter().flatten().map(|(key, _)| key)
     }
 
     /// The replicas for which there is a hint of this key.
-    pub(crate) fn of_key(&self, address: &Address) -> Vec<NodeId> {
-        let object = address.object();
-        let kept = |(_, owed): &(&NodeId, &Owed)| owed.keys.contains_key(&object);
+    pub(crate) fn of_key(&self, key: &RecordKey) -> Vec<NodeId> {
+        let kept = |(_, owed): &(&NodeId, &Owed)| owed.keys.contains_key(key);
         let owners = self.owners.iter().filter(kept);
         owners.map(|(owner, _)| *owner).collect()
     }
 
     /// Adds a hint that a scan of the store found.
-    pub(super) fn found(&mut self, address: &Address, bytes: usize, record: Option<&Record>) {
-        let owner = address.hint_for.unwrap_or(NodeId::new(0));
+    pub(super) fn found(
+        &mut self,
+        owner: NodeId,
+        key: &RecordKey,
+        bytes: usize,
+        record: Option<&Record>,
+    ) {
         let known = self.owners.get(&owner);
-        if !known.is_some_and(|owed| owed.keys.contains_key(&address.object())) {
-            self.put(owner, address, bytes, record.map_or(0, written_ms));
+        if !known.is_some_and(|owed| owed.keys.contains_key(key)) {
+            self.put(owner, key, bytes, record.map_or(0, written_ms));
         }
     }
 
-    fn put(&mut self, owner: NodeId, address: &Address, bytes: usize, since_ms: u64) {
-        let bytes = bytes + address.key.len() + HINT_BYTES;
+    fn put(&mut self, owner: NodeId, key: &RecordKey, bytes: usize, since_ms: u64) {
+        let bytes = bytes + key.key.len() + HINT_BYTES;
         let owed = self.owners.entry(owner).or_default();
-        let key = address.object();
-        let known = owed.keys.entry(key).or_insert(Known { bytes: 0, since_ms });
+
+        let known = owed
+            .keys
+            .entry(key.clone())
+            .or_insert(Known { bytes: 0, since_ms });
         let before = std::mem::replace(&mut known.bytes, bytes);
         owed.bytes = owed.bytes - before + bytes;
         self.bytes = self.bytes - before + bytes;
     }
 
-    fn remove(&mut self, owner: NodeId, address: &Address) {
+    fn remove(&mut self, owner: NodeId, key: &RecordKey) {
         let Some(owed) = self.owners.get_mut(&owner) else {
             return;
         };
-        if let Some(known) = owed.keys.remove(&address.object()) {
+        if let Some(known) = owed.keys.remove(key) {
             owed.bytes -= known.bytes;
             self.bytes -= known.bytes;
         }
@@ -167,27 +174,27 @@ impl HintIndex {
     }
 
     /// Updates the index after a completed write.
-    pub(super) fn written(&mut self, address: &Address, state: &Held) {
-        let Some(owner) = address.hint_for else {
+    pub(super) fn written(&mut self, location: &Location, state: &Held) {
+        let Some(owner) = location.hint_for else {
             return;
         };
         match state {
             Held::Present(stored) => {
                 let Stored { record, bytes, .. } = &**stored;
-                self.put(owner, address, bytes.len(), written_ms(record));
+                self.put(owner, &location.key, bytes.len(), written_ms(record));
             }
-            Held::Absent | Held::Unreadable => self.remove(owner, address),
+            Held::Absent | Held::Unreadable => self.remove(owner, &location.key),
         }
     }
 
-    pub(super) const fn begun(&mut self, address: &Address, bytes: usize) {
-        if address.is_hint() {
+    pub(super) const fn begun(&mut self, location: &Location, bytes: usize) {
+        if location.is_hint() {
             self.in_flight += bytes;
         }
     }
 
-    pub(super) const fn ended(&mut self, address: &Address, bytes: usize) {
-        if address.is_hint() {
+    pub(super) const fn ended(&mut self, location: &Location, bytes: usize) {
+        if location.is_hint() {
             self.in_flight -= bytes;
         }
     }

@@ -7,9 +7,9 @@ use quorate_ring::{NodeId, NodeUuid};
 use smallvec::SmallVec;
 
 use super::{
-    address::Address,
     damage::DamageId,
     held::{Held, Stored},
+    location::Location,
     vote::{Agreed, Proposal, Voted},
 };
 use crate::{
@@ -40,7 +40,7 @@ impl OpKey {
 /// A completed write of a record, with the state before and after.
 #[derive(Debug)]
 pub(crate) struct Change {
-    pub(crate) address: Address,
+    pub(crate) location: Location,
     pub(crate) old: Held,
     pub(crate) new: Held,
 }

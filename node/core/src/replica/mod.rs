@@ -11,7 +11,6 @@
 //!
 //! Not decided here: who may access a key, how large quorums are, where a key lives.
 
-mod address;
 mod admission;
 mod answer;
 mod collect;
@@ -22,6 +21,7 @@ mod held;
 mod hint_queries;
 mod hints;
 mod job;
+mod location;
 pub(crate) mod naming;
 mod ownership;
 mod recent;
@@ -50,10 +50,9 @@ use self::{
 };
 use crate::{
     identity::{Identity, state::Lifecycle},
-    message::BucketId,
     runtime::limits::Limits,
     storage::{
-        Command, Ticket, Unreadable, Write,
+        Command, RecordKey, Ticket, Unreadable, Write,
         format::Record,
         generations::{Generations, slot_of},
         trie::{first_token, leaf_of},
@@ -62,12 +61,12 @@ use crate::{
 };
 
 pub(crate) use self::{
-    address::Address,
     answer::fetched,
     damage::{Damage, DamageId},
     held::{Held, Stored},
     hints::Sum,
     job::{Caller, Change, Done, GcRequest, Intent, Job, Merge, OpKey, Precondition, Refusal},
+    location::Location,
     vote::{Agreed, Proposal, Voted},
 };
 
@@ -88,15 +87,15 @@ pub(crate) struct Replica {
     extending: bool,
     /// True if completed writes survive a power cut (`durability = sync`).
     durable_writes: bool,
-    entries: BTreeMap<Address, Box<Entry>>,
+    entries: BTreeMap<Location, Box<Entry>>,
     recent: Recent,
     hints: HintIndex,
     /// The commands that are with the store, each with its bytes.
     #[expect(clippy::disallowed_types, reason = "it is never iterated")]
-    tickets: std::collections::HashMap<Ticket, (Pending, Address, usize), FxBuildHasher>,
+    tickets: std::collections::HashMap<Ticket, (Pending, Location, usize), FxBuildHasher>,
     store_bytes: usize,
     commands: VecDeque<Command>,
-    done: VecDeque<(Caller, Address, Done)>,
+    done: VecDeque<(Caller, Location, Done)>,
     damaged: VecDeque<Damage>,
     damages: Damages,
     changes: VecDeque<Change>,
@@ -164,7 +163,7 @@ impl Replica {
         self.commands.pop_front()
     }
 
-    pub(crate) fn poll_done(&mut self) -> Option<(Caller, Address, Done)> {
+    pub(crate) fn poll_done(&mut self) -> Option<(Caller, Location, Done)> {
         self.done.pop_front()
     }
 
@@ -174,8 +173,8 @@ impl Replica {
     }
 
     /// Identifies the known damage of a record, if there is any.
-    pub(crate) fn damage(&self, address: &Address) -> Option<DamageId> {
-        self.damages.id(address)
+    pub(crate) fn damage(&self, key: &RecordKey) -> Option<DamageId> {
+        self.damages.id(&key.into())
     }
 
     /// Number of damaged records being tracked.
@@ -193,63 +192,41 @@ impl Replica {
     pub(crate) fn durable(
         &self,
         tokens: RangeInclusive<u64>,
-    ) -> impl Iterator<Item = (&Address, &Held)> {
-        let first = Address {
-            token: *tokens.start(),
-            bucket: BucketId(0),
-            key: Bytes::new(),
-            hint_for: None,
-        };
+    ) -> impl Iterator<Item = (&RecordKey, &Held)> {
+        let first = Location::own(RecordKey::first(*tokens.start()));
         let entries = self.entries.range(first..);
         entries
-            .take_while(move |(address, _)| address.token <= *tokens.end())
-            .filter(|(address, entry)| !entry.loading && !address.is_hint())
-            .map(|(address, entry)| (address, &entry.durable))
+            .take_while(move |(location, _)| location.key.token <= *tokens.end())
+            .filter(|(location, entry)| !entry.loading && !location.is_hint())
+            .map(|(location, entry)| (&location.key, &entry.durable))
     }
 
     /// The leaf of the record that a write changes. None for hints, and for the node's own state.
     pub(crate) fn leaf_of_write(&self, ticket: Ticket) -> Option<u32> {
-        let (pending, address, _) = self.tickets.get(&ticket)?;
-        let is_record = *pending == Pending::Key && !address.is_hint();
-        is_record.then(|| leaf_of(address.token))
+        let (pending, location, _) = self.tickets.get(&ticket)?;
+        let is_record = *pending == Pending::Key && !location.is_hint();
+        is_record.then(|| leaf_of(location.key.token))
     }
 
     /// The writes in progress to the records of a leaf, each with the record's durable state.
-    pub(crate) fn writes(&self, leaf: u32) -> impl Iterator<Item = (&Address, &Held, &InFlight)> {
-        let first = Address {
-            token: first_token(leaf).unwrap_or(u64::MAX),
-            bucket: BucketId(0),
-            key: Bytes::new(),
-            hint_for: None,
-        };
+    pub(crate) fn writes(&self, leaf: u32) -> impl Iterator<Item = (&RecordKey, &Held, &InFlight)> {
+        let first = Location::own(RecordKey::first(first_token(leaf).unwrap_or(u64::MAX)));
         let entries = self.entries.range(first..);
-        let entries = entries.take_while(move |(address, _)| leaf_of(address.token) == leaf);
-        let records = entries.filter(|(address, _)| !address.is_hint());
-        records.flat_map(|(address, entry)| {
+        let entries = entries.take_while(move |(location, _)| leaf_of(location.key.token) == leaf);
+        let records = entries.filter(|(location, _)| !location.is_hint());
+        records.flat_map(|(location, entry)| {
             let writes = entry.writes.iter();
-            writes.map(move |write| (address, &entry.durable, write))
+            writes.map(move |write| (&location.key, &entry.durable, write))
         })
     }
 
     /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
     /// bytes.
-    pub(crate) fn decoded(&self, address: &Address, bytes: &Bytes) -> Held {
-        match self.recent.same(address, bytes) {
+    pub(crate) fn decoded(&self, location: &Location, bytes: &Bytes) -> Held {
+        match self.recent.same(location, bytes) {
             Some(stored) => Held::Present(Arc::clone(stored)),
-            None => Held::decode(address.bucket.0, &address.key, bytes),
+            None => Held::decode(&location.key, bytes),
         }
-    }
-
-    /// The token of the record that a command of the store is about.
-    pub(crate) fn token_of(&self, ticket: Ticket) -> Option<u64> {
-        self.tickets
-            .get(&ticket)
-            .map(|(_, address, _)| address.token)
-    }
-
-    /// The cached record with this token, whatever its key.
-    pub(crate) fn cached_at(&self, token: u64) -> Option<&Arc<Stored>> {
-        self.recent.at(token)
     }
 
     /// True if completed writes survive a power cut.
@@ -267,68 +244,68 @@ impl Replica {
         &mut self,
         limits: &Limits,
         tickets: &mut u64,
-        address: Address,
+        location: Location,
         caller: Caller,
         job: Job,
     ) {
         self.quarantined += u64::from(matches!(job, Job::Quarantine(..)));
         let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
         if writes && limits.store_bytes_max <= self.store_bytes {
-            return self.refuse(caller, address, "store_queue_bytes");
+            return self.refuse(caller, location, "store_queue_bytes");
         }
-        if let Some(entry) = self.entries.get_mut(&address) {
+        if let Some(entry) = self.entries.get_mut(&location) {
             if entry.loading {
                 if limits.key_queue_max <= entry.queue.len() {
-                    return self.refuse(caller, address, "key_queue");
+                    return self.refuse(caller, location, "key_queue");
                 }
                 entry.queue.push_back((caller, job));
-            } else if let Some(entry) = self.entries.remove(&address) {
-                self.work(tickets, address, entry, Some((caller, job)));
+            } else if let Some(entry) = self.entries.remove(&location) {
+                self.work(tickets, location, entry, Some((caller, job)));
             }
             return;
         }
         if limits.replica_keys_max <= self.entries.len() {
-            return self.refuse(caller, address, "replica_keys");
+            return self.refuse(caller, location, "replica_keys");
         }
-        let remembered = self.recent.find(&address).map(Held::Present);
+        let remembered = self.recent.find(&location).map(Held::Present);
         match remembered {
             // Most reads end here. They wait for nothing, so they need no entry.
             Some(held) if matches!(job, Job::Read) => {
                 self.extend_lease(tickets);
-                self.done.push_back((caller, address, Done::Read(held)));
+                self.done.push_back((caller, location, Done::Read(held)));
             }
             Some(held) => self.work(
                 tickets,
-                address,
+                location,
                 Box::new(Entry::cached(held)),
                 Some((caller, job)),
             ),
             None => {
                 self.entries
-                    .insert(address.clone(), Box::new(Entry::loading(caller, job)));
-                self.load_key(tickets, address);
+                    .insert(location.clone(), Box::new(Entry::loading(caller, job)));
+                self.load_key(tickets, location);
             }
         }
     }
 
-    fn load_key(&mut self, tickets: &mut u64, address: Address) {
+    fn load_key(&mut self, tickets: &mut u64, location: Location) {
         let ticket = next_ticket(tickets);
         self.commands.push_back(Command::Read {
             ticket,
-            table: address.table(),
-            key: address.store_key(),
+            table: location.table(),
+            key: location.store_key(),
         });
-        self.tickets.insert(ticket, (Pending::Key, address, 0));
+        self.tickets.insert(ticket, (Pending::Key, location, 0));
     }
 
     /// Refuses a job because a limit is reached.
-    pub(crate) fn refuse(&mut self, caller: Caller, address: Address, limit: &'static str) {
-        self.refuse_for(caller, address, Refusal::Limit(limit));
+    pub(crate) fn refuse(&mut self, caller: Caller, location: Location, limit: &'static str) {
+        self.refuse_for(caller, location, Refusal::Limit(limit));
     }
 
     /// Refuses a job for the given reason.
-    pub(crate) fn refuse_for(&mut self, caller: Caller, address: Address, why: Refusal) {
-        self.done.push_back((caller, address, Done::Refused(why)));
+    pub(crate) fn refuse_for(&mut self, caller: Caller, location: Location, why: Refusal) {
+        self.done.push_back((caller, location, Done::Refused(why)));
     }
 
     /// Empties the cache of records, because the store may no longer have them.
@@ -343,29 +320,29 @@ impl Replica {
         ticket: Ticket,
         value: Result<Option<Bytes>, Unreadable>,
     ) -> bool {
-        let Some((_, address, _)) = self.tickets.remove(&ticket) else {
+        let Some((_, location, _)) = self.tickets.remove(&ticket) else {
             return false;
         };
         let mut held = match value {
             Ok(None) => Held::Absent,
-            Ok(Some(bytes)) => self.decoded(&address, &bytes),
+            Ok(Some(bytes)) => self.decoded(&location, &bytes),
             Err(_) => Held::Unreadable,
         };
-        if address.is_hint() && matches!(held, Held::Unreadable) {
+        if location.is_hint() && matches!(held, Held::Unreadable) {
             // An unreadable hint holds nothing to recover, and nobody reads the key's state from a
             // hint. So treat it as absent.
-            self.damaged.push_back(Damage::Unreadable(address.clone()));
+            self.damaged.push_back(Damage::Unreadable(location.clone()));
             held = Held::Absent;
         }
-        if let Some(mut entry) = self.entries.remove(&address) {
-            if held.is_suspect() && !address.is_hint() {
-                let address = address.clone();
+        if let Some(mut entry) = self.entries.remove(&location) {
+            if held.is_suspect() && !location.is_hint() {
+                let location = location.clone();
                 let damage = match held {
-                    Held::Unreadable => Damage::Unreadable(address),
-                    Held::Absent | Held::Present(_) => Damage::Suspect(address),
+                    Held::Unreadable => Damage::Unreadable(location),
+                    Held::Absent | Held::Present(_) => Damage::Suspect(location),
                 };
                 self.damages.found(&damage);
-                let id = self.damages.id(damage.address());
+                let id = self.damages.id(damage.location());
                 // A recovery that is already in the queue repairs this damage; do not start
                 // another.
                 let recovery =
@@ -378,22 +355,22 @@ impl Replica {
             entry.remembered = false;
             entry.latest = held.clone();
             entry.durable = held;
-            self.work(tickets, address, entry, None);
+            self.work(tickets, location, entry, None);
         }
         true
     }
 
     /// Handles a completed write. False if the ticket belongs to another component.
     pub(crate) fn handle_written(&mut self, ticket: Ticket, durable: bool) -> bool {
-        let Some((pending, address, bytes)) = self.tickets.remove(&ticket) else {
+        let Some((pending, location, bytes)) = self.tickets.remove(&ticket) else {
             return false;
         };
         self.store_bytes -= bytes;
-        self.hints.ended(&address, bytes);
+        self.hints.ended(&location, bytes);
         match pending {
             Pending::Lease { uuid, end } => self.lease_stored(uuid, end),
             Pending::Key => {
-                let Some(mut entry) = self.entries.remove(&address) else {
+                let Some(mut entry) = self.entries.remove(&location) else {
                     return true;
                 };
                 // Each write stores the whole record, so this one also completes all earlier ones.
@@ -401,20 +378,20 @@ impl Replica {
                 let count = at.map_or(entry.writes.len(), |at| at + 1);
                 for write in entry.writes.drain(..count) {
                     let new = write.state;
-                    self.hints.written(&address, &new);
+                    self.hints.written(&location, &new);
                     let old = std::mem::replace(&mut entry.durable, new.clone());
-                    let changed = address.clone();
+                    let changed = location.clone();
                     self.changes.push_back(Change {
-                        address: changed,
+                        location: changed,
                         old,
                         new,
                     });
                     for (caller, voted) in write.callers {
                         let done = voted.map_or(Done::Stored { durable }, Done::voted);
-                        self.done.push_back((caller, address.clone(), done));
+                        self.done.push_back((caller, location.clone(), done));
                     }
                 }
-                self.put_back(address, entry);
+                self.put_back(location, entry);
             }
         }
         true
@@ -426,16 +403,16 @@ impl Replica {
     /// The state in memory is discarded, but a dot minted there may already have been sent to other
     /// replicas. So every key must continue under a new epoch.
     pub(crate) fn handle_full(&mut self, ticket: Ticket) -> bool {
-        let Some((pending, address, bytes)) = self.tickets.remove(&ticket) else {
+        let Some((pending, location, bytes)) = self.tickets.remove(&ticket) else {
             return false;
         };
         self.store_bytes -= bytes;
-        self.hints.ended(&address, bytes);
+        self.hints.ended(&location, bytes);
         self.renew_epochs();
         if matches!(pending, Pending::Lease { .. }) {
             self.extending = false;
         }
-        let Some(mut entry) = self.entries.remove(&address) else {
+        let Some(mut entry) = self.entries.remove(&location) else {
             return true;
         };
         if let Some(at) = entry.writes.iter().position(|w| w.ticket == ticket) {
@@ -445,24 +422,24 @@ impl Replica {
             }
             for (caller, _) in refused.callers {
                 let done = Done::Refused(Refusal::Limit("disk_full"));
-                self.done.push_back((caller, address.clone(), done));
+                self.done.push_back((caller, location.clone(), done));
             }
         }
-        self.put_back(address, entry);
+        self.put_back(location, entry);
         true
     }
 
     /// Keeps the entry of a key while it has work in progress. Otherwise only the cache keeps its
     /// record.
-    fn put_back(&mut self, address: Address, entry: Box<Entry>) {
+    fn put_back(&mut self, location: Location, entry: Box<Entry>) {
         if entry.loading || !entry.queue.is_empty() || !entry.writes.is_empty() {
-            self.entries.insert(address, entry);
+            self.entries.insert(location, entry);
         } else if let Held::Present(stored) = &entry.durable
             && !stored.record.suspect
         {
-            self.recent.keep(&address, stored);
+            self.recent.keep(&location, stored);
         } else {
-            self.recent.forget(&address);
+            self.recent.forget(&location);
         }
     }
 
@@ -470,7 +447,7 @@ impl Replica {
     fn work(
         &mut self,
         tickets: &mut u64,
-        address: Address,
+        location: Location,
         mut entry: Box<Entry>,
         mut new: Option<(Caller, Job)>,
     ) {
@@ -478,10 +455,10 @@ impl Replica {
         let mut changed = false;
         let mut sync = false;
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
-            if address.is_hint()
+            if location.is_hint()
                 && let Some(limit) = self.hints.refuses(&job)
             {
-                self.refuse(caller, address.clone(), limit);
+                self.refuse(caller, location.clone(), limit);
                 continue;
             }
             // A cached state does not prove that the record is still on disk. Read it again first.
@@ -489,13 +466,13 @@ impl Replica {
                 entry.queue.push_front((caller, job));
                 entry.queue.extend(new);
                 entry.loading = true;
-                self.load_key(tickets, address.clone());
+                self.load_key(tickets, location.clone());
                 break;
             }
             let waits = self.perform(
                 tickets,
                 &mut entry,
-                &address,
+                &location,
                 (caller, job),
                 (changed, &mut sync),
             );
@@ -513,21 +490,21 @@ impl Replica {
             } else if let Some(write) = entry.writes.last_mut() {
                 write.callers.push((caller, vote));
             } else {
-                let durable = self.durable_writes || address.is_hint();
+                let durable = self.durable_writes || location.is_hint();
                 let done = vote.map_or(Done::Stored { durable }, Done::voted);
-                self.done.push_back((caller, address.clone(), done));
+                self.done.push_back((caller, location.clone(), done));
             }
         }
         if changed && let Held::Present(stored) = &entry.latest {
             if stored.record.suspect {
-                self.damages.written(&address);
+                self.damages.written(&location);
             } else {
-                self.damages.recovered(&address);
+                self.damages.recovered(&location);
             }
             let state = entry.latest.clone();
             // A lost vote could undo what others have agreed on.
             let sync = sync || !self.durable_writes && stored.record.vote.is_some();
-            let ticket = self.put(tickets, &address, &stored.bytes, sync);
+            let ticket = self.put(tickets, &location, &stored.bytes, sync);
             entry.writes.push(InFlight {
                 ticket,
                 state,
@@ -535,7 +512,7 @@ impl Replica {
             });
         }
         self.extend_lease(tickets);
-        self.put_back(address, entry);
+        self.put_back(location, entry);
     }
 
     /// Performs one job on a loaded key. `changed` is true if the state in memory is newer than the
@@ -544,79 +521,79 @@ impl Replica {
         &mut self,
         tickets: &mut u64,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         (caller, job): (Caller, Job),
         (changed, sync): (bool, &mut bool),
     ) -> Waits {
         match job {
             Job::Read | Job::ReadDurable => {
                 let done = Done::Read(entry.durable.clone());
-                self.done.push_back((caller, address.clone(), done));
+                self.done.push_back((caller, location.clone(), done));
                 Waits::No
             }
             Job::ReadLatest => {
                 let done = Done::Read(entry.latest.clone());
-                self.done.push_back((caller, address.clone(), done));
+                self.done.push_back((caller, location.clone(), done));
                 Waits::No
             }
-            Job::Merge(merge) => self.apply(entry, address, caller, merge),
+            Job::Merge(merge) => self.apply(entry, location, caller, merge),
             Job::MergeSynced(merge) => {
-                let waits = self.apply(entry, address, caller, merge);
+                let waits = self.apply(entry, location, caller, merge);
                 let present = entry.latest.container().is_some();
                 self.insist(waits, present, sync)
             }
-            Job::Coordinate(intent) => self.coordinate(entry, address, caller, *intent),
-            Job::Expire { before_ms } => expire(entry, address, before_ms),
+            Job::Coordinate(intent) => self.coordinate(entry, location, caller, *intent),
+            Job::Expire { before_ms } => expire(entry, location, before_ms),
             Job::Drop(record) => {
                 let idle = !changed && entry.writes.is_empty();
-                self.drop_record(tickets, entry, address, caller, (idle, &record));
+                self.drop_record(tickets, entry, location, caller, (idle, &record));
                 Waits::No
             }
             Job::Quarantine(record, now_ms) => {
                 let idle = !changed && entry.writes.is_empty();
                 let what = (idle, &record, now_ms);
-                self.quarantine(tickets, entry, address, caller, what);
+                self.quarantine(tickets, entry, location, caller, what);
                 Waits::No
             }
             Job::Remove => {
                 if !changed {
-                    self.remove(tickets, entry, address);
+                    self.remove(tickets, entry, location);
                 }
                 Waits::No
             }
             Job::Gc(agreed) => {
                 let idle = !changed && entry.writes.is_empty();
-                self.collect(tickets, entry, address, caller, (idle, agreed));
+                self.collect(tickets, entry, location, caller, (idle, agreed));
                 Waits::No
             }
             Job::Promise(round) => {
-                let voted = self.promise(entry, address, round);
-                self.vote(address, caller, voted)
+                let voted = self.promise(entry, location, round);
+                self.vote(location, caller, voted)
             }
             Job::Accept(state, _) => {
-                let voted = self.accept(entry, address, state);
-                self.vote(address, caller, voted)
+                let voted = self.accept(entry, location, state);
+                self.vote(location, caller, voted)
             }
-            Job::Propose(proposal) => match self.propose(entry, address, *proposal) {
+            Job::Propose(proposal) => match self.propose(entry, location, *proposal) {
                 Ok((done, waits)) => {
-                    self.done.push_back((caller, address.clone(), done));
+                    self.done.push_back((caller, location.clone(), done));
                     waits
                 }
                 Err(why) => {
-                    self.refuse_for(caller, address.clone(), why);
+                    self.refuse_for(caller, location.clone(), why);
                     Waits::No
                 }
             },
             Job::Recover(damage, round, state) => {
-                self.recover(entry, address, (damage, round, state))
+                self.recover(entry, location, (damage, round, state))
             }
         }
     }
 
-    fn put(&mut self, tickets: &mut u64, address: &Address, bytes: &Bytes, sync: bool) -> Ticket {
+    fn put(&mut self, tickets: &mut u64, location: &Location, bytes: &Bytes, sync: bool) -> Ticket {
         let write = Write::Put {
-            table: address.table(),
-            key: address.store_key(),
+            table: location.table(),
+            key: location.store_key(),
             value: bytes.clone(),
         };
         // The sum of the record's leaf will follow.
@@ -625,43 +602,43 @@ impl Replica {
         if sync {
             writes.push(hints::receipt());
         }
-        self.write(tickets, address, writes)
+        self.write(tickets, location, writes)
     }
 
-    fn write(&mut self, tickets: &mut u64, address: &Address, writes: Vec<Write>) -> Ticket {
+    fn write(&mut self, tickets: &mut u64, location: &Location, writes: Vec<Write>) -> Ticket {
         let ticket = next_ticket(tickets);
         self.written += 1;
         let size = writes.iter().map(Write::bytes).sum();
         self.store_bytes += size;
-        self.hints.begun(address, size);
+        self.hints.begun(location, size);
         self.commands.push_back(Command::Write { ticket, writes });
         self.tickets
-            .insert(ticket, (Pending::Key, address.clone(), size));
+            .insert(ticket, (Pending::Key, location.clone(), size));
         ticket
     }
 
     fn apply(
         &mut self,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         caller: Caller,
         merge: Merge,
     ) -> Waits {
         let local = entry.latest.container();
         if merge.incoming.strong().is_some() || local.is_some_and(|held| held.strong().is_some()) {
-            return self.copy(entry, address, merge);
+            return self.copy(entry, location, merge);
         }
         let received = match receive(local, merge.incoming, &mut self.minter) {
             Ok(received) => received,
             Err(error) => {
                 let done = Done::Refused(refusal(&error));
-                self.done.push_back((caller, address.clone(), done));
+                self.done.push_back((caller, location.clone(), done));
                 return Waits::No;
             }
         };
         // A merge over a damaged record stays suspect, unless it contains the state of all other
         // replicas.
-        let recovers = merge.recovers.is_some() && merge.recovers == self.damages.id(address);
+        let recovers = merge.recovers.is_some() && merge.recovers == self.damages.id(location);
         let suspect = entry.latest.is_suspect() && !recovers;
         if !received.changed && suspect == entry.latest.is_suspect() {
             return Waits::ForWhatIsThere;
@@ -676,7 +653,7 @@ impl Replica {
                 };
                 Held::Present(Arc::new(Stored::new(record, bytes)))
             }
-            Some(_) | None => hold(address, received.container, suspect),
+            Some(_) | None => hold(&location.key, received.container, suspect),
         };
         Waits::ForNextWrite
     }

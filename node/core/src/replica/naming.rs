@@ -5,22 +5,20 @@
 //! switches to the UUID of its data directory once enough other nodes have registered it. If
 //! another process turns out to use the same directory UUID, that UUID is abandoned for good.
 
-use bytes::Bytes;
 use quorate_ring::NodeUuid;
 
 use super::{
     Replica,
-    address::Address,
     damage::Damages,
     hints::HintIndex,
     job::{Pending, next_ticket},
+    location::Location,
     recent::Recent,
 };
 use crate::{
     identity::{Identity, state::Lifecycle},
-    message::BucketId,
     runtime::limits::Limits,
-    storage::Command,
+    storage::{Command, RecordKey},
     versions::{EPOCH_LEASE, Minter},
 };
 
@@ -115,12 +113,7 @@ impl Replica {
             ticket,
             writes: vec![identity.to_write()],
         });
-        let nowhere = Address {
-            token: 0,
-            bucket: BucketId(0),
-            key: Bytes::new(),
-            hint_for: None,
-        };
+        let nowhere = Location::own(RecordKey::first(0));
         self.tickets
             .insert(ticket, (Pending::Lease { uuid, end }, nowhere, 0));
     }

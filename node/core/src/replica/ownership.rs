@@ -9,9 +9,9 @@ use quorate_ring::NodeId;
 
 use super::{
     Replica,
-    address::Address,
     held::Held,
     job::{Caller, Done, Entry, InFlight, Job, Refusal},
+    location::Location,
 };
 use crate::{
     message::RpcId,
@@ -23,7 +23,7 @@ use crate::{
 
 impl Replica {
     /// The keys with work in progress. A scan of the store may not see their latest state.
-    pub(crate) fn in_work(&self) -> impl Iterator<Item = &Address> {
+    pub(crate) fn in_work(&self) -> impl Iterator<Item = &Location> {
         self.entries.keys()
     }
 
@@ -57,16 +57,16 @@ impl Replica {
         &mut self,
         tickets: &mut u64,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         caller: Caller,
         (idle, record): (bool, &Bytes),
     ) {
         let write = Write::Delete {
-            table: address.table(),
-            key: address.store_key(),
+            table: location.table(),
+            key: location.store_key(),
         };
         let what = (idle, record, vec![write]);
-        self.take_out(tickets, entry, address, caller, what);
+        self.take_out(tickets, entry, location, caller, what);
     }
 
     /// Moves the record into quarantine if its durable state is still `record`.
@@ -74,15 +74,13 @@ impl Replica {
         &mut self,
         tickets: &mut u64,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         caller: Caller,
         (idle, record, since_ms): (bool, &Bytes, u64),
     ) {
         let quarantined = Quarantined {
-            token: address.token,
-            bucket: address.bucket.0,
-            key: address.key.clone(),
-            hint_for: address.hint_for.map_or(0, NodeId::get),
+            key: location.key.clone(),
+            hint_for: location.hint_for,
             since_ms,
         };
         let writes = vec![
@@ -92,25 +90,25 @@ impl Replica {
                 value: quarantine::wrap(Why::Away, record),
             },
             Write::Delete {
-                table: address.table(),
-                key: address.store_key(),
+                table: location.table(),
+                key: location.store_key(),
             },
         ];
         let what = (idle, record, writes);
-        self.take_out(tickets, entry, address, caller, what);
+        self.take_out(tickets, entry, location, caller, what);
     }
 
     /// Deletes the record, whatever its state.
-    pub(super) fn remove(&mut self, tickets: &mut u64, entry: &mut Entry, address: &Address) {
+    pub(super) fn remove(&mut self, tickets: &mut u64, entry: &mut Entry, location: &Location) {
         if matches!(entry.latest, Held::Absent) {
             return;
         }
         entry.latest = Held::Absent;
         let write = Write::Delete {
             table: Table::Objects,
-            key: address.store_key(),
+            key: location.store_key(),
         };
-        let ticket = self.write(tickets, address, vec![write]);
+        let ticket = self.write(tickets, location, vec![write]);
         entry.writes.push(InFlight {
             ticket,
             state: Held::Absent,
@@ -122,7 +120,7 @@ impl Replica {
         &mut self,
         tickets: &mut u64,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         caller: Caller,
         (idle, record, writes): (bool, &Bytes, Vec<Write>),
     ) {
@@ -134,11 +132,11 @@ impl Replica {
         };
         if !idle || !same {
             let done = Done::Refused(Refusal::PreconditionFailed);
-            self.done.push_back((caller, address.clone(), done));
+            self.done.push_back((caller, location.clone(), done));
             return;
         }
         entry.latest = Held::Absent;
-        let ticket = self.write(tickets, address, writes);
+        let ticket = self.write(tickets, location, writes);
         entry.writes.push(InFlight {
             ticket,
             state: Held::Absent,

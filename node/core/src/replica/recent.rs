@@ -13,47 +13,44 @@ use std::{collections::VecDeque, sync::Arc};
 use bytes::Bytes;
 use quorate_ring::NodeId;
 use rustc_hash::FxBuildHasher;
-use smallvec::SmallVec;
 
-use super::{address::Address, held::Stored};
-use crate::message::BucketId;
+use super::{held::Stored, location::Location};
+use crate::storage::RecordKey;
 
 /// Approximate memory of a cached record, in addition to its encoded bytes.
 const RECORD_BYTES: usize = 1_200;
 /// A record larger than this fraction of the cache is not cached.
 const SHARE: usize = 16;
 
-/// The key of the cache. Whole addresses are long, and scattered in memory.
-/// If two addresses share a key, the later record replaces the earlier one.
+/// The key of the cache. Whole locations are long, and scattered in memory.
+/// If two locations share a key, the later record replaces the earlier one.
 type Short = (u64, Option<NodeId>);
 
-fn short(address: &Address) -> Short {
-    (address.token, address.hint_for)
+fn short(location: &Location) -> Short {
+    (location.key.token, location.hint_for)
 }
 
 #[derive(Debug)]
 struct Kept {
-    bucket: BucketId,
-    /// A copy: the key of an address may be a slice of a large buffer.
-    key: SmallVec<[u8; 24]>,
+    /// Has its own buffer: the key of a location may be a slice of a large one.
+    key: RecordKey,
     /// None if the record was forgotten. Its entry stays until the clock hand reaches it.
     stored: Option<Arc<Stored>>,
     used: bool,
 }
 
 impl Kept {
-    fn new(address: &Address, stored: Option<Arc<Stored>>) -> Self {
+    fn new(location: &Location, stored: Option<Arc<Stored>>) -> Self {
         Self {
-            bucket: address.bucket,
-            key: SmallVec::from_slice(&address.key),
+            key: location.key.detached(),
             stored,
             used: false,
         }
     }
 
-    /// True if this is the record of an address that has the same [`Short`].
-    fn is_at(&self, address: &Address) -> bool {
-        self.bucket == address.bucket && self.key[..] == address.key[..]
+    /// True if this is the record of a location that has the same [`Short`].
+    fn is_at(&self, location: &Location) -> bool {
+        self.key == location.key
     }
 }
 
@@ -86,51 +83,46 @@ impl Recent {
     }
 
     /// Returns the cached record, and marks it as used.
-    pub(super) fn find(&mut self, address: &Address) -> Option<Arc<Stored>> {
-        let kept = self.kept(address)?;
+    pub(super) fn find(&mut self, location: &Location) -> Option<Arc<Stored>> {
+        let kept = self.kept(location)?;
         kept.used = true;
         kept.stored.clone()
     }
 
     /// Returns the cached record. Does not mark it as used.
-    pub(super) fn peek(&self, address: &Address) -> Option<&Arc<Stored>> {
-        let kept = self.records.get(&short(address))?;
-        kept.stored.as_ref().filter(|_| kept.is_at(address))
-    }
-
-    /// Returns the cached record with this token, whatever its key. Does not mark it as used.
-    pub(super) fn at(&self, token: u64) -> Option<&Arc<Stored>> {
-        self.records.get(&(token, None))?.stored.as_ref()
+    pub(super) fn peek(&self, location: &Location) -> Option<&Arc<Stored>> {
+        let kept = self.records.get(&short(location))?;
+        kept.stored.as_ref().filter(|_| kept.is_at(location))
     }
 
     /// Returns the cached record if it was decoded from exactly these bytes. Does not mark it as
     /// used.
-    pub(super) fn same(&self, address: &Address, bytes: &Bytes) -> Option<&Arc<Stored>> {
-        self.peek(address).filter(|stored| stored.has_bytes(bytes))
+    pub(super) fn same(&self, location: &Location, bytes: &Bytes) -> Option<&Arc<Stored>> {
+        self.peek(location).filter(|stored| stored.has_bytes(bytes))
     }
 
-    fn kept(&mut self, address: &Address) -> Option<&mut Kept> {
-        let kept = self.records.get_mut(&short(address))?;
-        kept.is_at(address).then_some(kept)
+    fn kept(&mut self, location: &Location) -> Option<&mut Kept> {
+        let kept = self.records.get_mut(&short(location))?;
+        kept.is_at(location).then_some(kept)
     }
 
-    /// Caches a record, and replaces the previous one at that address.
-    pub(super) fn keep(&mut self, address: &Address, stored: &Arc<Stored>) {
+    /// Caches a record, and replaces the previous one at that location.
+    pub(super) fn keep(&mut self, location: &Location, stored: &Arc<Stored>) {
         let stored = Some(Arc::clone(stored));
         let size = size(stored.as_ref());
         if self.bytes_max < size * SHARE {
-            return self.forget(address);
+            return self.forget(location);
         }
-        let short = short(address);
+        let short = short(location);
         if let Some(kept) = self.records.get_mut(&short) {
             self.bytes -= self::size(kept.stored.as_ref());
-            if kept.is_at(address) {
+            if kept.is_at(location) {
                 kept.stored = stored;
             } else {
-                *kept = Kept::new(address, stored);
+                *kept = Kept::new(location, stored);
             }
         } else {
-            self.records.insert(short, Kept::new(address, stored));
+            self.records.insert(short, Kept::new(location, stored));
             self.hand.push_back(short);
         }
         self.bytes += size;
@@ -140,8 +132,8 @@ impl Recent {
     }
 
     /// Removes a record from the cache.
-    pub(super) fn forget(&mut self, address: &Address) {
-        if let Some(kept) = self.kept(address) {
+    pub(super) fn forget(&mut self, location: &Location) {
+        if let Some(kept) = self.kept(location) {
             let gone = size(kept.stored.take().as_ref()) - size(None);
             self.bytes -= gone;
         }
@@ -169,15 +161,14 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::storage::format::Record;
+    use crate::storage::{BucketId, format::Record};
 
-    fn address(key: u8) -> Address {
-        Address {
-            token: u64::from(key),
-            bucket: BucketId(1),
-            key: Bytes::copy_from_slice(&[key]),
-            hint_for: None,
-        }
+    fn location(key: u8) -> Location {
+        Location::own(RecordKey::new(
+            key.into(),
+            BucketId(1),
+            Bytes::copy_from_slice(&[key]),
+        ))
     }
 
     fn stored(bytes: &'static [u8]) -> Arc<Stored> {
@@ -187,40 +178,40 @@ mod tests {
     #[test]
     fn the_last_one_kept_is_found_until_it_is_forgotten() {
         let mut recent = Recent::new(1 << 20);
-        recent.keep(&address(1), &stored(b"old"));
-        recent.keep(&address(1), &stored(b"new"));
-        assert_eq!(recent.find(&address(1)).unwrap().bytes, "new");
-        recent.forget(&address(1));
-        assert!(recent.find(&address(1)).is_none());
+        recent.keep(&location(1), &stored(b"old"));
+        recent.keep(&location(1), &stored(b"new"));
+        assert_eq!(recent.find(&location(1)).unwrap().bytes, "new");
+        recent.forget(&location(1));
+        assert!(recent.find(&location(1)).is_none());
         assert_eq!((recent.bytes, recent.hand.len()), (RECORD_BYTES, 1));
-        recent.keep(&address(1), &stored(b"again"));
-        assert_eq!(recent.find(&address(1)).unwrap().bytes, "again");
+        recent.keep(&location(1), &stored(b"again"));
+        assert_eq!(recent.find(&location(1)).unwrap().bytes, "again");
         assert_eq!(recent.hand.len(), 1);
     }
 
     #[test]
     fn what_was_decoded_from_the_same_bytes_is_found_by_them() {
         let mut recent = Recent::new(1 << 20);
-        recent.keep(&address(1), &stored(b"value"));
+        recent.keep(&location(1), &stored(b"value"));
         let [value, other] = [b"value", b"other"].map(|bytes| Bytes::from_static(bytes));
-        assert!(recent.same(&address(1), &value).is_some());
-        assert!(recent.same(&address(1), &other).is_none());
-        assert!(recent.same(&address(2), &value).is_none());
-        recent.forget(&address(1));
-        assert!(recent.same(&address(1), &value).is_none());
+        assert!(recent.same(&location(1), &value).is_some());
+        assert!(recent.same(&location(1), &other).is_none());
+        assert!(recent.same(&location(2), &value).is_none());
+        recent.forget(&location(1));
+        assert!(recent.same(&location(1), &value).is_none());
     }
 
     #[test]
     fn of_two_with_one_token_the_later_is_kept() {
         let mut recent = Recent::new(1 << 20);
-        let mut other = address(1);
-        other.key = Bytes::from_static(b"other");
-        recent.keep(&address(1), &stored(b"value"));
+        let mut other = location(1);
+        other.key.key = Bytes::from_static(b"other");
+        recent.keep(&location(1), &stored(b"value"));
         recent.forget(&other);
         assert!(recent.find(&other).is_none());
-        assert_eq!(recent.find(&address(1)).unwrap().bytes, "value");
+        assert_eq!(recent.find(&location(1)).unwrap().bytes, "value");
         recent.keep(&other, &stored(b"another"));
-        assert!(recent.find(&address(1)).is_none());
+        assert!(recent.find(&location(1)).is_none());
         assert_eq!(recent.find(&other).unwrap().bytes, "another");
         assert_eq!(recent.bytes, RECORD_BYTES + 7);
         assert_eq!(recent.hand.len(), 1);
@@ -229,22 +220,22 @@ mod tests {
     #[test]
     fn one_too_large_to_keep_takes_its_predecessor_with_it() {
         let mut recent = Recent::new(RECORD_BYTES * SHARE + 100);
-        recent.keep(&address(1), &stored(b"small"));
-        assert!(recent.find(&address(1)).is_some());
-        recent.keep(&address(1), &stored(&[0; 100]));
-        assert!(recent.find(&address(1)).is_none());
+        recent.keep(&location(1), &stored(b"small"));
+        assert!(recent.find(&location(1)).is_some());
+        recent.keep(&location(1), &stored(&[0; 100]));
+        assert!(recent.find(&location(1)).is_none());
     }
 
     #[test]
     fn it_stays_within_its_bytes_and_keeps_what_is_used() {
         let mut recent = Recent::new(RECORD_BYTES * 20);
         for key in 0..200 {
-            recent.keep(&address(key), &stored(b"value"));
-            assert!(recent.find(&address(0)).is_some(), "{key}");
+            recent.keep(&location(key), &stored(b"value"));
+            assert!(recent.find(&location(0)).is_some(), "{key}");
             assert!(recent.bytes <= recent.bytes_max);
             assert_eq!(recent.records.len(), recent.hand.len());
         }
-        assert!(recent.find(&address(199)).is_some());
-        assert!(recent.find(&address(100)).is_none());
+        assert!(recent.find(&location(199)).is_some());
+        assert!(recent.find(&location(100)).is_none());
     }
 }

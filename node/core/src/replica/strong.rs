@@ -15,14 +15,14 @@ use quorate_ring::RingEpoch;
 
 use super::{
     Replica,
-    address::Address,
     damage::DamageId,
     held::{Held, hold_vote},
     job::{Caller, Done, Entry, Merge, Refusal, Waits},
+    location::Location,
     vote::{Agreed, Proposal, Voted},
 };
 use crate::{
-    storage::{format::Vote, generations::slot_of},
+    storage::{RecordKey, format::Vote, generations::slot_of},
     versions::{
         Actor, Container, LeaseExhausted, Stamp,
         strong::{Ballot, Round, apply},
@@ -61,16 +61,17 @@ impl Replica {
     }
 
     /// Who proposed the state of a strong key that this node has in memory.
-    pub(crate) fn last_proposer(&self, address: &Address) -> Option<Actor> {
+    pub(crate) fn last_proposer(&self, key: &RecordKey) -> Option<Actor> {
+        let location = &Location::from(key);
         let latest = |entry: &Entry| entry.latest.container().and_then(Container::ballot);
-        let ballot = match self.entries.get(address) {
+        let ballot = match self.entries.get(location) {
             Some(entry) => latest(entry),
-            None => self.recent.peek(address)?.record.container.ballot(),
+            None => self.recent.peek(location)?.record.container.ballot(),
         };
         ballot.map(|ballot| ballot.round.actor)
     }
 
-    fn votable(&self, entry: &Entry, address: &Address) -> Option<Votable> {
+    fn votable(&self, entry: &Entry, location: &Location) -> Option<Votable> {
         let (container, vote) = match &entry.latest {
             Held::Unreadable => return None,
             Held::Present(stored) if stored.record.suspect => return None,
@@ -78,7 +79,7 @@ impl Replica {
             Held::Absent => (Container::new(), None),
         };
         // What the replica has forgotten with a collected record, its write generation stands for.
-        let generation = self.generations.of(slot_of(address.token));
+        let generation = self.generations.of(slot_of(location.key.token));
         let held = container.ballot().map(|ballot| ballot.round);
         let held = held.unwrap_or_else(|| Round::first(generation));
         let bound = vote.map_or(held, |vote| vote.promised.max(held));
@@ -92,14 +93,14 @@ impl Replica {
     /// Lets the caller wait until its vote is on disk.
     pub(super) fn vote(
         &mut self,
-        address: &Address,
+        location: &Location,
         caller: Caller,
         voted: Result<(Voted, bool), Refusal>,
     ) -> Waits {
         match voted {
             Ok((voted, changed)) => Waits::ForVote(voted, changed),
             Err(why) => {
-                self.refuse_for(caller, address.clone(), why);
+                self.refuse_for(caller, location.clone(), why);
                 Waits::No
             }
         }
@@ -109,10 +110,10 @@ impl Replica {
     pub(super) fn promise(
         &self,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         round: Round,
     ) -> Result<(Voted, bool), Refusal> {
-        let held = self.votable(entry, address).ok_or(Refusal::Unreadable)?;
+        let held = self.votable(entry, location).ok_or(Refusal::Unreadable)?;
         if round < held.bound {
             return Ok((Voted::Refused(held.bound), false));
         }
@@ -123,7 +124,7 @@ impl Replica {
         });
         let changed = vote != held.vote;
         if changed {
-            entry.latest = hold_vote(address, held.container, false, vote);
+            entry.latest = hold_vote(&location.key, held.container, false, vote);
         }
         let Held::Present(stored) = &entry.latest else {
             unreachable!("a promise makes a record")
@@ -135,10 +136,10 @@ impl Replica {
     pub(super) fn accept(
         &self,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         incoming: Container,
     ) -> Result<(Voted, bool), Refusal> {
-        let held = self.votable(entry, address).ok_or(Refusal::Unreadable)?;
+        let held = self.votable(entry, location).ok_or(Refusal::Unreadable)?;
         let proposed = incoming.ballot().ok_or(Refusal::PreconditionFailed)?;
         if proposed.round < held.bound {
             return Ok((Voted::Refused(held.bound), false));
@@ -156,7 +157,7 @@ impl Replica {
         });
         let changed = vote != held.vote || state.ballot() != ballot_of(entry);
         if changed {
-            entry.latest = hold_vote(address, state, false, vote);
+            entry.latest = hold_vote(&location.key, state, false, vote);
         }
         Ok((Voted::Accepted(later.unwrap_or(proposed)), changed))
     }
@@ -165,10 +166,10 @@ impl Replica {
     pub(super) fn propose(
         &self,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         proposal: Proposal,
     ) -> Result<(Done, Waits), Refusal> {
-        let held = self.votable(entry, address).ok_or(Refusal::Unreadable)?;
+        let held = self.votable(entry, location).ok_or(Refusal::Unreadable)?;
         let promised = held.vote.map(|vote| vote.promised);
         let is_prepared = proposal.prepared.is_some();
         let known = apply::marks(&held.container);
@@ -192,7 +193,7 @@ impl Replica {
             return Err(Refusal::Limit("clocks_compared"));
         }
         let ballot = Ballot { round, n: n + 1 };
-        let version_min = self.generations.of(slot_of(address.token));
+        let version_min = self.generations.of(slot_of(location.key.token));
         let floor = apply::VersionFloor {
             bucket: proposal.version_floor,
             generation: version_min,
@@ -208,7 +209,7 @@ impl Replica {
                 promised: round,
                 accepted: true,
             };
-            entry.latest = hold_vote(address, next, false, Some(vote));
+            entry.latest = hold_vote(&location.key, next, false, Some(vote));
         }
         let Held::Present(stored) = &entry.latest else {
             unreachable!("a proposal makes a record")
@@ -242,9 +243,9 @@ impl Replica {
     }
 
     /// Takes a copy of a state. It counts as accepted if this replica could accept it now.
-    pub(super) fn copy(&self, entry: &mut Entry, address: &Address, merge: Merge) -> Waits {
-        let Some(held) = self.votable(entry, address) else {
-            return copy_over_damage(entry, address, merge.incoming);
+    pub(super) fn copy(&self, entry: &mut Entry, location: &Location, merge: Merge) -> Waits {
+        let Some(held) = self.votable(entry, location) else {
+            return copy_over_damage(entry, location, merge.incoming);
         };
         let (ours, theirs) = (held.container.ballot(), merge.incoming.ballot());
         let may = merge.may_vote && theirs.is_some_and(|ballot| held.bound <= ballot.round);
@@ -265,7 +266,7 @@ impl Replica {
                 accepted: false,
             })
         };
-        entry.latest = hold_vote(address, merge.incoming, false, vote);
+        entry.latest = hold_vote(&location.key, merge.incoming, false, vote);
         Waits::ForNextWrite
     }
 
@@ -275,10 +276,10 @@ impl Replica {
     pub(super) fn recover(
         &self,
         entry: &mut Entry,
-        address: &Address,
+        location: &Location,
         (damage, round, state): (DamageId, Round, Container),
     ) -> Waits {
-        if self.damages.id(address) != Some(damage) || !entry.latest.is_suspect() {
+        if self.damages.id(location) != Some(damage) || !entry.latest.is_suspect() {
             return Waits::No;
         }
         let newest = match entry.latest.container() {
@@ -289,7 +290,7 @@ impl Replica {
             promised: round,
             accepted: false,
         };
-        entry.latest = hold_vote(address, newest, false, Some(vote));
+        entry.latest = hold_vote(&location.key, newest, false, Some(vote));
         Waits::ForNextWrite
     }
 }
@@ -299,10 +300,10 @@ fn ballot_of(entry: &Entry) -> Option<Ballot> {
 }
 
 /// A copy is kept over a damaged record, but the replica does not vote before it is recovered.
-fn copy_over_damage(entry: &mut Entry, address: &Address, incoming: Container) -> Waits {
+fn copy_over_damage(entry: &mut Entry, location: &Location, incoming: Container) -> Waits {
     if matches!(entry.latest, Held::Present(_)) && incoming.ballot() <= ballot_of(entry) {
         return Waits::ForWhatIsThere;
     }
-    entry.latest = hold_vote(address, incoming, true, None);
+    entry.latest = hold_vote(&location.key, incoming, true, None);
     Waits::ForNextWrite
 }

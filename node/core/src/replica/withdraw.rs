@@ -6,15 +6,15 @@
 
 use super::{
     Replica,
-    address::Address,
     job::{Caller, OpKey},
+    location::Location,
 };
 
 impl Replica {
     /// Removes an operation's waiting jobs from the key's queue. False if there are none: they were
     /// already done, or never submitted.
-    pub(crate) fn withdraw(&mut self, address: &Address, op: OpKey) -> bool {
-        let Some(entry) = self.entries.get_mut(address) else {
+    pub(crate) fn withdraw(&mut self, location: impl Into<Location>, op: OpKey) -> bool {
+        let Some(entry) = self.entries.get_mut(&location.into()) else {
             return false;
         };
         let before = entry.queue.len();

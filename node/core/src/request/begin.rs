@@ -21,12 +21,15 @@ use crate::{
     replica::Precondition,
     request::{
         KEY_BYTES_MAX, KEYS_PAGE_MAX,
-        admin::{explain::ExplainOp, maintenance, status, status::AllStatus},
+        admin::{
+            explain::ExplainOp,
+            maintenance,
+            status::{self, AllStatus},
+        },
         forward::{ForwardOp, Route},
         forward_dedup::ForwardDedup,
         read::{Quorum, ReadOp, Wanted},
-        scan,
-        scan::{ScanOp, parse_cursor},
+        scan::{self, ScanOp, parse_cursor},
         timing::Timing,
         write::{Plan, WriteOp},
     },
@@ -34,6 +37,7 @@ use crate::{
         context::{Cx, Origin},
         operation::Operations,
     },
+    storage::RecordKey,
     strong,
     versions::{Clock, Context, OpId},
 };
@@ -189,7 +193,7 @@ fn place(
     cx: &Cx<'_>,
     bucket: &str,
     key: &Bytes,
-) -> Result<(Bucket, (crate::replica::Address, Vec<NodeId>)), ErrorBody> {
+) -> Result<(Bucket, (RecordKey, Vec<NodeId>)), ErrorBody> {
     check_key(key)?;
     let bucket = cx.cluster.catalogue.find(bucket)?;
     let place = cx.cluster.locate(&bucket, key);
@@ -220,11 +224,7 @@ fn begin_get(
         sloppy: info.sloppy,
         trusts_absence: true,
     };
-    let wanted = Wanted {
-        bucket,
-        quorum,
-        seen,
-    };
+    let wanted = Wanted { quorum, seen };
     if let Some(op) = ReadOp::client(cx, key, origin, wanted, place, deadline) {
         operations.run(key, op);
     }
@@ -458,11 +458,11 @@ fn seen(cx: &Cx<'_>, bucket: &Bucket, get: &GetRequest) -> Result<Clock, ErrorBo
     Ok(seen)
 }
 
-fn open(cx: &Cx<'_>, bucket: &Bucket, key: &[u8], sealed: &[u8]) -> Result<Context, ErrorBody> {
-    let opened = cx
-        .cluster
-        .context_key
-        .open(cx.cluster.id, bucket.id.0, key, sealed);
+fn open(cx: &Cx<'_>, bucket: &Bucket, key: &Bytes, sealed: &[u8]) -> Result<Context, ErrorBody> {
+    let opened =
+        cx.cluster
+            .context_key
+            .open(cx.cluster.id, &cx.cluster.record_key(bucket, key), sealed);
     opened.map_err(|error| {
         let key = show_key(key);
         let message = format!("bad context for key {key}: {error}; read the key again");
@@ -488,7 +488,7 @@ fn begin_keys(
     let after = if keys.cursor.is_empty() {
         None
     } else {
-        Some(parse_cursor(keys.cursor).ok_or_else(|| invalid("that is not a cursor"))?)
+        Some(parse_cursor(bucket.id, keys.cursor).ok_or_else(|| invalid("that is not a cursor"))?)
     };
     let key = cx.out.op_key();
     let deadline = cx.cluster.deadline(keys.timeout_ms);

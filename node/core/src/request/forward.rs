@@ -16,13 +16,13 @@ use quorate_wire::{ErrorBody, ErrorCode, Response, Update, WriteRequest};
 use crate::{
     cluster::show_key,
     message::{Class, Message, Principal},
-    replica::{Address, OpKey},
+    replica::OpKey,
     request::timing::LATE_MS,
     runtime::{
         context::{Cx, Origin},
         operation::{Answer, Flow, Operation},
     },
-    storage::generations::slot_of,
+    storage::{RecordKey, generations::slot_of},
 };
 
 /// How long to wait until two nodes agree on the ring.
@@ -33,7 +33,7 @@ const TURNS: u32 = 5;
 /// Where a write goes.
 #[derive(Debug)]
 pub(crate) struct Route {
-    pub(crate) address: Address,
+    pub(crate) address: RecordKey,
     pub(crate) replicas: Vec<NodeId>,
     pub(crate) n: u8,
     /// Fallbacks may coordinate it.

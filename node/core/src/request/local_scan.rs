@@ -8,7 +8,10 @@ use quorate_ring::NodeId;
 use crate::{
     message::{BucketId, Class, Message, RpcId, ScannedKey},
     runtime::{context::Cx, limits::Limits, outbox::Purpose},
-    storage::{Command, Table, Ticket, Unreadable, format, format::Record},
+    storage::{
+        Command, RecordKey, Table, Ticket, Unreadable,
+        format::{self, Record},
+    },
 };
 
 /// Maximum number of records read from the store at once.
@@ -125,12 +128,12 @@ impl LocalScan {
             return None;
         };
         let start = match &after {
-            Some((token, key)) => successor(&format::object_key(*token, bucket.0, key)),
-            None => format::object_key(first, 0, b""),
+            Some(key) => successor(&key.store_key()),
+            None => RecordKey::first(first).store_key(),
         };
         let end = last
             .checked_add(1)
-            .map_or_else(Bytes::new, |end| format::object_key(end, 0, b""));
+            .map_or_else(Bytes::new, |end| RecordKey::first(end).store_key());
         let scan = Self {
             caller,
             rpc: id,
@@ -202,28 +205,28 @@ impl LocalScan {
 
     /// The place in the bucket up to which all records have been read. None at the end of all
     /// tokens.
-    fn place(&self) -> Option<(u64, Bytes)> {
-        let (token, bucket, key) = format::parse_object_key(&self.reached)?;
-        match bucket.cmp(&self.bucket.0) {
-            Ordering::Less => Some((token, Bytes::new())),
-            Ordering::Equal => Some((token, Bytes::copy_from_slice(key))),
-            Ordering::Greater => Some((token.checked_add(1)?, Bytes::new())),
+    fn place(&self) -> Option<RecordKey> {
+        let reached = RecordKey::parse(&self.reached)?;
+        let before = |token| RecordKey::new(token, self.bucket, Bytes::new());
+        match reached.bucket.cmp(&self.bucket) {
+            Ordering::Less => Some(before(reached.token)),
+            Ordering::Equal => Some(reached.detached()),
+            Ordering::Greater => reached.token.checked_add(1).map(before),
         }
     }
 
     /// Adds a record to the answer. An unreadable one is sent empty, so that it does not look absent.
     fn take(&mut self, store_key: &Bytes, value: &Bytes) {
-        let Some((token, bucket, key)) = format::parse_object_key(store_key) else {
+        let Some(key) = RecordKey::parse(store_key) else {
             return;
         };
-        if bucket != self.bucket.0 || !key.starts_with(&self.prefix) {
+        if key.bucket != self.bucket || !key.key.starts_with(&self.prefix) {
             return;
         }
-        let record = format::decode(bucket, key, value).map(|record| {
+        let record = format::decode(&key, value).map(|record| {
             let container = record.container.without_values();
             format::encode(
-                bucket,
-                key,
+                &key,
                 &Record {
                     container,
                     ..record
@@ -231,12 +234,12 @@ impl LocalScan {
             )
         });
         let record = record.unwrap_or_default();
-        self.bytes += key.len() + record.len();
-        let key = Bytes::copy_from_slice(key);
-        self.items.push(ScannedKey { token, key, record });
+        self.bytes += key.key.len() + record.len();
+        let key = key.detached();
+        self.items.push(ScannedKey { key, record });
     }
 
-    fn finish(&mut self, cx: &mut Cx<'_>, end: Option<(u64, Bytes)>, error: Option<String>) {
+    fn finish(&mut self, cx: &mut Cx<'_>, end: Option<RecordKey>, error: Option<String>) {
         let items = std::mem::take(&mut self.items);
         let message = Message::Scanned {
             id: self.rpc,

@@ -25,25 +25,24 @@ use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
 use self::known::Known;
 use super::version::version;
 use crate::{
-    cluster::{buckets::Bucket, hybrid_clock::no_time, show_key},
+    cluster::{hybrid_clock::no_time, show_key},
     identity::state::Lifecycle,
     message::{Class, Message, RpcId, hint::HintMessage},
     quorum,
-    replica::{Address, DamageId, Done, Held, Job, OpKey},
+    replica::{DamageId, Done, Held, Job, OpKey},
     runtime::{
         context::{Cx, Origin},
         event::Event,
         notice::{Notice, ReadOutcome, Repaired},
         operation::{Answer, Flow, Operation, Spawned},
     },
-    storage::generations::slot_of,
+    storage::{RecordKey, generations::slot_of},
     versions::{Actor, Clock, Container},
 };
 
 /// What a client asks for.
 #[derive(Debug)]
 pub(crate) struct Wanted {
-    pub(crate) bucket: Bucket,
     pub(crate) quorum: Quorum,
     /// The versions of the key that the client has already seen.
     pub(crate) seen: Clock,
@@ -54,7 +53,7 @@ pub(crate) struct Wanted {
 enum Reader {
     Client {
         origin: Origin,
-        bucket: Bucket,
+
         /// The clock that the answer has to cover.
         seen: Clock,
     },
@@ -118,7 +117,7 @@ enum Phase {
 pub(crate) struct ReadOp {
     key: OpKey,
     reader: Reader,
-    address: Address,
+    address: RecordKey,
     replicas: Vec<NodeId>,
     wanted: Quorum,
     quorum: u8,
@@ -152,19 +151,11 @@ impl ReadOp {
         key: OpKey,
         origin: Origin,
         wanted: Wanted,
-        place: (Address, Vec<NodeId>),
+        place: (RecordKey, Vec<NodeId>),
         deadline: Instant,
     ) -> Option<Self> {
-        let Wanted {
-            bucket,
-            quorum,
-            seen,
-        } = wanted;
-        let reader = Reader::Client {
-            origin,
-            bucket,
-            seen,
-        };
+        let Wanted { quorum, seen } = wanted;
+        let reader = Reader::Client { origin, seen };
         let op = Self::begin(cx, key, reader, place, quorum, deadline);
         op.map_err(|replicas| {
             let error = cx
@@ -181,7 +172,7 @@ impl ReadOp {
         cx: &mut Cx<'_>,
         key: OpKey,
         parent: OpKey,
-        place: (Address, Vec<NodeId>),
+        place: (RecordKey, Vec<NodeId>),
         quorum: Quorum,
         deadline: Instant,
     ) -> Option<Self> {
@@ -204,7 +195,7 @@ impl ReadOp {
     pub(crate) fn recovery(
         cx: &mut Cx<'_>,
         key: OpKey,
-        place: (Address, Vec<NodeId>),
+        place: (RecordKey, Vec<NodeId>),
         deadline: Instant,
     ) -> Option<Self> {
         let all = u8::try_from(place.1.len()).unwrap_or(u8::MAX);
@@ -224,7 +215,7 @@ impl ReadOp {
         cx: &mut Cx<'_>,
         key: OpKey,
         reader: Reader,
-        place: (Address, Vec<NodeId>),
+        place: (RecordKey, Vec<NodeId>),
         wanted: Quorum,
         deadline: Instant,
     ) -> Result<Self, Vec<NodeId>> {
@@ -323,9 +314,7 @@ impl ReadOp {
             .min(self.wake);
         if self.fallbacks.contains(&node) {
             let body = HintMessage::Ask {
-                bucket: self.address.bucket,
-                token: self.address.token,
-                key: self.address.key.clone(),
+                key: self.address.clone(),
             };
             let id = RpcId(self.key.0);
             return cx.out.send(node, Class::Data, Message::Hint { id, body });
@@ -338,9 +327,7 @@ impl ReadOp {
         let message = Message::Fetch {
             id: RpcId(self.key.0),
             epoch: cx.cluster.ring.epoch(),
-            bucket: self.address.bucket,
-            token: self.address.token,
-            key: self.address.key.clone(),
+            key: self.address.clone(),
             full_max: (!full).then_some(cx.limits.full_max),
         };
         cx.out.send(node, Class::Data, message);
@@ -420,8 +407,7 @@ impl ReadOp {
             Ok(None) => self.wait(),
             Err(_) => {
                 cx.out.event(Event::EqualDotsDiffer {
-                    bucket: self.address.bucket,
-                    key: self.address.key.clone(),
+                    key: self.address.clone(),
                     from: cx.cluster.me,
                 });
                 let message = "replicas hold different values under one dot";
@@ -554,26 +540,20 @@ impl ReadOp {
                 };
                 cx.out.notify(*parent, Notice::Read(outcome));
             }
-            Reader::Client { origin, bucket, .. } => {
-                let reply = result.and_then(|merged| self.reply(cx, bucket, merged));
+            Reader::Client { origin, .. } => {
+                let reply = result.and_then(|merged| self.reply(cx, merged));
                 cx.reply(*origin, reply.map_or_else(Response::Error, Response::Got));
             }
         }
         Flow::Over
     }
 
-    fn reply(
-        &self,
-        cx: &Cx<'_>,
-        bucket: &Bucket,
-        merged: &Container,
-    ) -> Result<GetReply, ErrorBody> {
+    fn reply(&self, cx: &Cx<'_>, merged: &Container) -> Result<GetReply, ErrorBody> {
         let live = merged.live_values(cx.time_for(merged).ok_or_else(no_time)?);
-        let key = &self.address.key;
         let seal = || {
             cx.cluster
                 .context_key
-                .seal(cx.cluster.id, bucket.id.0, key, &merged.context())
+                .seal(cx.cluster.id, &self.address, &merged.context())
         };
         Ok(GetReply {
             siblings: live

@@ -12,13 +12,17 @@ use quorate_ring::NodeId;
 use crate::{
     cluster::Cluster,
     message::{Class, RpcId, Verdict},
-    replica::{Address, OpKey},
+    replica::OpKey,
     runtime::{
         event::Event,
         notice::{Notice, Repaired},
         outbox::Outbox,
     },
-    storage::{format, format::Record, generations::slot_of},
+    storage::{
+        RecordKey,
+        format::{self, Record},
+        generations::slot_of,
+    },
     versions::Container,
 };
 
@@ -39,8 +43,8 @@ struct Repair {
 /// The repairs in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {
-    running: BTreeMap<(Address, NodeId), Repair>,
-    rpcs: BTreeMap<(NodeId, RpcId), Address>,
+    running: BTreeMap<(RecordKey, NodeId), Repair>,
+    rpcs: BTreeMap<(NodeId, RpcId), RecordKey>,
 }
 
 impl Repairs {
@@ -54,7 +58,7 @@ impl Repairs {
         &mut self,
         cluster: &Cluster,
         out: &mut Outbox,
-        (address, replica): (&Address, NodeId),
+        (address, replica): (&RecordKey, NodeId),
         (merged, bytes, mut generation): (&Container, &Bytes, u64),
         (waiter, patience): (Option<OpKey>, Duration),
     ) {
@@ -89,7 +93,7 @@ impl Repairs {
                 generation = generation.min(old.generation);
                 waiting.extend(old.waiting);
                 let record = Record::of(container.clone());
-                bytes = format::encode(address.bucket.0, &address.key, &record);
+                bytes = format::encode(address, &record);
             } else {
                 tell(
                     out,
@@ -167,7 +171,7 @@ impl Repairs {
             repair.again = again;
             let record = Record::of(repair.container.clone());
             let generation = repair.generation;
-            let bytes = format::encode(address.bucket.0, &address.key, &record);
+            let bytes = format::encode(&address, &record);
             let message = cluster.replicate(&address, rpc, &bytes, generation);
             out.send(to, Class::Data, message);
         }
@@ -193,7 +197,8 @@ impl Repairs {
 
     /// Drops the repairs of a slot: their records were read before its write generation rose.
     pub(crate) fn forget(&mut self, slot: u8) {
-        let old = |(address, _): &(Address, NodeId), _: &mut Repair| slot_of(address.token) == slot;
+        let old =
+            |(address, _): &(RecordKey, NodeId), _: &mut Repair| slot_of(address.token) == slot;
         let old = self.running.extract_if(.., old);
         let rpcs: Vec<_> = old.map(|((_, node), repair)| (node, repair.rpc)).collect();
         for rpc in rpcs {

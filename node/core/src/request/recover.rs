@@ -31,16 +31,15 @@ pub(crate) fn recover(
     totals: &mut DamageTotals,
     damage: &Damage,
 ) {
-    let address = damage.address();
-    let is_hint = address.is_hint();
+    let address = &damage.location().key;
+    let is_hint = damage.location().is_hint();
     if !is_hint && operations.recoveries().contains_key(address) {
         return;
     }
     if is_hint || matches!(damage, Damage::Unreadable(_)) {
         totals.found += 1;
         cx.out.event(Event::CorruptRecord {
-            bucket: address.bucket,
-            key: address.key.clone(),
+            key: address.clone(),
         });
     }
     // Beyond the maximum, the next access to the key tries again.

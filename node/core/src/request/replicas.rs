@@ -7,11 +7,12 @@ use quorate_ring::NodeId;
 use crate::{
     cluster::Nodes,
     message::{Class, Message, RpcId},
-    replica::{Address, OpKey},
+    replica::OpKey,
     runtime::{
         context::Cx,
         operation::{Answer, Operations},
     },
+    storage::RecordKey,
     versions::Container,
 };
 
@@ -19,7 +20,7 @@ impl Cx<'_> {
     /// Brings one replica up to date. The waiter is notified of the outcome.
     pub(super) fn repair(
         &mut self,
-        address: &Address,
+        address: &RecordKey,
         replica: NodeId,
         what: (&Container, &Bytes, u64),
         waiter: Option<OpKey>,
@@ -36,7 +37,7 @@ impl Cx<'_> {
 
     /// Reads from a replica that gets no other reads, to measure its latency again. Skips nodes
     /// that are out of reach.
-    pub(super) fn try_others(&mut self, address: &Address, replicas: &[NodeId]) {
+    pub(super) fn try_others(&mut self, address: &RecordKey, replicas: &[NodeId]) {
         let now = self.now.mono;
         let up = |node: &NodeId| *node != self.cluster.me && self.cluster.reaches(*node);
         let up: Nodes = replicas.iter().copied().filter(up).collect();
@@ -48,9 +49,7 @@ impl Cx<'_> {
         let message = Message::Fetch {
             id: rpc,
             epoch: self.cluster.ring.epoch(),
-            bucket: address.bucket,
-            token: address.token,
-            key: address.key.clone(),
+            key: address.clone(),
             full_max: Some(0),
         };
         self.out.send(node, Class::Data, message);

@@ -17,26 +17,24 @@ use quorate_wire::{ErrorBody, ErrorCode, KeyItem, KeysReply, Response};
 
 use crate::{
     cluster::buckets::Bucket,
-    message::{Class, Message, RpcId, ScannedKey},
+    message::{BucketId, Class, Message, RpcId, ScannedKey},
     quorum,
     replica::OpKey,
     runtime::{
         context::{Cx, Origin},
         operation::{Answer, Flow, Operation},
     },
-    storage::format,
+    storage::{RecordKey, format},
     versions::{Container, listed_digest},
 };
 
 /// Most nodes that are asked for one step. A small cluster lists a page in a single step.
 const ASKED_MAX: usize = 8;
 
-type Place = (u64, Bytes);
-
 #[derive(Debug)]
 struct Answered {
     items: Vec<ScannedKey>,
-    end: Option<Place>,
+    end: Option<RecordKey>,
 }
 
 /// What the answers say about one key.
@@ -55,7 +53,7 @@ pub(crate) struct ScanOp {
     r: u8,
     prefix: Bytes,
     limit: usize,
-    after: Option<Place>,
+    after: Option<RecordKey>,
     first: u64,
     last: u64,
     answers: BTreeMap<NodeId, Answered>,
@@ -77,20 +75,20 @@ pub(crate) struct Wanted {
     pub(crate) r: u8,
     pub(crate) prefix: Bytes,
     pub(crate) limit: usize,
-    pub(crate) after: Option<Place>,
+    pub(crate) after: Option<RecordKey>,
 }
 
 /// The cursor of a page that ended here: the token in big-endian order, then the key.
-pub(crate) fn cursor(place: &Place) -> Bytes {
-    let mut out = BytesMut::with_capacity(8 + place.1.len());
-    out.put_u64(place.0);
-    out.put_slice(&place.1);
+pub(crate) fn cursor(place: &RecordKey) -> Bytes {
+    let mut out = BytesMut::with_capacity(8 + place.key.len());
+    out.put_u64(place.token);
+    out.put_slice(&place.key);
     out.freeze()
 }
 
 /// The reverse of [`cursor`].
-pub(crate) fn parse_cursor(mut bytes: Bytes) -> Option<Place> {
-    (bytes.len() >= 8).then(|| (bytes.get_u64(), bytes))
+pub(crate) fn parse_cursor(bucket: BucketId, mut bytes: Bytes) -> Option<RecordKey> {
+    (bytes.len() >= 8).then(|| RecordKey::new(bytes.get_u64(), bucket, bytes))
 }
 
 impl ScanOp {
@@ -108,7 +106,7 @@ impl ScanOp {
             limit,
             after,
         } = wanted;
-        let first = after.as_ref().map_or(0, |(token, _)| *token);
+        let first = after.as_ref().map_or(0, |key| key.token);
         let mut op = Self {
             key,
             origin,
@@ -201,21 +199,21 @@ impl ScanOp {
     fn merge(&mut self, cx: &mut Cx<'_>) -> Flow {
         let ends = self.answers.values();
         let end = ends.filter_map(|answered| answered.end.clone()).min();
-        let mut merged: BTreeMap<Place, Merged> = BTreeMap::new();
+        let mut merged: BTreeMap<RecordKey, Merged> = BTreeMap::new();
         let partitions = cx.cluster.ring.partitions();
         for (node, answered) in &self.answers {
             for item in &answered.items {
-                let place = (item.token, item.key.clone());
+                let place = item.key.clone();
                 if end.as_ref().is_some_and(|end| *end < place) {
                     break;
                 }
-                let partition = partitions.of(Token::new(item.token));
+                let partition = partitions.of(Token::new(item.key.token));
                 if !self.replicas(cx, partition).contains(node) {
                     // It has another partition of this step. This record is left from an earlier ring.
                     continue;
                 }
                 let merged = merged.entry(place).or_default();
-                match format::decode(self.bucket.id.0, &item.key, &item.record) {
+                match format::decode(&item.key, &item.record) {
                     Ok(record) => {
                         // Values are left out, so equal dots cannot differ.
                         let _ = merged.container.sync(&record.container);
@@ -246,20 +244,23 @@ impl ScanOp {
             self.first = self.last + 1;
             self.after = None;
         } else if let Some(place) = last.take() {
-            self.first = place.0;
+            self.first = place.token;
             self.after = Some(place);
         }
         if self.enough <= cx.now.mono {
             // The next page begins here. Otherwise few keys in many partitions could never be listed.
             let here = self.after.clone();
-            return self.end(cx, here.or_else(|| Some((self.first, Bytes::new()))));
+            return self.end(
+                cx,
+                here.or_else(|| Some(RecordKey::new(self.first, self.bucket.id, Bytes::new()))),
+            );
         }
         self.ask_anew(cx)
     }
 
     /// The entry of a key in the page. None if the key has no value.
-    fn item(&self, cx: &Cx<'_>, (token, key): &Place, merged: &Merged) -> Option<KeyItem> {
-        let replicas = self.replicas(cx, cx.cluster.ring.partitions().of(Token::new(*token)));
+    fn item(&self, cx: &Cx<'_>, key: &RecordKey, merged: &Merged) -> Option<KeyItem> {
+        let replicas = self.replicas(cx, cx.cluster.ring.partitions().of(Token::new(key.token)));
         let answered = replicas
             .iter()
             .filter(|node| self.answers.contains_key(node));
@@ -268,7 +269,7 @@ impl ScanOp {
             self.needed(replicas) + merged.damaged <= answered.count() && now_ms.is_some();
         let mut live = merged.container.live_values(now_ms.unwrap_or(0)).peekable();
         (live.peek().is_some() || !is_sure).then(|| KeyItem {
-            key: key.clone(),
+            key: key.key.clone(),
             digest: is_sure.then(|| listed_digest(live.map(|(dot, _)| dot.to_string()))),
         })
     }
@@ -278,7 +279,7 @@ impl ScanOp {
         quorum::needed(self.r, replicas.len()).into()
     }
 
-    fn end(&mut self, cx: &mut Cx<'_>, place: Option<Place>) -> Flow {
+    fn end(&mut self, cx: &mut Cx<'_>, place: Option<RecordKey>) -> Flow {
         let reply = KeysReply {
             items: std::mem::take(&mut self.found),
             cursor: place.as_ref().map(cursor),

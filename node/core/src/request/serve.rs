@@ -1,32 +1,26 @@
 //! Reads and writes of this node's copies for other nodes, and the answers.
 
-use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    message::{BucketId, Class, Message, RpcId, Verdict},
-    replica::{Address, Caller, Done, Job, Merge, Refusal, fetched},
+    message::{Class, Message, RpcId, Verdict},
+    replica::{Caller, Done, Job, Merge, Refusal, fetched},
     runtime::{
         context::{Cx, OLD_GENERATION, UNHEARD},
         event::Event,
         operation::{Answer, Operations},
     },
-    storage::format,
+    storage::{RecordKey, format},
 };
 
 /// Reads this node's copy for another node.
 pub(crate) fn fetch(cx: &mut Cx<'_>, from: NodeId, message: Message) {
     if let Message::Fetch {
-        id,
-        bucket,
-        token,
-        key,
-        full_max,
-        ..
+        id, key, full_max, ..
     } = message
     {
         let caller = Caller::Reader(from, id, full_max);
-        cx.submit_for(caller, &address(token, bucket, key), Job::Read);
+        cx.submit_for(caller, &key, Job::Read);
     }
 }
 
@@ -34,8 +28,6 @@ pub(crate) fn fetch(cx: &mut Cx<'_>, from: NodeId, message: Message) {
 pub(crate) fn store(cx: &mut Cx<'_>, from: NodeId, message: Message) {
     let Message::Replicate {
         id,
-        bucket,
-        token,
         key,
         record,
         generation,
@@ -44,11 +36,11 @@ pub(crate) fn store(cx: &mut Cx<'_>, from: NodeId, message: Message) {
     else {
         return;
     };
-    let address = address(token, bucket, key);
-    match format::decode(bucket.0, &address.key, &record) {
+
+    match format::decode(&key, &record) {
         Ok(decoded) => {
             let job = Job::Merge(Merge::of(decoded, record, generation));
-            cx.submit_for(Caller::Peer(from, id), &address, job);
+            cx.submit_for(Caller::Peer(from, id), &key, job);
         }
         Err(_) => {
             cx.out.event(Event::DamagedMessage { from });
@@ -60,7 +52,12 @@ pub(crate) fn store(cx: &mut Cx<'_>, from: NodeId, message: Message) {
 }
 
 /// Answers a peer whose record was merged or refused.
-pub(crate) fn stored(cx: &mut Cx<'_>, (node, id): (NodeId, RpcId), address: &Address, done: Done) {
+pub(crate) fn stored(
+    cx: &mut Cx<'_>,
+    (node, id): (NodeId, RpcId),
+    address: &RecordKey,
+    done: Done,
+) {
     let message = match done {
         // Make the peer retry. If the members refuse this directory, its copies do not count.
         Done::Stored { .. } if !cx.may_acknowledge() => {
@@ -80,8 +77,7 @@ pub(crate) fn stored(cx: &mut Cx<'_>, (node, id): (NodeId, RpcId), address: &Add
         Done::Refused(refusal) => {
             if refusal == Refusal::EqualDotsDiffer {
                 cx.out.event(Event::EqualDotsDiffer {
-                    bucket: address.bucket,
-                    key: address.key.clone(),
+                    key: address.clone(),
                     from: node,
                 });
             }
@@ -96,7 +92,7 @@ pub(crate) fn stored(cx: &mut Cx<'_>, (node, id): (NodeId, RpcId), address: &Add
 pub(crate) fn read(
     cx: &mut Cx<'_>,
     (node, id, full_max): (NodeId, RpcId, Option<u32>),
-    address: &Address,
+    address: &RecordKey,
     done: Done,
 ) {
     let message = match done {
@@ -155,16 +151,6 @@ pub(crate) fn answered(
 
 fn replicated(id: RpcId, verdict: Verdict) -> Message {
     Message::Replicated { id, verdict }
-}
-
-const fn address(token: u64, bucket: BucketId, key: Bytes) -> Address {
-    let hint_for = None;
-    Address {
-        token,
-        bucket,
-        key,
-        hint_for,
-    }
 }
 
 #[cfg(test)]

@@ -299,8 +299,8 @@ fn a_read_that_begins_again_does_not_count_the_repair_with_its_previous_result()
     bench.adopt(&settled(&bench.config(), &[1, 2, 3]));
     let first = put(None, &mut minter(9), 1, &[], Some("first"));
     let second = put(Some(&first), &mut minter(8), 2, &[], Some("second"));
-    let bucket = bench.place(&key).bucket;
-    let state = |container| ReplicaState::Present(record(bucket, &key, container));
+    let place = bench.place(&key);
+    let state = |container| ReplicaState::Present(record(&place, container));
     bench.answer(from, fetched(id, state(first)));
     bench.release_one(); // The new ring: the read begins again.
     let (from, id) = fetches(&mut bench)[0];

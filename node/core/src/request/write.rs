@@ -36,7 +36,7 @@ use super::{
 use crate::{
     cluster::{Nodes, buckets::Bucket, hybrid_clock::NO_TIME},
     message::{Class, Principal, Verdict},
-    replica::{Address, Done, Held, Intent, Job, OpKey, Precondition, Refusal, Stored},
+    replica::{Done, Held, Intent, Job, Location, OpKey, Precondition, Refusal, Stored},
     runtime::{
         context::{Cx, Origin},
         event::Event,
@@ -44,7 +44,7 @@ use crate::{
         operation::{Answer, Flow, Operation, Spawned},
         resend::Resend,
     },
-    storage::generations::slot_of,
+    storage::{RecordKey, generations::slot_of},
     versions::{Container, Context, Dot, OpId, Stamp, Write as VersionWrite},
 };
 
@@ -52,7 +52,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) bucket: Bucket,
-    pub(crate) address: Address,
+    pub(crate) address: RecordKey,
     pub(crate) replicas: Vec<NodeId>,
     /// The replicas in the other ring during a ring change; a quorum of them is needed as well.
     pub(crate) others: Vec<NodeId>,
@@ -277,14 +277,14 @@ impl WriteOp {
             precondition: plan.precondition.clone(),
         };
         let job = Job::Coordinate(Box::new(intent));
-        cx.submit(self.key, &self.minted_at(), job);
+        cx.submit(self.key, self.minted_at(), job);
     }
 
     /// Where the local copy is stored: as a record, or as a hint if this node is a fallback.
-    fn minted_at(&self) -> Address {
+    fn minted_at(&self) -> Location {
         match self.plan.fallback_for {
-            None => self.plan.address.clone(),
-            Some(owner) => self.plan.address.hint(owner),
+            None => Location::own(self.plan.address.clone()),
+            Some(owner) => Location::hint(self.plan.address.clone(), owner),
         }
     }
 
@@ -342,8 +342,7 @@ impl WriteOp {
         // Each write of a neglected key would fill the log.
         if count > 0 && count.is_multiple_of(level.max(1)) {
             cx.out.event(Event::ManySiblings {
-                bucket: self.plan.bucket.id,
-                key: self.plan.address.key.clone(),
+                key: self.plan.address.clone(),
                 count,
             });
         }
@@ -435,12 +434,10 @@ impl WriteOp {
             return self.wait();
         }
         let container = &stored.record.container;
-        let context = cx.cluster.context_key.seal(
-            cx.cluster.id,
-            self.plan.bucket.id.0,
-            &self.plan.address.key,
-            &container.context(),
-        );
+        let context =
+            cx.cluster
+                .context_key
+                .seal(cx.cluster.id, &self.plan.address, &container.context());
         let own = *dot;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let siblings = container.siblings().filter(|(dot, sibling)| {
@@ -469,7 +466,7 @@ impl WriteOp {
     fn withdraw(&self, cx: &mut Cx<'_>) -> bool {
         match self.phase {
             Phase::Asking(_) => true,
-            Phase::Minting => cx.replica.withdraw(&self.minted_at(), self.key),
+            Phase::Minting => cx.replica.withdraw(self.minted_at(), self.key),
             Phase::Replicating { .. } => false,
         }
     }
@@ -534,8 +531,7 @@ impl Operation for WriteOp {
             Notice::Local(Done::Coordinated { dot, rule, stored }) => {
                 if let Some(dot) = dot {
                     cx.out.event(Event::Minted {
-                        bucket: self.plan.bucket.id,
-                        key: self.plan.address.key.clone(),
+                        key: self.plan.address.clone(),
                         dot,
                         op: self.plan.op,
                         stamp: self.stamp_of(dot, &stored.record.container),
@@ -704,7 +700,7 @@ impl Operation for WriteOp {
     fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
         let sends = matches!(self.phase, Phase::Replicating { .. });
         if sends && slot_of(self.plan.address.token) == slot {
-            cx.submit(self.key, &self.minted_at(), Job::ReadLatest);
+            cx.submit(self.key, self.minted_at(), Job::ReadLatest);
         }
         self.wait()
     }

@@ -18,7 +18,7 @@ use crate::{
     identity::state::Lifecycle,
     message::{Class, Message, RpcId, gc::GcMessage, ring::RingMessage},
     node::options::Options,
-    replica::{Address, Caller, Held, Job, OpKey, Refusal, Replica},
+    replica::{Caller, Held, Job, Location, OpKey, Refusal, Replica},
     request::read_repair::Repairs,
     runtime::{
         api::{Moment, Output, RequestId},
@@ -27,7 +27,7 @@ use crate::{
         limits::Limits,
         outbox::Outbox,
     },
-    storage::generations::slot_of,
+    storage::{RecordKey, generations::slot_of},
     versions::{Container, Stamp, strong::Round},
 };
 
@@ -183,13 +183,20 @@ impl Cx<'_> {
         }
     }
 
-    pub(crate) fn submit(&mut self, op: OpKey, address: &Address, job: Job) {
-        self.submit_for(Caller::Op(op), address, job);
+    pub(crate) fn submit(&mut self, op: OpKey, location: impl Into<Location>, job: Job) {
+        self.submit_for(Caller::Op(op), location, job);
     }
 
-    pub(crate) fn submit_for(&mut self, caller: Caller, address: &Address, mut job: Job) {
+    pub(crate) fn submit_for(
+        &mut self,
+        caller: Caller,
+        location: impl Into<Location>,
+        mut job: Job,
+    ) {
+        let location = location.into();
+        let address = &location.key;
         if self.replica.is_quarantining() {
-            return self.replica.refuse(caller, address.clone(), QUARANTINING);
+            return self.replica.refuse(caller, location, QUARANTINING);
         }
         // Bucket ids are never reused. A late write must not bring a dropped bucket back.
         let brings = matches!(
@@ -201,14 +208,12 @@ impl Cx<'_> {
                 | Job::Propose(_)
         );
         if brings && self.cluster.catalogue.is_dropped(address.bucket) {
-            return self
-                .replica
-                .refuse(caller, address.clone(), "bucket_dropped");
+            return self.replica.refuse(caller, location, "bucket_dropped");
         }
         let current = self.replica.generation(address.token);
         if job.generation().is_some_and(|read| read < current) {
             let why = Refusal::OldGeneration;
-            return self.replica.refuse_for(caller, address.clone(), why);
+            return self.replica.refuse_for(caller, location, why);
         }
         if let Job::Merge(merge) | Job::MergeSynced(merge) = &mut job
             && let Some(ballot) = merge.incoming.ballot()
@@ -221,14 +226,13 @@ impl Cx<'_> {
             // Merge the record anyway. Otherwise the replicas would differ until the stamp's time
             // has come.
             self.out.event(Event::StampAhead {
-                bucket: address.bucket,
-                key: address.key.clone(),
+                key: address.clone(),
                 stamp,
             });
         }
         let tickets = self.out.tickets();
         self.replica
-            .submit(self.limits, tickets, address.clone(), caller, job);
+            .submit(self.limits, tickets, location, caller, job);
     }
 
     /// Whether copies on this node may count towards a quorum.
@@ -238,7 +242,7 @@ impl Cx<'_> {
 
     /// Whether this node may promise and accept states of a strong key: the members know it by
     /// this data directory, and the directory is complete.
-    pub(crate) fn may_vote(&self, address: &Address) -> bool {
+    pub(crate) fn may_vote(&self, address: &RecordKey) -> bool {
         let named = self.cluster.config.strong_directory(self.cluster.me);
         self.replica.lifecycle() == Lifecycle::Serving
             && named == Some(self.replica.identity().uuid)
@@ -246,13 +250,13 @@ impl Cx<'_> {
     }
 
     /// True if no ring change has ended this round for the key.
-    pub(crate) fn is_current(&self, address: &Address, round: Round) -> bool {
+    pub(crate) fn is_current(&self, address: &RecordKey, round: Round) -> bool {
         let token = Token::new(address.token);
         self.cluster.config.admits(round.epoch(), token)
     }
 
     /// Whether this node's copy of a strong key proves to a reader what the state is.
-    pub(crate) fn has_accepted(&self, address: &Address, held: &Held) -> bool {
+    pub(crate) fn has_accepted(&self, address: &RecordKey, held: &Held) -> bool {
         let accepted = match held {
             Held::Unreadable => false,
             Held::Absent => true,

@@ -1,11 +1,10 @@
 //! Events for logs, metrics and the simulator's oracles. No logic depends on them.
 
-use bytes::Bytes;
 use quorate_gossip::Event as MembershipEvent;
 use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
 
 use crate::{
-    message::BucketId,
+    storage::RecordKey,
     versions::{Container, Dot, OpId, Rule, Stamp},
 };
 
@@ -14,10 +13,8 @@ use crate::{
 pub enum Event {
     /// A dot was minted here.
     Minted {
-        /// Bucket of the key.
-        bucket: BucketId,
-        /// The key.
-        key: Bytes,
+        /// The record's key.
+        key: RecordKey,
         /// The dot of the new version.
         dot: Dot,
         /// The operation that wrote it.
@@ -29,17 +26,13 @@ pub enum Event {
     },
     /// A stored record failed its checksum, or the engine could not read it.
     CorruptRecord {
-        /// Bucket of the key.
-        bucket: BucketId,
-        /// The key.
-        key: Bytes,
+        /// The record's key.
+        key: RecordKey,
     },
     /// Two replicas hold different values under one dot; the merge was refused.
     EqualDotsDiffer {
-        /// Bucket of the key.
-        bucket: BucketId,
-        /// The key.
-        key: Bytes,
+        /// The record's key.
+        key: RecordKey,
         /// The node whose record was refused.
         from: NodeId,
     },
@@ -57,10 +50,8 @@ pub enum Event {
     },
     /// A key's siblings reached the bucket's warning level.
     ManySiblings {
-        /// Bucket of the key.
-        bucket: BucketId,
-        /// The key.
-        key: Bytes,
+        /// The record's key.
+        key: RecordKey,
         /// Number of siblings.
         count: usize,
     },
@@ -77,10 +68,8 @@ pub enum Event {
     },
     /// A record was merged whose stamp is in the future.
     StampAhead {
-        /// Bucket of the key.
-        bucket: BucketId,
-        /// The key.
-        key: Bytes,
+        /// The record's key.
+        key: RecordKey,
         /// The stamp.
         stamp: Stamp,
     },
@@ -131,10 +120,8 @@ pub enum Event {
     },
     /// Garbage collection removes a tombstone, or closed epochs of a clock. All owners have agreed.
     Collected {
-        /// Bucket of the key.
-        bucket: BucketId,
-        /// The key.
-        key: Bytes,
+        /// The record's key.
+        key: RecordKey,
         /// The new write generation of the key's slot. States from earlier generations are refused.
         generation: u64,
         /// True if the record is deleted, false if only its clock is compacted.

@@ -5,8 +5,8 @@ use quorate_ring::NodeId;
 use quorate_wire::ErrorBody;
 
 use crate::{
-    replica::{Address, Done, OpKey},
-    storage::Unreadable,
+    replica::{Done, OpKey},
+    storage::{RecordKey, Unreadable},
     versions::Container,
 };
 
@@ -62,7 +62,7 @@ pub(crate) enum News {
     QuarantineEnded,
     /// The owners of a strong key have to agree on its state anew: its value has expired, or a
     /// proposer was lost.
-    Unsettled(Address),
+    Unsettled(RecordKey),
 }
 
 /// The outcome of delivering one hint.

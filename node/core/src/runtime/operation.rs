@@ -19,12 +19,13 @@ use quorate_wire::Response;
 
 use crate::{
     message::{Message, ReplicaState, RpcId, Verdict},
-    replica::{Address, OpKey},
+    replica::OpKey,
     runtime::{
         api::RequestId,
         context::{Cx, Origin},
         notice::Notice,
     },
+    storage::RecordKey,
 };
 
 /// Whether an operation continues, and when it wants to be woken.
@@ -107,7 +108,7 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
     }
 
     /// The strong key for which the operation proposes all writes of this node.
-    fn proposes(&self) -> Option<&Address> {
+    fn proposes(&self) -> Option<&RecordKey> {
         None
     }
 
@@ -146,8 +147,8 @@ struct Running {
 pub(crate) struct Operations {
     running: BTreeMap<OpKey, Running>,
     timers: BTreeSet<(Instant, OpKey)>,
-    proposers: BTreeMap<Address, OpKey>,
-    recoveries: BTreeMap<Address, OpKey>,
+    proposers: BTreeMap<RecordKey, OpKey>,
+    recoveries: BTreeMap<RecordKey, OpKey>,
 }
 
 impl Operations {
@@ -156,13 +157,18 @@ impl Operations {
     }
 
     /// Runs an operation that recovers a damaged record from the other replicas.
-    pub(crate) fn run_recovery(&mut self, address: Address, key: OpKey, operation: impl Operation) {
+    pub(crate) fn run_recovery(
+        &mut self,
+        address: RecordKey,
+        key: OpKey,
+        operation: impl Operation,
+    ) {
         self.recoveries.insert(address, key);
         self.run(key, operation);
     }
 
     /// The damaged records that are being recovered, each with its operation.
-    pub(crate) const fn recoveries(&self) -> &BTreeMap<Address, OpKey> {
+    pub(crate) const fn recoveries(&self) -> &BTreeMap<RecordKey, OpKey> {
         &self.recoveries
     }
 
@@ -306,7 +312,7 @@ impl Operations {
     }
 
     /// The operation that proposes writes to this strong key.
-    pub(crate) fn proposer(&self, address: &Address) -> Option<OpKey> {
+    pub(crate) fn proposer(&self, address: &RecordKey) -> Option<OpKey> {
         self.proposers.get(address).copied()
     }
 

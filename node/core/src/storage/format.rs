@@ -15,6 +15,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
+use super::key::RecordKey;
 use crate::versions::{
     Actor, Clock, Container, Dot, OpHash, OpId, RecentOp, Sibling, Stamp,
     codec::{self, Malformed, Reader},
@@ -110,54 +111,17 @@ impl From<Malformed> for CorruptRecord {
     }
 }
 
-/// The store key of a record. It begins with the token, so that a partition is one range.
-#[must_use]
-pub fn object_key(token: u64, bucket: u64, key: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(16 + key.len());
-    out.put_u64(token);
-    out.put_u64(bucket);
-    out.put_slice(key);
-    out.freeze()
-}
-
-/// Token, bucket and key of an [`object_key`]. None if it is too short.
-#[must_use]
-pub fn parse_object_key(bytes: &[u8]) -> Option<(u64, u64, &[u8])> {
-    let (token, rest) = bytes.split_first_chunk()?;
-    let (bucket, key) = rest.split_first_chunk()?;
-    Some((u64::from_be_bytes(*token), u64::from_be_bytes(*bucket), key))
-}
-
-/// The store key of a hint. All hints for one owner are adjacent, ordered by token.
-#[must_use]
-pub fn hint_key(owner: u64, token: u64, bucket: u64, key: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(24 + key.len());
-    out.put_u64(owner);
-    out.put_u64(token);
-    out.put_u64(bucket);
-    out.put_slice(key);
-    out.freeze()
-}
-
-/// Owner, token, bucket and key of a [`hint_key`]. None if it is too short.
-#[must_use]
-pub fn parse_hint_key(bytes: &[u8]) -> Option<(u64, u64, u64, &[u8])> {
-    let (owner, rest) = bytes.split_first_chunk()?;
-    let (token, bucket, key) = parse_object_key(rest)?;
-    Some((u64::from_be_bytes(*owner), token, bucket, key))
-}
-
 /// Encodes a record. The checksum binds it to its bucket and key.
 #[must_use]
-pub fn encode(bucket: u64, key: &[u8], record: &Record) -> Bytes {
-    encode_with(bucket, key, record, |_| {})
+pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
+    encode_with(key, record, |_| {})
 }
 
 /// As [`encode`]. Afterwards the values of the record are slices of the result, as after [`decode`].
 /// Otherwise each value would keep the request or the older record in memory that it came with.
-pub(crate) fn encode_and_share(bucket: u64, key: &[u8], record: &mut Record) -> Bytes {
+pub(crate) fn encode_and_share(key: &RecordKey, record: &mut Record) -> Bytes {
     let mut ends = SmallVec::<[usize; 4]>::new();
-    let bytes = encode_with(bucket, key, record, |end| ends.push(end));
+    let bytes = encode_with(key, record, |end| ends.push(end));
     for (value, end) in record.container.values_mut().zip(ends) {
         if let Some(value) = value {
             *value = bytes.slice(end - value.len()..end);
@@ -167,7 +131,7 @@ pub(crate) fn encode_and_share(bucket: u64, key: &[u8], record: &mut Record) -> 
 }
 
 /// Tells `ended` where each version ends. Its value is its last field.
-fn encode_with(bucket: u64, key: &[u8], record: &Record, mut ended: impl FnMut(usize)) -> Bytes {
+fn encode_with(key: &RecordKey, record: &Record, mut ended: impl FnMut(usize)) -> Bytes {
     let container = &record.container;
     let mut out = BytesMut::with_capacity(bytes_likely(container));
     out.put_u8(MAGIC);
@@ -202,7 +166,7 @@ fn encode_with(bucket: u64, key: &[u8], record: &Record, mut ended: impl FnMut(u
     if let Some(vote) = record.vote {
         put_vote(&mut out, vote);
     }
-    let crc = checksum(bucket, key, &out);
+    let crc = checksum(key, &out);
     out[3..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     out.freeze()
 }
@@ -312,12 +276,9 @@ fn put_recent(out: &mut BytesMut, recent: &[RecentOp]) {
 }
 
 /// The checksum over everything but itself.
-fn checksum(bucket: u64, key: &[u8], bytes: &[u8]) -> u32 {
-    let key_bytes = u64::try_from(key.len()).expect("lengths fit 64 bits");
-    let mut head = [0; 16];
-    head[..8].copy_from_slice(&bucket.to_le_bytes());
-    head[8..].copy_from_slice(&key_bytes.to_le_bytes());
-    let mut crc = crc32c::crc32c_append(crc32c::crc32c(&head), key);
+fn checksum(key: &RecordKey, bytes: &[u8]) -> u32 {
+    let mut crc = 0;
+    key.bind(|part| crc = crc32c::crc32c_append(crc, part));
     crc = crc32c::crc32c_append(crc, &bytes[..3]);
     crc32c::crc32c_append(crc, &bytes[HEADER_BYTES..])
 }
@@ -327,7 +288,7 @@ fn checksum(bucket: u64, key: &[u8], bytes: &[u8]) -> u32 {
 /// # Errors
 ///
 /// If the bytes are not exactly what [`encode`] produces for this bucket and key.
-pub fn decode(bucket: u64, key: &[u8], bytes: &Bytes) -> Result<Record, CorruptRecord> {
+pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, CorruptRecord> {
     let Some((header, body)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Err(CorruptRecord::NotARecord);
     };
@@ -338,7 +299,7 @@ pub fn decode(bucket: u64, key: &[u8], bytes: &Bytes) -> Result<Record, CorruptR
     if version != RECORD_VERSION {
         return Err(CorruptRecord::UnknownVersion(version));
     }
-    if u32::from_le_bytes(crc) != checksum(bucket, key, bytes) {
+    if u32::from_le_bytes(crc) != checksum(key, bytes) {
         return Err(CorruptRecord::Checksum);
     }
     if flags & !(FLAG_SUSPECT | FLAG_FORGOTTEN | FLAG_STRONG | FLAG_VOTE) != 0 {

@@ -93,7 +93,7 @@ pub fn token_of(object_key: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::format::object_key;
+    use crate::storage::RecordKey;
 
     const GAP: Gap = Gap { first: 2, last: 4 };
 
@@ -107,7 +107,10 @@ mod tests {
 
     #[test]
     fn both_ends_belong_to_a_gap() {
-        let is_absent = |token| GAP.check_absent(&object_key(token, 1, b"key")).is_ok();
+        let is_absent = |token| {
+            GAP.check_absent(&RecordKey::first(token).store_key())
+                .is_ok()
+        };
         assert_eq!([1, 2, 4, 5].map(is_absent), [true, false, false, true]);
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod fact;
 pub mod format;
 pub mod gap;
 pub mod generations;
+pub mod key;
 pub mod quarantine;
 pub(crate) mod ring;
 pub(crate) mod trees;
@@ -17,6 +18,7 @@ pub mod trie;
 pub use command::{
     AMNESIA_KEY, Command, Completion, KEY_BYTES_MAX, SEAL_KEY, Table, Ticket, Unreadable, Write,
 };
+pub use key::{BucketId, RecordKey};
 
 /// The result of a scan.
 pub(crate) type Found<'a> = &'a Result<Vec<(Bytes, Bytes)>, Unreadable>;

@@ -9,8 +9,9 @@
 //! Not decided here: which records are quarantined, and when.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use quorate_ring::NodeId;
 
-use super::{Table, Write, format};
+use super::{Table, Write, key::RecordKey};
 
 /// Prefix of the keys of quarantined records in [`Table::Meta`].
 pub const QUARANTINE_PREFIX: &[u8] = b"aside/";
@@ -64,14 +65,10 @@ impl Why {
 /// Identifies a quarantined record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Quarantined {
-    /// Token of the key.
-    pub token: u64,
-    /// Number of the bucket.
-    pub bucket: u64,
-    /// The key.
-    pub key: Bytes,
-    /// The replica that the record was kept for, if it was a hint; zero otherwise.
-    pub hint_for: u64,
+    /// The record's key.
+    pub key: RecordKey,
+    /// The replica that the record was kept for, if it was a hint.
+    pub hint_for: Option<NodeId>,
     /// When it was quarantined, in unix milliseconds by that node's clock.
     pub since_ms: u64,
 }
@@ -80,11 +77,11 @@ impl Quarantined {
     /// The record's key in the `Meta` table.
     #[must_use]
     pub fn store_key(&self) -> Bytes {
-        let object = format::object_key(self.token, self.bucket, &self.key);
+        let object = self.key.store_key();
         let mut out = BytesMut::with_capacity(QUARANTINE_PREFIX.len() + object.len() + TAIL_BYTES);
         out.put_slice(QUARANTINE_PREFIX);
         out.put_slice(&object);
-        out.put_u64(self.hint_for);
+        out.put_u64(self.hint_for.map_or(0, NodeId::get));
         out.put_u64(self.since_ms);
         out.freeze()
     }
@@ -96,12 +93,10 @@ impl Quarantined {
         let rest = store_key.strip_prefix(QUARANTINE_PREFIX)?;
         let (object, since_ms) = rest.split_last_chunk::<8>()?;
         let (object, hint_for) = object.split_last_chunk::<8>()?;
-        let (token, bucket, key) = format::parse_object_key(object)?;
+
         Some(Self {
-            token,
-            bucket,
-            key: store_key.slice_ref(key),
-            hint_for: u64::from_be_bytes(*hint_for),
+            key: RecordKey::parse(&store_key.slice_ref(object))?,
+            hint_for: (*hint_for != [0; 8]).then(|| NodeId::new(u64::from_be_bytes(*hint_for))),
             since_ms: u64::from_be_bytes(*since_ms),
         })
     }
@@ -150,13 +145,12 @@ pub fn unwrap(value: &Bytes) -> Option<(Why, Bytes)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::BucketId;
 
     fn quarantined() -> Quarantined {
         Quarantined {
-            token: 0x0102,
-            bucket: 3,
-            key: Bytes::from_static(b"milk"),
-            hint_for: 4,
+            key: RecordKey::new(0x0102, BucketId(3), "milk".into()),
+            hint_for: Some(NodeId::new(4)),
             since_ms: 5,
         }
     }

@@ -188,14 +188,6 @@ impl Trie {
             .map_or(0, |block| block.leaves[within])
     }
 
-    /// Loads what a change of this leaf needs into the processor's cache.
-    pub(crate) fn prefetch(&self, leaf: u32) {
-        let (at, within) = place(leaf);
-        if let Some(block) = &self.blocks[at] {
-            std::hint::black_box((block.sum, block.used[within / 64], block.leaves[within]));
-        }
-    }
-
     /// The sum of a range of leaves.
     #[must_use]
     pub fn sum(&self, span: Span) -> u64 {

@@ -22,7 +22,6 @@ use super::{
 use crate::{
     cluster::{buckets::Bucket, hybrid_clock::no_time},
     message::{Principal, RpcId},
-    replica::Address,
     request::{
         forward::{ForwardOp, Route},
         timing::{LATE_MS, time_in_id},
@@ -31,6 +30,7 @@ use crate::{
         context::{Cx, Origin},
         operation::Operations,
     },
+    storage::RecordKey,
     versions::{
         Context, OpId, Stamp,
         strong::apply::{Anchor, Command, Condition, Update},
@@ -137,7 +137,7 @@ pub(crate) fn begin_write(
 }
 
 /// Makes the owners of a key agree on its state anew, without a client. An expired value is deleted.
-pub(crate) fn settle(cx: &mut Cx<'_>, operations: &mut Operations, address: &Address) {
+pub(crate) fn settle(cx: &mut Cx<'_>, operations: &mut Operations, address: &RecordKey) {
     let Some(bucket) = cx.cluster.catalogue.strong(address.bucket) else {
         return;
     };

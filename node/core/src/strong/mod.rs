@@ -16,17 +16,17 @@ use quorate_wire::{ErrorBody, ErrorCode, GetReply};
 use crate::{
     cluster::{buckets::Bucket, show_key},
     quorum::majority,
-    replica::Address,
     request::version::version,
     runtime::{
         context::Cx,
         event::{AgreementStep, Event},
     },
+    storage::RecordKey,
     versions::{Container, Context, Stamp},
 };
 
 /// The bucket, the address and the owners of a key.
-pub(crate) type Place = (Bucket, (Address, Vec<NodeId>));
+pub(crate) type Place = (Bucket, (RecordKey, Vec<NodeId>));
 
 /// The error if this node reaches too few owners of a key to agree on anything, in either ring of a change.
 fn out_of_reach(cx: &Cx<'_>, (bucket, (address, owners)): &Place) -> Option<ErrorBody> {
@@ -35,7 +35,7 @@ fn out_of_reach(cx: &Cx<'_>, (bucket, (address, owners)): &Place) -> Option<Erro
     sets.find_map(|owners| too_few(cx, address, owners))
 }
 
-fn too_few(cx: &Cx<'_>, address: &Address, owners: &[NodeId]) -> Option<ErrorBody> {
+fn too_few(cx: &Cx<'_>, address: &RecordKey, owners: &[NodeId]) -> Option<ErrorBody> {
     let (up, down): (Vec<NodeId>, Vec<NodeId>) =
         owners.iter().partition(|node| cx.cluster.reaches(**node));
     (up.len() < majority(owners.len())).then(|| {
@@ -57,18 +57,16 @@ fn note(cx: &mut Cx<'_>, step: AgreementStep) {
 }
 
 /// The sealed context for a version.
-fn seal(cx: &Cx<'_>, bucket: &Bucket, key: &Bytes, version: u64) -> Bytes {
+fn seal(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
     let context = Context::default().with_stamp(Some(Stamp::new(version)));
     let cluster = &cx.cluster;
-    cluster
-        .context_key
-        .seal(cluster.id, bucket.id.0, key, &context)
+    cluster.context_key.seal(cluster.id, key, &context)
 }
 
 /// The answer to a read: the state has been agreed on.
 fn got(
     cx: &Cx<'_>,
-    (bucket, key): (&Bucket, &Bytes),
+    key: &RecordKey,
     state: &Container,
     (asked, answered): (usize, usize),
 ) -> GetReply {
@@ -83,7 +81,7 @@ fn got(
         siblings: live
             .map(|(dot, sibling)| version(dot, sibling, true))
             .collect(),
-        context: Some(seal(cx, bucket, key, number)),
+        context: Some(seal(cx, key, number)),
         asked: count(asked),
         answered: count(answered),
         fallbacks: 0,

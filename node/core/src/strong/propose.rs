@@ -22,7 +22,7 @@ use crate::{
         Class, Message,
         strong::{RoundName, StrongMessage},
     },
-    replica::{Address, Agreed, Done, Job, OpKey, Proposal, Refusal, Stored, Voted},
+    replica::{Agreed, Done, Job, OpKey, Proposal, Refusal, Stored, Voted},
     request::version::version,
     runtime::{
         context::{Cx, Origin},
@@ -31,7 +31,7 @@ use crate::{
         operation::{Answer as PeerAnswer, Flow, Operation, Spawned},
         resend::Resend,
     },
-    storage::{format, generations::slot_of},
+    storage::{RecordKey, format, generations::slot_of},
     versions::{
         Container,
         strong::{
@@ -101,7 +101,7 @@ enum Phase {
 pub(crate) struct ProposeOp {
     key: OpKey,
     bucket: Bucket,
-    address: Address,
+    address: RecordKey,
     owners: Vec<NodeId>,
     /// The owners in the other ring of a ring change.
     others: Vec<NodeId>,
@@ -126,7 +126,7 @@ impl ProposeOp {
         cx: &mut Cx<'_>,
         key: OpKey,
         bucket: Bucket,
-        (address, owners): (Address, Vec<NodeId>),
+        (address, owners): (RecordKey, Vec<NodeId>),
         ask: Ask,
     ) -> Self {
         let mut op = Self {
@@ -233,21 +233,15 @@ impl ProposeOp {
 
     fn question(&self, cx: &Cx<'_>) -> Option<StrongMessage> {
         let epoch = cx.cluster.ring.epoch();
-        let Address {
-            token, bucket, key, ..
-        } = self.address.clone();
+        let key = self.address.clone();
         match &self.phase {
             Phase::Preparing { round, .. } => Some(StrongMessage::Prepare {
                 epoch,
-                bucket,
-                token,
                 key,
                 round: RoundName(*round),
             }),
             Phase::Accepting { stored, .. } => Some(StrongMessage::Accept {
                 epoch,
-                bucket,
-                token,
                 key,
                 record: stored.bytes.clone(),
                 generation: self.generation,
@@ -427,14 +421,13 @@ impl ProposeOp {
         state: &Container,
         accepted: &BTreeSet<NodeId>,
     ) -> Response {
-        let key = &self.address.key;
-        let shown = show_key(key);
+        let shown = show_key(&self.address.key);
         let error = |code, message| Response::Error(ErrorBody::new(code, message));
         let (number, counted) = match answer {
             Answer::Read => {
                 let asked = self.all().count();
-                let place = (&self.bucket, key);
-                return Response::Got(got(cx, place, state, (asked, accepted.len())));
+
+                return Response::Got(got(cx, &self.address, state, (asked, accepted.len())));
             }
             Answer::Done(Outcome::Applied { version, number }) => (version, number),
             Answer::Done(Outcome::Refused(why)) => return refused(why, &shown),
@@ -459,7 +452,7 @@ impl ProposeOp {
             .is_some_and(|strong| strong.version == number);
         let live = state.siblings().filter(|_| is_last);
         Response::Written(WriteReply {
-            context: seal(cx, &self.bucket, key, number),
+            context: seal(cx, &self.address, number),
             siblings: live.map(|(dot, s)| version(dot, s, false)).collect(),
             durable_on: cx.cluster.names(accepted.iter().copied()),
             stored_on: cx.cluster.names(accepted.iter().copied()),
@@ -510,7 +503,7 @@ impl Operation for ProposeOp {
         Flow::Until(deadlines.fold(self.resend.due(), Instant::min))
     }
 
-    fn proposes(&self) -> Option<&Address> {
+    fn proposes(&self) -> Option<&RecordKey> {
         Some(&self.address)
     }
 
@@ -535,8 +528,8 @@ impl Operation for ProposeOp {
                     cx.tell_behind(from, self.address.token);
                     return self.wait();
                 }
-                let Address { bucket, key, .. } = &self.address;
-                match format::decode(bucket.0, key, &record) {
+
+                match format::decode(&self.address, &record) {
                     Ok(decoded) => Voted::Promised(Arc::new(Stored::new(decoded, record))),
                     Err(_) => return self.wait(),
                 }

@@ -21,7 +21,7 @@ use crate::{
     cluster::{buckets::Bucket, show_key},
     message::{Class, Message, Principal, ReplicaState, Role, strong::StrongMessage},
     quorum::majority,
-    replica::{Address, Done, Held, Job, OpKey, Stored},
+    replica::{Done, Held, Job, OpKey, Stored},
     request::forward::{ForwardOp, Route},
     runtime::{
         context::{Cx, Origin},
@@ -30,7 +30,7 @@ use crate::{
         operation::{Answer, Flow, Operation, Spawned},
         resend::Resend,
     },
-    storage::{format, generations::slot_of},
+    storage::{RecordKey, format, generations::slot_of},
     versions::{Container, strong::Ballot},
 };
 
@@ -51,7 +51,7 @@ pub(crate) struct StrongReadOp {
     key: OpKey,
     origin: Origin,
     bucket: Bucket,
-    address: Address,
+    address: RecordKey,
     owners: Vec<NodeId>,
     others: Vec<NodeId>,
     asked: BTreeSet<NodeId>,
@@ -69,7 +69,7 @@ pub(crate) struct StrongReadOp {
 /// The request that makes an owner propose the state of a key again.
 pub(super) fn again(
     bucket: &Bucket,
-    address: &Address,
+    address: &RecordKey,
     update: Update,
     if_version: Option<u64>,
 ) -> WriteRequest {
@@ -155,14 +155,10 @@ impl StrongReadOp {
             return cx.submit(self.key, &self.address, Job::Read);
         }
         cx.peers.asks(node, cx.now.mono);
-        let Address {
-            token, bucket, key, ..
-        } = self.address.clone();
+        let key = self.address.clone();
         let message = Message::Fetch {
             id: self.key.rpc(self.round),
             epoch: cx.cluster.ring.epoch(),
-            bucket,
-            token,
             key,
             full_max: (!full).then_some(cx.limits.full_max),
         };
@@ -247,7 +243,7 @@ impl StrongReadOp {
             let version = state.strong().map(|strong| strong.version);
             return self.propose(cx, Update::Expire, version);
         }
-        let reply = got(cx, (&self.bucket, &self.address.key), state, counts);
+        let reply = got(cx, &self.address, state, counts);
         cx.reply(self.origin, Response::Got(reply));
         Flow::Over
     }
@@ -270,13 +266,9 @@ impl StrongReadOp {
         lacking.retain(|node| !holders.contains(node));
         let id = self.key.rpc(self.round);
         for node in lacking {
-            let Address {
-                token, bucket, key, ..
-            } = self.address.clone();
+            let key = self.address.clone();
             let body = StrongMessage::Accept {
                 epoch: cx.cluster.ring.epoch(),
-                bucket,
-                token,
                 key,
                 record: stored.bytes.clone(),
                 generation: self.generation,
@@ -374,16 +366,13 @@ impl Operation for StrongReadOp {
         cx.peers.answered(from, self.resend.pause());
         match state {
             ReplicaState::Absent => self.took(cx, from, nothing(accepted)),
-            ReplicaState::Present(bytes) => {
-                let Address { bucket, key, .. } = &self.address;
-                match format::decode(bucket.0, key, &bytes) {
-                    Ok(record) => {
-                        let stored = Arc::new(Stored::new(record, bytes));
-                        self.took(cx, from, known(stored, accepted, digest))
-                    }
-                    Err(_) => self.wait(),
+            ReplicaState::Present(bytes) => match format::decode(&self.address, &bytes) {
+                Ok(record) => {
+                    let stored = Arc::new(Stored::new(record, bytes));
+                    self.took(cx, from, known(stored, accepted, digest))
                 }
-            }
+                Err(_) => self.wait(),
+            },
             ReplicaState::Unreadable => self.wait(),
         }
     }

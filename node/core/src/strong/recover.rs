@@ -14,13 +14,13 @@ use crate::{
         Class, Message,
         strong::{RoundName, StrongMessage},
     },
-    replica::{Address, Caller, DamageId, Job, OpKey},
+    replica::{Caller, DamageId, Job, OpKey},
     runtime::{
         context::Cx,
         operation::{Answer, Flow, Operation},
         resend::Resend,
     },
-    storage::format,
+    storage::{RecordKey, format},
     versions::{Container, strong::Round},
 };
 
@@ -30,7 +30,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct RecoveryOp {
     key: OpKey,
-    address: Address,
+    address: RecordKey,
     damage: DamageId,
     others: Vec<NodeId>,
     round: Round,
@@ -44,7 +44,7 @@ pub(crate) struct RecoveryOp {
 
 impl RecoveryOp {
     /// None if there is no other owner, or not all of them are up.
-    pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, address: Address) -> Option<Self> {
+    pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, address: RecordKey) -> Option<Self> {
         let mut others = cx.cluster.owners(&address);
         others.retain(|node| *node != cx.cluster.me);
         let ready = cx.cluster.config.phase == Phase::Stable && cx.may_vote(&address);
@@ -87,13 +87,9 @@ impl RecoveryOp {
             if self.promised.contains(node) {
                 continue;
             }
-            let Address {
-                token, bucket, key, ..
-            } = self.address.clone();
+            let key = self.address.clone();
             let body = StrongMessage::Prepare {
                 epoch: cx.cluster.ring.epoch(),
-                bucket,
-                token,
                 key,
                 round: RoundName(self.round),
             };
@@ -118,10 +114,9 @@ impl Operation for RecoveryOp {
         };
         match body {
             StrongMessage::Promised { record, generation } => {
-                let Address { bucket, key, .. } = &self.address;
                 if generation < cx.replica.generation(self.address.token) {
                     cx.tell_behind(from, self.address.token);
-                } else if let Ok(decoded) = format::decode(bucket.0, key, &record) {
+                } else if let Ok(decoded) = format::decode(&self.address, &record) {
                     self.promised.insert(from);
                     self.newest.sync(&decoded.container).ok();
                 }
@@ -185,7 +180,7 @@ mod tests {
         bench.get("lock", 1);
         let cx = &mut bench.node.shared.cx();
         let (key, address) = (cx.out.op_key(), address(cx.cluster, "lock"));
-        let record = record(address.bucket, "lock", Container::new());
+        let record = record(&address, Container::new());
         let mut recover = RecoveryOp::start(cx, key, address).expect("the damage is known");
         for (owner, is_over) in [(2, false), (2, false), (3, true)] {
             let body = StrongMessage::Promised {

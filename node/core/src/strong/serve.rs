@@ -7,13 +7,13 @@ use crate::{
         Class, Message, RpcId,
         strong::{RoundName, StrongMessage},
     },
-    replica::{Address, Agreed, Caller, Done, Job, Refusal, Voted},
+    replica::{Agreed, Caller, Done, Job, Refusal, Voted},
     runtime::{
         context::Cx,
         event::Event,
         operation::{Answer, Operations},
     },
-    storage::format,
+    storage::{RecordKey, format},
     versions::strong::Round,
 };
 
@@ -26,26 +26,18 @@ pub(crate) fn message(
     id: RpcId,
     body: StrongMessage,
 ) {
-    let (bucket, token, key, round, job) = match body {
-        StrongMessage::Prepare {
-            bucket,
-            token,
-            key,
-            round,
-            ..
-        } => (bucket, token, key, Some(round.0), Job::Promise(round.0)),
+    let (address, round, job) = match body {
+        StrongMessage::Prepare { key, round, .. } => (key, Some(round.0), Job::Promise(round.0)),
         StrongMessage::Accept {
-            bucket,
-            token,
             key,
             record,
             generation,
             ..
-        } => match format::decode(bucket.0, &key, &record) {
+        } => match format::decode(&key, &record) {
             Ok(decoded) => {
                 let round = decoded.container.ballot().map(|ballot| ballot.round);
                 let job = Job::Accept(decoded.container, generation);
-                (bucket, token, key, round, job)
+                (key, round, job)
             }
             Err(_) => return cx.out.event(Event::DamagedMessage { from }),
         },
@@ -56,12 +48,7 @@ pub(crate) fn message(
             return operations.answer(cx, from, id, answer);
         }
     };
-    let address = Address {
-        token,
-        bucket,
-        key,
-        hint_for: None,
-    };
+
     let Some(round) = round.filter(|_| cx.may_vote(&address)) else {
         return;
     };
@@ -74,7 +61,7 @@ pub(crate) fn message(
 }
 
 /// Sends this replica's vote, which is on disk.
-pub(crate) fn voted(cx: &mut Cx<'_>, (to, id): (NodeId, RpcId), address: &Address, done: Done) {
+pub(crate) fn voted(cx: &mut Cx<'_>, (to, id): (NodeId, RpcId), address: &RecordKey, done: Done) {
     match done {
         Done::Strong(Agreed::Voted(voted)) if cx.may_vote(address) => {
             answer(cx, to, id, voted, address);
@@ -90,7 +77,7 @@ pub(crate) fn voted(cx: &mut Cx<'_>, (to, id): (NodeId, RpcId), address: &Addres
     }
 }
 
-fn answer(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: Voted, address: &Address) {
+fn answer(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: Voted, address: &RecordKey) {
     let body = match voted {
         Voted::Promised(stored) => StrongMessage::Promised {
             record: stored.bytes.clone(),

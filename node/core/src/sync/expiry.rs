@@ -18,8 +18,9 @@ use std::{collections::VecDeque, time::Duration};
 use quorate_gossip::Instant;
 
 use crate::{
-    replica::{Address, Caller, Held, Job},
+    replica::{Caller, Held, Job},
     runtime::{context::Cx, governor::Work, notice::News},
+    storage::RecordKey,
     versions::Container,
 };
 
@@ -31,7 +32,7 @@ const STEP: Duration = Duration::from_millis(5);
 /// Records with expired values that wait for removal.
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
-    due: VecDeque<Address>,
+    due: VecDeque<RecordKey>,
     rests: Option<Instant>,
     /// The first expiry time of the values that were stored or scanned, and are not due yet.
     next_ms: Option<u64>,
@@ -39,7 +40,7 @@ pub(crate) struct Expiry {
 
 impl Expiry {
     /// A page of the scan has these records with expiring values, each with its first expiry time.
-    pub(crate) fn found(&mut self, cx: &Cx<'_>, mortal: Vec<(Address, u64)>) {
+    pub(crate) fn found(&mut self, cx: &Cx<'_>, mortal: Vec<(RecordKey, u64)>) {
         let past_ms = cx.past_ms();
         for (address, at_ms) in mortal {
             if past_ms.is_some_and(|past_ms| at_ms <= past_ms) {

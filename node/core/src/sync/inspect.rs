@@ -17,14 +17,13 @@ use super::merkle::{
 };
 use crate::{
     message::{
-        BucketId, Class, Message, RpcId,
+        Class, Message, RpcId,
         maintenance::{INSPECT_BYTES_MAX, INSPECT_ITEMS_MAX, MaintenanceMessage, Seen},
-        sync::Place,
     },
     replica::Held,
     runtime::{context::Cx, outbox::Purpose},
     storage::{
-        Command, Found, Table, Ticket, format,
+        Command, Found, RecordKey, Table, Ticket,
         gap::token_of,
         trie::{LEAVES, leaf_of},
     },
@@ -107,7 +106,7 @@ impl Inspections {
             return;
         };
         let Ok(items) = items else {
-            let leaf = format::parse_object_key(&page.start).map_or(0, |key| leaf_of(key.0));
+            let leaf = RecordKey::parse(&page.start).map_or(0, |key| leaf_of(key.token));
             let to = leaf.saturating_add(page.leap).min(LEAVES);
             let start = edge(to);
             page.blind = true;
@@ -174,17 +173,12 @@ fn answer(
 }
 
 fn see((store_key, value): &(Bytes, Bytes), hasher: &mut Hasher) -> Option<Seen> {
-    let (token, bucket, key) = format::parse_object_key(store_key)?;
-    let place = Place {
-        token,
-        bucket: BucketId(bucket),
-        key: store_key.slice_ref(key),
-    };
-    let held = Held::decode(bucket, key, value);
+    let place = RecordKey::parse(store_key)?;
+    let held = Held::decode(&place, value);
     let suspect = matches!(&held, Held::Present(stored) if stored.record.suspect);
     let hash = held
         .container()
-        .map(|container| hasher.state(bucket, key, container));
+        .map(|container| hasher.state(&place, container));
     Some(Seen {
         place,
         hash,

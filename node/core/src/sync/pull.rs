@@ -24,7 +24,7 @@ use crate::{
         gc::GcMessage,
         ring::{Item, RingMessage},
     },
-    replica::{Address, Caller, Done, Job, Merge, OpKey, Refusal},
+    replica::{Caller, Done, Job, Merge, OpKey, Refusal},
     runtime::{
         context::Cx,
         event::Event,
@@ -33,7 +33,7 @@ use crate::{
         operation::{Answer, Flow, Operation, Spawned},
         outbox::Purpose,
     },
-    storage::{Command, Table, Ticket, format},
+    storage::{Command, RecordKey, Table, Ticket, format},
     sync::merkle::hash::Hasher,
 };
 
@@ -172,29 +172,24 @@ impl PullOp {
     }
 
     fn merge(&mut self, cx: &mut Cx<'_>, item: Item) {
-        let known = cx.cluster.catalogue.replicas(item.bucket);
-        let dropped = cx.cluster.catalogue.is_dropped(item.bucket);
-        if dropped || known.is_some_and(|n| !gains(cx, item.token, n, self.range.again)) {
+        let known = cx.cluster.catalogue.replicas(item.key.bucket);
+        let dropped = cx.cluster.catalogue.is_dropped(item.key.bucket);
+        if dropped || known.is_some_and(|n| !gains(cx, item.key.token, n, self.range.again)) {
             return;
         }
-        let Ok(decoded) = format::decode(item.bucket.0, &item.key, &item.record) else {
+        let Ok(decoded) = format::decode(&item.key, &item.record) else {
             let from = self.range.source;
             cx.out.event(Event::DamagedMessage { from });
             self.refused = true;
             return;
         };
-        if item.generation < cx.replica.generation(item.token) {
-            cx.tell_behind(self.range.source, item.token);
+        if item.generation < cx.replica.generation(item.key.token) {
+            cx.tell_behind(self.range.source, item.key.token);
         }
-        let address = Address {
-            token: item.token,
-            bucket: item.bucket,
-            key: item.key,
-            hint_for: None,
-        };
+
         let job = Job::Merge(Merge::of(decoded, item.record, item.generation));
         self.outstanding += 1;
-        cx.submit_for(Caller::Op(self.key), &address, job);
+        cx.submit_for(Caller::Op(self.key), &item.key, job);
     }
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -373,13 +368,13 @@ pub(crate) fn scan(
     after: &Bytes,
 ) -> Ticket {
     let start = if after.is_empty() {
-        format::object_key(first, 0, b"")
+        RecordKey::first(first).store_key()
     } else {
         after.clone()
     };
     let end = last
         .checked_add(1)
-        .map_or_else(Bytes::new, |end| format::object_key(end, 0, b""));
+        .map_or_else(Bytes::new, |end| RecordKey::first(end).store_key());
     scan_objects(cx, purpose, start, end)
 }
 

@@ -12,13 +12,14 @@ use quorate_ring::NodeId;
 
 use crate::{
     message::{Class, RpcId, Verdict},
-    replica::{Address, Job, OpKey},
+    replica::{Job, OpKey},
     runtime::{
         context::{Cx, OLD_GENERATION},
         notice::{News, Notice},
         operation::{Answer, Flow, Operation, Spawned},
         resend::Resend,
     },
+    storage::RecordKey,
 };
 
 /// How long one cleanup tries to deliver a record.
@@ -27,7 +28,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct PushOp {
     key: OpKey,
-    address: Address,
+    address: RecordKey,
     record: Bytes,
     /// The write generation under which the record was read.
     generation: u64,
@@ -41,7 +42,7 @@ impl PushOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         key: OpKey,
-        address: Address,
+        address: RecordKey,
         owners: Vec<NodeId>,
         (record, generation): (Bytes, u64),
     ) -> Self {

@@ -16,8 +16,9 @@ use quorate_gossip::Instant;
 
 use crate::{
     message::maintenance::ScrubProgress,
-    replica::{Address, Caller, Done, Job, Refusal},
+    replica::{Caller, Done, Job, Refusal},
     runtime::{context::Cx, event::Event},
+    storage::RecordKey,
 };
 
 /// The task id for reading damaged records again; comparisons have other ids.
@@ -57,7 +58,7 @@ pub(crate) struct Scrub {
     /// When the next pass begins.
     from: Instant,
     /// Damaged records that have not been read again yet.
-    due: VecDeque<Address>,
+    due: VecDeque<RecordKey>,
     rests: Instant,
     looking: usize,
 }
@@ -138,7 +139,7 @@ impl Scrub {
     }
 
     /// A page has been read, with these damaged records.
-    pub(crate) fn page(&mut self, records: usize, bytes: usize, damaged: Vec<Address>) {
+    pub(crate) fn page(&mut self, records: usize, bytes: usize, damaged: Vec<RecordKey>) {
         if let Some(pass) = &mut self.pass {
             pass.records += records as u64;
             pass.bytes += bytes as u64;
@@ -184,7 +185,7 @@ impl Scrub {
     }
 
     /// A damaged record has been read again.
-    pub(crate) fn looked(&mut self, cx: &mut Cx<'_>, address: &Address, done: &Done) {
+    pub(crate) fn looked(&mut self, cx: &mut Cx<'_>, address: &RecordKey, done: &Done) {
         self.looking = self.looking.saturating_sub(1);
         if matches!(done, Done::Refused(Refusal::Limit(_))) {
             self.due.push_back(address.clone());

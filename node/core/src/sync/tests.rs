@@ -11,11 +11,14 @@ use quorate_ring::NodeId;
 use crate::{
     message::{
         Message, ReplicaState, RpcId,
-        sync::{Differing, Entry, Holds, PARCEL_BYTES_MAX, Place, TreeMessage, TreeReadiness},
+        sync::{Differing, Entry, Holds, PARCEL_BYTES_MAX, TreeMessage, TreeReadiness},
     },
     node::fixture::{Bench, node},
     runtime::event::Event,
-    storage::trie::{Prefix, leaf_of},
+    storage::{
+        RecordKey,
+        trie::{Prefix, leaf_of},
+    },
     versions::tests::sample::{minter, put},
 };
 
@@ -126,7 +129,7 @@ fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
     let mut bench = Bench::new(3);
     let written = bench.put("cart", |write| write.w = Some(1));
     bench.written(written);
-    let place: Place = bench.place("cart");
+    let place: RecordKey = bench.place("cart");
     let theirs = put(None, &mut minter(9), 9, &[], Some("theirs"));
     let clock = theirs.clock().clone();
     let entry = Entry {

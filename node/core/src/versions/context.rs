@@ -18,6 +18,7 @@ use super::{
     dot::OpId,
     stamp::Stamp,
 };
+use crate::storage::key::RecordKey;
 
 /// Maximum number of operation ids in a context. Beyond it, a duplicate from a retried write can
 /// survive the write that replaced it, until the replicas are merged.
@@ -107,13 +108,13 @@ impl ContextKey {
 
     /// Seals a context into the opaque bytes that a client receives.
     #[must_use]
-    pub fn seal(&self, cluster: u128, bucket: u64, key: &[u8], context: &Context) -> Bytes {
+    pub fn seal(&self, cluster: u128, key: &RecordKey, context: &Context) -> Bytes {
         let clock_bytes = codec::clock_bytes(&context.clock);
         let bytes = 1 + 8 + clock_bytes + 10 + 8 + context.seen.len() * OP_BYTES + MAC_BYTES;
         let mut out = BytesMut::with_capacity(bytes);
         let stamped = context.stamp.is_some();
         out.put_u8(if stamped { FORMAT_STAMPED } else { FORMAT });
-        out.put_u64_le(xxh3_64(key));
+        out.put_u64_le(xxh3_64(&key.key));
         codec::put_clock(&mut out, &context.clock);
         codec::put_count(&mut out, context.seen.len());
         for op in &context.seen {
@@ -123,7 +124,7 @@ impl ContextKey {
         if let Some(stamp) = context.stamp {
             out.put_u64_le(stamp.get());
         }
-        let mac = self.mac(cluster, bucket, key, &out);
+        let mac = self.mac(cluster, key, &out);
         out.put_slice(&mac);
         out.freeze()
     }
@@ -136,11 +137,10 @@ impl ContextKey {
     pub fn open(
         &self,
         cluster: u128,
-        bucket: u64,
-        key: &[u8],
-        token: &[u8],
+        key: &RecordKey,
+        sealed: &[u8],
     ) -> Result<Context, BadContext> {
-        let (body, mac) = token
+        let (body, mac) = sealed
             .split_last_chunk::<MAC_BYTES>()
             .ok_or(BadContext::NotOurs)?;
         let mut reader = Reader::new(body);
@@ -150,26 +150,25 @@ impl ContextKey {
             Ok(other) => return Err(BadContext::UnknownFormat(other)),
             Err(Malformed) => return Err(BadContext::NotOurs),
         };
-        if !same(&self.mac(cluster, bucket, key, body), mac) {
+        if !same(&self.mac(cluster, key, body), mac) {
             // The context is refused in any case. The unauthenticated hash of the key only selects
             // a more helpful error.
             let hash = reader.array().map(u64::from_le_bytes);
             return match hash {
-                Ok(hash) if hash != xxh3_64(key) => Err(BadContext::OtherKey),
+                Ok(hash) if hash != xxh3_64(&key.key) => Err(BadContext::OtherKey),
                 Ok(_) | Err(Malformed) => Err(BadContext::NotOurs),
             };
         }
         read_body(reader, stamped).map_err(|Malformed| BadContext::NotOurs)
     }
 
-    fn mac(&self, cluster: u128, bucket: u64, key: &[u8], body: &[u8]) -> [u8; MAC_BYTES] {
+    fn mac(&self, cluster: u128, key: &RecordKey, body: &[u8]) -> [u8; MAC_BYTES] {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
-        let mut head = [0; 32];
-        head[..16].copy_from_slice(&cluster.to_le_bytes());
-        head[16..24].copy_from_slice(&bucket.to_le_bytes());
-        let key_bytes = u64::try_from(key.len()).expect("lengths fit 64 bits");
-        head[24..].copy_from_slice(&key_bytes.to_le_bytes());
-        hasher.update(&head).update(key).update(body);
+        hasher.update(&cluster.to_le_bytes());
+        key.bind(|part| {
+            hasher.update(part);
+        });
+        hasher.update(body);
         let hash = hasher.finalize();
         *hash
             .as_bytes()

@@ -13,7 +13,7 @@ use std::{
 };
 
 use fjall::AbstractTree as _;
-use quorate_core::storage::{Command, Completion, Ticket, format::object_key};
+use quorate_core::storage::{BucketId, Command, Completion, RecordKey, Ticket};
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
@@ -34,7 +34,7 @@ fn options() -> FjallOptions {
 }
 
 fn key(number: u64) -> Bytes {
-    object_key(number, 1, b"key")
+    RecordKey::new(number, BucketId(1), "key".into()).store_key()
 }
 
 /// Bytes that do not compress.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_core::{
     message::{Message, ReplicaState, ring::RingMessage, sync::TreeMessage, wire},
     runtime::event::Event as NodeEvent,
-    storage::format,
+    storage::{RecordKey, format},
     versions::Clock,
 };
 
@@ -18,7 +18,6 @@ impl World {
     /// A node deletes a tombstone, or compacts a clock.
     pub(crate) fn check_collected(&mut self, node: usize, event: &NodeEvent) {
         let NodeEvent::Collected {
-            bucket,
             key,
             generation,
             gone,
@@ -27,12 +26,16 @@ impl World {
         else {
             return;
         };
-        if *bucket != self.layout.bucket {
+        if key.bucket != self.layout.bucket {
             // The histories of strong keys show whether anything was lost.
             return;
         }
         let (generation, gone) = (*generation, *gone);
-        let number = self.workload.keys().iter().position(|known| known == key);
+        let number = self
+            .layout
+            .record_keys
+            .iter()
+            .position(|known| known == key);
         let Some(number) = number.and_then(|number| u32::try_from(number).ok()) else {
             let detail = format!("{key:?} was collected, which nobody wrote");
             return self.rule(Err(Broken::new("no phantom (P8)", self.now, detail)));
@@ -141,9 +144,9 @@ impl World {
                     Err(_) => continue,
                 },
             };
-            let name = &self.workload.keys()[place(collected.key)];
+            let name = &self.layout.record_keys[place(collected.key)];
             for record in records(&message, name, generation) {
-                let record = format::decode(self.layout.bucket.0, name, &record);
+                let record = format::decode(name, &record);
                 if let Ok(record) = record {
                     collected.is_nowhere(&record.container, "a message on its way")?;
                 }
@@ -154,9 +157,9 @@ impl World {
 }
 
 /// The records of a key in a message, unless their generation is below `least`.
-fn records(message: &Message, name: &Bytes, least: u64) -> Vec<Bytes> {
+fn records(message: &Message, name: &RecordKey, least: u64) -> Vec<Bytes> {
     let mut found = Vec::new();
-    let mut look = |key: &Bytes, record: &Bytes, generation: u64| {
+    let mut look = |key: &RecordKey, record: &Bytes, generation: u64| {
         if key == name && least <= generation {
             found.push(record.clone());
         }
@@ -175,13 +178,13 @@ fn records(message: &Message, name: &Bytes, least: u64) -> Vec<Bytes> {
         Message::Tree { body, .. } => match body {
             TreeMessage::Push { records } => {
                 for (place, record, generation) in records {
-                    look(&place.key, record, *generation);
+                    look(place, record, *generation);
                 }
             }
             TreeMessage::Pulled { records } => {
                 for (place, state, generation) in records {
                     if let ReplicaState::Present(record) = state {
-                        look(&place.key, record, *generation);
+                        look(place, record, *generation);
                     }
                 }
             }

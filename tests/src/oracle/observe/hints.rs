@@ -6,10 +6,7 @@ use bytes::Bytes;
 use quorate_core::{
     message::{Message, RpcId, Verdict, hint::HintMessage},
     runtime::event::Event,
-    storage::{
-        Table, format,
-        format::{hint_key, parse_hint_key},
-    },
+    storage::{RecordKey, Table, format},
 };
 use quorate_ring::NodeId;
 
@@ -121,18 +118,22 @@ impl World {
     /// Checks the hints that a node has deleted.
     pub(crate) fn check_hints(&mut self, node: usize) {
         for (stored, value) in self.processes[node].disk.take_hints_gone() {
-            let Some((owner, token, bucket, name)) = parse_hint_key(&stored) else {
+            let Some((owner, hinted)) = RecordKey::parse_hint(&stored) else {
                 continue;
             };
-            let object = format::object_key(token, bucket, name);
-            let number = self.layout.store_keys.iter().position(|key| *key == object);
+
+            let number = self
+                .layout
+                .record_keys
+                .iter()
+                .position(|key| *key == hinted);
             let Some(key) = number.and_then(|number| u32::try_from(number).ok()) else {
                 continue;
             };
-            let Ok(record) = format::decode(bucket, name, &value) else {
+            let Ok(record) = format::decode(&hinted, &value) else {
                 continue;
             };
-            let owner = NodeId::new(owner);
+
             let clock = record.container.clock();
             // A hint for the node itself came with the directory of another node.
             let covers = |other: usize| {
@@ -167,9 +168,9 @@ impl World {
     /// Whether a hint on a node's synced disk covers an operation.
     pub(crate) fn is_kept(&self, node: usize, index: OpIndex) -> bool {
         let op = self.history.op(index);
-        let name = &self.workload.keys()[place(op.key)];
+        let key = &self.layout.record_keys[place(op.key)];
         self.hints_of(node, op.key).any(|bytes| {
-            let record = format::decode(self.layout.bucket.0, name, &bytes).ok();
+            let record = format::decode(key, &bytes).ok();
             record.is_some_and(|record| {
                 let clock = record.container.clock();
                 op.dots.iter().any(|&dot| clock.covers(dot))
@@ -179,13 +180,11 @@ impl World {
 
     /// The hints of a key on a node's synced disk.
     pub fn hints_of(&self, node: usize, key: u32) -> impl Iterator<Item = Bytes> + '_ {
-        let stored = &self.layout.store_keys[place(key)];
-        let parsed = format::parse_object_key(stored).expect("made here");
+        let key = &self.layout.record_keys[place(key)];
         let disk = &self.processes[node].disk;
-        self.processes.iter().filter_map(move |owner| {
-            let (token, bucket, name) = parsed;
-            disk.synced(Table::Hints, &hint_key(owner.id.get(), token, bucket, name))
-        })
+        self.processes
+            .iter()
+            .filter_map(move |owner| disk.synced(Table::Hints, &key.hint_store_key(owner.id)))
     }
 
     /// The first node that still keeps hints, or does not know whether it does.

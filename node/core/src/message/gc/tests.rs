@@ -4,14 +4,17 @@ use bytes::{Bytes, BytesMut};
 use quorate_wire::frame;
 
 use super::*;
-use crate::message::{
-    BucketId, Message, RpcId,
-    wire::{decode, golden},
+use crate::{
+    message::{
+        BucketId, Message, RpcId,
+        wire::{decode, golden},
+    },
+    storage::RecordKey,
 };
 
 fn samples() -> Vec<Message> {
     let epoch = RingEpoch::FIRST;
-    let place = Place {
+    let place = RecordKey {
         token: u64::MAX,
         bucket: BucketId(1),
         key: Bytes::from_static(b"key"),
@@ -56,14 +59,14 @@ fn samples() -> Vec<Message> {
 
 /// In the order of [`samples`].
 const GOLDEN: &[&str] = &[
-    "4900000022010001020100000000000083a16501a173ccffa1699286a174cfffffffffffffffffa16201a16b\
-     c4036b6579a16801a16c02a1770186a174cfffffffffffffffffa16201a16bc4036b6579a16801a16c02a177\
-     02",
+    "4f00000022010001020100000000000083a16501a173ccffa1699284a16b83a174cfffffffffffffffffa162\
+     01a16bc4036b6579a16801a16c02a1770184a16b83a174cfffffffffffffffffa16201a16bc4036b6579a168\
+     01a16c02a17702",
     "1400000023010001020100000000000083a167cf0000000100000000a16301a16192c3c2",
     "1300000024010001020100000000000083a16501a173ccffa167cf0000000100000000",
     "0400000025010001020100000000000081a16305",
-    "3500000026010001020100000000000084a16501a173ccffa167cf0000000100000000a1699186a174cfffff\
-     ffffffffffffa16201a16bc4036b6579a16801a16c02a17701",
+    "3800000026010001020100000000000084a16501a173ccffa167cf0000000100000000a1699184a16b83a174\
+     cfffffffffffffffffa16201a16bc4036b6579a16801a16c02a17701",
     "0400000027010001020100000000000081a16301",
     "1000000028010001020100000000000082a173ccffa167cf0000000100000000",
 ];

@@ -5,13 +5,14 @@ use quorate_ring::NodeUuid;
 use super::*;
 use crate::{
     message::{Message, RpcId, wire::golden},
+    storage::BucketId,
     versions::{Actor, Clock, Dot},
 };
 
 const RECORD: Bytes = Bytes::from_static(b"\x00record");
 
 fn samples() -> Vec<Message> {
-    let (bucket, token, key) = (BucketId(1), u64::MAX, Bytes::from_static(b"key"));
+    let key = RecordKey::new(u64::MAX, BucketId(1), "key".into());
     let epoch = RingEpoch::new(1);
     let (uuid, owner) = (NodeUuid::new(0xabcd), NodeId::new(2));
     let mut clock = Clock::new();
@@ -27,8 +28,6 @@ fn samples() -> Vec<Message> {
     let bodies = vec![
         HintMessage::Store {
             epoch,
-            bucket,
-            token,
             key: key.clone(),
             owner,
             record: RECORD,
@@ -36,8 +35,6 @@ fn samples() -> Vec<Message> {
         },
         HintMessage::Deliver {
             epoch,
-            bucket,
-            token,
             key: key.clone(),
             record: RECORD,
             generation: 9,
@@ -50,7 +47,7 @@ fn samples() -> Vec<Message> {
             verdict: Verdict::Overloaded("disk_full".to_owned()),
             clock: Clock::new(),
         },
-        HintMessage::Ask { bucket, token, key },
+        HintMessage::Ask { key },
         HintMessage::Held {
             complete: true,
             hints: vec![(owner, RECORD)],
@@ -69,13 +66,13 @@ fn samples() -> Vec<Message> {
 
 /// In the order of [`samples`].
 const GOLDEN: &[&str] = &[
-    "2a000000f0000001020100000000000087a16501a16201a174cfffffffffffffffffa16bc4036b6579a16f02\
+    "2d000000f0000001020100000000000085a16501a16b83a174cfffffffffffffffffa16201a16bc4036b6579\
+     a16f02a172c407007265636f7264a16709",
+    "2a000000f1000001020100000000000084a16501a16b83a174cfffffffffffffffffa16201a16bc4036b6579\
      a172c407007265636f7264a16709",
-    "27000000f1000001020100000000000086a16501a16201a174cfffffffffffffffffa16bc4036b6579a172c4\
-     07007265636f7264a16709",
     "1c000000f2000001020100000000000082a17601a163c414010000000000000000000000000000abcd010305",
     "15000000f2000001020100000000000083a17603a164a96469736b5f66756c6ca163c40100",
-    "16000000f3000001020100000000000083a16201a174cfffffffffffffffffa16bc4036b6579",
+    "19000000f3000001020100000000000081a16b83a174cfffffffffffffffffa16201a16bc4036b6579",
     "2d000000f4000001020100000000000083a8636f6d706c657465c3a568696e74739182a16f02a172c4070072\
      65636f7264aa67656e65726174696f6e09",
     "01000000f5000001020100000000000080",

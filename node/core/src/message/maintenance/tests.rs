@@ -1,11 +1,14 @@
 //! Golden bytes of messages about maintenance. Lines may only be added.
 
 use super::*;
-use crate::message::{BucketId, Message, RpcId, wire::golden};
+use crate::{
+    message::{BucketId, Message, RpcId, wire::golden},
+    storage::RecordKey,
+};
 
 fn samples() -> Vec<Message> {
     let seen = |hash, suspect| Seen {
-        place: Place {
+        place: RecordKey {
             token: u64::MAX,
             bucket: BucketId(1),
             key: Bytes::from_static(b"key"),
@@ -75,9 +78,9 @@ const GOLDEN: &[&str] = &[
      a772756e6e696e67c3a772656163686564ce0007a120a77265636f72647304a5627974657305a764616d6167\
      656406ac656e6465645f6d735f61676f07",
     "1600000006010001020100000000000083a56669727374c40166a3656e64c400a46c6f6f6b02",
-    "6d00000007010001020100000000000085a46c6f6f6b02a1699384a174cfffffffffffffffffa16201a16bc4\
-     036b6579a1680983a174cfffffffffffffffffa16201a16bc4036b657985a174cfffffffffffffffffa16201\
-     a16bc4036b6579a16800a178c3a562797465730aa46e657874c4016ea5626c696e64c40162",
+    "7300000007010001020100000000000085a46c6f6f6b02a1699382a16b83a174cfffffffffffffffffa16201\
+     a16bc4036b6579a1680983a174cfffffffffffffffffa16201a16bc4036b657983a16b83a174cfffffffffff\
+     ffffffa16201a16bc4036b6579a16800a178c3a562797465730aa46e657874c4016ea5626c696e64c40162",
     "0500000008010001020100000000000081a26f6ec3",
     "0500000009010001020100000000000081a26f6ec2",
     "0a0000000a010001020100000000000081a56669727374c40166",

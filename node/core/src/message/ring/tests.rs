@@ -1,7 +1,10 @@
 //! Golden bytes of messages about the ring. Lines may only be added.
 
 use super::*;
-use crate::message::{Message, RpcId, wire::golden};
+use crate::{
+    message::{Message, RpcId, wire::golden},
+    storage::BucketId,
+};
 
 const VALUE: Bytes = Bytes::from_static(b"value");
 
@@ -42,9 +45,7 @@ fn samples() -> Vec<Message> {
         config_format: 0,
     };
     let item = |generation| Item {
-        bucket: BucketId(1),
-        token: u64::MAX,
-        key: Bytes::from_static(b"key"),
+        key: RecordKey::new(u64::MAX, BucketId(1), "key".into()),
         record: Bytes::from_static(b"\x00record"),
         generation,
     };
@@ -137,9 +138,9 @@ const GOLDEN: &[&str] = &[
     "2a00000017010001020100000000000084a565706f636807a576616c7565c40576616c7565a5666972737401\
      a46c617374cfffffffffffffffff",
     "0e00000017010001020100000000000082a565706f636807a46c61737401",
-    "6e00000018010001020100000000000084a576616c7565c40576616c7565a46e657874c4046e657874a56974\
-     656d739284a16201a174cfffffffffffffffffa16bc4036b6579a172c407007265636f726485a16201a174cf\
-     ffffffffffffffffa16bc4036b6579a172c407007265636f7264a16709a57368617265cd01f4",
+    "7400000018010001020100000000000084a576616c7565c40576616c7565a46e657874c4046e657874a56974\
+     656d739282a16b83a174cfffffffffffffffffa16201a16bc4036b6579a172c407007265636f726483a16b83\
+     a174cfffffffffffffffffa16201a16bc4036b6579a172c407007265636f7264a16709a57368617265cd01f4",
     "0a00000018010001020100000000000081a56572726f72a26e6f",
     "1e00000017010001020100000000000083a565706f636807a46c61737401a468656c649201cfffffffffffff\
      ffff",

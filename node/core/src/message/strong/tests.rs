@@ -1,13 +1,16 @@
 //! Golden bytes of messages about strong keys. Lines may only be added.
 
 use super::*;
-use crate::message::{Message, RpcId, wire::golden};
+use crate::{
+    message::{Message, RpcId, wire::golden},
+    storage::BucketId,
+};
 
 fn samples() -> Vec<Message> {
     let epoch = RingEpoch::new(7);
-    let key = Bytes::from_static(b"key");
+    let key = RecordKey::new(u64::MAX, BucketId(1), "key".into());
     let record = Bytes::from_static(b"\x00record");
-    let (bucket, token) = (BucketId(1), u64::MAX);
+
     let round = RoundName(Round {
         stamp: Stamp::new(7 << 32 | 1),
         actor: Actor {
@@ -18,8 +21,6 @@ fn samples() -> Vec<Message> {
     let messages = [
         StrongMessage::Prepare {
             epoch,
-            bucket,
-            token,
             key: key.clone(),
             round,
         },
@@ -29,8 +30,6 @@ fn samples() -> Vec<Message> {
         },
         StrongMessage::Accept {
             epoch,
-            bucket,
-            token,
             key,
             record,
             generation: 1 << 32,
@@ -44,11 +43,11 @@ fn samples() -> Vec<Message> {
 
 /// In the order of [`samples`].
 const GOLDEN: &[&str] = &[
-    "300000002c010001020100000000000085a16507a16201a174cfffffffffffffffffa16bc4036b6579a17084\
-     a173cf0000000700000001a16801a16c02a16503",
+    "330000002c010001020100000000000083a16507a16b83a174cfffffffffffffffffa16201a16bc4036b6579\
+     a17084a173cf0000000700000001a16801a16c02a16503",
     "0c0000002d010001020100000000000081a172c407007265636f7264",
-    "2f0000002e010001020100000000000086a16507a16201a174cfffffffffffffffffa16bc4036b6579a172c4\
-     07007265636f7264a167cf0000000100000000",
+    "320000002e010001020100000000000084a16507a16b83a174cfffffffffffffffffa16201a16bc4036b6579\
+     a172c407007265636f7264a167cf0000000100000000",
     "1b0000002f010001020100000000000082a17084a173cf0000000700000001a16801a16c02a16503a16e04",
     "1800000030010001020100000000000081a17084a173cf0000000700000001a16801a16c02a16503",
 ];

@@ -15,10 +15,8 @@ use crate::{
         Incarnations,
         table::{Announcement, KnownIncarnation, Opinion},
     },
-    message::{
-        BucketId, Principal, ReplicaState, Role, ScannedKey, Verdict,
-        sync::{Place, TreeMessage},
-    },
+    message::{BucketId, Principal, ReplicaState, Role, ScannedKey, Verdict, sync::TreeMessage},
+    storage::RecordKey,
 };
 
 const ID: RpcId = RpcId(0x0102);
@@ -33,6 +31,10 @@ fn update(node: u64, state: State) -> Update {
         incarnation: 5,
         state,
     }
+}
+
+const fn key(token: u64) -> RecordKey {
+    RecordKey::new(token, BucketId(1), KEY)
 }
 
 fn write() -> WriteRequest {
@@ -73,9 +75,7 @@ fn digest() -> [Message; 2] {
     let ask = Message::Fetch {
         id: ID,
         epoch: RingEpoch::FIRST,
-        bucket: BucketId(1),
-        token: 3,
-        key: KEY,
+        key: key(3),
         full_max: Some(4_096),
     };
     let answer = Message::Fetched {
@@ -105,18 +105,14 @@ fn hot() -> Vec<Message> {
         Message::Replicate {
             id: ID,
             epoch: RingEpoch::FIRST,
-            bucket: BucketId(1),
-            token: u64::MAX,
-            key: KEY,
+            key: key(u64::MAX),
             record: RECORD,
             generation: 0,
         },
         Message::Fetch {
             id: ID,
             epoch: RingEpoch::FIRST,
-            bucket: BucketId(1),
-            token: 3,
-            key: KEY,
+            key: key(3),
             full_max: None,
         },
     ];
@@ -165,18 +161,17 @@ fn rare() -> Vec<Message> {
             bucket: BucketId(1),
             first: 0,
             last: u64::MAX,
-            after: Some((9, KEY)),
+            after: Some(key(9)),
             prefix: Bytes::from_static(b"k"),
             limit: 100,
         },
         Message::Scanned {
             id: ID,
             items: vec![ScannedKey {
-                token: 9,
-                key: KEY,
+                key: key(9),
                 record: RECORD,
             }],
-            end: Some((9, KEY)),
+            end: Some(key(9)),
             error: None,
         },
         Message::Scanned {
@@ -287,28 +282,26 @@ fn bytes_are_bytes_on_the_wire_and_not_arrays_of_numbers() {
     let message = Message::Replicate {
         id: ID,
         epoch: RingEpoch::FIRST,
-        bucket: BucketId(1),
-        token: u64::MAX,
-        key: KEY,
+        key: key(u64::MAX),
         record,
         generation: 0,
     };
-    assert_eq!(encode(&message).unwrap().len(), 1_000 + 46);
+    assert_eq!(encode(&message).unwrap().len(), 1_000 + 49);
 }
 
 #[test]
-fn keys_and_records_are_slices_of_the_frame() {
+fn a_record_is_a_slice_of_the_frame() {
     let bytes = encode(&samples()[0]).unwrap();
-    let Message::Replicate { key, record, .. } = decode(&bytes).unwrap() else {
+    let Message::Replicate { record, .. } = decode(&bytes).unwrap() else {
         panic!("the first sample is a Replicate");
     };
     let range = bytes.as_ptr_range();
-    assert!(range.contains(&key.as_ptr()) && range.contains(&record.as_ptr()));
+    assert!(range.contains(&record.as_ptr()));
 }
 
 #[test]
 fn a_small_record_does_not_keep_its_parcel_in_memory() {
-    let place = Place {
+    let place = RecordKey {
         token: 1,
         bucket: BucketId(2),
         key: KEY,
@@ -425,9 +418,7 @@ fn messages() -> impl Strategy<Value = Message> {
         |((id, epoch, bucket, token, generation), key, record)| Message::Replicate {
             id: RpcId(id),
             epoch: RingEpoch::new(epoch),
-            bucket: BucketId(bucket),
-            token,
-            key,
+            key: RecordKey::new(token, BucketId(bucket), key),
             record,
             generation,
         },
@@ -454,9 +445,12 @@ fn messages() -> impl Strategy<Value = Message> {
         id: RpcId(id),
         items: items
             .into_iter()
-            .map(|(token, key, record)| ScannedKey { token, key, record })
+            .map(|(token, key, record)| ScannedKey {
+                key: RecordKey::new(token, BucketId(1), key),
+                record,
+            })
             .collect(),
-        end,
+        end: end.map(|(token, key)| RecordKey::new(token, BucketId(1), key)),
         error,
     });
     let forward = (any::<(u64, u32, u32)>(), any::<String>(), bytes());

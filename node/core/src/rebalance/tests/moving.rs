@@ -8,7 +8,6 @@ use crate::{
     message::{Verdict, ring::Item},
     node::fixture::moving,
     runtime::context::OLD_GENERATION,
-    storage::format::object_key,
     sync::merkle::hash::Hasher,
 };
 
@@ -18,9 +17,7 @@ fn copy(bench: &mut Bench, key: &str, epoch: RingEpoch) {
     let copy = Message::Replicate {
         id: RpcId(1),
         epoch,
-        bucket: place.bucket,
-        token: place.token,
-        key: place.key,
+        key: place,
         record: bench.record(key, "value"),
         generation: 0,
     };
@@ -96,9 +93,7 @@ fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
     });
     let place = bench.place(&key);
     let item = Item {
-        bucket: place.bucket,
-        token: place.token,
-        key: place.key,
+        key: place,
         record: bench.record(&key, "value"),
         generation: 0,
     };
@@ -110,7 +105,7 @@ fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
             let tokens = config
                 .ring
                 .partitions()
-                .tokens(config.ring.partitions().of(Token::new(item.token)));
+                .tokens(config.ring.partitions().of(Token::new(item.key.token)));
             let is_its = first == *tokens.start();
             if is_its {
                 known.push(held.len());
@@ -144,7 +139,7 @@ fn an_old_owner_leaves_out_what_the_new_one_holds() {
     let place = bench.place(&key);
     let record = bench.raw(&key).expect("it is stored");
     let mut hasher = Hasher::new(&bench.node.shared.cluster.context_key, node(9));
-    let store_key = object_key(place.token, place.bucket.0, &place.key);
+    let store_key = place.store_key();
     let hash = hasher.stored(&store_key, &record);
     for (held, expected) in [(vec![hash ^ 1], 1), (vec![hash], 0)] {
         let message = RingMessage::Pull {

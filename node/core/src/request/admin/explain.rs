@@ -11,21 +11,24 @@ use quorate_wire::{
 
 use crate::{
     message::{Class, Message, ReplicaState, RpcId, hint::HintMessage},
-    replica::{Address, Done, Held, Job, OpKey},
+    replica::{Done, Held, Job, OpKey},
     request::version::version,
     runtime::{
         context::{Cx, Origin},
         notice::Notice,
         operation::{Answer, Flow, Operation, Spawned},
     },
-    storage::{format, format::Record},
+    storage::{
+        RecordKey,
+        format::{self, Record},
+    },
     versions::{Container, strong::Round},
 };
 
 #[derive(Debug)]
 pub(crate) struct ExplainOp {
     origin: Origin,
-    address: Address,
+    address: RecordKey,
     partition: Partition,
     replicas: Vec<NodeId>,
     reports: BTreeMap<NodeId, ReplicaReport>,
@@ -40,7 +43,7 @@ impl ExplainOp {
         cx: &mut Cx<'_>,
         key: OpKey,
         origin: Origin,
-        place: (Address, Vec<NodeId>),
+        place: (RecordKey, Vec<NodeId>),
         deadline: Instant,
     ) -> Self {
         let (address, replicas) = place;
@@ -54,9 +57,7 @@ impl ExplainOp {
             let message = Message::Fetch {
                 id: RpcId(key.0),
                 epoch: cx.cluster.ring.epoch(),
-                bucket: address.bucket,
-                token: address.token,
-                key: address.key.clone(),
+                key: address.clone(),
                 // Only the versions are shown, not their values.
                 full_max: Some(0),
             };
@@ -66,9 +67,7 @@ impl ExplainOp {
         let others: Vec<NodeId> = members.map(|member| member.id).collect();
         for node in &others {
             let body = HintMessage::Ask {
-                bucket: address.bucket,
-                token: address.token,
-                key: address.key.clone(),
+                key: address.clone(),
             };
             let id = RpcId(key.0);
             cx.out.send(*node, Class::Data, Message::Hint { id, body });
@@ -101,7 +100,7 @@ impl ExplainOp {
             && self.others.contains(&from)
         {
             let kept = hints.iter().filter_map(|(owner, bytes)| {
-                let record = format::decode(self.address.bucket.0, &self.address.key, bytes);
+                let record = format::decode(&self.address, bytes);
                 record.ok().map(|record| HintReport {
                     holder: cx.cluster.name(from),
                     owner: cx.cluster.name(*owner),
@@ -177,12 +176,10 @@ impl Operation for ExplainOp {
         let report = match state {
             ReplicaState::Absent => report(cx, from, "absent", None),
             ReplicaState::Unreadable => report(cx, from, "unreadable", None),
-            ReplicaState::Present(bytes) => {
-                match format::decode(self.address.bucket.0, &self.address.key, &bytes) {
-                    Ok(record) => report(cx, from, "present", Some(&record)),
-                    Err(_) => report(cx, from, "unreadable", None),
-                }
-            }
+            ReplicaState::Present(bytes) => match format::decode(&self.address, &bytes) {
+                Ok(record) => report(cx, from, "present", Some(&record)),
+                Err(_) => report(cx, from, "unreadable", None),
+            },
         };
         self.took(cx, from, report)
     }

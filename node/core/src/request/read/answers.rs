@@ -72,7 +72,7 @@ impl ReadOp {
                 if let Some(stored) = self.has_same(&bytes) {
                     return self.took(cx, from, Known::Full(stored), counts);
                 }
-                match format::decode(self.address.bucket.0, &self.address.key, &bytes) {
+                match format::decode(&self.address, &bytes) {
                     Ok(record) => {
                         let known = if digest {
                             Known::Digest(Box::new(record))
@@ -129,7 +129,7 @@ impl ReadOp {
         }
         let mut merged = Container::new();
         for (_, bytes) in &hints {
-            let decoded = format::decode(self.address.bucket.0, &self.address.key, bytes);
+            let decoded = format::decode(&self.address, bytes);
             match decoded {
                 Ok(record) if merged.sync(&record.container).is_ok() => {}
                 Ok(_) | Err(_) => {
@@ -142,7 +142,7 @@ impl ReadOp {
             return self.took(cx, from, Known::Nothing, complete);
         }
         let record = Record::of(merged);
-        let bytes = format::encode(self.address.bucket.0, &self.address.key, &record);
+        let bytes = format::encode(&self.address, &record);
         let stored = Arc::new(Stored::new(record, bytes));
         self.took(cx, from, Known::Full(stored), complete)
     }

@@ -62,7 +62,7 @@ impl ReadOp {
         let majority = self.replicas.len() < 2 * quorum && quorum <= replicas;
         let blocking = majority && holders.len() < self.holders_needed();
         let record = Record::of(merged.clone());
-        let bytes = format::encode(self.address.bucket.0, &self.address.key, &record);
+        let bytes = format::encode(&self.address, &record);
         let patience = stale.iter().map(|node| cx.patience(*node)).max();
         let patience = patience.unwrap_or(cx.limits.replica_limit_max);
         for node in stale {
@@ -218,7 +218,7 @@ impl ReadOp {
             return;
         };
         let record = Record::of(merged.clone());
-        let bytes = format::encode(self.address.bucket.0, &self.address.key, &record);
+        let bytes = format::encode(&self.address, &record);
         for node in nodes {
             self.repair(cx, *node, &record.container, &bytes, true, false);
         }

@@ -10,12 +10,16 @@ use std::sync::Arc;
 use crate::{
     message::{Message, RpcId, Verdict},
     node::fixture::{address, node, sent, settled, shared},
-    replica::{Address, OpKey},
+    replica::OpKey,
     runtime::{
         context::Shared,
         notice::{Notice, Repaired},
     },
-    storage::{format, format::Record, generations::slot_of},
+    storage::{
+        RecordKey,
+        format::{self, Record},
+        generations::slot_of,
+    },
     versions::{
         Container,
         tests::sample::{minter, put},
@@ -28,10 +32,10 @@ fn version(by: u8) -> Container {
 }
 
 /// A read has found that `n2` lacks `container`, and waits until `n2` has it.
-fn repair(shared: &mut Shared, container: &Container, waiter: u64) -> Address {
+fn repair(shared: &mut Shared, container: &Container, waiter: u64) -> RecordKey {
     let address = address(&shared.cluster, "cart");
     let record = Record::of(container.clone());
-    let bytes = format::encode(address.bucket.0, &address.key, &record);
+    let bytes = format::encode(&address, &record);
     let what = (container, &bytes, 0);
     let waiter = Some(OpKey(waiter));
     let patience = shared.cx().patience(node(2));
@@ -48,14 +52,10 @@ fn repairs(shared: &mut Shared) -> Vec<(RpcId, usize)> {
     let sent = sent(&mut shared.out).into_iter();
     let repairs = sent.filter_map(|(to, message)| match message {
         Message::Replicate {
-            id,
-            bucket,
-            key,
-            record,
-            ..
+            id, key, record, ..
         } => {
             assert_eq!(to, node(2));
-            let record = format::decode(bucket.0, &key, &record).expect("it is intact");
+            let record = format::decode(&key, &record).expect("it is intact");
             Some((id, record.container.siblings().len()))
         }
         _ => None,

@@ -43,9 +43,7 @@ fn read(bench: &mut Bench, key: &str) {
         Message::Fetch {
             id: RpcId(1),
             epoch: bench.config().epoch,
-            bucket: place.bucket,
-            token: place.token,
-            key: place.key,
+            key: place,
             full_max: Some(4_096),
         },
     );
@@ -123,9 +121,7 @@ fn a_copy_over_a_damaged_record_does_not_count() {
     let copy = Message::Replicate {
         id: RpcId(2),
         epoch: bench.config().epoch,
-        bucket: place.bucket,
-        token: place.token,
-        key: place.key,
+        key: place,
         record,
         generation: 0,
     };

@@ -9,7 +9,10 @@ use quorate_ring::{NodeUuid, Voter};
 use quorate_wire::{BucketRequest, KeysReply, KeysRequest, Request, Response};
 
 use super::*;
-use crate::node::fixture::{Bench, node};
+use crate::{
+    node::fixture::{Bench, node},
+    storage::RecordKey,
+};
 
 /// A client asks for the page that begins here.
 fn list(bench: &mut Bench, cursor: Bytes) -> u64 {
@@ -74,7 +77,7 @@ fn an_answer_may_end_at_any_record() {
 }
 
 /// Another node asks for all keys of the default bucket after this place.
-fn question(bench: &Bench, id: u64, after: Option<Place>) -> Message {
+fn question(bench: &Bench, id: u64, after: Option<RecordKey>) -> Message {
     Message::Scan {
         id: RpcId(id),
         epoch: bench.config().epoch,
@@ -88,7 +91,7 @@ fn question(bench: &Bench, id: u64, after: Option<Place>) -> Message {
 }
 
 /// Takes the answers that the node has sent: the number of keys in each, and its end.
-fn answers(bench: &mut Bench) -> Vec<(usize, Option<Place>)> {
+fn answers(bench: &mut Bench) -> Vec<(usize, Option<RecordKey>)> {
     let answers = bench.take(|message| match message {
         Message::Scanned { items, end, .. } => Some((items.len(), end.clone())),
         _ => None,
@@ -155,8 +158,7 @@ fn a_key_is_listed_if_one_replica_of_the_quorum_has_it() {
     let asked = questions(&mut bench);
     let place = bench.place("cart");
     let items = vec![ScannedKey {
-        token: place.token,
-        key: place.key,
+        key: place,
         record: bench.record("cart", ""),
     }];
     answer(&mut bench, asked[0], items);
@@ -172,8 +174,7 @@ fn a_small_cluster_is_asked_once_and_each_node_counts_for_its_own_keys() {
     let key = bench.key_with(|_, owners| !owners.contains(&asked[0].0));
     let place = bench.place(&key);
     let items = vec![ScannedKey {
-        token: place.token,
-        key: place.key,
+        key: place,
         record: bench.record(&key, ""),
     }];
     answer(&mut bench, asked[0], items);

@@ -13,7 +13,7 @@ use crate::{
     message::{BucketId, Message, ReplicaState, RpcId, Verdict, gc::GcMessage},
     node::fixture::{Bench, node, record},
     runtime::event::Event,
-    storage::generations::slot_of,
+    storage::{RecordKey, generations::slot_of},
     versions::tests::sample::{minter, put},
 };
 
@@ -23,9 +23,10 @@ fn copy(bench: &mut Bench, key: &str, record: Bytes, bucket: Option<BucketId>) -
     let copy = Message::Replicate {
         id: RpcId(1),
         epoch: bench.config().epoch,
-        bucket: bucket.unwrap_or(place.bucket),
-        token: place.token,
-        key: place.key,
+        key: RecordKey {
+            bucket: bucket.unwrap_or(place.bucket),
+            ..place
+        },
         record,
         generation: 0,
     };
@@ -48,9 +49,7 @@ fn fetch(bench: &mut Bench, key: &str, full_max: Option<u32>) -> (ReplicaState, 
     let fetch = Message::Fetch {
         id: RpcId(1),
         epoch: bench.config().epoch,
-        bucket: place.bucket,
-        token: place.token,
-        key: place.key,
+        key: place,
         full_max,
     };
     bench.hear(2, fetch);
@@ -148,7 +147,13 @@ fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
     let bucket = catalogue.find("carts").unwrap().id;
     catalogue.drop_bucket("carts").unwrap();
     let version = put(None, &mut minter(9), 9, &[], Some("value"));
-    let record = record(bucket, &key, version);
+    let record = record(
+        &RecordKey {
+            bucket,
+            ..bench.place(&key)
+        },
+        version,
+    );
     let verdict = copy(&mut bench, &key, record, Some(bucket));
     let refused = Verdict::Overloaded("bucket_dropped".to_owned());
     assert_eq!(verdict, Some(refused));

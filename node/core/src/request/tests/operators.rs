@@ -12,7 +12,7 @@ use crate::{
     },
     node::fixture::{member, moving},
     request::KEYS_PAGE_MAX,
-    storage::format::object_key,
+    storage::RecordKey,
 };
 
 fn list(bench: &mut Bench, limit: u32) -> u64 {
@@ -81,12 +81,12 @@ fn a_page_has_no_key_beyond_the_end_of_a_replicas_answer() {
     let request = list(&mut bench, 2);
     for key in &keys[..2] {
         let (place, record) = (bench.place(key), bench.record(key, ""));
-        let (token, key) = (place.token, place.key);
+
         let (from, id) = scans(&mut bench)[0];
         let scanned = Message::Scanned {
             id,
-            end: Some((token, key.clone())),
-            items: vec![ScannedKey { token, key, record }],
+            end: Some(place.clone()),
+            items: vec![ScannedKey { key: place, record }],
             error: None,
         };
         bench.answer(from, scanned);
@@ -213,6 +213,6 @@ fn verify_finds_missing_copies_and_misplaced_ones_unless_the_ring_changes() {
 fn a_page_of_verify_ends_where_its_shortest_answer_has_ended() {
     let mut bench = Bench::new(3);
     let key = bench.key_with(|address, _| address.token < 1 << 60);
-    let end = |look: u32| object_key(u64::MAX >> look, 0, b"");
+    let end = |look: u32| RecordKey::first(u64::MAX >> look).store_key();
     assert_eq!(verify(&mut bench, &key, end).next, Some(end(3)));
 }

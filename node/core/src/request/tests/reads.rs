@@ -19,13 +19,13 @@ fn marked(id: RpcId, state: ReplicaState, (suspect, digest): (bool, bool)) -> Me
 }
 
 fn present(bench: &Bench, key: &str, container: &Container) -> ReplicaState {
-    ReplicaState::Present(record(bench.place(key).bucket, key, container.clone()))
+    ReplicaState::Present(record(&bench.place(key), container.clone()))
 }
 
 /// A reader has seen an epoch that the clock has lost by compaction. The last replica may be damaged.
 fn read_after_compaction(is_damaged: bool) -> (Bench, u64) {
     let mut bench = Bench::new(3);
-    let bucket = bench.place("cart").bucket;
+    let place = bench.place("cart");
     let seen = put(None, &mut minter(9), 1, &[], Some("old")).context();
     let held = put(
         None,
@@ -34,11 +34,9 @@ fn read_after_compaction(is_damaged: bool) -> (Bench, u64) {
         &[],
         Some("new"),
     );
-    bench.plant("cart", record(bucket, "cart", held.clone()));
+    bench.plant("cart", record(&place, held.clone()));
     let cluster = &bench.node.shared.cluster;
-    let seen = cluster
-        .context_key
-        .seal(cluster.id, bucket.0, b"cart", &seen);
+    let seen = cluster.context_key.seal(cluster.id, &place, &seen);
     let get = bench.ask(Request::Get(GetRequest {
         bucket: "default".to_owned(),
         key: "cart".into(),
@@ -70,10 +68,7 @@ fn a_session_goes_on_after_a_compaction_only_if_all_replicas_have_answered() {
 fn a_digest_confirms_the_local_record() {
     let mut bench = Bench::new(3);
     let held = put(None, &mut minter(9), 1, &[], Some("milk"));
-    bench.plant(
-        "cart",
-        record(bench.place("cart").bucket, "cart", held.clone()),
-    );
+    bench.plant("cart", record(&bench.place("cart"), held.clone()));
     let get = bench.get("cart", 2);
     let (from, id) = fetches(&mut bench)[0];
     let state = present(&bench, "cart", &held.without_values());
@@ -98,13 +93,11 @@ fn a_read_begins_again_only_if_its_own_slot_is_collected() {
 /// Another node sends a message about the key `cart`.
 fn about_cart(bench: &mut Bench, record: Option<Bytes>) {
     let (place, epoch) = (bench.place("cart"), bench.config().epoch);
-    let (id, bucket, token, key) = (RpcId(1), place.bucket, place.token, place.key);
+    let (id, key) = (RpcId(1), place);
     let message = match record {
         Some(record) => Message::Replicate {
             id,
             epoch,
-            bucket,
-            token,
             key,
             record,
             generation: 0,
@@ -112,8 +105,6 @@ fn about_cart(bench: &mut Bench, record: Option<Bytes>) {
         None => Message::Fetch {
             id,
             epoch,
-            bucket,
-            token,
             key,
             full_max: None,
         },
@@ -134,7 +125,7 @@ fn recovering() -> (Bench, Vec<(NodeId, RpcId)>) {
 fn suspect() -> (Bench, Container) {
     let (mut bench, _) = recovering();
     let held = put(None, &mut minter(9), 1, &[], Some("milk"));
-    let copy = record(bench.place("cart").bucket, "cart", held.clone());
+    let copy = record(&bench.place("cart"), held.clone());
     about_cart(&mut bench, Some(copy));
     fetches(&mut bench);
     (bench, held)

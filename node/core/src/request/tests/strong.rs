@@ -8,17 +8,15 @@ use crate::{
     message::{
         gc::{Candidate, GcReadiness, Goal},
         strong::{RoundName, StrongMessage},
-        sync::Place,
     },
     node::fixture::moving,
-    replica::Address,
     request::timing::time_in_id,
-    storage::{Table, Write, format},
+    storage::{RecordKey, Table, Write, format},
     versions::{Container, Stamp, digest, strong::Round},
 };
 
 /// The address and the owners of a strong key.
-fn locate(bench: &Bench, key: &str) -> (Address, Vec<NodeId>) {
+fn locate(bench: &Bench, key: &str) -> (RecordKey, Vec<NodeId>) {
     let cluster = &bench.node.shared.cluster;
     let bucket = cluster.catalogue.find("strong").unwrap();
     cluster.locate(&bucket, &Bytes::copy_from_slice(key.as_bytes()))
@@ -33,8 +31,7 @@ fn first_owner() -> (Bench, String) {
 }
 
 fn decode(bench: &Bench, key: &str, record: &Bytes) -> Container {
-    let bucket = locate(bench, key).0.bucket;
-    format::decode(bucket.0, key.as_bytes(), record)
+    format::decode(&locate(bench, key).0, record)
         .unwrap()
         .container
 }
@@ -56,7 +53,7 @@ fn agree(bench: &mut Bench, key: &str) -> Vec<Bytes> {
             StrongMessage::accepted(ballot)
         } else {
             StrongMessage::Promised {
-                record: record(locate(bench, key).0.bucket, key, Container::new()),
+                record: record(&locate(bench, key).0, Container::new()),
                 generation: 0,
             }
         };
@@ -174,7 +171,7 @@ fn a_read_fetches_the_value_from_an_owner_that_has_the_agreed_state() {
     let whole = write(&mut writer, &key, None);
     let (mut bench, _) = first_owner();
     let outline = decode(&bench, &key, &whole).without_values();
-    let outline = record(locate(&bench, &key).0.bucket, &key, outline);
+    let outline = record(&locate(&bench, &key).0, outline);
     let get = get(&mut bench, &key);
     for _ in 0..2 {
         show(
@@ -246,7 +243,7 @@ fn a_state_from_a_later_epoch_is_not_collected() {
     let (mut bench, _) = first_owner();
     let (address, _) = locate(&bench, &key);
     let candidate = Candidate {
-        place: Place::from(&address),
+        place: address.clone(),
         digest: digest(&decode(&bench, &key, &value)),
         goal: Goal::Compact,
     };

@@ -15,8 +15,8 @@ use crate::{
     cluster::takes_part,
     message::{Message, RpcId, hint::HintMessage},
     quorum,
-    replica::Address,
     runtime::{context::Cx, event::Event},
+    storage::RecordKey,
 };
 
 /// The error if too few nodes are within reach for this write; None if there are enough.
@@ -47,16 +47,14 @@ pub(super) fn out_of_reach(cx: &Cx<'_>, plan: &Plan) -> Option<ErrorBody> {
 
 pub(super) fn store_hint(
     cx: &Cx<'_>,
-    address: &Address,
+    address: &RecordKey,
     id: RpcId,
     owner: NodeId,
     (record, generation): (&Bytes, u64),
 ) -> Message {
     let body = HintMessage::Store {
         epoch: cx.cluster.ring.epoch(),
-        bucket: address.bucket,
-        token: address.token,
-        key: address.key.clone(),
+        key: address.clone(),
         owner,
         record: record.clone(),
         generation,

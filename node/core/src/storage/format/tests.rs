@@ -5,19 +5,26 @@ use proptest::prelude::*;
 use quorate_ring::NodeUuid;
 
 use super::*;
-use crate::versions::{
-    Minter,
-    strong::{
-        Ballot,
-        apply::{Anchor, Command, Condition, Update, VersionFloor, apply},
+use crate::{
+    storage::BucketId,
+    versions::{
+        Minter,
+        strong::{
+            Ballot,
+            apply::{Anchor, Command, Condition, Update, VersionFloor, apply},
+        },
+        tests::sample,
     },
-    tests::sample,
 };
 
 const GOLDEN: &str = include_str!("../../../../../tests/fixtures/format-v1/record.hex");
 const GOLDEN_STRONG: &str = include_str!("../../../../../tests/fixtures/format-v1/strong.hex");
 const BUCKET: u64 = 7;
-const KEY: &[u8] = b"key";
+static KEY: RecordKey = RecordKey::new(0, BucketId(BUCKET), Bytes::from_static(b"key"));
+
+fn key_in(bucket: u64, key: &[u8]) -> RecordKey {
+    RecordKey::new(0, BucketId(bucket), Bytes::copy_from_slice(key))
+}
 
 fn golden() -> Record {
     let first = sample::put(None, &mut sample::minter(1), 1, &[], Some("hello"));
@@ -89,7 +96,7 @@ fn hex(bytes: &[u8]) -> String {
 fn sealed(flags: u8, body: &[u8]) -> Bytes {
     let mut out = vec![MAGIC, RECORD_VERSION, flags, 0, 0, 0, 0];
     out.extend_from_slice(body);
-    let crc = checksum(BUCKET, KEY, &out);
+    let crc = checksum(&KEY, &out);
     out[3..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     Bytes::from(out)
 }
@@ -97,39 +104,39 @@ fn sealed(flags: u8, body: &[u8]) -> Bytes {
 #[test]
 fn a_record_keeps_its_bytes_for_ever() {
     for (record, golden) in [(golden(), GOLDEN), (golden_strong(), GOLDEN_STRONG)] {
-        let bytes = encode(BUCKET, KEY, &record);
+        let bytes = encode(&KEY, &record);
         assert_eq!(hex(&bytes), golden.trim_end());
-        assert_eq!(decode(BUCKET, KEY, &bytes), Ok(record));
+        assert_eq!(decode(&KEY, &bytes), Ok(record));
     }
 }
 
 #[test]
 fn every_flipped_bit_and_every_truncation_is_noticed() {
     for record in [golden(), golden_strong()] {
-        let bytes = encode(BUCKET, KEY, &record);
+        let bytes = encode(&KEY, &record);
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode(BUCKET, KEY, &Bytes::from(damaged)).is_err());
+            assert!(decode(&KEY, &Bytes::from(damaged)).is_err());
         }
         for length in 0..bytes.len() {
-            assert!(decode(BUCKET, KEY, &bytes.slice(..length)).is_err());
+            assert!(decode(&KEY, &bytes.slice(..length)).is_err());
         }
     }
 }
 
 #[test]
 fn a_newer_format_is_named() {
-    let mut bytes = encode(BUCKET, KEY, &golden()).to_vec();
+    let mut bytes = encode(&KEY, &golden()).to_vec();
     bytes[1] = 9;
-    let refused = decode(BUCKET, KEY, &Bytes::from(bytes));
+    let refused = decode(&KEY, &Bytes::from(bytes));
     assert_eq!(refused, Err(CorruptRecord::UnknownVersion(9)));
 }
 
 #[test]
 fn a_value_is_part_of_the_record_it_was_read_from() {
-    let bytes = encode(BUCKET, KEY, &golden());
-    let record = decode(BUCKET, KEY, &bytes).unwrap();
+    let bytes = encode(&KEY, &golden());
+    let record = decode(&KEY, &bytes).unwrap();
     let mut values = record
         .container
         .siblings()
@@ -141,10 +148,7 @@ fn a_value_is_part_of_the_record_it_was_read_from() {
 #[test]
 fn other_shapes_of_the_same_content_are_refused() {
     // An empty record is three zero counts.
-    assert_eq!(
-        decode(BUCKET, KEY, &sealed(0, &[0, 0, 0])),
-        Ok(Record::default())
-    );
+    assert_eq!(decode(&KEY, &sealed(0, &[0, 0, 0])), Ok(Record::default()));
     let uuid = [7; 16];
     let clock = |entries: &[u8]| [&[1][..], &uuid, entries, &[0, 0]].concat();
     let malformed = Err(CorruptRecord::Malformed);
@@ -163,21 +167,11 @@ fn other_shapes_of_the_same_content_are_refused() {
             "more entries than bytes",
         ),
     ] {
-        assert_eq!(decode(BUCKET, KEY, &sealed(0, &body)), malformed, "{why}");
+        assert_eq!(decode(&KEY, &sealed(0, &body)), malformed, "{why}");
     }
-    assert!(decode(BUCKET, KEY, &sealed(0, &clock(&[2, 5, 1, 1, 1]))).is_ok());
+    assert!(decode(&KEY, &sealed(0, &clock(&[2, 5, 1, 1, 1]))).is_ok());
     let one = [&[0, 0, 1, 9][..], &[3; 12], &[0]].concat();
-    assert!(decode(BUCKET, KEY, &sealed(0, &one)).is_ok());
-}
-
-#[test]
-fn an_object_key_sorts_by_token_and_reads_back() {
-    let low = object_key(1, u64::MAX, b"z");
-    let high = object_key(2, 0, b"");
-    assert!(low < high);
-    assert_eq!(parse_object_key(&low), Some((1, u64::MAX, &b"z"[..])));
-    assert_eq!(parse_object_key(&high), Some((2, 0, &b""[..])));
-    assert_eq!(parse_object_key(&low[..15]), None);
+    assert!(decode(&KEY, &sealed(0, &one)).is_ok());
 }
 
 fn record() -> impl Strategy<Value = Record> {
@@ -227,15 +221,15 @@ proptest! {
         bucket: u64,
         key in prop::collection::vec(any::<u8>(), 0..40),
     ) {
-        let bytes = encode(bucket, &key, &record);
-        prop_assert_eq!(decode(bucket, &key, &bytes), Ok(record));
+        let bytes = encode(&key_in(bucket, &key), &record);
+        prop_assert_eq!(decode(&key_in(bucket, &key), &bytes), Ok(record));
     }
 
     #[test]
     fn a_record_keeps_its_values_and_shares_them_with_its_bytes(before in record()) {
         let mut record = before.clone();
-        let bytes = encode_and_share(BUCKET, KEY, &mut record);
-        prop_assert_eq!(&bytes, &encode(BUCKET, KEY, &before));
+        let bytes = encode_and_share(&KEY, &mut record);
+        prop_assert_eq!(&bytes, &encode(&KEY, &before));
         prop_assert_eq!(&record, &before);
         for value in record.container.values_mut().flatten() {
             prop_assert!(value.is_empty() || bytes.as_ptr_range().contains(&value.as_ptr()));
@@ -248,12 +242,12 @@ proptest! {
         at: prop::sample::Index,
         bit in 0..8_u8,
     ) {
-        let bytes = encode(BUCKET, KEY, &record);
+        let bytes = encode(&KEY, &record);
         let index = at.index(bytes.len());
-        prop_assert!(decode(BUCKET, KEY, &bytes.slice(..index)).is_err());
+        prop_assert!(decode(&KEY, &bytes.slice(..index)).is_err());
         let mut damaged = bytes.to_vec();
         damaged[index] ^= 1 << bit;
-        prop_assert!(decode(BUCKET, KEY, &Bytes::from(damaged)).is_err());
+        prop_assert!(decode(&KEY, &Bytes::from(damaged)).is_err());
     }
 
     #[test]
@@ -264,12 +258,12 @@ proptest! {
         key in prop::collection::vec(any::<u8>(), 0..20),
         other_key in prop::collection::vec(any::<u8>(), 0..20),
     ) {
-        let bytes = encode(bucket, &key, &record);
+        let bytes = encode(&key_in(bucket, &key), &record);
         if bucket != other_bucket {
-            prop_assert!(decode(other_bucket, &key, &bytes).is_err());
+            prop_assert!(decode(&key_in(other_bucket, &key), &bytes).is_err());
         }
         if key != other_key {
-            prop_assert!(decode(bucket, &other_key, &bytes).is_err());
+            prop_assert!(decode(&key_in(bucket, &other_key), &bytes).is_err());
         }
     }
 
@@ -277,7 +271,7 @@ proptest! {
     fn random_bytes_are_refused_and_never_panic(
         bytes in prop::collection::vec(any::<u8>(), 0..300),
     ) {
-        prop_assert!(decode(BUCKET, KEY, &Bytes::from(bytes)).is_err());
+        prop_assert!(decode(&KEY, &Bytes::from(bytes)).is_err());
     }
 
     #[test]
@@ -285,8 +279,8 @@ proptest! {
         body in prop::collection::vec(any::<u8>(), 0..300),
     ) {
         let bytes = sealed(0, &body);
-        if let Ok(record) = decode(BUCKET, KEY, &bytes) {
-            prop_assert_eq!(encode(BUCKET, KEY, &record), bytes);
+        if let Ok(record) = decode(&KEY, &bytes) {
+            prop_assert_eq!(encode(&KEY, &record), bytes);
         }
     }
 
@@ -295,15 +289,15 @@ proptest! {
         record in record(),
         edits in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
-        let bytes = encode(BUCKET, KEY, &record);
+        let bytes = encode(&KEY, &record);
         let mut body = bytes[HEADER_BYTES..].to_vec();
         for (at, byte) in edits {
             let index = at.index(body.len());
             body[index] = byte;
         }
         let bytes = sealed(bytes[2], &body);
-        if let Ok(record) = decode(BUCKET, KEY, &bytes) {
-            prop_assert_eq!(encode(BUCKET, KEY, &record), bytes);
+        if let Ok(record) = decode(&KEY, &bytes) {
+            prop_assert_eq!(encode(&KEY, &record), bytes);
         }
     }
 }

@@ -12,13 +12,13 @@ use crate::{
     message::{
         Class, Message, ReplicaState, RpcId,
         sync::{
-            ASK_LEAVES_MAX, ASK_MAX, Branch, Differing, PARCEL_BYTES_MAX, PARCEL_KEYS_MAX, Place,
+            ASK_LEAVES_MAX, ASK_MAX, Branch, Differing, PARCEL_BYTES_MAX, PARCEL_KEYS_MAX,
             TreeMessage, TreeReadiness,
         },
     },
-    replica::{Address, Caller, Done, Held, Job, Merge},
+    replica::{Caller, Done, Held, Job, Merge},
     runtime::{context::Cx, event::Event, outbox::Purpose},
-    storage::{Found, Ticket, format},
+    storage::{Found, RecordKey, Ticket, format},
     sync::merkle::leaves::{LeafScan, Room},
 };
 
@@ -42,7 +42,7 @@ enum Making {
     Pull {
         open: usize,
         bytes: usize,
-        records: Vec<(Place, ReplicaState, u64)>,
+        records: Vec<(RecordKey, ReplicaState, u64)>,
     },
     Push {
         open: usize,
@@ -81,7 +81,7 @@ impl Answer {
         asker: (NodeId, RpcId),
         n: u8,
         leaves: Vec<u32>,
-        after: Option<&Place>,
+        after: Option<&RecordKey>,
     ) -> Option<Self> {
         let domain = trees.layout.domain((asker.0, n));
         let ours = |leaf: &u32| {
@@ -112,11 +112,11 @@ impl Answer {
         cx: &mut Cx<'_>,
         asker: (NodeId, RpcId),
         task: u64,
-        mut places: Vec<Place>,
+        mut places: Vec<RecordKey>,
     ) -> Self {
         places.truncate(PARCEL_KEYS_MAX);
         for place in &places {
-            cx.submit_for(Caller::Tree(task), &Address::from(place), Job::Read);
+            cx.submit_for(Caller::Tree(task), place, Job::Read);
         }
         Self {
             from: asker.0,
@@ -134,28 +134,27 @@ impl Answer {
         cx: &mut Cx<'_>,
         asker: (NodeId, RpcId),
         task: u64,
-        records: Vec<(Place, Bytes, u64)>,
+        records: Vec<(RecordKey, Bytes, u64)>,
     ) -> Self {
         let (mut open, mut failed) = (0, 0);
         for (place, bytes, generation) in records {
-            let address = Address::from(&place);
             if generation < cx.replica.generation(place.token) {
                 cx.tell_behind(asker.0, place.token);
             }
-            if !cx.cluster.belongs_here(&address) {
+            if !cx.cluster.belongs_here(&place) {
                 // The ring has changed since the comparison began. Do not bring back a record that
                 // this node has given up.
                 failed += 1;
                 continue;
             }
-            let Ok(record) = format::decode(place.bucket.0, &place.key, &bytes) else {
+            let Ok(record) = format::decode(&place, &bytes) else {
                 failed += 1;
                 cx.out.event(Event::DamagedMessage { from: asker.0 });
                 continue;
             };
             let job = Job::Merge(Merge::of(record, bytes, generation));
             open += 1;
-            cx.submit_for(Caller::Tree(task), &address, job);
+            cx.submit_for(Caller::Tree(task), &place, job);
         }
         Self {
             from: asker.0,
@@ -165,7 +164,7 @@ impl Answer {
     }
 
     /// A job is done. `generation` is the write generation under which it ran.
-    pub(super) fn done(&mut self, address: &Address, done: Done, generation: u64) {
+    pub(super) fn done(&mut self, address: &RecordKey, done: Done, generation: u64) {
         match &mut self.making {
             Making::Pull {
                 open,
@@ -192,7 +191,7 @@ impl Answer {
                 // The peer asks again for records that do not fit. A single record always fits.
                 if records.is_empty() || *bytes + size <= PARCEL_BYTES_MAX {
                     *bytes += size;
-                    records.push((Place::from(address), state, generation));
+                    records.push((address.clone(), state, generation));
                 }
             }
             Making::Push { open, failed } => {

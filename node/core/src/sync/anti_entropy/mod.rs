@@ -33,14 +33,13 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
-    gc,
-    gc::queue::Queue,
+    gc::{self, queue::Queue},
     message::{
         Class, Message, RpcId,
         maintenance::ScrubProgress,
         sync::{ASK_LEAVES_MAX, PairReport, TreeMessage, TreeReadiness},
     },
-    replica::{Address, Caller, Change, Done, Job, Refusal},
+    replica::{Caller, Change, Done, Job, Refusal},
     runtime::{
         context::Cx,
         event::Event,
@@ -49,7 +48,7 @@ use crate::{
         resend::Resend,
     },
     storage::{
-        Found, Ticket, Write,
+        Found, RecordKey, Ticket, Write,
         gap::Gap,
         trie::{LEAVES, Prefix, leaf_of},
     },
@@ -503,11 +502,6 @@ impl AntiEntropy {
         self.forest.writing(ticket, writes, &cx.replica, catalogue);
     }
 
-    /// Loads the sums of a leaf into the processor's cache.
-    pub(crate) fn prefetch(&self, leaf: u32) {
-        self.forest.prefetch(leaf);
-    }
-
     /// A batch of the stored trees is on disk, or was refused.
     pub(crate) fn saved(&mut self, is_stored: bool) {
         self.forest.saved(is_stored);
@@ -557,7 +551,7 @@ impl AntiEntropy {
     }
 
     /// The replica has completed a job of anti-entropy.
-    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &Address, done: Done) {
+    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &RecordKey, done: Done) {
         if task == LOOK_TASK {
             return self.scrub.looked(cx, address, &done);
         }
@@ -565,8 +559,7 @@ impl AntiEntropy {
             let session = self.sessions.get(&task).map(|session| session.peer);
             let from = session.or_else(|| self.answers.get(&task).map(|answer| answer.from));
             cx.out.event(Event::EqualDotsDiffer {
-                bucket: address.bucket,
-                key: address.key.clone(),
+                key: address.clone(),
                 from: from.unwrap_or(cx.cluster.me),
             });
         }

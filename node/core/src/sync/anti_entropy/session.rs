@@ -22,13 +22,13 @@ use crate::{
         Class, Message, ReplicaState, RpcId,
         sync::{
             ASK_LEAVES_MAX, ASK_MAX, Branch, Differing, Entry, PARCEL_BYTES_MAX, PARCEL_KEYS_MAX,
-            Place, TreeMessage, TreeReadiness,
+            TreeMessage, TreeReadiness,
         },
     },
-    replica::{Address, Caller, Done, Held, Job, Merge},
+    replica::{Caller, Done, Held, Job, Merge},
     runtime::{context::Cx, governor::Work, outbox::Purpose},
     storage::{
-        Found, Ticket, format,
+        Found, RecordKey, Ticket, format,
         trie::{Prefix, Trie},
     },
     sync::merkle::leaves::{LeafScan, Room, compare},
@@ -80,10 +80,10 @@ enum Phase {
         blind: bool,
     },
     Move {
-        pulls: VecDeque<Place>,
-        pushes: VecDeque<Place>,
+        pulls: VecDeque<RecordKey>,
+        pushes: VecDeque<RecordKey>,
         /// Records for the next push.
-        parcel: Vec<(Place, Bytes, u64)>,
+        parcel: Vec<(RecordKey, Bytes, u64)>,
         parcel_bytes: usize,
         /// Number of local jobs in progress: reads for the parcel, and merges.
         open: usize,
@@ -342,8 +342,7 @@ impl Session {
             self.ask(cx, TreeMessage::Push { records });
         } else if let Some(place) = pushes.pop_front() {
             *open += 1;
-            let address = Address::from(&place);
-            cx.submit_for(Caller::Tree(self.id), &address, Job::Read);
+            cx.submit_for(Caller::Tree(self.id), &place, Job::Read);
         } else {
             self.phase = Phase::Compare;
         }
@@ -460,7 +459,7 @@ impl Session {
         Outcome::Going
     }
 
-    fn merge(&mut self, cx: &mut Cx<'_>, records: Vec<(Place, ReplicaState, u64)>) -> Outcome {
+    fn merge(&mut self, cx: &mut Cx<'_>, records: Vec<(RecordKey, ReplicaState, u64)>) -> Outcome {
         let Phase::Move { pulls, open, .. } = &mut self.phase else {
             return Outcome::Failed("an answer of the wrong kind");
         };
@@ -476,8 +475,8 @@ impl Session {
                 self.tally.behind = self.tally.behind.saturating_sub(1);
                 continue;
             };
-            let mine = cx.cluster.belongs_here(&Address::from(&place));
-            let decoded = format::decode(place.bucket.0, &place.key, &bytes).ok();
+            let mine = cx.cluster.belongs_here(&place);
+            let decoded = format::decode(&place, &bytes).ok();
             let Some(record) = decoded.filter(|_| mine) else {
                 self.failed_keys += 1;
                 continue;
@@ -487,7 +486,7 @@ impl Session {
                 cx.tell_behind(self.peer, place.token);
             }
             *open += 1;
-            cx.submit_for(Caller::Tree(self.id), &Address::from(&place), job);
+            cx.submit_for(Caller::Tree(self.id), &place, job);
         }
         if before == pulls.len() {
             return Outcome::Failed("the peer has none of the records");
@@ -496,7 +495,7 @@ impl Session {
     }
 
     /// The replica has merged a pulled record, or read a record for a push.
-    pub(super) fn done(&mut self, address: &Address, done: Done, generation: u64) {
+    pub(super) fn done(&mut self, address: &RecordKey, done: Done, generation: u64) {
         let Phase::Move {
             parcel,
             parcel_bytes,
@@ -512,12 +511,12 @@ impl Session {
             Done::Stored { .. } => {
                 self.tally.moved_keys += 1;
                 // A key that has to be pushed as well is not repaired yet.
-                let goes_on = pushes.iter().any(|place| Address::from(place) == *address);
+                let goes_on = pushes.contains(address);
                 self.tally.behind -= u64::from(!goes_on && self.tally.behind > 0);
             }
             Done::Read(Held::Present(stored)) => {
                 *parcel_bytes += stored.bytes.len();
-                parcel.push((Place::from(address), stored.bytes.clone(), generation));
+                parcel.push((address.clone(), stored.bytes.clone(), generation));
             }
             Done::Read(Held::Absent | Held::Unreadable) => {
                 self.tally.behind = self.tally.behind.saturating_sub(1);

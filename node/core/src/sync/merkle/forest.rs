@@ -27,9 +27,9 @@ use crate::{
     cluster::buckets::Catalogue,
     gc::GcCandidate,
     message::BucketId,
-    replica::{Address, Change, Held, Replica},
+    replica::{Change, Held, Replica},
     storage::{
-        Command, Found, Table, Ticket, format,
+        Command, Found, RecordKey, Table, Ticket,
         trie::{LEAVES, Span, Trie, first_token, leaf_of},
     },
     versions::{Container, ContextKey},
@@ -62,9 +62,9 @@ struct Scan {
     start: Bytes,
     /// During a search for damage: a span whose first leaf with records cannot be listed.
     search: Option<Span>,
-    found: Vec<(Address, u64)>,
+    found: Vec<(RecordKey, u64)>,
     /// Keys written since the scan began, with the hashes of their latest states.
-    touched: BTreeMap<Address, u64>,
+    touched: BTreeMap<RecordKey, u64>,
 }
 
 /// The progress of a scan after a page.
@@ -81,7 +81,7 @@ impl Scan {
         let search = match (last, self.search) {
             (Some((last, _)), search) if more || search.is_some() => {
                 self.search = None;
-                let leaf = format::parse_object_key(last).map_or(LEAVES, |key| leaf_of(key.0));
+                let leaf = RecordKey::parse(last).map_or(LEAVES, |key| leaf_of(key.token));
                 if leaf != self.span.first {
                     let (end, blind) = (leaf, None);
                     return Reach::Through { end, blind };
@@ -104,7 +104,7 @@ impl Scan {
                 ..search
             },
             (_, None) => Span {
-                first: format::parse_object_key(&self.start).map_or(0, |key| leaf_of(key.0)),
+                first: RecordKey::parse(&self.start).map_or(0, |key| leaf_of(key.token)),
                 end: self.span.end,
             },
         };
@@ -134,11 +134,11 @@ pub(crate) struct Progress {
     /// Number of leaves whose hashes were wrong.
     pub(crate) corrected: u64,
     /// Unreadable or suspect records.
-    pub(crate) damaged: Vec<Address>,
+    pub(crate) damaged: Vec<RecordKey>,
     /// Records with expiring values, each with its first expiry time.
-    pub(crate) mortal: Vec<(Address, u64)>,
+    pub(crate) mortal: Vec<(RecordKey, u64)>,
     /// Records of dropped buckets.
-    pub(crate) dropped: Vec<Address>,
+    pub(crate) dropped: Vec<RecordKey>,
     /// Records that are candidates for garbage collection.
     pub(crate) gc_candidates: Vec<GcCandidate>,
     /// True if this is the first page of a pass over all records.
@@ -297,10 +297,10 @@ impl Forest {
 
     /// A record has changed: updates its leaf.
     pub(crate) fn changed(&mut self, change: &Change, catalogue: &Catalogue) {
-        let Change { address, old, new } = change;
-        let (bucket, key) = (address.bucket.0, &address.key);
+        let Change { location, old, new } = change;
+        let address = &location.key;
         let leaf = leaf_of(address.token);
-        let new = self.hasher.held(bucket, key, new);
+        let new = self.hasher.held(address, new);
         if let Some(scan) = &mut self.scan
             && scan.span.first <= leaf
             && leaf < scan.span.end
@@ -314,18 +314,13 @@ impl Forest {
             // The hash that it added while it was readable is unknown.
             self.doubt(leaf);
         }
-        let old = self.hasher.held(bucket, key, old);
+        let old = self.hasher.held(address, old);
         if let Some(n) = self.n(address.bucket, leaf, catalogue) {
             let trie = self.tries.entry(n).or_default();
             trie.add(leaf, new.wrapping_sub(old));
         } else {
             self.saved.outdated.insert(leaf);
         }
-    }
-
-    /// Loads the sums of a leaf into the processor's cache.
-    pub(crate) fn prefetch(&self, leaf: u32) {
-        self.tries.values().for_each(|trie| trie.prefetch(leaf));
     }
 
     /// Begins the next scan: of a leaf in doubt, of leaves that were never scanned or, if `audit`,
@@ -427,26 +422,14 @@ impl Forest {
         catalogue: &Catalogue,
         told: &mut Progress,
     ) {
-        let Some((token, bucket, key)) = format::parse_object_key(store_key) else {
+        let Some(address) = RecordKey::parse(store_key) else {
             return;
         };
-        if catalogue.is_dropped(BucketId(bucket)) {
-            told.dropped.push(Address {
-                token,
-                bucket: BucketId(bucket),
-                key: store_key.slice_ref(key),
-                hint_for: None,
-            });
-            return;
+        if catalogue.is_dropped(address.bucket) {
+            return told.dropped.push(address);
         }
-        let address = Address {
-            token,
-            bucket: BucketId(bucket),
-            key: store_key.slice_ref(key),
-            hint_for: None,
-        };
-        let held = replica.decoded(&address, value);
-        let hash = self.hasher.held(bucket, key, &held);
+        let held = replica.decoded(&(&address).into(), value);
+        let hash = self.hasher.held(&address, &held);
         if let Some(at_ms) = held.container().and_then(Container::expires_at_ms) {
             told.mortal.push((address.clone(), at_ms));
         }
@@ -471,7 +454,7 @@ impl Forest {
         catalogue: &Catalogue,
     ) -> u64 {
         let inside = |token| (span.first..span.end).contains(&leaf_of(token));
-        let mut states: BTreeMap<Address, u64> = BTreeMap::new();
+        let mut states: BTreeMap<RecordKey, u64> = BTreeMap::new();
         for (address, hash) in open.found.into_iter().chain(open.touched) {
             if inside(address.token) {
                 states.insert(address, hash);
@@ -481,7 +464,7 @@ impl Forest {
         let last = first_token(span.end).map_or(u64::MAX, |end| end - 1);
         // Keys with writes in progress: their last completed state counts, not what the scan read.
         for (address, held) in replica.durable(first..=last) {
-            let hash = self.hasher.held(address.bucket.0, &address.key, held);
+            let hash = self.hasher.held(address, held);
             states.insert(address.clone(), hash);
         }
         let mut sums: BTreeMap<u8, BTreeMap<u32, u64>> = BTreeMap::new();
@@ -538,13 +521,13 @@ impl Forest {
         let mut hasher = Hasher::new(secret.0, secret.1);
         let mut right: BTreeMap<u8, Trie> = BTreeMap::new();
         for (store_key, value) in objects {
-            let (token, bucket, key) = format::parse_object_key(store_key)?;
-            if catalogue.is_dropped(BucketId(bucket)) {
+            let key = RecordKey::parse(store_key)?;
+            if catalogue.is_dropped(key.bucket) {
                 continue;
             }
-            let n = catalogue.replicas(BucketId(bucket))?;
-            let hash = hasher.held(bucket, key, &Held::decode(bucket, key, value));
-            right.entry(n).or_default().add(leaf_of(token), hash);
+            let n = catalogue.replicas(key.bucket)?;
+            let hash = hasher.held(&key, &Held::decode(&key, value));
+            right.entry(n).or_default().add(leaf_of(key.token), hash);
         }
         let empty = Trie::default();
         let all = Span {
@@ -569,7 +552,7 @@ impl Forest {
 
 /// The lowest store key of a leaf; empty for the leaf after the last.
 pub(crate) fn edge(leaf: u32) -> Bytes {
-    first_token(leaf).map_or_else(Bytes::new, |token| format::object_key(token, 0, b""))
+    first_token(leaf).map_or_else(Bytes::new, |token| RecordKey::first(token).store_key())
 }
 
 /// The smallest key above `key`.

@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_secret;
 
 use crate::{
     replica::Held,
+    storage::RecordKey,
     versions::{Container, ContextKey, Stamp, codec},
 };
 
@@ -48,14 +49,14 @@ impl Hasher {
     }
 
     /// The hash that a key's record adds to its leaf.
-    pub(crate) fn held(&mut self, bucket: u64, key: &[u8], held: &Held) -> u64 {
+    pub(crate) fn held(&mut self, key: &RecordKey, held: &Held) -> u64 {
         match held {
             Held::Absent => 0,
-            Held::Unreadable => self.doubt(bucket, key),
+            Held::Unreadable => self.doubt(key),
             Held::Present(stored) => *stored.sum.get_or_init(|| {
-                let state = self.state(bucket, key, &stored.record.container);
+                let state = self.state(key, &stored.record.container);
                 if stored.record.suspect {
-                    state.wrapping_add(self.doubt(bucket, key))
+                    state.wrapping_add(self.doubt(key))
                 } else {
                     state
                 }
@@ -64,11 +65,11 @@ impl Hasher {
     }
 
     /// The hash of a key's versions and clock. Zero if there are none.
-    pub(crate) fn state(&mut self, bucket: u64, key: &[u8], container: &Container) -> u64 {
+    pub(crate) fn state(&mut self, key: &RecordKey, container: &Container) -> u64 {
         if container.clock().is_empty() {
             return 0;
         }
-        self.begin(bucket, key);
+        self.begin(key);
         codec::put_clock(&mut self.scratch, container.clock());
         for (dot, sibling) in container.siblings() {
             let lasts = sibling.expires_at_ms.is_none();
@@ -95,33 +96,46 @@ impl Hasher {
 
     /// The hash of a record's bytes. Not part of a leaf: ids of superseded operations count.
     pub(crate) fn stored(&mut self, store_key: &[u8], record: &[u8]) -> u64 {
-        self.begin(0, store_key);
+        self.begin_other(0, store_key);
         self.scratch.put_slice(record);
         self.finish()
     }
 
     /// A hash for a damaged record, which only this node can add.
-    pub(crate) fn doubt(&mut self, bucket: u64, key: &[u8]) -> u64 {
-        self.begin(bucket, key);
-        self.scratch.put_u64_le(self.me.get());
-        self.finish()
+    pub(crate) fn doubt(&mut self, key: &RecordKey) -> u64 {
+        self.begin(key);
+        self.finish_as_own()
     }
 
     /// The same for a leaf in which not even the keys can be read.
     pub(crate) fn doubt_of_leaf(&mut self, leaf: u32) -> u64 {
-        self.doubt(u64::MAX, &leaf.to_le_bytes())
+        self.begin_other(u64::MAX, &leaf.to_le_bytes());
+        self.finish_as_own()
     }
 
     /// A value that differs if leaves are hashed in another way, or in another life of the node.
     pub(crate) fn life(&mut self, (uuid, boot): (NodeUuid, u64)) -> u64 {
-        self.doubt(boot, &uuid.get().to_le_bytes())
+        self.begin_other(boot, &uuid.get().to_le_bytes());
+        self.finish_as_own()
     }
 
-    fn begin(&mut self, bucket: u64, key: &[u8]) {
+    fn begin(&mut self, key: &RecordKey) {
         self.scratch.clear();
-        self.scratch.put_u64_le(bucket);
-        self.scratch.put_u64_le(key.len() as u64);
-        self.scratch.put_slice(key);
+        key.bind(|part| self.scratch.put_slice(part));
+    }
+
+    /// Starts the hash of something that is no record.
+    fn begin_other(&mut self, kind: u64, name: &[u8]) {
+        self.scratch.clear();
+        self.scratch.put_u64_le(kind);
+        self.scratch.put_u64_le(name.len() as u64);
+        self.scratch.put_slice(name);
+    }
+
+    /// Finishes a hash that no other node has.
+    fn finish_as_own(&mut self) -> u64 {
+        self.scratch.put_u64_le(self.me.get());
+        self.finish()
     }
 
     fn finish(&mut self) -> u64 {

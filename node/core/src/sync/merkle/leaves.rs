@@ -11,12 +11,9 @@ use super::{
 };
 use crate::{
     cluster::buckets::Catalogue,
-    message::{
-        BucketId,
-        sync::{Entry, Holds, Place},
-    },
-    replica::{Address, Held},
-    storage::{Command, Found, Table, Ticket, format, trie::leaf_of},
+    message::sync::{Entry, Holds},
+    replica::Held,
+    storage::{Command, Found, RecordKey, Table, Ticket, trie::leaf_of},
 };
 
 const PAGE_ITEMS: usize = 256;
@@ -42,7 +39,7 @@ pub(crate) struct LeafScan {
     /// True if a part could not be listed at all.
     pub(crate) blind: bool,
     /// Unreadable or suspect records.
-    pub(crate) damaged: Vec<Address>,
+    pub(crate) damaged: Vec<RecordKey>,
 }
 
 impl LeafScan {
@@ -51,7 +48,7 @@ impl LeafScan {
         ticket: Ticket,
         n: u8,
         leaves: Vec<u32>,
-        after: Option<&Place>,
+        after: Option<&RecordKey>,
         room: Room,
     ) -> (Self, Option<Command>) {
         let first = after.map_or(0, |place| leaf_of(place.token));
@@ -67,8 +64,7 @@ impl LeafScan {
             damaged: Vec::new(),
         };
         let resumed = after.filter(|_| scan.leaves.get(at) == Some(&first));
-        let start = resumed
-            .map(|place| successor(&format::object_key(place.token, place.bucket.0, &place.key)));
+        let start = resumed.map(|place| successor(&place.store_key()));
         let command = scan.page(ticket, start);
         (scan, command)
     }
@@ -123,26 +119,22 @@ impl LeafScan {
         hasher: &mut Hasher,
         catalogue: &Catalogue,
     ) {
-        let Some((token, bucket, key)) = format::parse_object_key(store_key) else {
+        let Some(place) = RecordKey::parse(store_key) else {
             return;
         };
-        if catalogue.replicas(BucketId(bucket)) != Some(self.n) {
+        if catalogue.replicas(place.bucket) != Some(self.n) {
             return;
         }
-        let place = Place {
-            token,
-            bucket: BucketId(bucket),
-            key: store_key.slice_ref(key),
-        };
-        let held = Held::decode(bucket, key, value);
+
+        let held = Held::decode(&place, value);
         if held.is_suspect() {
-            self.damaged.push(Address::from(&place));
+            self.damaged.push(place.clone());
         }
         let holds = match &held {
             Held::Present(stored) if stored.record.container.clock().is_empty() => return,
             Held::Present(stored) => Holds::Record {
                 clock: stored.record.container.clock().clone(),
-                hash: hasher.state(bucket, key, &stored.record.container),
+                hash: hasher.state(&place, &stored.record.container),
             },
             Held::Absent => return,
             Held::Unreadable => Holds::Unreadable,
@@ -155,9 +147,9 @@ impl LeafScan {
 #[derive(Debug, Default)]
 pub(crate) struct Difference {
     /// Keys for which the peer has versions that we lack.
-    pub(crate) pulls: Vec<Place>,
+    pub(crate) pulls: Vec<RecordKey>,
     /// Keys for which we have versions that the peer lacks.
-    pub(crate) pushes: Vec<Place>,
+    pub(crate) pushes: Vec<RecordKey>,
     /// Number of keys that differ.
     pub(crate) keys: u64,
     /// Leaves in which a key differs.
@@ -222,6 +214,7 @@ mod tests {
     use quorate_ring::NodeUuid;
 
     use super::*;
+    use crate::storage::BucketId;
     use crate::versions::{Actor, Clock, Dot};
 
     fn entry(key: u8, counters: &[(u8, u64)], hash: u64) -> Entry {
@@ -232,7 +225,7 @@ mod tests {
             clock.insert(Dot { actor, n: *n });
         }
         Entry {
-            place: Place {
+            place: RecordKey {
                 token: u64::from(key) << 56,
                 bucket: BucketId(1),
                 key: Bytes::copy_from_slice(&[key]),
@@ -249,7 +242,7 @@ mod tests {
         }
     }
 
-    fn keys(places: &[Place]) -> Vec<u8> {
+    fn keys(places: &[RecordKey]) -> Vec<u8> {
         places.iter().map(|place| place.key[0]).collect()
     }
 

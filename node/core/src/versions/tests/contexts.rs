@@ -4,11 +4,19 @@
 use proptest::prelude::*;
 
 use super::sample;
-use crate::versions::{BadContext, Context, ContextKey, OpId, SEEN_MAX};
+use crate::{
+    storage::{BucketId, RecordKey},
+    versions::{BadContext, Context, ContextKey, OpId, SEEN_MAX},
+};
+use bytes::Bytes;
 
 const CLUSTER: u128 = 0xc1;
 const BUCKET: u64 = 3;
-const KEY: &[u8] = b"key";
+static KEY: RecordKey = RecordKey::new(0, BucketId(BUCKET), Bytes::from_static(b"key"));
+
+fn key_in(bucket: u64, key: &[u8]) -> RecordKey {
+    RecordKey::new(0, BucketId(bucket), Bytes::copy_from_slice(key))
+}
 
 fn secret() -> ContextKey {
     ContextKey::new([42; 32])
@@ -28,7 +36,7 @@ fn a_secret_is_not_printed() {
 #[test]
 fn a_context_keeps_its_bytes_while_its_format_is_1() {
     let held = sample::put(None, &mut sample::minter(1), 1, &[], Some("one"));
-    let token = secret().seal(CLUSTER, BUCKET, KEY, &held.context());
+    let token = secret().seal(CLUSTER, &KEY, &held.context());
     let hex = token.iter().map(|byte| format!("{byte:02x}"));
     let golden = include_str!("../../../../../tests/fixtures/format-v1/context.hex");
     assert_eq!(hex.collect::<String>(), golden.trim_end());
@@ -43,11 +51,9 @@ fn a_context_names_a_bounded_number_of_operations() {
 
 #[test]
 fn an_unknown_format_is_named() {
-    let mut token = secret()
-        .seal(CLUSTER, BUCKET, KEY, &Context::default())
-        .to_vec();
+    let mut token = secret().seal(CLUSTER, &KEY, &Context::default()).to_vec();
     token[0] = 3;
-    let refused = secret().open(CLUSTER, BUCKET, KEY, &token);
+    let refused = secret().open(CLUSTER, &KEY, &token);
     assert_eq!(refused, Err(BadContext::UnknownFormat(3)));
 }
 
@@ -57,8 +63,8 @@ proptest! {
         context in context(),
         key in prop::collection::vec(any::<u8>(), 0..40),
     ) {
-        let token = secret().seal(CLUSTER, BUCKET, &key, &context);
-        prop_assert_eq!(secret().open(CLUSTER, BUCKET, &key, &token), Ok(context));
+        let token = secret().seal(CLUSTER, &key_in(BUCKET, &key), &context);
+        prop_assert_eq!(secret().open(CLUSTER, &key_in(BUCKET, &key), &token), Ok(context));
     }
 
     #[test]
@@ -69,15 +75,15 @@ proptest! {
         offset in 1..100_u64,
     ) {
         prop_assume!(key != other);
-        let token = secret().seal(CLUSTER, BUCKET, &key, &context);
+        let token = secret().seal(CLUSTER, &key_in(BUCKET, &key), &context);
         let elsewhere = u128::from(offset);
-        let open = |cluster, bucket, key: &[u8]| secret().open(cluster, bucket, key, &token);
+        let open = |cluster, bucket, key: &[u8]| secret().open(cluster, &key_in(bucket, key), &token);
         prop_assert_eq!(open(CLUSTER, BUCKET, &other), Err(BadContext::OtherKey));
         prop_assert_eq!(open(CLUSTER, BUCKET + offset, &key), Err(BadContext::NotOurs));
         prop_assert_eq!(open(CLUSTER + elsewhere, BUCKET, &key), Err(BadContext::NotOurs));
         let forger = ContextKey::new([43; 32]);
-        let forged = forger.seal(CLUSTER, BUCKET, &key, &context);
-        let refused = secret().open(CLUSTER, BUCKET, &key, &forged);
+        let forged = forger.seal(CLUSTER, &key_in(BUCKET, &key), &context);
+        let refused = secret().open(CLUSTER, &key_in(BUCKET, &key), &forged);
         prop_assert_eq!(refused, Err(BadContext::NotOurs));
     }
 
@@ -87,9 +93,9 @@ proptest! {
         at: prop::sample::Index,
         bit in 0..8_u8,
     ) {
-        let token = secret().seal(CLUSTER, BUCKET, KEY, &context);
+        let token = secret().seal(CLUSTER, &KEY, &context);
         let index = at.index(token.len());
-        let refused = |token: &[u8]| secret().open(CLUSTER, BUCKET, KEY, token).is_err();
+        let refused = |token: &[u8]| secret().open(CLUSTER, &KEY, token).is_err();
         prop_assert!(refused(&token[..index]));
         let mut edited = token.to_vec();
         edited[index] ^= 1 << bit;
@@ -101,6 +107,6 @@ proptest! {
 
     #[test]
     fn random_bytes_are_no_context(token in prop::collection::vec(any::<u8>(), 0..200)) {
-        prop_assert!(secret().open(CLUSTER, BUCKET, KEY, &token).is_err());
+        prop_assert!(secret().open(CLUSTER, &KEY, &token).is_err());
     }
 }

@@ -2,7 +2,10 @@
 
 use super::sample::{NOW_MS, coordinated, minter, op, put, uuid, write};
 use crate::{
-    storage::format::{self, Record},
+    storage::{
+        RecordKey,
+        format::{self, Record},
+    },
     versions::{
         Actor, Container, Context, Coordinated, Dot, Minter, RECENT_MAX, RECENT_MIN,
         RECENT_WINDOW_MS, ReceiveError, Rule, coordinate, receive,
@@ -158,8 +161,8 @@ fn replacing_one_of_two_values_under_one_id_leaves_the_other() {
     let held = coordinated(Some(&both), &mut a, write);
     assert_eq!(values(&held), ["one", "new"]);
     let record = Record::of(held);
-    let stored = format::encode(1, b"key", &record);
-    assert_eq!(format::decode(1, b"key", &stored), Ok(record));
+    let stored = format::encode(&RecordKey::first(1), &record);
+    assert_eq!(format::decode(&RecordKey::first(1), &stored), Ok(record));
 }
 
 #[test]

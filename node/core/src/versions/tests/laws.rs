@@ -4,7 +4,10 @@ use proptest::prelude::*;
 
 use super::model::{REPLICAS, World, faulty_history, mistaken_history, retrying_history};
 use crate::{
-    storage::format::{self, Record},
+    storage::{
+        RecordKey,
+        format::{self, Record},
+    },
     versions::Container,
 };
 
@@ -101,8 +104,8 @@ proptest! {
                 let container = synced(a, b);
                 prop_assert_eq!(&container, &synced(b, a));
                 let record = Record::of(container);
-                let stored = format::encode(1, b"key", &record);
-                prop_assert_eq!(format::decode(1, b"key", &stored), Ok(record));
+                let stored = format::encode(&RecordKey::first(1), &record);
+                prop_assert_eq!(format::decode(&RecordKey::first(1), &stored), Ok(record));
             }
         }
     }

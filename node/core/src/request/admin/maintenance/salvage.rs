@@ -4,11 +4,10 @@
 //! the quarantined record.
 
 use bytes::Bytes;
-use quorate_ring::NodeId;
 use quorate_wire::{MaintenanceReply, QuarantinePage, QuarantineRow};
 
 use crate::{
-    message::{BucketId, maintenance::MaintenanceMessage},
+    message::maintenance::MaintenanceMessage,
     request::version::version,
     runtime::context::Cx,
     storage::{format, quarantine, quarantine::Quarantined},
@@ -39,22 +38,22 @@ pub(crate) fn page(cx: &Cx<'_>, answer: &MaintenanceMessage) -> Option<Maintenan
 /// The row that describes a quarantined record; None if its store key is invalid.
 fn row(cx: &Cx<'_>, (store_key, value): &(Bytes, Bytes)) -> Option<QuarantineRow> {
     let quarantined = Quarantined::parse(store_key)?;
-    let bucket = cx.cluster.catalogue.name(BucketId(quarantined.bucket));
+    let bucket = cx.cluster.catalogue.name(quarantined.key.bucket);
     let mut row = QuarantineRow {
         id: store_key.clone(),
         bucket: bucket.unwrap_or_default().to_owned(),
-        key: quarantined.key.clone(),
+        key: quarantined.key.key.clone(),
         since_ms: quarantined.since_ms,
         bytes: value.len() as u64,
         damaged: true,
         ..QuarantineRow::default()
     };
-    if quarantined.hint_for != 0 {
-        row.hint_for = cx.cluster.name(NodeId::new(quarantined.hint_for));
+    if let Some(owner) = quarantined.hint_for {
+        row.hint_for = cx.cluster.name(owner);
     }
     if let Some((why, record)) = quarantine::unwrap(value) {
         why.as_str().clone_into(&mut row.why);
-        if let Ok(record) = format::decode(quarantined.bucket, &quarantined.key, &record) {
+        if let Ok(record) = format::decode(&quarantined.key, &record) {
             let now = cx.cluster_time_ms()?;
             for (dot, sibling) in record.container.siblings() {
                 // An expired value does not count as live.

@@ -18,15 +18,14 @@ use crate::{
     message::{
         Class, Message, RpcId,
         maintenance::{MaintenanceMessage, Seen},
-        sync::Place,
     },
-    replica::{Address, OpKey},
+    replica::OpKey,
     request::admin::status,
     runtime::{
         context::{Cx, Origin},
         operation::{Answer, Flow, Operation},
     },
-    storage::format,
+    storage::RecordKey,
 };
 
 /// How often a page is checked before findings are reported.
@@ -63,7 +62,7 @@ struct Finding {
     held: Vec<Copied>,
 }
 
-type Findings = BTreeMap<Place, Finding>;
+type Findings = BTreeMap<RecordKey, Finding>;
 
 #[derive(Debug)]
 pub(crate) struct VerifyOp {
@@ -149,7 +148,7 @@ impl VerifyOp {
             self.end = end.clone();
         }
         let found = self.findings(cx);
-        let same = |(place, finding): &(&Place, &Finding)| {
+        let same = |(place, finding): &(&RecordKey, &Finding)| {
             self.look == 1 || self.before.get(place) == Some(finding)
         };
         let stayed = found.iter().filter(same);
@@ -169,7 +168,7 @@ impl VerifyOp {
     }
 
     fn findings(&self, cx: &Cx<'_>) -> Findings {
-        let mut keys: BTreeMap<&Place, Vec<Copied>> = BTreeMap::new();
+        let mut keys: BTreeMap<&RecordKey, Vec<Copied>> = BTreeMap::new();
         for (node, page) in &self.pages {
             for seen in page.records.iter().filter(|seen| self.holds(&seen.place)) {
                 let held = (*node, seen.hash, seen.suspect);
@@ -187,25 +186,25 @@ impl VerifyOp {
     }
 
     /// True if the key is within the part of the page that all nodes have covered.
-    fn holds(&self, place: &Place) -> bool {
-        self.end.is_empty() || store_key(place) < self.end
+    fn holds(&self, place: &RecordKey) -> bool {
+        self.end.is_empty() || place.store_key() < self.end
     }
 
-    fn is_blind(&self, node: NodeId, place: &Place) -> bool {
+    fn is_blind(&self, node: NodeId, place: &RecordKey) -> bool {
         let page = self.pages.get(&node);
-        page.is_none_or(|page| !page.blind_until.is_empty() && store_key(place) < page.blind_until)
+        page.is_none_or(|page| !page.blind_until.is_empty() && place.store_key() < page.blind_until)
     }
 
-    fn wrong(&self, cx: &Cx<'_>, place: &Place, held: &[Copied]) -> Vec<(NodeId, Wrong)> {
+    fn wrong(&self, cx: &Cx<'_>, place: &RecordKey, held: &[Copied]) -> Vec<(NodeId, Wrong)> {
         let mut wrong = Vec::new();
         let Some(n) = cx.cluster.catalogue.replicas(place.bucket) else {
             return wrong;
         };
-        let address = Address::from(place);
-        let owners = cx.cluster.owners(&address);
+
+        let owners = cx.cluster.owners(place);
         let settled = cx.cluster.config.phase == Phase::Stable;
         for (node, hash, suspect) in held {
-            let owns = owners.contains(node) || cx.cluster.others(&address, n).contains(node);
+            let owns = owners.contains(node) || cx.cluster.others(place, n).contains(node);
             if hash.is_none() {
                 wrong.push((*node, Wrong::Damaged));
             } else if *suspect {
@@ -323,10 +322,6 @@ impl Operation for VerifyOp {
         }
         self.check(cx)
     }
-}
-
-fn store_key(place: &Place) -> Bytes {
-    format::object_key(place.token, place.bucket.0, &place.key)
 }
 
 /// The state that most owners hold. If several are equally frequent, the first one that is not

@@ -175,9 +175,9 @@ impl Forest {
         }
         let n = self.n(address.bucket, leaf, catalogue)?;
         self.tries.entry(n).or_default();
-        let (bucket, key) = (address.bucket.0, &address.key);
-        let new = self.hasher.held(bucket, key, &write.state);
-        let old = self.hasher.held(bucket, key, old);
+
+        let new = self.hasher.held(address, &write.state);
+        let old = self.hasher.held(address, old);
         Some((n, new.wrapping_sub(old)))
     }
 

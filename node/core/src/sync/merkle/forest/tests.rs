@@ -9,7 +9,11 @@ use super::*;
 use crate::{
     identity::{Identity, Incarnations},
     runtime::limits::Limits,
-    storage::{Unreadable, format::Record, generations::Generations},
+    storage::{
+        RecordKey, Unreadable,
+        format::{self, Record},
+        generations::Generations,
+    },
     versions::{Actor, Clock, Container, Dot, OpId, Sibling},
 };
 
@@ -112,29 +116,32 @@ impl Bench {
         }
     }
 
-    fn address(&self, token: u64) -> Address {
-        Address {
+    fn address(&self, token: u64) -> RecordKey {
+        RecordKey {
             token,
             bucket: self.catalogue.find(BUCKET).unwrap().id,
             key: Bytes::copy_from_slice(&token.to_be_bytes()),
-            hint_for: None,
         }
     }
 
     /// Writes a record; the forest is notified if `told`.
     fn put(&mut self, token: u64, n: u64, told: bool) {
         let address = self.address(token);
-        let value = format::encode(address.bucket.0, &address.key, &record(n));
+        let value = format::encode(&address, &record(n));
         let key = address.store_key();
-        let new = Held::decode(address.bucket.0, &address.key, &value);
+        let new = Held::decode(&address, &value);
         let unreadable = self.disk.unreadable.take_if(|damaged| *damaged == key);
         let old = match self.disk.records.insert(key, value) {
             Some(_) if unreadable.is_some() => Held::Unreadable,
             None => Held::Absent,
-            Some(old) => Held::decode(address.bucket.0, &address.key, &old),
+            Some(old) => Held::decode(&address, &old),
         };
         if told {
-            let change = Change { address, old, new };
+            let change = Change {
+                location: (&address).into(),
+                old,
+                new,
+            };
             self.forest.changed(&change, &self.catalogue);
         }
     }

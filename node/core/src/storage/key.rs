@@ -1,0 +1,131 @@
+//! The key of a record, and its encoding in the store.
+//!
+//! Everything that depends on the parts of a key is in this file: the order of records, their keys in
+//! the store, and the bytes that bind a checksum, a context or a hash to one record.
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use quorate_ring::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// Identifies a bucket for ever. The name of a dropped bucket may be reused, its id may not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct BucketId(pub u64);
+
+/// Names one record, on every node. Record keys are ordered as their records are in the store.
+///
+/// A message with an unknown part in a record key is refused, because it may mean another record.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RecordKey {
+    /// The hash of the bucket's name and the key. It selects the partition.
+    #[serde(rename = "t")]
+    pub token: u64,
+    /// The bucket.
+    #[serde(rename = "b")]
+    pub bucket: BucketId,
+    /// The key that the client chose.
+    #[serde(rename = "k")]
+    pub key: Bytes,
+}
+
+impl RecordKey {
+    /// Returns the key of a record. `token` must be the ring's hash of the bucket and `key`.
+    #[must_use]
+    pub const fn new(token: u64, bucket: BucketId, key: Bytes) -> Self {
+        Self { token, bucket, key }
+    }
+
+    /// Returns a lower bound of all records with this token. No record has this key.
+    #[must_use]
+    pub const fn first(token: u64) -> Self {
+        Self::new(token, BucketId(0), Bytes::new())
+    }
+
+    /// Returns the record's key in the `Objects` table. It begins with the token, so that a partition
+    /// is one range.
+    #[must_use]
+    pub fn store_key(&self) -> Bytes {
+        self.store_key_after(&[])
+    }
+
+    /// Returns the key in the `Hints` table of this record's hint for `owner`. All hints for one owner
+    /// are adjacent, ordered by token.
+    #[must_use]
+    pub fn hint_store_key(&self, owner: NodeId) -> Bytes {
+        self.store_key_after(&owner.get().to_be_bytes())
+    }
+
+    fn store_key_after(&self, prefix: &[u8]) -> Bytes {
+        let mut out = BytesMut::with_capacity(prefix.len() + 16 + self.key.len());
+        out.put_slice(prefix);
+        out.put_u64(self.token);
+        out.put_u64(self.bucket.0);
+        out.put_slice(&self.key);
+        out.freeze()
+    }
+
+    /// Reverses [`store_key`](Self::store_key). Returns `None` if `store_key` is too short.
+    #[must_use]
+    pub fn parse(store_key: &Bytes) -> Option<Self> {
+        let (token, rest) = store_key.split_first_chunk()?;
+        let (bucket, key) = rest.split_first_chunk()?;
+        let bucket = BucketId(u64::from_be_bytes(*bucket));
+        Some(Self::new(
+            u64::from_be_bytes(*token),
+            bucket,
+            store_key.slice_ref(key),
+        ))
+    }
+
+    /// Reverses [`hint_store_key`](Self::hint_store_key), and also returns the hint's owner.
+    #[must_use]
+    pub fn parse_hint(store_key: &Bytes) -> Option<(NodeId, Self)> {
+        let (owner, rest) = store_key.split_first_chunk()?;
+        let key = Self::parse(&store_key.slice_ref(rest))?;
+        Some((NodeId::new(u64::from_be_bytes(*owner)), key))
+    }
+
+    /// Returns a copy that keeps no larger buffer in memory, such as a page of a scan.
+    #[must_use]
+    pub(crate) fn detached(&self) -> Self {
+        Self::new(self.token, self.bucket, Bytes::copy_from_slice(&self.key))
+    }
+
+    /// Feeds a checksum or hash with bytes that no other record has. The token is left out, because it
+    /// follows from the other parts.
+    pub(crate) fn bind(&self, mut feed: impl FnMut(&[u8])) {
+        let mut head = [0; 16];
+        head[..8].copy_from_slice(&self.bucket.0.to_le_bytes());
+        head[8..].copy_from_slice(&(self.key.len() as u64).to_le_bytes());
+        feed(&head);
+        feed(&self.key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn store_keys_sort_by_token_and_read_back() {
+        let low = RecordKey::new(1, BucketId(u64::MAX), "z".into());
+        let high = RecordKey::first(2);
+        assert!(low < high && low.store_key() < high.store_key());
+        assert_eq!(RecordKey::parse(&low.store_key().slice(..15)), None);
+        for key in [low, high] {
+            assert_eq!(RecordKey::parse(&key.store_key()), Some(key.clone()));
+            let owner = NodeId::new(7);
+            assert_eq!(
+                RecordKey::parse_hint(&key.hint_store_key(owner)),
+                Some((owner, key))
+            );
+        }
+    }
+
+    #[test]
+    fn a_hint_has_this_store_key() {
+        let key = RecordKey::new(2, BucketId(3), "milk".into());
+        let golden = b"\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03milk";
+        assert_eq!(key.hint_store_key(NodeId::new(1))[..], *golden);
+    }
+}
