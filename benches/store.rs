@@ -16,7 +16,7 @@ use quorate_store::{
 const VALUE_BYTES: usize = 100;
 
 fn put(number: u64) -> Write {
-    // Spread the keys over the table, as tokens are.
+    // Scatter the keys over the table, as the hashes of real keys do.
     let token = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     Write::Put {
         table: Table::Objects,

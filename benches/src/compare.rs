@@ -5,40 +5,111 @@
 //! of neighbours, since a slow second is often followed by another one. If the interval contains 1,
 //! no difference was found.
 //!
-//! The seconds of one run share its circumstances. So a difference between two single runs may not
-//! appear between the next two, and the text says so.
+//! All seconds of one run share the state of the machine at that time. So the interval understates
+//! the noise between two single runs, and the printed text warns of that.
 
-use std::{fmt::Write as _, fs, io::Write as _, path::PathBuf};
+use std::{fmt::Write as _, fs, io::Write as _, iter, path::PathBuf};
 
 use quorate_wire::{ErrorBody, ErrorCode};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use serde_json::{Value, json};
 
-use crate::options::{Compare, Output};
+use crate::{
+    options::{CompareFormat, CompareOptions},
+    terminal::table,
+    units,
+};
 
 const RESAMPLES: usize = 4_000;
-/// Fewer samples are not compared.
+/// Fewest samples on each side for which a confidence interval is computed.
 const SAMPLES_MIN: usize = 5;
 
-/// All metrics that both sides have.
+/// The comparison of two sides, A and B, in all metrics that both have.
 #[derive(Debug)]
-pub(crate) struct Comparison {
+pub(crate) struct RunComparison {
     metrics: Vec<Metric>,
     /// True if the samples are runs, not seconds.
     by_runs: bool,
 }
 
+/// A quantity that is sampled in each second of a run.
+#[derive(Clone, Copy, Debug)]
+enum Quantity {
+    Throughput,
+    /// A statistic such as `p99` of an operation such as `get`. Both are keys in the JSON of a run.
+    Latency {
+        op: &'static str,
+        statistic: &'static str,
+    },
+    CpuPerOp,
+}
+
+impl Quantity {
+    fn all() -> impl Iterator<Item = Self> {
+        let latencies = ["get", "put"].into_iter().flat_map(|op| {
+            ["mean", "p50", "p99", "p999"].map(|statistic| Self::Latency { op, statistic })
+        });
+        iter::once(Self::Throughput)
+            .chain(latencies)
+            .chain([Self::CpuPerOp])
+    }
+
+    /// Returns the name of the quantity in JSON.
+    fn name(self) -> String {
+        match self {
+            Self::Throughput => "ops/s".to_owned(),
+            Self::Latency { op, statistic } => format!("{op} {statistic}"),
+            Self::CpuPerOp => "cpu us/op".to_owned(),
+        }
+    }
+
+    /// Returns the name of the quantity for people. It has no unit, because each value shows its own.
+    fn label(self) -> String {
+        match self {
+            Self::Throughput => "throughput".to_owned(),
+            Self::Latency { .. } => self.name().replace("p999", "p99.9"),
+            Self::CpuPerOp => "processor per op".to_owned(),
+        }
+    }
+
+    fn format(self, value: f64) -> String {
+        match self {
+            Self::Throughput => units::rate(value),
+            Self::Latency { .. } | Self::CpuPerOp => units::time(value),
+        }
+    }
+
+    /// Reads the quantity from the JSON of one second. Times are in microseconds.
+    fn sample(self, second: &Value) -> Option<f64> {
+        let rate = second["ops_per_second"].as_f64();
+        match self {
+            Self::Throughput => rate,
+            Self::Latency { op, statistic } => second["latency_us"][op][statistic].as_f64(),
+            Self::CpuPerOp => {
+                let nodes = second["nodes"]
+                    .as_array()
+                    .filter(|nodes| !nodes.is_empty())?;
+                let cores: f64 = nodes
+                    .iter()
+                    .filter_map(|node| node["cpu_cores"].as_f64())
+                    .sum();
+                Some(cores * 1e6 / rate.filter(|rate| *rate > 0.0)?)
+            }
+        }
+    }
+}
+
+/// The means of one quantity on both sides, and their ratio.
 #[derive(Debug)]
 struct Metric {
-    name: String,
+    quantity: Quantity,
     a: f64,
     b: f64,
     ratio: Ratio,
-    more_is_better: bool,
 }
 
-/// B divided by A, with an interval if there are enough samples.
+/// The mean of B divided by the mean of A, with a 95 % confidence interval if there are enough samples.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Ratio {
     pub(crate) ratio: f64,
@@ -47,17 +118,18 @@ pub(crate) struct Ratio {
 
 impl Metric {
     fn verdict(&self) -> &'static str {
+        let more_is_better = matches!(self.quantity, Quantity::Throughput);
         match self.ratio.interval {
             None => "too few samples",
             Some((low, high)) if low <= 1.0 && high >= 1.0 => "no difference seen",
-            Some((low, _)) if (low > 1.0) == self.more_is_better => "better",
+            Some((low, _)) if (low > 1.0) == more_is_better => "better",
             Some(_) => "worse",
         }
     }
 }
 
 /// Reads the files and prints the comparison.
-pub(crate) fn run(options: &Compare) -> Result<(), ErrorBody> {
+pub(crate) fn run(options: &CompareOptions) -> Result<(), ErrorBody> {
     let read = |path: &PathBuf| {
         let wrong = |error: String| {
             let message = format!("{}: {error}", path.display());
@@ -74,8 +146,8 @@ pub(crate) fn run(options: &Compare) -> Result<(), ErrorBody> {
     let (a, b) = (all(&options.a)?, all(&options.b)?);
     let comparison = compare(&a, &b);
     let text = match options.output {
-        Output::Table => {
-            let same = [
+        CompareFormat::Table => {
+            let differing = [
                 "workload",
                 "clients",
                 "records",
@@ -87,12 +159,12 @@ pub(crate) fn run(options: &Compare) -> Result<(), ErrorBody> {
             .filter(|name| a[0][*name] != b[0][*name])
             .collect::<Vec<_>>();
             let mut text = comparison.text("A", "B");
-            if !same.is_empty() {
-                let _ = writeln!(text, "note: the runs differ in {}", same.join(", "));
+            if !differing.is_empty() {
+                let _ = writeln!(text, "note: the runs differ in {}", differing.join(", "));
             }
             text
         }
-        Output::Json => format!("{:#}\n", json!({ "metrics": comparison.json() })),
+        CompareFormat::Json => format!("{:#}\n", json!({ "metrics": comparison.json() })),
     };
     std::io::stdout()
         .lock()
@@ -101,23 +173,12 @@ pub(crate) fn run(options: &Compare) -> Result<(), ErrorBody> {
 }
 
 /// Compares the runs of `a` with those of `b`.
-pub(crate) fn compare(a: &[Value], b: &[Value]) -> Comparison {
+pub(crate) fn compare(a: &[Value], b: &[Value]) -> RunComparison {
     let by_runs = a.len() >= SAMPLES_MIN && b.len() >= SAMPLES_MIN;
     let mut metrics = Vec::new();
-    for (name, more_is_better) in [
-        ("ops/s", true),
-        ("get mean", false),
-        ("get p50", false),
-        ("get p99", false),
-        ("get p999", false),
-        ("put mean", false),
-        ("put p50", false),
-        ("put p99", false),
-        ("put p999", false),
-        ("cpu us/op", false),
-    ] {
+    for quantity in Quantity::all() {
         let samples = |runs: &[Value]| -> Vec<f64> {
-            let runs = runs.iter().map(|run| samples(run, name));
+            let runs = runs.iter().map(|run| samples(run, quantity));
             if by_runs {
                 runs.filter(|run| !run.is_empty())
                     .map(|run| mean(&run))
@@ -129,19 +190,18 @@ pub(crate) fn compare(a: &[Value], b: &[Value]) -> Comparison {
         let (of_a, of_b) = (samples(a), samples(b));
         if !of_a.is_empty() && !of_b.is_empty() && mean(&of_a) > 0.0 {
             metrics.push(Metric {
-                name: name.to_owned(),
+                quantity,
                 a: mean(&of_a),
                 b: mean(&of_b),
                 ratio: bootstrap(&of_a, &of_b, by_runs),
-                more_is_better,
             });
         }
     }
-    Comparison { metrics, by_runs }
+    RunComparison { metrics, by_runs }
 }
 
-/// The values of a metric in each complete measured second.
-fn samples(run: &Value, name: &str) -> Vec<f64> {
+/// Returns the value of a quantity in each complete second after the warm-up.
+fn samples(run: &Value, quantity: Quantity) -> Vec<f64> {
     let seconds = run["series"]
         .as_array()
         .into_iter()
@@ -149,24 +209,9 @@ fn samples(run: &Value, name: &str) -> Vec<f64> {
         .filter(|second| {
             second["at"].as_f64() > Some(0.0) && second["seconds"].as_f64() > Some(0.9)
         });
-    let sample = |second: &Value| match name.split_once(' ') {
-        None => second["ops_per_second"].as_f64(),
-        Some(("cpu", _)) => {
-            let nodes = second["nodes"]
-                .as_array()
-                .filter(|nodes| !nodes.is_empty())?;
-            let cores: f64 = nodes
-                .iter()
-                .filter_map(|node| node["cpu_cores"].as_f64())
-                .sum();
-            let rate = second["ops_per_second"]
-                .as_f64()
-                .filter(|rate| *rate > 0.0)?;
-            Some(cores * 1e6 / rate)
-        }
-        Some((kind, percentile)) => second["latency_us"][kind][percentile].as_f64(),
-    };
-    seconds.filter_map(sample).collect()
+    seconds
+        .filter_map(|second| quantity.sample(second))
+        .collect()
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
@@ -174,7 +219,8 @@ fn mean(samples: &[f64]) -> f64 {
     samples.iter().sum::<f64>() / samples.len() as f64
 }
 
-/// The ratio of the means of B and A, and the interval that contains 95 % of the resampled ratios.
+/// Returns the ratio of the means of B and A, and the interval that contains 95 % of the resampled
+/// ratios. Samples that are not `independent` are resampled in blocks of neighbours.
 #[expect(
     clippy::cast_precision_loss,
     clippy::cast_possible_truncation,
@@ -209,7 +255,7 @@ pub(crate) fn bootstrap(a: &[f64], b: &[f64], independent: bool) -> Ratio {
     }
 }
 
-/// The mean of a resample of the same size, drawn in blocks that wrap around.
+/// Returns the mean of a resample of the same size, drawn in blocks that wrap around.
 fn resampled(samples: &[f64], block: usize, rng: &mut Pcg64Mcg) -> f64 {
     let mut sum = 0.0;
     let mut start = 0;
@@ -224,40 +270,36 @@ fn resampled(samples: &[f64], block: usize, rng: &mut Pcg64Mcg) -> f64 {
     sum / count
 }
 
-impl Comparison {
-    /// The comparison as text.
+impl RunComparison {
+    /// Formats the comparison as a table. `a` and `b` name the two sides.
     pub(crate) fn text(&self, a: &str, b: &str) -> String {
-        let mut text = format!(
-            "{:<10}{a:>12}{b:>12}{:>9}   {:<17}{b} is\n",
-            "", "ratio", "95 % interval"
+        let rows = self.metrics.iter().map(|metric| {
+            let Ratio { ratio, interval } = metric.ratio;
+            [
+                metric.quantity.label(),
+                metric.quantity.format(metric.a),
+                metric.quantity.format(metric.b),
+                format!("{ratio:.3}"),
+                interval.map_or_else(String::new, |(low, high)| format!("{low:.3} to {high:.3}")),
+                metric.verdict().to_owned(),
+            ]
+        });
+        let text = table(
+            ["", a, b, "ratio", "95 % interval", &format!("{b} is")],
+            rows,
         );
-        for metric in &self.metrics {
-            let interval = metric
-                .ratio
-                .interval
-                .map_or_else(String::new, |(low, high)| format!("{low:.3} to {high:.3}"));
-            let _ = writeln!(
-                text,
-                "{:<10}{:>12.0}{:>12.0}{:>9.3}   {interval:<17}{}",
-                metric.name,
-                metric.a,
-                metric.b,
-                metric.ratio.ratio,
-                metric.verdict()
-            );
-        }
         text + if self.by_runs {
-            "means of runs; the interval is of runs\n"
+            "\nmeans of whole runs\n"
         } else {
-            "means of seconds; between single runs more may differ than the interval says\n"
+            "\nmeans of seconds; two single runs may differ by more than the interval shows\n"
         }
     }
 
-    /// The comparison as JSON.
+    /// Returns the comparison as JSON.
     pub(crate) fn json(&self) -> Value {
         let metric = |metric: &Metric| {
             json!({
-                "metric": metric.name, "a": metric.a, "b": metric.b,
+                "metric": metric.quantity.name(), "a": metric.a, "b": metric.b,
                 "ratio": metric.ratio.ratio,
                 "low": metric.ratio.interval.map(|(low, _)| low),
                 "high": metric.ratio.interval.map(|(_, high)| high),
@@ -311,7 +353,7 @@ mod tests {
             let (low, high) = bootstrap(&a, &b, true).interval.unwrap();
             high < 1.0 || low > 1.0
         });
-        // Five of a hundred are expected.
+        // A 95 % interval is expected to miss in five of a hundred pairs.
         assert!(differ.count() <= 12);
     }
 
@@ -324,7 +366,7 @@ mod tests {
         let verdicts: Vec<_> = compared
             .metrics
             .iter()
-            .map(|m| (&*m.name, m.verdict()))
+            .map(|m| (m.quantity.name(), m.verdict()))
             .collect();
         let want = [
             ("ops/s", "better"),
@@ -332,8 +374,14 @@ mod tests {
             ("get p99", "worse"),
             ("cpu us/op", "better"),
         ];
-        assert_eq!(verdicts, want);
-        assert!(compared.text("A", "B").contains("no difference seen"));
+        assert_eq!(
+            verdicts,
+            want.map(|(name, verdict)| (name.to_owned(), verdict))
+        );
+        let text = compared.text("A", "B");
+        for part in ["no difference seen", " op/s", "700 µs"] {
+            assert!(text.contains(part), "{text}");
+        }
         assert_eq!(compared.json()[0]["verdict"], "better");
     }
 

@@ -1,6 +1,6 @@
-//! Injects faults into the nodes of a `quorate dev` cluster while load runs, by a schedule.
+//! Injects scheduled faults into the nodes of a `quorate dev` cluster while the load runs.
 //!
-//! Times count from the start of the measured time. `quorate dev node` carries out each fault, so a
+//! Times count from the start of the measurement. `quorate dev node` carries out each fault, so a
 //! restarted node keeps its identity.
 
 use std::{
@@ -11,27 +11,28 @@ use std::{
     time::Duration,
 };
 
+/// The subcommands of `quorate dev node`. A fault passes its action on unchanged.
 const ACTIONS: [&str; 5] = ["kill", "start", "stop", "pause", "resume"];
 
-/// The faults in order of time.
+/// The faults of a run, ordered by time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Schedule(Vec<Fault>);
+pub(crate) struct Schedule(Vec<NodeFault>);
 
-/// One fault of one node.
+/// One action on one node, such as `kill n2 @10s`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Fault {
+pub(crate) struct NodeFault {
     pub(crate) at: Duration,
     action: String,
     node: u32,
 }
 
 impl Schedule {
-    /// The time of the last fault.
+    /// Returns the time of the last fault.
     pub(crate) fn last(&self) -> Option<Duration> {
         self.0.last().map(|fault| fault.at)
     }
 
-    pub(crate) fn faults(&self) -> &[Fault] {
+    pub(crate) fn faults(&self) -> &[NodeFault] {
         &self.0
     }
 }
@@ -43,13 +44,13 @@ impl FromStr for Schedule {
         let mut faults = text
             .split(',')
             .map(|part| part.trim().parse())
-            .collect::<Result<Vec<Fault>, _>>()?;
+            .collect::<Result<Vec<NodeFault>, _>>()?;
         faults.sort_by_key(|fault| fault.at);
         Ok(Self(faults))
     }
 }
 
-impl FromStr for Fault {
+impl FromStr for NodeFault {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -71,7 +72,7 @@ impl FromStr for Fault {
         let Some(node) = number.filter(|number| *number > 0) else {
             return wrong("no node like n2");
         };
-        let Some(Ok(at)) = at.strip_prefix('@').map(duration) else {
+        let Some(Ok(at)) = at.strip_prefix('@').map(humantime::parse_duration) else {
             return wrong("no time like @10s");
         };
         Ok(Self {
@@ -82,13 +83,13 @@ impl FromStr for Fault {
     }
 }
 
-impl Fault {
-    /// The action and the node, as on the command line.
+impl NodeFault {
+    /// Returns the action and the node, as on the command line.
     pub(crate) fn name(&self) -> String {
         format!("{} n{}", self.action, self.node)
     }
 
-    /// Carries out the fault and waits until it is complete; blocks.
+    /// Runs `quorate dev node` for this fault, and blocks until that command ends.
     pub(crate) fn carry_out(&self, dir: &Path) -> Result<(), String> {
         let program = quorate();
         let output = Command::new(&program)
@@ -104,26 +105,12 @@ impl Fault {
     }
 }
 
-/// The `quorate` binary beside this one, or else the one in `PATH`.
+/// Returns the path of the `quorate` binary beside this one, or else the one in `PATH`.
 fn quorate() -> PathBuf {
     let beside = env::current_exe().map(|own| own.with_file_name("quorate"));
     match beside {
         Ok(path) if path.exists() => path,
         _ => PathBuf::from("quorate"),
-    }
-}
-
-/// A length of time with its unit.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let value: u64 = number
-        .parse()
-        .map_err(|_| format!("{text:?} is not a duration like 30s"))?;
-    match &text[number.len()..] {
-        "ms" => Ok(Duration::from_millis(value)),
-        "" | "s" => Ok(Duration::from_secs(value)),
-        "m" => Ok(Duration::from_secs(60 * value.min(1 << 32))),
-        unit => Err(format!("{unit:?} is not a unit of time: ms, s or m")),
     }
 }
 
@@ -160,7 +147,7 @@ mod tests {
             ("kill 2 @1s", "no node"),
             ("kill n0 @1s", "no node"),
             ("kill n2 1s", "no time"),
-            ("kill n2 @1h", "no time"),
+            ("kill n2 @soon", "no time"),
         ] {
             let error = text.parse::<Schedule>().unwrap_err();
             assert!(error.contains(what), "{text:?}: {error}");

@@ -7,9 +7,11 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
+use crate::units;
+
 const TEMPLATE: &str = include_str!("report.html");
 
-/// The HTML page.
+/// Returns the HTML page for the JSON of a run.
 pub(crate) fn page(figures: &Value) -> String {
     // In a script element only `<` needs escaping, since only a tag can end the element.
     let data = figures.to_string().replace('<', "\\u003c");
@@ -28,31 +30,41 @@ fn summary(figures: &Value) -> String {
     let mut rows = String::new();
     let kinds = figures["latency_us"].as_object();
     for (name, latency) in kinds.into_iter().flatten() {
-        let cells = ["count", "p50", "p90", "p99", "p999", "max"];
-        let cells = cells.map(|cell| format!("<td>{}</td>", text(&latency[cell])));
+        let cells = ["p50", "p90", "p99", "p999", "max"];
+        let cells =
+            cells.map(|cell| format!("<td>{}</td>", number(&latency[cell], units::latency)));
         let _ = write!(
             rows,
-            "<tr><th scope=row>{}</th>{}</tr>",
+            "<tr><th scope=row>{}</th><td>{}</td>{}</tr>",
             escape(name),
+            number(&latency["count"], units::count),
             cells.concat()
         );
     }
-    let errors = escape(&figures["errors"].to_string());
+    let errors = figures["errors"].as_object().into_iter().flatten();
+    let errors =
+        errors.map(|(code, count)| format!("{} {}", number(count, units::count), escape(code)));
+    let errors = errors.reduce(|all, next| format!("{all}, {next}"));
+    let errors = errors.as_deref().unwrap_or("none");
     let verified = if figures["verified"] == true {
         let counts = ["lost", "stale", "duplicated", "resurrected"];
-        let counts = counts.map(|name| format!("{} {name}", text(&figures[name])));
+        let counts = counts.map(|name| format!("{} {name}", number(&figures[name], units::count)));
         counts.join(", ")
     } else {
         "not verified".to_owned()
     };
     format!(
-        "<table><caption>Latency in microseconds</caption><thead><tr><th scope=col>operation</th>\
+        "<table><caption>Latency</caption><thead><tr><th scope=col>operation</th>\
          <th scope=col>count</th><th scope=col>p50</th><th scope=col>p90</th>\
          <th scope=col>p99</th><th scope=col>p99.9</th><th scope=col>max</th></tr></thead>\
-         <tbody>{rows}</tbody></table><p>Errors: <code>{errors}</code> · {verified}</p>\
+         <tbody>{rows}</tbody></table><p>Errors: {errors} · {verified}</p>\
          <h3>Command</h3><pre>{}</pre>",
         escape(&text(&figures["command"]))
     )
+}
+
+fn number(value: &Value, format: fn(u64) -> String) -> String {
+    value.as_u64().map_or_else(|| "–".to_owned(), format)
 }
 
 fn text(value: &Value) -> String {
@@ -77,12 +89,12 @@ mod tests {
         let figures = json!({
             "target": "quorate", "workload": "a", "errors": {}, "verified": false,
             "command": "bench </script> --x",
-            "latency_us": { "get": { "p50": 12, "count": 3 } },
+            "latency_us": { "get": { "p50": 1200, "count": 3 } },
             "series": [{ "at": 1.0, "ops_per_second": 4321.0 }],
         });
         let page = page(&figures);
         assert!(page.contains("\"ops_per_second\":4321.0"));
-        assert!(page.contains("<td>12</td>") && page.contains("&lt;/script&gt;"));
+        assert!(page.contains("<td>1.20 ms</td>") && page.contains("&lt;/script&gt;"));
         assert_eq!(page.matches("</script>").count(), 2, "its own two scripts");
         for elsewhere in ["src=", "href=\"http", "@import", "{{"] {
             assert!(!page.contains(elsewhere), "{elsewhere}");

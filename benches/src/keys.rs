@@ -12,20 +12,20 @@ use rand_pcg::Pcg64Mcg;
 use crate::options::KeyDist;
 
 const THETA: f64 = 0.99;
-/// Number of ranks from which scrambled ones are drawn.
+/// Number of ranks in the scrambled Zipfian distribution.
 const SCRAMBLED_ITEMS: u64 = 10_000_000_000;
-/// The sum of rank^-0.99 over all these ranks.
+/// The sum of rank^-0.99 over `SCRAMBLED_ITEMS` ranks.
 const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
 
-/// Chooses records below a count that may grow.
+/// Draws record indexes. The number of records may grow between draws.
 #[derive(Clone, Debug)]
-pub(crate) enum Keys {
+pub(crate) enum KeyChooser {
     Uniform,
     Zipf(Zipf),
     Latest(Zipf),
 }
 
-/// Zipf's law by the method of Gray et al., "Quickly generating billion-record synthetic
+/// Draws ranks by Zipf's law, with the method of Gray et al., "Quickly generating billion-record synthetic
 /// databases", SIGMOD 1994, section 3.2.
 #[derive(Clone, Debug)]
 pub(crate) struct Zipf {
@@ -34,7 +34,7 @@ pub(crate) struct Zipf {
     eta: f64,
 }
 
-impl Keys {
+impl KeyChooser {
     pub(crate) fn new(dist: KeyDist, count: usize) -> Self {
         match dist {
             KeyDist::Uniform => Self::Uniform,
@@ -47,7 +47,7 @@ impl Keys {
         }
     }
 
-    /// A record below `count`, which must be positive and never decrease.
+    /// Draws a record index below `count`, which must be positive and never decrease.
     #[expect(
         clippy::cast_possible_truncation,
         reason = "below a count that is a usize"
@@ -73,9 +73,9 @@ impl Zipf {
         Self { items, zeta, eta }
     }
 
-    /// Extends the sum to more items.
+    /// Extends the distribution to `items` ranks, by adding their terms to `zeta`.
     fn grow(&mut self, items: u64) {
-        if self.items < items {
+        if items > self.items {
             let more: f64 = (self.items + 1..=items).map(power).sum();
             *self = Self::with_zeta(items, self.zeta + more);
         }
@@ -106,7 +106,7 @@ fn power(rank: u64) -> f64 {
     (rank as f64).powf(-THETA)
 }
 
-/// The 64-bit FNV-1a hash of a number, as in YCSB: interpreted as signed, then made positive.
+/// Returns the 64-bit FNV-1a hash of a number, as in YCSB: interpreted as signed, then made positive.
 fn fnv(mut number: u64) -> u64 {
     let mut hash: u64 = 0xCBF2_9CE4_8422_2325;
     for _ in 0..8 {
@@ -126,7 +126,7 @@ mod tests {
     const DRAWS: usize = 100_000;
 
     fn drawn(dist: KeyDist, count: usize) -> Vec<usize> {
-        let mut keys = Keys::new(dist, count);
+        let mut keys = KeyChooser::new(dist, count);
         let mut rng = Pcg64Mcg::seed_from_u64(1);
         let mut drawn = vec![0; count];
         for _ in 0..DRAWS {
@@ -137,20 +137,20 @@ mod tests {
 
     #[test]
     fn the_scrambled_favourite_has_its_share_wherever_it_lies() {
-        // 1 / 26.469 is 3.78 %, plus a share of the long tail.
+        // The first rank gets 1 / 26.469 = 3.78 % of the draws, plus its share of the long tail.
         let mut zipf = drawn(KeyDist::Zipf, 100_000);
         let favourite = zipf[usize::try_from(fnv(0) % 100_000).unwrap()];
         assert!((3_600..4_000).contains(&favourite), "{favourite}");
         assert!(zipf[0] < 1_000, "the first record is nothing special");
         zipf.sort_unstable_by(|a, b| b.cmp(a));
         assert_eq!(zipf[0], favourite);
-        // The second rank: 2^-0.99 of the first.
+        // The second rank gets 2^-0.99 times as many draws as the first.
         assert!((1_750..2_150).contains(&zipf[1]), "{}", zipf[1]);
     }
 
     #[test]
     fn the_latest_are_read_most_by_zipf_over_what_exists() {
-        // 1 / (sum of rank^-0.99 for 1,000 ranks) is 13 %, for the newest.
+        // The newest record gets 1 / (sum of rank^-0.99 for 1,000 ranks) = 13 % of the draws.
         let latest = drawn(KeyDist::Latest, 1_000);
         assert!((12_000..14_000).contains(&latest[999]), "{}", latest[999]);
         assert!((6_000..7_200).contains(&latest[998]), "{}", latest[998]);
@@ -160,8 +160,8 @@ mod tests {
     #[test]
     fn the_latest_follow_as_records_are_added() {
         let (mut grown, mut made) = (
-            Keys::new(KeyDist::Latest, 10),
-            Keys::new(KeyDist::Latest, 500),
+            KeyChooser::new(KeyDist::Latest, 10),
+            KeyChooser::new(KeyDist::Latest, 500),
         );
         let mut one = Pcg64Mcg::seed_from_u64(2);
         for count in 11..500 {

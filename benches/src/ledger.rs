@@ -1,13 +1,13 @@
 //! Records which writes were acknowledged, and checks reads against that.
 //!
-//! Each record belongs to one client. The client numbers its values, and writes each with the
-//! context of the last answer. So a value replaces all acknowledged values with lower numbers. This
-//! defines four errors:
+//! Each record belongs to one client. The client gives its values rising sequence numbers, and
+//! writes each with the context of the last answer. So a value replaces all acknowledged values
+//! with lower numbers. This defines four anomalies:
 //! - *stale*: a read returns only lower numbers than one that was acknowledged before it began;
 //! - *lost*: the same, at the end of the run;
 //! - *duplicated*: a read returns a number twice, so the write was applied twice;
 //! - *resurrected*: a read returns an acknowledged number together with a higher one, which had
-//!   replaced it. Writes with an unknown outcome are exempt, since no context needs to cover them.
+//!   replaced it. Failed writes are exempt: the client never got a context that covers them.
 
 use std::{
     collections::BTreeMap,
@@ -25,25 +25,26 @@ use crate::value;
 /// counted.
 const UNCERTAIN_MAX: usize = 100_000;
 
-/// The highest acknowledged number of each record; zero for none.
+/// The highest acknowledged sequence number of each record; zero if no write was acknowledged.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     acknowledged: Vec<AtomicU64>,
     uncertain: Mutex<Uncertain>,
-    /// Lower numbers belong to earlier runs, and are not checked.
+    /// The first sequence number of this run. Lower numbers belong to earlier runs, and are not checked.
     first: u64,
 }
 
+/// The sequence numbers of failed writes, which may have been applied.
 #[derive(Debug, Default)]
 struct Uncertain {
     by_record: BTreeMap<usize, Vec<u64>>,
     count: usize,
 }
 
-/// The errors that a read shows.
+/// The result of checking one read against the ledger.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Verdict {
-    /// The highest number that the read returned; zero if there is no value.
+pub(crate) struct ReadCheck {
+    /// The highest sequence number that the read returned; zero if there is no value.
     pub(crate) newest: u64,
     pub(crate) stale: bool,
     pub(crate) duplicated: bool,
@@ -59,7 +60,7 @@ impl Ledger {
         }
     }
 
-    /// The highest acknowledged number of a record.
+    /// Returns the highest acknowledged sequence number of a record.
     pub(crate) fn acknowledged(&self, record: usize) -> u64 {
         self.acknowledged[record].load(Ordering::Acquire)
     }
@@ -81,22 +82,22 @@ impl Ledger {
     }
 
     /// Checks a read. `known` is the highest number that was acknowledged before the read began.
-    pub(crate) fn check(&self, record: usize, values: &[Bytes], known: u64) -> Verdict {
+    pub(crate) fn check(&self, record: usize, values: &[Bytes], known: u64) -> ReadCheck {
         let numbers = || {
             values
                 .iter()
                 .filter_map(|value| value::number(record, value))
         };
         let newest = numbers().max().unwrap_or(0);
-        let mut verdict = Verdict {
+        let mut verdict = ReadCheck {
             newest,
             stale: newest < known,
-            ..Verdict::default()
+            ..ReadCheck::default()
         };
         if values.len() < 2 {
             return verdict;
         }
-        let mut shown: Vec<u64> = numbers().filter(|number| self.first < *number).collect();
+        let mut shown: Vec<u64> = numbers().filter(|number| *number > self.first).collect();
         shown.sort_unstable();
         verdict.duplicated = shown.windows(2).any(|pair| pair[0] == pair[1]);
         let uncertain = self
@@ -117,7 +118,7 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    fn checked(ledger: &Ledger, numbers: &[u64]) -> Verdict {
+    fn checked(ledger: &Ledger, numbers: &[u64]) -> ReadCheck {
         let values: Vec<_> = numbers
             .iter()
             .map(|number| value::make(3, *number, 20))
@@ -151,9 +152,9 @@ mod tests {
         ledger.doubt(3, 5);
         assert_eq!(
             checked(&ledger, &[5, 6]),
-            Verdict {
+            ReadCheck {
                 newest: 6,
-                ..Verdict::default()
+                ..ReadCheck::default()
             }
         );
         assert!(checked(&ledger, &[4, 5, 6]).resurrected);

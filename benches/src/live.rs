@@ -1,120 +1,81 @@
-//! The progress of a run, on stderr: a few lines that are redrawn each second in a terminal, or one
-//! line a second elsewhere.
+//! Shows the progress of a run on stderr: a few lines that are redrawn each second in a terminal,
+//! or one new line a second elsewhere.
 
-use std::{
-    fmt::Write as _,
-    io::{self, IsTerminal as _},
-};
+use std::fmt::Write as _;
 
-use crate::{
-    options::Run,
-    report::Second,
-    terminal::{note, write_all},
-};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+
+use crate::{options::RunOptions, report::Second, terminal::note, units};
 
 /// Number of seconds in the sparkline.
 const SPARKS_MAX: usize = 40;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
+/// Creates a progress bar from an indicatif template. It disappears when it is dropped.
+pub(crate) fn progress_bar(length: u64, template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).expect("the template is a valid constant");
+    let bar = ProgressBar::new(length).with_style(style);
+    bar.with_finish(ProgressFinish::AndClear)
+}
+
 /// The progress display of one run.
 #[derive(Debug)]
 pub(crate) struct Live {
-    title: String,
-    seconds: u64,
+    bar: ProgressBar,
+    /// The throughput of the last seconds, oldest first.
     rates: Vec<f64>,
-    is_terminal: bool,
-    drawn: usize,
 }
 
 impl Live {
-    pub(crate) fn new(run: &Run, target: &str) -> Self {
-        let how = match run.rate {
-            Some(rate) => format!("open loop, {rate} op/s"),
-            None => "closed loop".to_owned(),
-        };
+    pub(crate) fn new(run: &RunOptions, target: &str) -> Self {
+        let template = "{prefix}\n{bar:40} {pos}/{len} s\n{msg}";
+        let bar = progress_bar(run.duration.as_secs(), template);
         Self {
-            title: format!(
-                "{target}  workload {}  {how}  {} clients  {} records",
-                run.workload.name(),
-                run.clients,
-                run.records
-            ),
-            seconds: run.duration.as_secs(),
+            bar: bar.with_prefix(format!("{target} · {}", run.describe())),
             rates: Vec::new(),
-            is_terminal: io::stderr().is_terminal(),
-            drawn: 0,
         }
     }
 
     /// Shows the figures of one more second.
-    pub(crate) fn show(&mut self, second: &Second, event: Option<&str>) {
+    pub(crate) fn show(&mut self, second: &Second) {
+        if self.bar.is_hidden() {
+            return note(&format!(
+                "{:>5.0} s   {}",
+                second.at,
+                figures(second, "   ")
+            ));
+        }
         if self.rates.len() >= SPARKS_MAX {
             self.rates.remove(0);
         }
         self.rates.push(second.rate());
-        if let Some(event) = event {
-            self.clear();
-            note(event);
-        }
-        if self.is_terminal {
-            self.clear();
-            let text = self.block(second);
-            self.drawn = text.lines().count();
-            write_all(&text);
-        } else {
-            note(&line(second));
-        }
+        let phase = if second.at > 0.0 { "" } else { " warm-up" };
+        self.bar.inc(u64::from(second.at > 0.0));
+        let (sparks, figures) = (sparkline(&self.rates), figures(second, "\n"));
+        self.bar.set_message(format!("{sparks}{phase}\n{figures}"));
     }
 
-    /// Removes the display, so that other output can be printed.
-    pub(crate) fn clear(&mut self) {
-        if self.is_terminal && self.drawn > 0 {
-            write_all(&format!("\x1b[{}A\r\x1b[J", self.drawn));
-            self.drawn = 0;
-        }
-    }
-
-    fn block(&self, second: &Second) -> String {
-        let phase = if second.at <= 0.0 { "warm-up" } else { "" };
-        let mut text = format!(
-            "{}   {:.0}/{} s {phase}\nthroughput {:>9.0} op/s   {}\n",
-            self.title,
-            second.at,
-            self.seconds,
-            second.rate(),
-            sparkline(&self.rates)
-        );
-        for (name, histogram) in second.tally.latencies() {
-            let _ = writeln!(
-                text,
-                "{name:<10} p50 {:>8} us   p99 {:>8} us   max {:>8} us",
-                histogram.value_at_quantile(0.5),
-                histogram.value_at_quantile(0.99),
-                histogram.max()
-            );
-        }
-        let _ = writeln!(
-            text,
-            "errors {:?}   behind {}",
-            second.tally.errors, second.behind
-        );
-        text
+    /// Prints a permanent line above the display.
+    pub(crate) fn note(&self, text: &str) {
+        self.bar.suspend(|| note(text));
     }
 }
 
-fn line(second: &Second) -> String {
-    let mut text = format!("{:>5.0} s {:>8.0} op/s", second.at, second.rate());
-    for (name, histogram) in second.tally.latencies() {
+/// Formats the throughput, latencies and errors of a second, with `separator` between them.
+fn figures(second: &Second, separator: &str) -> String {
+    let mut text = units::rate(second.rate());
+    for (name, histogram) in second.stats.latencies() {
+        let [p50, p99, max] =
+            [0.5, 0.99, 1.0].map(|at| units::latency(histogram.value_at_quantile(at)));
+        let _ = write!(text, "{separator}{name} p50 {p50}, p99 {p99}, max {max}");
+    }
+    let _ = write!(text, "{separator}errors: {}", second.stats.errors_text());
+    if second.behind > 0 {
         let _ = write!(
             text,
-            "   {name} p50 {} us p99 {} us",
-            histogram.value_at_quantile(0.5),
-            histogram.value_at_quantile(0.99)
+            "{separator}{} operations overdue",
+            units::count(second.behind)
         );
-    }
-    let _ = write!(text, "   errors {}", second.tally.errors());
-    if second.behind > 0 {
-        let _ = write!(text, "   behind {}", second.behind);
     }
     text
 }

@@ -8,13 +8,13 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_client::Routing;
+use indicatif::ProgressBar;
 use quorate_wire::{ErrorBody, ErrorCode};
 use rand::SeedableRng as _;
 use rand_pcg::Pcg64Mcg;
 use tokio::{
     task::{JoinHandle, JoinSet, spawn_blocking},
-    time::{sleep, sleep_until, timeout},
+    time::{sleep, sleep_until},
 };
 
 #[cfg(feature = "etcd")]
@@ -22,85 +22,78 @@ use crate::driver::etcd::Etcd;
 #[cfg(feature = "redis")]
 use crate::driver::redis::Redis;
 use crate::{
-    driver::{Driver, Target, quorate::Quorate},
-    keys::Keys,
+    driver::{Driver, TargetStore, quorate::Quorate},
+    keys::KeyChooser,
     ledger::Ledger,
-    live::Live,
+    live::{Live, progress_bar},
     machine::{self, Processes},
-    options::{Run, Workload},
-    pace::Pace,
-    report::{Event, Report, Second},
-    tally::Tally,
+    options::{OpMix, RunOptions},
+    pace::Pacer,
+    report::{FaultEvent, RunReport, Second},
+    stats::OpStats,
     terminal,
-    value::Names,
-    worker::{Inserts, Owned, Shared, Worker},
+    value::KeyNames,
+    worker::{Inserts, LoadClient, OwnRecord, RunState},
 };
 
-/// Most attempts to read or write a record outside the measured time.
-const LOOKS: u32 = 10;
-const LOOK_PAUSE: Duration = Duration::from_millis(500);
+/// Most attempts to read or write a record before or after the measurement.
+const ATTEMPTS_MAX: u32 = 10;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Events of a run, in order.
-type Events = Arc<Mutex<Vec<Event>>>;
+/// The faults that have been injected so far, in order.
+type FaultLog = Arc<Mutex<Vec<FaultEvent>>>;
 
-/// Runs all steps.
-pub(crate) async fn run(run: &Run) -> Result<Report, ErrorBody> {
-    let mut report = target(run, &run.target).await?;
-    let without_faults = Run {
+/// Measures `--target`, and then each store of `--also`.
+pub(crate) async fn run(run: &RunOptions) -> Result<RunReport, ErrorBody> {
+    let mut report = run_against(run, &run.target).await?;
+    let without_faults = RunOptions {
         fault: None,
         ..run.clone()
     };
     for other in &run.also {
-        report.others.push(target(&without_faults, other).await?);
+        report
+            .others
+            .push(run_against(&without_faults, other).await?);
     }
     Ok(report)
 }
 
-async fn target(run: &Run, target: &Target) -> Result<Report, ErrorBody> {
+/// Connects to one store, and runs the load against it.
+async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport, ErrorBody> {
+    let (processes, dir) = match target {
+        TargetStore::Quorate => {
+            let dir = cluster_dir(run, &profile_path(run)?);
+            (Processes::beside(&dir), dir)
+        }
+        TargetStore::Redis(servers) | TargetStore::Etcd(servers) => {
+            (Processes::of(&servers.pids), PathBuf::from("."))
+        }
+    };
     match target {
-        Target::Quorate | Target::Random => {
-            let path = profile_path(run)?;
-            let dir = cluster_dir(run, &path);
-            let routing = if *target == Target::Random {
-                Routing::Random
-            } else {
-                Routing::Replica
-            };
-            let driver = Quorate::connect(&path, run, routing).await?;
-            measured(run, target, driver, Processes::beside(&dir), &dir).await
+        TargetStore::Quorate => {
+            let driver = Quorate::connect(&profile_path(run)?, run).await?;
+            run_with_driver(run, target, driver, processes, &dir).await
         }
         #[cfg(feature = "redis")]
-        Target::Redis(place) => {
-            let driver = Redis::connect(&place.addresses[0]).await?;
-            measured(
-                run,
-                target,
-                driver,
-                Processes::of(&place.pids),
-                Path::new("."),
-            )
-            .await
+        TargetStore::Redis(servers) => {
+            let driver = Redis::connect(&servers.addresses[0]).await?;
+            run_with_driver(run, target, driver, processes, &dir).await
         }
         #[cfg(feature = "etcd")]
-        Target::Etcd(place) => {
-            let driver = Etcd::connect(&place.addresses, run.clients).await?;
-            measured(
-                run,
-                target,
-                driver,
-                Processes::of(&place.pids),
-                Path::new("."),
-            )
-            .await
+        TargetStore::Etcd(servers) => {
+            let driver = Etcd::connect(&servers.addresses, run.clients).await?;
+            run_with_driver(run, target, driver, processes, &dir).await
         }
-        #[cfg(not(all(feature = "redis", feature = "etcd")))]
-        other => Err(without(other)),
+        #[cfg(not(feature = "redis"))]
+        TargetStore::Redis(_) => Err(missing_feature(target)),
+        #[cfg(not(feature = "etcd"))]
+        TargetStore::Etcd(_) => Err(missing_feature(target)),
     }
 }
 
 #[cfg(not(all(feature = "redis", feature = "etcd")))]
-fn without(target: &Target) -> ErrorBody {
+fn missing_feature(target: &TargetStore) -> ErrorBody {
     let message = format!(
         "built without {0}: cargo run --release -p quorate-bench --features {0}",
         target.name()
@@ -108,13 +101,13 @@ fn without(target: &Target) -> ErrorBody {
     ErrorBody::new(ErrorCode::InvalidArgument, message)
 }
 
-fn cluster_dir(run: &Run, profile: &Path) -> PathBuf {
+fn cluster_dir(run: &RunOptions, profile: &Path) -> PathBuf {
     let beside = profile.parent().filter(|dir| !dir.as_os_str().is_empty());
     let dir = run.dir.as_deref().or(beside);
     dir.unwrap_or_else(|| Path::new(".")).to_owned()
 }
 
-fn profile_path(run: &Run) -> Result<PathBuf, ErrorBody> {
+fn profile_path(run: &RunOptions) -> Result<PathBuf, ErrorBody> {
     let of_dir = run.dir.as_ref().map(|dir| dir.join("client.toml"));
     let usual = of_dir.unwrap_or_else(|| PathBuf::from("quorate-dev/client.toml"));
     match &run.profile {
@@ -135,84 +128,87 @@ fn internal(error: impl ToString) -> ErrorBody {
     ErrorBody::new(ErrorCode::Internal, error.to_string())
 }
 
-async fn measured<D: Driver>(
-    run: &Run,
-    target: &Target,
+async fn run_with_driver<D: Driver>(
+    run: &RunOptions,
+    target: &TargetStore,
     driver: D,
     mut processes: Processes,
     dir: &Path,
-) -> Result<Report, ErrorBody> {
+) -> Result<RunReport, ErrorBody> {
     let started = SystemTime::now().duration_since(UNIX_EPOCH);
     let started = started.map_err(internal)?.as_secs();
-    let mut report = Report::new(run, target.name(), started);
+    let mut report = RunReport::new(run, target.name(), started);
     report.sync = machine::fdatasync_p50(dir).map_err(internal)?;
     report.environment = machine::environment();
     report.nodes = processes.names();
-    let names = Names::new(run.records, started);
+    let names = KeyNames::new(run.records, started);
     let inserts_max = match run.workload {
-        Workload::D => run.inserts_max,
-        Workload::A | Workload::B | Workload::C | Workload::F | Workload::Put | Workload::Get => 0,
+        OpMix::D => run.inserts_max,
+        OpMix::A | OpMix::B | OpMix::C | OpMix::F | OpMix::Put | OpMix::Get => 0,
     };
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(RunState {
         run: run.clone(),
         driver,
         names,
         ledger: Ledger::new(run.records + inserts_max, names.first_number()),
         inserts: Mutex::new(Inserts::new(inserts_max)),
-        tally: Mutex::new(Tally::new()),
+        stats: Mutex::new(OpStats::new()),
     });
     let workers = load_records(&shared).await?;
+    // Discard the processor time and disk writes of loading.
     processes.usage();
     measure(&shared, workers, &mut processes, dir, &mut report).await?;
     if run.verify {
         report.lost = Some(verify(&shared).await?);
-        report.total.add(&shared.tally(|tally| tally.clone()));
+        report.total.add(&shared.stats(|stats| stats.clone()));
     }
     shared.driver.close().await;
     Ok(report)
 }
 
-/// Creates missing records, and returns the clients with the state of theirs.
-async fn load_records<D: Driver>(shared: &Arc<Shared<D>>) -> Result<Vec<Worker<D>>, ErrorBody> {
+/// Creates the missing records. Returns the clients, each with the contexts of its own records.
+async fn load_records<D: Driver>(
+    shared: &Arc<RunState<D>>,
+) -> Result<Vec<LoadClient<D>>, ErrorBody> {
     let run = &shared.run;
-    let all = Keys::new(run.dist(), run.records);
-    let own = Keys::new(run.dist(), run.records.div_ceil(run.clients));
+    let all = KeyChooser::new(run.dist(), run.records);
+    let own = KeyChooser::new(run.dist(), run.records.div_ceil(run.clients));
+    let template = "loading {bar:40} {human_pos}/{human_len} records, {eta} left";
+    let bar = progress_bar(run.records as u64, template);
     let mut loading = JoinSet::new();
     for number in 0..run.clients {
-        let worker = Worker {
+        let worker = LoadClient {
             shared: shared.clone(),
             owned: Vec::with_capacity((run.records - number).div_ceil(run.clients)),
             all: all.clone(),
             own: own.clone(),
             rng: Pcg64Mcg::seed_from_u64(number as u64),
         };
-        loading.spawn(load_one(worker, number));
+        loading.spawn(load_own_records(worker, number, bar.clone()));
     }
     let mut workers = Vec::new();
-    loop {
-        match timeout(SECOND, loading.join_next()).await {
-            Ok(Some(worker)) => workers.push(worker.map_err(internal)??),
-            Ok(None) => break,
-            Err(_) => {
-                let (read, put) = shared.tally(|tally| (tally.get.len(), tally.put.len()));
-                terminal::progress(&format!("loading: {read} records found, {put} written"));
-            }
-        }
+    while let Some(worker) = loading.join_next().await {
+        workers.push(worker.map_err(internal)??);
     }
-    terminal::progress("");
-    shared.tally(|tally| *tally = Tally::new());
+    // The writes of this phase are not part of the measurement.
+    shared.stats(|stats| *stats = OpStats::new());
     Ok(workers)
 }
 
-async fn load_one<D: Driver>(mut worker: Worker<D>, number: usize) -> Result<Worker<D>, ErrorBody> {
+/// Reads the records that client `number` owns, and writes those that do not exist.
+async fn load_own_records<D: Driver>(
+    mut worker: LoadClient<D>,
+    number: usize,
+    bar: ProgressBar,
+) -> Result<LoadClient<D>, ErrorBody> {
     let (first, clients) = (
         worker.shared.names.first_number(),
         worker.shared.run.clients,
     );
     for record in (number..worker.shared.run.records).step_by(clients) {
-        let (newest, context) = look(&worker.shared, record).await?;
+        let (newest, context) = read_newest(&worker.shared, record).await?;
         worker.shared.ledger.acknowledge(record, newest);
-        worker.owned.push(Owned {
+        worker.owned.push(OwnRecord {
             record,
             context,
             number: newest.max(first),
@@ -222,28 +218,30 @@ async fn load_one<D: Driver>(mut worker: Worker<D>, number: usize) -> Result<Wor
             && let Err(body) = worker.write(worker.owned.len() - 1, Instant::now()).await
         {
             tries += 1;
-            if tries == LOOKS {
+            if tries == ATTEMPTS_MAX {
                 return Err(body);
             }
-            sleep(LOOK_PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
+        bar.inc(1);
     }
     Ok(worker)
 }
 
-/// Runs the warm-up and the measured time.
+/// Runs the warm-up and the measurement.
 async fn measure<D: Driver>(
-    shared: &Arc<Shared<D>>,
-    workers: Vec<Worker<D>>,
+    shared: &Arc<RunState<D>>,
+    workers: Vec<LoadClient<D>>,
     processes: &mut Processes,
     dir: &Path,
-    report: &mut Report,
+    report: &mut RunReport,
 ) -> Result<(), ErrorBody> {
     let run = &shared.run;
-    // This blocks all clients while a node is silent. So it comes first, and is not repeated then.
+    // Reading the nodes' metrics blocks this thread, and so all clients, if a node is silent. So the
+    // first read comes before the load starts, and the warm-up repeats it only if it succeeded.
     let mut traffic = processes.traffic();
-    let pace = Arc::new(Pace::new(run.rate));
-    let driver = thread::spawn({
+    let pace = Arc::new(Pacer::new(run.rate));
+    let pacer = thread::spawn({
         let pace = pace.clone();
         move || pace.drive()
     });
@@ -254,9 +252,9 @@ async fn measure<D: Driver>(
         working.spawn(worker.work(pace.clone()));
     }
     let mut own_cpu = machine::own_cpu();
-    let events = Events::default();
+    let events = FaultLog::default();
     let faults = spawn_faults(run, dir, begin, &events);
-    let mut watch = Watch {
+    let mut sampler = Sampler {
         live: Live::new(run, report.target),
         last: start,
         begin,
@@ -264,8 +262,8 @@ async fn measure<D: Driver>(
     };
     for boundary in boundaries(run.warm_up, run.duration) {
         sleep_until((start + boundary).into()).await;
-        let second = watch.second(shared, &pace, processes);
-        watch.show(&second, &events);
+        let second = sampler.second(shared, &pace, processes);
+        sampler.show(&second, &events);
         if second.at <= 0.0 {
             // Exclude the warm-up.
             own_cpu = machine::own_cpu();
@@ -279,8 +277,8 @@ async fn measure<D: Driver>(
         ended.map_err(internal)?;
     }
     report.seconds = begin.elapsed().as_secs_f64();
-    let rest = watch.second(shared, &pace, processes);
-    watch.live.clear();
+    let rest = sampler.second(shared, &pace, processes);
+    drop(sampler);
     report.push(rest);
     report.own_cpu = machine::own_cpu().saturating_sub(own_cpu);
     report.traffic = processes
@@ -289,10 +287,13 @@ async fn measure<D: Driver>(
         .and_then(|(now, before)| now.since(before));
     faults.await.map_err(internal)?;
     report.events = std::mem::take(&mut events.lock().unwrap_or_else(PoisonError::into_inner));
-    driver.join().map_err(|_| internal("the pace broke"))
+    pacer
+        .join()
+        .map_err(|_| internal("the pacing thread panicked"))
 }
 
-/// The end of each second, from the start of the warm-up. Each phase is divided into whole seconds.
+/// Returns the end of each interval, counted from the start of the warm-up. Intervals last a second,
+/// except for the last one of the warm-up and of the measurement.
 fn boundaries(warm_up: Duration, duration: Duration) -> Vec<Duration> {
     let mut all = Vec::new();
     for (start, length) in [(Duration::ZERO, warm_up), (warm_up, duration)] {
@@ -305,7 +306,7 @@ fn boundaries(warm_up: Duration, duration: Duration) -> Vec<Duration> {
     all
 }
 
-fn spawn_faults(run: &Run, dir: &Path, begin: Instant, events: &Events) -> JoinHandle<()> {
+fn spawn_faults(run: &RunOptions, dir: &Path, begin: Instant, events: &FaultLog) -> JoinHandle<()> {
     let faults = run
         .fault
         .as_ref()
@@ -322,7 +323,7 @@ fn spawn_faults(run: &Run, dir: &Path, begin: Instant, events: &Events) -> JoinH
                 Ok(Err(message)) => Some(message),
                 Err(panic) => Some(panic.to_string()),
             };
-            let event = Event {
+            let event = FaultEvent {
                 at,
                 took: begin.elapsed().as_secs_f64() - at,
                 name,
@@ -336,22 +337,24 @@ fn spawn_faults(run: &Run, dir: &Path, begin: Instant, events: &Events) -> JoinH
     })
 }
 
-/// Divides the run into seconds.
+/// Collects the figures of each second of a run, and shows them.
 #[derive(Debug)]
-struct Watch {
+struct Sampler {
     live: Live,
+    /// The end of the warm-up.
     begin: Instant,
+    /// The end of the previous interval.
     last: Instant,
     /// Number of events already shown.
     shown: usize,
 }
 
-impl Watch {
-    /// The figures since the last call.
+impl Sampler {
+    /// Returns the figures since the last call, and resets them.
     fn second<D: Driver>(
         &mut self,
-        shared: &Shared<D>,
-        pace: &Pace,
+        shared: &RunState<D>,
+        pace: &Pacer,
         processes: &mut Processes,
     ) -> Second {
         let now = Instant::now();
@@ -368,33 +371,34 @@ impl Watch {
         Second {
             at: if is_warm_up { at.min(0.0) } else { at },
             seconds,
-            tally: shared.tally(|tally| std::mem::replace(tally, Tally::new())),
+            stats: shared.stats(|stats| std::mem::replace(stats, OpStats::new())),
             behind: pace.behind(),
             usage: processes.usage(),
             load: machine::load(),
         }
     }
 
-    fn show(&mut self, second: &Second, events: &Events) {
+    fn show(&mut self, second: &Second, events: &FaultLog) {
         let events = events.lock().unwrap_or_else(PoisonError::into_inner);
-        let new: Vec<_> = events[self.shown..].iter().map(Event::text).collect();
+        for event in &events[self.shown..] {
+            self.live.note(&event.text());
+        }
         self.shown = events.len();
-        let new = (!new.is_empty()).then(|| new.join("\n"));
-        self.live.show(second, new.as_deref());
+        self.live.show(second);
     }
 }
 
 /// Counts the records that have lost an acknowledged write.
-async fn verify<D: Driver>(shared: &Arc<Shared<D>>) -> Result<u64, ErrorBody> {
+async fn verify<D: Driver>(shared: &Arc<RunState<D>>) -> Result<u64, ErrorBody> {
     let (clients, count) = (shared.run.clients, shared.count());
-    let mut looking = JoinSet::new();
+    let mut reading = JoinSet::new();
     for number in 0..clients {
         let shared = shared.clone();
-        looking.spawn(async move {
+        reading.spawn(async move {
             let mut lost = 0;
             for record in (number..count).step_by(clients) {
                 let known = shared.ledger.acknowledged(record);
-                if known > 0 && look(&shared, record).await?.0 < known {
+                if known > 0 && read_newest(&shared, record).await?.0 < known {
                     lost += 1;
                     terminal::note(&format!("lost: {}", shared.names.key(record)));
                 }
@@ -403,30 +407,30 @@ async fn verify<D: Driver>(shared: &Arc<Shared<D>>) -> Result<u64, ErrorBody> {
         });
     }
     let mut lost = 0;
-    while let Some(found) = looking.join_next().await {
+    while let Some(found) = reading.join_next().await {
         lost += found.map_err(internal)??;
     }
     Ok(lost)
 }
 
-/// Reads the newest number of a record, outside the measured time.
-async fn look<D: Driver>(
-    shared: &Shared<D>,
+/// Reads a record before or after the measurement, with retries. Returns the sequence number of its
+/// newest value (0 if it has none), and the context.
+async fn read_newest<D: Driver>(
+    shared: &RunState<D>,
     record: usize,
 ) -> Result<(u64, Option<D::Context>), ErrorBody> {
-    let mut looks = 0;
+    let mut attempts = 0;
     loop {
         match shared.driver.read(&shared.names.key(record)).await {
             Ok(seen) => {
-                let mut verdict = shared.ledger.check(record, &seen.values, 0);
-                verdict.stale = false;
-                shared.tally(|tally| tally.checked(verdict));
+                let verdict = shared.ledger.check(record, &seen.values, 0);
+                shared.stats(|stats| stats.checked(verdict));
                 return Ok((verdict.newest, seen.context));
             }
-            Err(body) if looks == LOOKS => return Err(body),
-            Err(_) => sleep(LOOK_PAUSE).await,
+            Err(body) if attempts == ATTEMPTS_MAX => return Err(body),
+            Err(_) => sleep(RETRY_PAUSE).await,
         }
-        looks += 1;
+        attempts += 1;
     }
 }
 

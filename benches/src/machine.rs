@@ -1,12 +1,11 @@
 //! Measures the machine, and the resources that the processes under load use.
 //!
 //! Nodes are found by the `node.pid` files beside the profile, which `quorate dev` writes.
-//! Processes of other stores are given by their ids. Nothing is known about a cluster on other
-//! machines. If a process is restarted under the same name, its usage continues that of the old
-//! one.
+//! Processes of other stores are given by their ids. Processes on other machines are not
+//! measured. The usage of a restarted node is added to that of its previous process.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::{self, Write as _},
     path::{Path, PathBuf},
     thread,
@@ -19,19 +18,12 @@ use crate::traffic::Traffic;
 
 /// Kernel clock ticks per second; the same on every common Linux.
 const TICKS_PER_SECOND: u64 = 100;
+/// Number of syncs that [`fdatasync_p50`] times.
 const SYNCS: usize = 200;
 
-/// Median time to append 4 KiB to a file in `dir` and sync it.
+/// Returns the median time to append 4 KiB to a file in `dir` and sync it.
 pub(crate) fn fdatasync_p50(dir: &Path) -> io::Result<Duration> {
-    let path = dir.join(".quorate-bench-sync");
-    let result = measure(&path);
-    // Left behind it would only be litter.
-    drop(fs::remove_file(&path));
-    result
-}
-
-fn measure(path: &Path) -> io::Result<Duration> {
-    let mut file = File::create(path)?;
+    let mut file = tempfile::tempfile_in(dir)?;
     let block = [0x51; 4096];
     let mut times = Vec::with_capacity(SYNCS);
     for _ in 0..SYNCS {
@@ -44,7 +36,7 @@ fn measure(path: &Path) -> io::Result<Duration> {
     Ok(times[SYNCS / 2])
 }
 
-/// A description of the machine, on which the figures depend.
+/// Describes the machine: processor, memory, kernel and load.
 pub(crate) fn environment() -> Value {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {
@@ -61,15 +53,15 @@ pub(crate) fn environment() -> Value {
     })
 }
 
-/// The load average of the last minute.
+/// Returns the load average of the last minute.
 pub(crate) fn load() -> Option<f64> {
     let text = fs::read_to_string("/proc/loadavg").ok()?;
     text.split(' ').next()?.parse().ok()
 }
 
-/// Resources of a process, in total or since the last call.
+/// The resources that a process used during an interval, and its memory at the end.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Usage {
+pub(crate) struct ProcessUsage {
     pub(crate) cpu: Duration,
     /// Resident memory in bytes; `None` if the process is not running.
     pub(crate) resident: Option<u64>,
@@ -77,19 +69,18 @@ pub(crate) struct Usage {
     pub(crate) written: u64,
 }
 
-/// The source of a process id.
+/// Where a process id comes from: a `node.pid` file, which a restart rewrites, or the command line.
 #[derive(Debug)]
-enum Source {
+enum PidSource {
     File(PathBuf),
-    #[cfg(any(feature = "redis", feature = "etcd", test))]
     Fixed(u32),
 }
 
 /// A process to measure.
 #[derive(Debug)]
-struct Watched {
+struct WatchedProcess {
     name: String,
-    source: Source,
+    source: PidSource,
     pid: Option<u32>,
     ticks: u64,
     written: u64,
@@ -97,25 +88,24 @@ struct Watched {
 
 /// The processes of a store.
 #[derive(Debug, Default)]
-pub(crate) struct Processes(Vec<Watched>);
+pub(crate) struct Processes(Vec<WatchedProcess>);
 
 impl Processes {
-    /// The nodes of a directory that `quorate dev` created.
+    /// Finds the nodes in a directory that `quorate dev` created.
     pub(crate) fn beside(dir: &Path) -> Self {
         let node = |number: u32| {
             let path = dir.join(format!("node{number}/node.pid"));
             let is_there = path.exists();
-            is_there.then(|| Watched::new(format!("n{number}"), Source::File(path)))
+            is_there.then(|| WatchedProcess::new(format!("n{number}"), PidSource::File(path)))
         };
         Self((1..).map_while(node).collect())
     }
 
-    /// The processes with these ids.
-    #[cfg(any(feature = "redis", feature = "etcd", test))]
+    /// Measures the processes with these ids.
     pub(crate) fn of(pids: &[u32]) -> Self {
         let watched = pids
             .iter()
-            .map(|pid| Watched::new(format!("pid {pid}"), Source::Fixed(*pid)));
+            .map(|pid| WatchedProcess::new(format!("pid {pid}"), PidSource::Fixed(*pid)));
         Self(watched.collect())
     }
 
@@ -123,26 +113,25 @@ impl Processes {
         self.0.iter().map(|watched| watched.name.clone()).collect()
     }
 
-    /// Messages and syncs of all nodes since their start. None if this is no `quorate dev` cluster,
-    /// or if a node does not answer.
+    /// Returns the messages and syncs of all nodes since their start. Returns `None` if this is not
+    /// a `quorate dev` cluster, or if a node does not answer.
     pub(crate) fn traffic(&self) -> Option<Traffic> {
         let nodes = self.0.iter().map(|watched| match &watched.source {
-            #[cfg(any(feature = "redis", feature = "etcd", test))]
-            Source::Fixed(_) => None,
-            Source::File(path) => Traffic::of_node(&path.with_file_name("node.toml")),
+            PidSource::Fixed(_) => None,
+            PidSource::File(path) => Traffic::of_node(&path.with_file_name("node.toml")),
         });
         let nodes: Vec<_> = nodes.collect::<Option<_>>()?;
         nodes.into_iter().reduce(Traffic::and)
     }
 
-    /// The usage of each process since the last call.
-    pub(crate) fn usage(&mut self) -> Vec<Usage> {
-        self.0.iter_mut().map(Watched::usage).collect()
+    /// Returns the usage of each process since the last call.
+    pub(crate) fn usage(&mut self) -> Vec<ProcessUsage> {
+        self.0.iter_mut().map(WatchedProcess::usage).collect()
     }
 }
 
-impl Watched {
-    fn new(name: String, source: Source) -> Self {
+impl WatchedProcess {
+    fn new(name: String, source: PidSource) -> Self {
         let mut watched = Self {
             name,
             source,
@@ -150,7 +139,7 @@ impl Watched {
             ticks: 0,
             written: 0,
         };
-        // Start counting now.
+        // Take a first reading, so that later ones exclude what the process has used so far.
         watched.pid = watched.current();
         watched.usage();
         watched
@@ -158,24 +147,23 @@ impl Watched {
 
     fn current(&self) -> Option<u32> {
         match &self.source {
-            #[cfg(any(feature = "redis", feature = "etcd", test))]
-            Source::Fixed(pid) => Some(*pid),
-            Source::File(path) => fs::read_to_string(path).ok()?.trim().parse().ok(),
+            PidSource::Fixed(pid) => Some(*pid),
+            PidSource::File(path) => fs::read_to_string(path).ok()?.trim().parse().ok(),
         }
     }
 
-    fn usage(&mut self) -> Usage {
+    fn usage(&mut self) -> ProcessUsage {
         let pid = self.current();
         if pid != self.pid {
             (self.pid, self.ticks, self.written) = (pid, 0, 0);
         }
         let Some(dir) = pid.map(|pid| PathBuf::from(format!("/proc/{pid}"))) else {
-            return Usage::default();
+            return ProcessUsage::default();
         };
         let ticks = ticks(&dir).unwrap_or(self.ticks);
         let written = written(&dir).unwrap_or(self.written);
         let more = ticks.saturating_sub(self.ticks);
-        let usage = Usage {
+        let usage = ProcessUsage {
             cpu: Duration::from_millis(more * 1_000 / TICKS_PER_SECOND),
             resident: resident(&dir),
             written: written.saturating_sub(self.written),
@@ -185,7 +173,7 @@ impl Watched {
     }
 }
 
-/// CPU time of this process.
+/// Returns the CPU time of this process.
 pub(crate) fn own_cpu() -> Duration {
     let ticks = ticks(Path::new("/proc/self")).unwrap_or(0);
     Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND)
@@ -193,8 +181,8 @@ pub(crate) fn own_cpu() -> Duration {
 
 fn ticks(dir: &Path) -> Option<u64> {
     let stat = fs::read_to_string(dir.join("stat")).ok()?;
-    // Skip the name, which may contain any character. The state is the first field, user time the
-    // 12th.
+    // Skip the process name, which may contain spaces. After it, user time is the 12th field and
+    // system time the 13th.
     let (_, rest) = stat.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split(' ').collect();
     let user: u64 = fields.get(11)?.parse().ok()?;
@@ -221,19 +209,11 @@ fn line<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     found.map(str::trim)
 }
 
-/// The command line of this process.
+/// Returns the command line of this process, quoted for a shell.
 pub(crate) fn command_line() -> String {
-    let words: Vec<String> = std::env::args()
-        .map(|word| {
-            let is_plain = !word.is_empty() && !word.contains([' ', '"', '\'', '$', '&', ';']);
-            if is_plain {
-                word
-            } else {
-                format!("'{}'", word.replace('\'', "'\\''"))
-            }
-        })
-        .collect();
-    words.join(" ")
+    let words: Vec<String> = std::env::args().collect();
+    // Quoting fails only for a NUL byte, which no argument can contain.
+    shlex::try_join(words.iter().map(String::as_str)).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@
 
 mod compare;
 mod driver;
-mod echo;
 mod fault;
 mod html;
 mod keys;
@@ -17,9 +16,10 @@ mod machine;
 mod options;
 mod pace;
 mod report;
-mod tally;
+mod stats;
 mod terminal;
 mod traffic;
+mod units;
 mod value;
 mod worker;
 
@@ -28,16 +28,15 @@ use std::{process::ExitCode, time::Duration};
 use clap::Parser as _;
 use quorate_wire::{ErrorBody, ErrorCode};
 
-use options::{Cli, Run, Verb};
+use options::{BenchCli, BenchCommand, RunOptions};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let outcome = match Cli::parse().verb {
-        Verb::Run(options) => run(*options),
-        Verb::Echo(options) => echo::run(&options).map(|()| true),
-        Verb::Compare(options) => compare::run(&options).map(|()| true),
+    let outcome = match BenchCli::parse().verb {
+        BenchCommand::Run(options) => run(*options),
+        BenchCommand::Compare(options) => compare::run(&options).map(|()| true),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
@@ -49,8 +48,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the load. Returns true if no errors were found in the data.
-fn run(options: Run) -> Result<bool, ErrorBody> {
+/// Runs the load. Returns false if a value was lost, duplicated or resurrected.
+fn run(options: RunOptions) -> Result<bool, ErrorBody> {
     let internal = |error: std::io::Error| ErrorBody::new(ErrorCode::Internal, error.to_string());
     let options = options.checked()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -58,7 +57,7 @@ fn run(options: Run) -> Result<bool, ErrorBody> {
         .build()
         .map_err(internal)?;
     let report = runtime.block_on(load::run(&options))?;
-    // Connections are closed in the background, for which this time is enough.
+    // Give background tasks a moment to close their connections.
     runtime.shutdown_timeout(Duration::from_millis(100));
     report.publish().map_err(internal)?;
     Ok(report.is_clean())

@@ -2,41 +2,37 @@
 
 use std::{path::PathBuf, str::FromStr, time::Duration};
 
+use bytesize::ByteSize;
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use humantime::parse_duration;
 use quorate_wire::{ErrorBody, ErrorCode};
 
-use crate::{
-    driver::Target,
-    fault::{Schedule, duration},
-    value::VALUE_BYTES_MIN,
-};
+use crate::{driver::TargetStore, fault::Schedule, units, value::VALUE_BYTES_MIN};
 
-/// Puts load on a cluster and says what it took.
+/// Puts load on a cluster, and measures throughput and latency.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-bench", version, max_term_width = 100)]
-pub(crate) struct Cli {
+pub(crate) struct BenchCli {
     #[command(subcommand)]
-    pub(crate) verb: Verb,
+    pub(crate) verb: BenchCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum BenchCommand {
     /// Run one workload.
-    Run(Box<Run>),
-    /// Say what the transport alone takes for as many messages of the same sizes.
-    Echo(Echo),
-    /// Say how two runs differ, and whether that is more than chance.
-    Compare(Compare),
+    Run(Box<RunOptions>),
+    /// Show how two runs differ, and whether the difference exceeds chance.
+    Compare(CompareOptions),
 }
 
-/// What the clients do.
+/// The mix of operations. The letters are those of YCSB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Workload {
+pub(crate) enum OpMix {
     /// Half gets, half puts.
     A,
     /// 95 % gets, 5 % puts.
     B,
-    /// Gets only, by popularity.
+    /// Gets only; the same as get.
     C,
     /// 95 % gets of the newest records, 5 % new records.
     D,
@@ -48,25 +44,25 @@ pub(crate) enum Workload {
     Get,
 }
 
-impl Workload {
-    /// As it is written on the command line.
+impl OpMix {
+    /// Returns the name of the workload, as on the command line.
     pub(crate) fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
 }
 
-/// Which records are asked for.
+/// The distribution from which clients draw records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum KeyDist {
     /// Few records get most of the requests: YCSB's scrambled Zipfian, exponent 0.99.
     Zipf,
-    /// All alike.
+    /// Every record is equally likely.
     Uniform,
-    /// The newest most: YCSB's skewed latest.
+    /// The newest records get most of the requests: YCSB's skewed latest.
     Latest,
 }
 
-/// Sizes of values, all alike likely.
+/// An inclusive range of value sizes, in bytes. Each put draws its size uniformly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sizes {
     pub(crate) min: usize,
@@ -78,8 +74,9 @@ impl FromStr for Sizes {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let number = |part: &str| {
-            let wrong = |_| format!("{text:?} is no size like 100 or 100..4096");
-            part.parse::<usize>().map_err(wrong)
+            let size = part.parse::<ByteSize>().ok();
+            size.and_then(|size| usize::try_from(size.as_u64()).ok())
+                .ok_or_else(|| format!("{text:?} is not a size like 100, 4KiB or 100..4KiB"))
         };
         let (min, max) = match text.split_once("..") {
             Some((min, max)) => (number(min)?, number(max)?),
@@ -94,49 +91,51 @@ impl FromStr for Sizes {
 
 impl std::fmt::Display for Sizes {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match *self {
-            Self { min, max } if min == max => write!(f, "{min}"),
-            Self { min, max } => write!(f, "{min}..{max}"),
+        let [min, max] = [self.min, self.max].map(|bytes| units::size(bytes as u64));
+        if self.min == self.max {
+            write!(f, "{min}")
+        } else {
+            write!(f, "{min} to {max}")
         }
     }
 }
 
-/// One run.
+/// The options of `quorate-bench run`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Run {
+pub(crate) struct RunOptions {
     /// Client profile: addresses and certificates.
     #[arg(long, env = "QUORATE_PROFILE")]
     pub(crate) profile: Option<PathBuf>,
-    /// What the clients do.
+    /// The mix of operations.
     #[arg(long, value_enum)]
-    pub(crate) workload: Workload,
-    /// Bucket; made with the usual settings if it is not there.
+    pub(crate) workload: OpMix,
+    /// Bucket to use; created with the default settings if it does not exist.
     #[arg(long, default_value = "bench")]
     pub(crate) bucket: String,
-    /// Records; missing ones are written before the clock starts.
+    /// Number of records; missing ones are written before the measurement starts.
     #[arg(long, default_value_t = 10_000)]
     pub(crate) records: usize,
-    /// Records that workload d may add; each takes 8 bytes of memory here.
+    /// Most records that workload d may insert; each takes 8 bytes in this process.
     #[arg(long, default_value_t = 1_000_000)]
     pub(crate) inserts_max: usize,
-    /// Size of each value, 16 or more; a range like 100..4096 draws one for each put.
+    /// Size of each value, at least 16 bytes; with a range like 100..4KiB, each put draws a size.
     #[arg(long, default_value = "100")]
     pub(crate) value_bytes: Sizes,
-    /// Which records are asked for; if not given, latest for workload d and zipf for the others.
+    /// Distribution of the requests over the records; by default latest for workload d and zipf for the others.
     #[arg(long, value_enum)]
     pub(crate) key_dist: Option<KeyDist>,
-    /// Clients, each with one operation under way; the most that are under way in an open loop.
+    /// Number of clients; each has at most one operation in progress.
     #[arg(long, default_value_t = 64)]
     pub(crate) clients: usize,
-    /// Operations a second, whatever the answers (open loop); latency counts from the moment at
-    /// which an operation was due.
+    /// Start this many operations a second, however slow the answers (open loop); latency counts
+    /// from the scheduled start.
     #[arg(long)]
     pub(crate) rate: Option<u64>,
-    /// How long, for example 30s.
-    #[arg(long, default_value = "30s", value_parser = duration)]
+    /// Length of the measurement, for example 30s or 2m.
+    #[arg(long, default_value = "30s", value_parser = parse_duration)]
     pub(crate) duration: Duration,
-    /// How long before that the same load runs unmeasured.
-    #[arg(long, default_value = "0s", value_parser = duration)]
+    /// How long the same load runs before the measurement starts.
+    #[arg(long, default_value = "0s", value_parser = parse_duration)]
     pub(crate) warm_up: Duration,
     /// Replicas a get waits for; the bucket's r if not given.
     #[arg(long)]
@@ -144,26 +143,24 @@ pub(crate) struct Run {
     /// Durable replicas a put waits for; the bucket's w if not given.
     #[arg(long)]
     pub(crate) w: Option<u8>,
-    /// Look for every acknowledged write at the end; lost, stale, duplicated and resurrected
-    /// values are counted.
+    /// Read every record at the end, and count lost, stale, duplicated and resurrected values.
     #[arg(long)]
     pub(crate) verify: bool,
-    /// What to do to nodes of a `quorate dev` cluster meanwhile, for example
+    /// Faults to inject into a `quorate dev` cluster, for example
     /// "kill n2 @10s, start n2 @20s": kill, start, stop, pause or resume.
     #[arg(long)]
     pub(crate) fault: Option<Schedule>,
-    /// Directory of that cluster; where the profile lies if not given.
+    /// Directory of the `quorate dev` cluster; by default the profile's directory.
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
-    /// What to measure: quorate (each request goes to a replica of its key), quorate-random (to any
-    /// node, as behind a load balancer), `redis://[:PASSWORD@]HOST:PORT` or `etcd://HOST:PORT,...`.
+    /// Store to measure: quorate, `redis://[:PASSWORD@]HOST:PORT` or `etcd://HOST:PORT,...`.
     #[arg(long, default_value = "quorate")]
-    pub(crate) target: Target,
-    /// Measure this too, with the same load, and compare; repeatable. With `?pid=P,...` its
-    /// processes' CPU is measured.
+    pub(crate) target: TargetStore,
+    /// Another store to measure afterwards with the same load, and to compare; repeatable. Append
+    /// `?pid=P,...` to measure the processor time of its processes.
     #[arg(long)]
-    pub(crate) also: Vec<Target>,
-    /// HTML report, one self-contained file.
+    pub(crate) also: Vec<TargetStore>,
+    /// Where to write the HTML report, one self-contained file.
     #[arg(long)]
     pub(crate) report: Option<PathBuf>,
     /// Where to write the figures as JSON, `-` for stdout.
@@ -171,49 +168,31 @@ pub(crate) struct Run {
     pub(crate) json: Option<PathBuf>,
 }
 
-/// Messages without a store.
+/// The options of `quorate-bench compare`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Echo {
-    /// Clients, each with one operation under way.
-    #[arg(long, default_value_t = 256)]
-    pub(crate) clients: usize,
-    /// Operations a second, instead of clients: what a message costs depends on how many there are
-    /// to pack together.
-    #[arg(long)]
-    pub(crate) rate: Option<u64>,
-    /// How long each of put and get is measured.
-    #[arg(long, default_value = "5s", value_parser = duration)]
-    pub(crate) duration: Duration,
-    /// Directory of a `quorate dev` cluster, whose certificates are used; it need not run.
-    #[arg(long, default_value = "quorate-dev")]
-    pub(crate) dir: PathBuf,
-}
-
-/// Two results, each of one run or of several.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct Compare {
-    /// JSON of a run, or of several, with commas between.
+pub(crate) struct CompareOptions {
+    /// JSON file of the baseline run; or several files, separated by commas.
     #[arg(value_delimiter = ',', num_args = 1, required = true)]
     pub(crate) a: Vec<PathBuf>,
-    /// The one to compare it with.
+    /// JSON file of the run to compare with the baseline; or several files.
     #[arg(value_delimiter = ',', num_args = 1, required = true)]
     pub(crate) b: Vec<PathBuf>,
-    /// How to print it.
-    #[arg(long, value_enum, default_value_t = Output::Table, env = "QUORATE_OUTPUT")]
-    pub(crate) output: Output,
+    /// Format of the output.
+    #[arg(long, value_enum, default_value_t = CompareFormat::Table, env = "QUORATE_OUTPUT")]
+    pub(crate) output: CompareFormat,
 }
 
-/// How to print.
+/// The format of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Output {
-    /// For people.
+pub(crate) enum CompareFormat {
+    /// A table for people.
     Table,
-    /// For programs.
+    /// JSON for programs.
     Json,
 }
 
-impl Run {
-    /// Refuses what makes no sense.
+impl RunOptions {
+    /// Returns the options unchanged, or an error if they are out of range or contradict each other.
     pub(crate) fn checked(self) -> Result<Self, ErrorBody> {
         let needs_records = format!(
             "each client needs a record: --records is at least {}",
@@ -229,11 +208,11 @@ impl Run {
             (self.duration.is_zero(), "--duration is above zero"),
             (self.rate == Some(0), "--rate is above zero"),
             (
-                late.is_some_and(|late| self.duration <= late),
+                late.is_some_and(|late| late >= self.duration),
                 "--fault goes on after --duration",
             ),
             (
-                self.fault.is_some() && !matches!(self.target, Target::Quorate | Target::Random),
+                self.fault.is_some() && self.target != TargetStore::Quorate,
                 "--fault is for quorate only",
             ),
         ];
@@ -246,16 +225,26 @@ impl Run {
         }
     }
 
-    /// How records are chosen.
+    /// Describes the load in one line.
+    pub(crate) fn describe(&self) -> String {
+        let pacing = self.rate.map_or_else(
+            || "closed loop".to_owned(),
+            |rate| format!("open loop of {} op/s", units::count(rate)),
+        );
+        format!(
+            "workload {} · {pacing} · {} clients · {} records of {}",
+            self.workload.name(),
+            units::count(self.clients as u64),
+            units::count(self.records as u64),
+            self.value_bytes,
+        )
+    }
+
+    /// Returns the distribution of `--key-dist`, or the workload's default.
     pub(crate) fn dist(&self) -> KeyDist {
         let usual = match self.workload {
-            Workload::D => KeyDist::Latest,
-            Workload::A
-            | Workload::B
-            | Workload::C
-            | Workload::F
-            | Workload::Put
-            | Workload::Get => KeyDist::Zipf,
+            OpMix::D => KeyDist::Latest,
+            OpMix::A | OpMix::B | OpMix::C | OpMix::F | OpMix::Put | OpMix::Get => KeyDist::Zipf,
         };
         self.key_dist.unwrap_or(usual)
     }
@@ -265,11 +254,11 @@ impl Run {
 mod tests {
     use super::*;
 
-    fn run(args: &[&str]) -> Result<Run, ErrorBody> {
-        let cli = Cli::try_parse_from([&["quorate-bench", "run"], args].concat()).unwrap();
+    fn run(args: &[&str]) -> Result<RunOptions, ErrorBody> {
+        let cli = BenchCli::try_parse_from([&["quorate-bench", "run"], args].concat()).unwrap();
         match cli.verb {
-            Verb::Run(run) => run.checked(),
-            Verb::Echo(_) | Verb::Compare(_) => panic!("a run was asked for"),
+            BenchCommand::Run(run) => run.checked(),
+            BenchCommand::Compare(_) => panic!("a run was asked for"),
         }
     }
 
@@ -294,14 +283,12 @@ mod tests {
             let args = [&["--workload", "put"], args].concat();
             assert_eq!(run(&args).unwrap_err().code, ErrorCode::InvalidArgument);
         }
-        assert_eq!(duration("2m"), Ok(Duration::from_mins(2)));
-        assert!(duration("soon").is_err());
     }
 
     #[test]
     fn sizes_are_a_number_or_a_range() {
         assert_eq!("100".parse(), Ok(Sizes { min: 100, max: 100 }));
-        assert_eq!("16..64".parse(), Ok(Sizes { min: 16, max: 64 }));
+        assert_eq!("16..4KiB".parse(), Ok(Sizes { min: 16, max: 4096 }));
         assert!("64..16".parse::<Sizes>().is_err());
         assert!("big".parse::<Sizes>().is_err());
     }
@@ -309,7 +296,7 @@ mod tests {
     #[test]
     fn a_comparison_takes_several_runs_a_side() {
         let args = ["quorate-bench", "compare", "a.json,b.json", "c.json"];
-        let Verb::Compare(compare) = Cli::try_parse_from(args).unwrap().verb else {
+        let BenchCommand::Compare(compare) = BenchCli::try_parse_from(args).unwrap().verb else {
             panic!("a comparison was asked for");
         };
         assert_eq!((compare.a.len(), compare.b.len()), (2, 1));

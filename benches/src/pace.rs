@@ -1,6 +1,6 @@
 //! Decides when the next operation begins.
 //!
-//! In a closed loop, that is when the client's last one has ended. In an open loop, operation n is
+//! In a closed loop, it begins when the client's last one has ended. In an open loop, operation n is
 //! due n / rate after the start, whatever happened to the others. A free client takes the next one
 //! that is due. Latency counts from when an operation was due. So a stall affects all operations
 //! that it delayed, not only those in progress. Due operations that found no free client are
@@ -14,20 +14,21 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-/// Timers of threads are not more precise than this.
+/// Shortest sleep of the pacing thread. `thread::sleep` is not more precise than this.
 const NAP_MIN: Duration = Duration::from_micros(50);
 const NAP_MAX: Duration = Duration::from_millis(100);
 
 /// The schedule that all clients of a run share.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct Pacer {
     started: Instant,
     stopped: AtomicBool,
-    open: Option<Open>,
+    open: Option<OpenLoop>,
 }
 
+/// The state of an open loop.
 #[derive(Debug)]
-struct Open {
+struct OpenLoop {
     rate: u64,
     /// One permit for each due operation that no client has taken. A thread adds them, since
     /// Tokio's timers are not precise enough.
@@ -36,10 +37,10 @@ struct Open {
     taken: AtomicU64,
 }
 
-impl Pace {
+impl Pacer {
     /// Starts the schedule. For an open loop, a thread must run [`drive`](Self::drive).
     pub(crate) fn new(rate: Option<u64>) -> Self {
-        let open = rate.map(|rate| Open {
+        let open = rate.map(|rate| OpenLoop {
             rate,
             due: Semaphore::new(0),
             given: AtomicU64::new(0),
@@ -52,7 +53,7 @@ impl Pace {
         }
     }
 
-    /// Waits until an operation is due, and returns when it was due; `None` at the end.
+    /// Waits until an operation is due, and returns its scheduled start; `None` after `stop`.
     pub(crate) async fn next(&self) -> Option<Instant> {
         let Some(open) = &self.open else {
             let goes_on = !self.stopped.load(Ordering::Relaxed);
@@ -63,7 +64,7 @@ impl Pace {
         Some(self.started + open.time_of(number))
     }
 
-    /// Releases due operations until the end; blocks its thread.
+    /// Releases operations as they become due. Blocks its thread until `stop`.
     pub(crate) fn drive(&self) {
         let Some(open) = &self.open else { return };
         while !open.due.is_closed() {
@@ -88,7 +89,7 @@ impl Pace {
         }
     }
 
-    /// Number of due operations that have not begun.
+    /// Returns the number of due operations that have not begun.
     pub(crate) fn behind(&self) -> u64 {
         self.open.as_ref().map_or(0, |open| {
             let given = open.given.load(Ordering::Relaxed);
@@ -97,13 +98,13 @@ impl Pace {
     }
 }
 
-impl Open {
+impl OpenLoop {
     fn time_of(&self, number: u64) -> Duration {
         let nanos = u128::from(number) * 1_000_000_000 / u128::from(self.rate);
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Number of operations due by this time. The first one is due at once.
+    /// Returns the number of operations due by `elapsed`. The first one is due at once.
     fn due_by(&self, elapsed: Duration) -> u64 {
         let due = elapsed.as_nanos() * u128::from(self.rate) / 1_000_000_000;
         u64::try_from(due).unwrap_or(u64::MAX - 1) + 1
@@ -118,7 +119,7 @@ mod tests {
 
     #[tokio::test]
     async fn operations_are_due_at_even_steps_however_late_they_begin() {
-        let pace = Arc::new(Pace::new(Some(1_000)));
+        let pace = Arc::new(Pacer::new(Some(1_000)));
         let driver = thread::spawn({
             let pace = pace.clone();
             move || pace.drive()
@@ -143,7 +144,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_loop_goes_on_until_it_is_stopped() {
-        let pace = Pace::new(None);
+        let pace = Pacer::new(None);
         assert!(pace.next().await.is_some());
         assert_eq!(pace.behind(), 0);
         pace.stop();

@@ -14,26 +14,27 @@ use serde_json::{Value, json};
 
 use crate::{
     compare, html,
-    machine::{Usage, command_line},
-    options::Run,
-    tally::{Tally, micros},
-    terminal::note,
+    machine::{ProcessUsage, command_line},
+    options::RunOptions,
+    stats::{OpStats, micros},
+    terminal::{note, table},
     traffic::Traffic,
+    units,
 };
 
 /// A fault that was injected into the cluster.
 #[derive(Clone, Debug)]
-pub(crate) struct Event {
-    /// Seconds after the start of the measured time.
+pub(crate) struct FaultEvent {
+    /// When the fault began, in seconds after the start of the measurement.
     pub(crate) at: f64,
-    /// Its duration in seconds.
+    /// How long the fault took to carry out, in seconds.
     pub(crate) took: f64,
     pub(crate) name: String,
-    /// Why it failed, if it did.
+    /// Why the fault could not be injected, if so.
     pub(crate) error: Option<String>,
 }
 
-impl Event {
+impl FaultEvent {
     pub(crate) fn text(&self) -> String {
         let outcome = self.error.as_ref().map_or_else(
             || format!("done after {:.1} s", self.took),
@@ -43,23 +44,25 @@ impl Event {
     }
 }
 
-/// The figures of one second of a run, or of a shorter rest.
+/// The figures of one second of a run. The last interval of a phase may be shorter.
 #[derive(Debug)]
 pub(crate) struct Second {
-    /// Its end, in seconds after the start of the measured time; zero or less in the warm-up.
+    /// The end of the interval, in seconds after the start of the measurement; zero or less in the warm-up.
     pub(crate) at: f64,
+    /// The length of the interval.
     pub(crate) seconds: f64,
-    pub(crate) tally: Tally,
-    /// Due operations that had not begun.
+    pub(crate) stats: OpStats,
+    /// Number of operations that were overdue at the end of the interval.
     pub(crate) behind: u64,
-    pub(crate) usage: Vec<Usage>,
+    pub(crate) usage: Vec<ProcessUsage>,
+    /// The machine's load average.
     pub(crate) load: Option<f64>,
 }
 
 impl Second {
     #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
     pub(crate) fn rate(&self) -> f64 {
-        self.tally.ops() as f64 / self.seconds.max(0.001)
+        self.stats.ops() as f64 / self.seconds.max(0.001)
     }
 
     fn json(&self) -> Value {
@@ -71,8 +74,8 @@ impl Second {
         });
         json!({
             "at": self.at, "seconds": self.seconds, "ops_per_second": self.rate(),
-            "latency_us": self.tally.latency_json(), "errors": self.tally.errors(),
-            "stale": self.tally.stale, "behind": self.behind, "load": self.load,
+            "latency_us": self.stats.latency_json(), "errors": self.stats.errors(),
+            "stale": self.stats.stale, "behind": self.behind, "load": self.load,
             "nodes": nodes.collect::<Value>(),
         })
     }
@@ -80,37 +83,38 @@ impl Second {
 
 /// All figures of a run.
 #[derive(Debug)]
-pub(crate) struct Report {
-    run: Run,
+pub(crate) struct RunReport {
+    run: RunOptions,
     pub(crate) target: &'static str,
     started: u64,
-    /// The sum over the measured time.
-    pub(crate) total: Tally,
+    /// The sum of all seconds of the measurement, without the warm-up.
+    pub(crate) total: OpStats,
     series: Vec<Value>,
     pub(crate) seconds: f64,
+    /// Median time of an `fdatasync` on this machine.
     pub(crate) sync: Duration,
     pub(crate) environment: Value,
-    /// Names of the processes, if they run on this machine.
+    /// Names of the store's processes, if they run on this machine.
     pub(crate) nodes: Vec<String>,
-    used: Vec<Usage>,
+    used: Vec<ProcessUsage>,
     pub(crate) own_cpu: Duration,
-    /// Messages between nodes and syncs in the measured time, if known.
+    /// Messages between nodes and syncs during the measurement, if known.
     pub(crate) traffic: Option<Traffic>,
     pub(crate) not_started: u64,
-    pub(crate) events: Vec<Event>,
+    pub(crate) events: Vec<FaultEvent>,
     /// Number of records that lost an acknowledged write, if verified.
     pub(crate) lost: Option<u64>,
     /// Reports of other stores under the same load.
     pub(crate) others: Vec<Self>,
 }
 
-impl Report {
-    pub(crate) fn new(run: &Run, target: &'static str, started: u64) -> Self {
+impl RunReport {
+    pub(crate) fn new(run: &RunOptions, target: &'static str, started: u64) -> Self {
         Self {
             run: run.clone(),
             target,
             started,
-            total: Tally::new(),
+            total: OpStats::new(),
             series: Vec::new(),
             seconds: 0.0,
             sync: Duration::ZERO,
@@ -129,8 +133,9 @@ impl Report {
     /// Adds one second. The warm-up appears in the chart only.
     pub(crate) fn push(&mut self, second: Second) {
         if second.at > 0.0 {
-            self.total.add(&second.tally);
-            self.used.resize(second.usage.len(), Usage::default());
+            self.total.add(&second.stats);
+            self.used
+                .resize(second.usage.len(), ProcessUsage::default());
             for (used, more) in self.used.iter_mut().zip(&second.usage) {
                 used.cpu += more.cpu;
                 used.written += more.written;
@@ -142,7 +147,7 @@ impl Report {
         }
     }
 
-    /// True if no acknowledged write is lost, and no value is duplicated or resurrected.
+    /// Returns true if no acknowledged write is lost, and no value is duplicated or resurrected.
     pub(crate) fn is_clean(&self) -> bool {
         self.lost.unwrap_or(0) == 0 && self.total.duplicated == 0 && self.total.resurrected == 0
     }
@@ -152,7 +157,7 @@ impl Report {
         time.as_secs_f64() * 1e6 / self.total.ops().max(1) as f64
     }
 
-    /// Messages between nodes, and syncs.
+    /// Returns the messages between nodes and the syncs, each per operation.
     #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
     fn traffic_per_op(&self) -> Option<[f64; 2]> {
         let ops = self.total.ops().max(1) as f64;
@@ -165,11 +170,11 @@ impl Report {
         self.total.ops() as f64 / self.seconds
     }
 
-    /// True if more operations wait at the end than a hundredth of a second adds, and than there
-    /// are clients.
+    /// Returns true if the store did not keep up with `--rate`: the final backlog exceeds both
+    /// 10 ms of load and one operation per client.
     fn is_saturated(&self) -> bool {
         let usual = self.run.rate.unwrap_or(0) / 100;
-        usual.max(self.run.clients as u64) < self.not_started
+        self.not_started > usual.max(self.run.clients as u64)
     }
 
     fn cpu_us_per_op(&self) -> Option<f64> {
@@ -207,7 +212,7 @@ impl Report {
         }
     }
 
-    /// All figures.
+    /// Returns all figures as JSON, with those of the other stores and the ratios to them.
     pub(crate) fn json(&self) -> Value {
         let mut figures = self.figures();
         let rest = json!({
@@ -225,15 +230,14 @@ impl Report {
             "command": command_line(), "series": self.series,
         });
         let others: Vec<_> = self.others.iter().map(Self::json).collect();
-        let whole = figures_with(&figures, &rest);
+        merge(&mut figures, rest);
         let ratios: Value = others
             .iter()
             .map(|other| {
-                let compared = compare::compare(slice::from_ref(other), slice::from_ref(&whole));
+                let compared = compare::compare(slice::from_ref(other), slice::from_ref(&figures));
                 json!({ "to": other["target"], "metrics": compared.json() })
             })
             .collect();
-        merge(&mut figures, rest);
         merge(&mut figures, json!({ "also": others, "ratios": ratios }));
         figures
     }
@@ -271,43 +275,37 @@ impl Report {
 
     fn text(&self) -> String {
         let (run, total) = (&self.run, &self.total);
-        let how = run.rate.map_or_else(
-            || "closed loop".to_owned(),
-            |rate| format!("open loop of {rate} op/s"),
-        );
+        let latencies = total.latencies().map(|(name, histogram)| {
+            let [p50, p99, p999, max] =
+                [0.5, 0.99, 0.999, 1.0].map(|at| units::latency(histogram.value_at_quantile(at)));
+            [
+                name.to_owned(),
+                p50,
+                p99,
+                p999,
+                max,
+                units::count(histogram.len()),
+            ]
+        });
         let mut lines = vec![
             format!(
-                "{} · workload {} · {how} · {} clients · {} records of {} B · {:?} · {:.1} s",
+                "{} · {} · {:?} · {:.1} s",
                 self.target,
-                run.workload.name(),
-                run.clients,
-                run.records,
-                run.value_bytes,
+                run.describe(),
                 run.dist(),
                 self.seconds
             ),
             format!(
-                "fdatasync here {} us (p50, measured just before)",
-                micros(self.sync)
+                "fdatasync here {} (p50, measured just before)",
+                units::latency(micros(self.sync))
             ),
-            format!("{:.0} op/s", self.rate()),
-            "op        p50 us    p99 us  p99.9 us    max us       ops".to_owned(),
+            units::rate(self.rate()),
+            table(["op", "p50", "p99", "p99.9", "max", "count"], latencies),
         ];
-        for (name, histogram) in total.latencies() {
-            let at = |quantile| histogram.value_at_quantile(quantile);
-            lines.push(format!(
-                "{name:<6}{:>10}{:>10}{:>10}{:>10}{:>10}",
-                at(0.5),
-                at(0.99),
-                at(0.999),
-                histogram.max(),
-                histogram.len()
-            ));
-        }
         if run.rate.is_some() {
             lines.push(format!(
-                "latency counts from when an operation was due; {} due operations never began{}",
-                self.not_started,
+                "latency counts from the scheduled start; {} scheduled operations never began{}",
+                units::count(self.not_started),
                 if self.is_saturated() {
                     ": SATURATED"
                 } else {
@@ -316,38 +314,32 @@ impl Report {
             ));
         }
         if let Some(cpu) = self.cpu_us_per_op() {
-            let own = self.per_op(self.own_cpu);
+            let [nodes, own] = [cpu, self.per_op(self.own_cpu)].map(units::time);
             lines.push(format!(
-                "processor: {cpu:.1} us per op in all nodes together, {own:.1} us in this process"
+                "processor: {nodes} per op in all nodes together, {own} in this process"
             ));
-            let memory = self.used.iter().map(|used| match used.resident {
-                Some(bytes) => (bytes >> 20).to_string(),
-                None => "down".to_owned(),
-            });
+            let memory = self.used.iter();
+            let memory =
+                memory.map(|used| used.resident.map_or_else(|| "down".to_owned(), units::size));
             let memory: Vec<_> = memory.collect();
-            lines.push(format!("memory of each node: {} MiB", memory.join(", ")));
+            lines.push(format!("memory of each node: {}", memory.join(", ")));
         }
         if let Some([messages, syncs]) = self.traffic_per_op() {
             lines.push(format!(
                 "all nodes together: {messages:.2} messages and {syncs:.2} syncs per op"
             ));
         }
-        lines.extend(self.events.iter().map(Event::text));
-        lines.push(format!("errors {:?}", total.errors));
+        lines.extend(self.events.iter().map(FaultEvent::text));
+        lines.push(format!("errors: {}", total.errors_text()));
         if let Some(lost) = self.lost {
+            let [lost, stale, duplicated, resurrected] =
+                [lost, total.stale, total.duplicated, total.resurrected].map(units::count);
             lines.push(format!(
-                "verified: {lost} lost, {} stale, {} duplicated, {} resurrected",
-                total.stale, total.duplicated, total.resurrected
+                "verified: {lost} lost, {stale} stale, {duplicated} duplicated, {resurrected} resurrected"
             ));
         }
         lines.join("\n") + "\n"
     }
-}
-
-fn figures_with(figures: &Value, rest: &Value) -> Value {
-    let mut whole = figures.clone();
-    merge(&mut whole, rest.clone());
-    whole
 }
 
 fn merge(into: &mut Value, more: Value) {

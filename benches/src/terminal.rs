@@ -1,30 +1,14 @@
-//! Lines on the terminal: progress, events and errors.
+//! Prints notes, errors and tables.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, Write as _};
 
+use comfy_table::{CellAlignment, Table, presets::NOTHING};
 use quorate_wire::ErrorBody;
 use serde_json::json;
 
-pub(crate) fn write_all(text: &str) {
-    // Ignore errors here and below: a run must not fail because its progress cannot be shown.
-    let _ = io::stderr().lock().write_all(text.as_bytes());
-}
-
-/// Prints a line that the next one overwrites. Does nothing without a terminal.
-pub(crate) fn progress(text: &str) {
-    if io::stderr().is_terminal() {
-        write_all(&format!("\r\x1b[K{text}"));
-    }
-}
-
-/// Prints a permanent line.
+/// Prints a line on stderr. Ignores errors: a run must not fail because nobody reads its progress.
 pub(crate) fn note(text: &str) {
-    let start = if io::stderr().is_terminal() {
-        "\r\x1b[K"
-    } else {
-        ""
-    };
-    write_all(&format!("{start}{}\n", text.trim_end()));
+    let _ = writeln!(io::stderr().lock(), "{}", text.trim_end());
 }
 
 /// Prints an error: as text on stderr, and as JSON on stdout.
@@ -32,4 +16,20 @@ pub(crate) fn complain(body: &ErrorBody) {
     note(&format!("error: {}", body.message));
     let error = json!({ "error": { "code": body.code.as_str(), "message": body.message } });
     let _ = writeln!(io::stdout().lock(), "{error}");
+}
+
+/// Formats a table without borders. All columns but the first are aligned to the right.
+pub(crate) fn table<const N: usize>(
+    header: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let mut table = Table::new();
+    table.load_style(NOTHING).set_header(header).add_rows(rows);
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 3));
+        if column.index > 0 {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    table.trim_fmt()
 }

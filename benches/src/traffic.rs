@@ -10,11 +10,11 @@ use std::{
     time::Duration,
 };
 
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 const SENT: &str = "quorate_peer_messages_sent_total";
 const SYNCED: &str = "quorate_storage_fsync_duration_seconds_count";
 
-/// Totals since the start of a node, or of several.
+/// Messages sent and syncs done by one node, or by several together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Traffic {
     pub(crate) messages: u64,
@@ -22,15 +22,15 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// Asks the node with this configuration file. None if it does not answer.
+    /// Reads the metrics of the node with this `node.toml`. Returns `None` if it does not answer.
     pub(crate) fn of_node(config: &Path) -> Option<Self> {
         let config = fs::read_to_string(config).ok()?;
         let address = config
             .lines()
             .find_map(|line| line.strip_prefix("http = "))?;
         let address: SocketAddr = address.trim_matches('"').parse().ok()?;
-        let mut stream = TcpStream::connect_timeout(&address, PATIENCE).ok()?;
-        stream.set_read_timeout(Some(PATIENCE)).ok()?;
+        let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).ok()?;
+        stream.set_read_timeout(Some(TIMEOUT)).ok()?;
         let request =
             format!("GET /metrics HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).ok()?;
@@ -46,7 +46,7 @@ impl Traffic {
         }
     }
 
-    /// What has been added since an earlier moment. None if a node was restarted meanwhile.
+    /// Returns the growth since `earlier`; `None` if a total has fallen, because a node restarted.
     pub(crate) fn since(self, earlier: Self) -> Option<Self> {
         Some(Self {
             messages: self.messages.checked_sub(earlier.messages)?,

@@ -1,17 +1,17 @@
-//! Keys and values of the load generator. A value starts with its record and its number, so that a
-//! read can be checked.
+//! Keys and values of the load generator. A value starts with the index of its record and a
+//! sequence number, so that a read can be checked.
 //!
-//! Numbers start at the second in which the run began, so values of earlier runs have lower
-//! numbers.
+//! The high bits of a sequence number are the second in which the run began, so values of earlier
+//! runs have lower numbers.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-/// Size of the record and the number.
+/// Size of a value's header: the record index and the sequence number.
 pub(crate) const VALUE_BYTES_MIN: usize = 16;
-/// Bits of a number for the writes of one run to one record.
+/// The low bits of a sequence number, which count one run's writes to one record.
 const NUMBER_BITS: u32 = 24;
 
-/// The value of a record with this number.
+/// Builds a value of `size` bytes for a record and a sequence number.
 pub(crate) fn make(record: usize, number: u64, size: usize) -> Bytes {
     let mut bytes = BytesMut::with_capacity(size);
     bytes.put_u64_le(record as u64);
@@ -26,32 +26,32 @@ pub(crate) fn make(record: usize, number: u64, size: usize) -> Bytes {
     bytes.freeze()
 }
 
-/// The number of a value; `None` if it does not belong to `record`.
+/// Returns the sequence number of a value; `None` if the value does not belong to `record`.
 pub(crate) fn number(record: usize, value: &[u8]) -> Option<u64> {
     let (mine, rest) = value.split_first_chunk()?;
     let (number, _) = rest.split_first_chunk()?;
     (u64::from_le_bytes(*mine) == record as u64).then_some(u64::from_le_bytes(*number))
 }
 
-/// The keys of a run: fixed records that all runs share, and inserted ones.
+/// Maps record indexes to keys. All runs share the keys of loaded records, but not of inserted ones.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Names {
+pub(crate) struct KeyNames {
     records: usize,
     started: u64,
 }
 
-impl Names {
-    /// `started` is the Unix second in which the run began.
+impl KeyNames {
+    /// Creates the mapping. `started` is the Unix second in which the run began.
     pub(crate) fn new(records: usize, started: u64) -> Self {
         Self { records, started }
     }
 
-    /// The first number of this run; lower ones belong to earlier runs.
+    /// Returns the first sequence number of this run; lower ones belong to earlier runs.
     pub(crate) fn first_number(self) -> u64 {
         self.started << NUMBER_BITS
     }
 
-    /// The key of a record. Keys of inserted records contain the run, so that they are unique.
+    /// Returns the key of a record. An inserted record's key contains the run's start, to be unique.
     pub(crate) fn key(self, record: usize) -> String {
         match record.checked_sub(self.records) {
             None => format!("r{record:09}"),
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn runs_insert_keys_of_their_own() {
-        let (one, two) = (Names::new(10, 5), Names::new(10, 6));
+        let (one, two) = (KeyNames::new(10, 5), KeyNames::new(10, 6));
         assert_eq!(one.key(9), two.key(9));
         assert_ne!(one.key(10), two.key(10));
         assert!(one.first_number() + 1_000_000 < two.first_number());

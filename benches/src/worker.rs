@@ -1,8 +1,8 @@
 //! One client: chooses the next operation and runs it.
 //!
 //! The mixes are those of YCSB. Each client writes only records of its own, so that their values
-//! can be numbered and checked. It chooses them by the same distribution as the records that it
-//! reads. The module `pace` decides when an operation begins.
+//! can carry sequence numbers that reads check. It draws the records to write from the same
+//! distribution as the records to read. The module `pace` decides when an operation begins.
 
 use std::{
     collections::BTreeSet,
@@ -16,33 +16,33 @@ use rand_pcg::Pcg64Mcg;
 
 use crate::{
     driver::Driver,
-    keys::Keys,
+    keys::KeyChooser,
     ledger::Ledger,
-    options::{Run, Workload},
-    pace::Pace,
-    tally::{Kind, Tally},
-    value::{self, Names},
+    options::{OpMix, RunOptions},
+    pace::Pacer,
+    stats::{OpKind, OpStats},
+    value::{self, KeyNames},
 };
 
 /// The state that all clients of a run share.
 #[derive(Debug)]
-pub(crate) struct Shared<D> {
-    pub(crate) run: Run,
+pub(crate) struct RunState<D> {
+    pub(crate) run: RunOptions,
     pub(crate) driver: D,
-    pub(crate) names: Names,
+    pub(crate) names: KeyNames,
     pub(crate) ledger: Ledger,
     pub(crate) inserts: Mutex<Inserts>,
     /// The figures of the current second.
-    pub(crate) tally: Mutex<Tally>,
+    pub(crate) stats: Mutex<OpStats>,
 }
 
-impl<D> Shared<D> {
+impl<D> RunState<D> {
     /// Gives access to the figures of the current second.
-    pub(crate) fn tally<T>(&self, with: impl FnOnce(&mut Tally) -> T) -> T {
-        with(&mut self.tally.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn stats<T>(&self, with: impl FnOnce(&mut OpStats) -> T) -> T {
+        with(&mut self.stats.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Number of existing records.
+    /// Returns the number of records that gets may ask for.
     pub(crate) fn count(&self) -> usize {
         self.run.records + self.inserts(|inserts| inserts.whole)
     }
@@ -52,13 +52,15 @@ impl<D> Shared<D> {
     }
 }
 
-/// Records that are inserted during the run. Gets use only records below the first incomplete
+/// Tracks the records that workload d inserts. Gets ask only for records below the first unfinished
 /// insert.
 #[derive(Debug)]
 pub(crate) struct Inserts {
     max: usize,
     next: usize,
+    /// Inserts that finished out of order, above `whole`.
     ended: BTreeSet<usize>,
+    /// All inserts below this index have finished.
     whole: usize,
 }
 
@@ -87,42 +89,41 @@ impl Inserts {
     }
 }
 
-/// A record of one client.
+/// A record that only one client writes.
 #[derive(Clone, Debug)]
-pub(crate) struct Owned<C> {
+pub(crate) struct OwnRecord<C> {
     pub(crate) record: usize,
     pub(crate) context: Option<C>,
-    /// The number of the last value that was sent.
+    /// The sequence number of the last value that was sent.
     pub(crate) number: u64,
 }
 
 /// A client and its own records.
 #[derive(Debug)]
-pub(crate) struct Worker<D: Driver> {
-    pub(crate) shared: Arc<Shared<D>>,
-    pub(crate) owned: Vec<Owned<D::Context>>,
-    pub(crate) all: Keys,
-    pub(crate) own: Keys,
+pub(crate) struct LoadClient<D: Driver> {
+    pub(crate) shared: Arc<RunState<D>>,
+    pub(crate) owned: Vec<OwnRecord<D::Context>>,
+    /// Chooses among all records, for gets.
+    pub(crate) all: KeyChooser,
+    /// Chooses among `owned`, for puts.
+    pub(crate) own: KeyChooser,
     pub(crate) rng: Pcg64Mcg,
 }
 
-impl<D: Driver> Worker<D> {
+impl<D: Driver> LoadClient<D> {
     /// Runs operations until the end of the run.
-    pub(crate) async fn work(mut self, pace: Arc<Pace>) {
+    pub(crate) async fn work(mut self, pace: Arc<Pacer>) {
         while let Some(due) = pace.next().await {
             let dice = self.rng.random_range(0..100_u8);
             match self.shared.run.workload {
-                Workload::Put => self.put(due).await,
-                Workload::A if dice < 50 => self.put(due).await,
-                Workload::B if dice < 5 => self.put(due).await,
-                Workload::D if dice < 5 => self.insert(due).await,
-                Workload::F if dice < 50 => self.change(due).await,
-                Workload::A
-                | Workload::B
-                | Workload::C
-                | Workload::D
-                | Workload::F
-                | Workload::Get => self.get(due).await,
+                OpMix::Put => self.put(due).await,
+                OpMix::A if dice < 50 => self.put(due).await,
+                OpMix::B if dice < 5 => self.put(due).await,
+                OpMix::D if dice < 5 => self.insert(due).await,
+                OpMix::F if dice < 50 => self.change(due).await,
+                OpMix::A | OpMix::B | OpMix::C | OpMix::D | OpMix::F | OpMix::Get => {
+                    self.get(due).await
+                }
             }
         }
     }
@@ -132,7 +133,7 @@ impl<D: Driver> Worker<D> {
         self.read(record, due).await;
     }
 
-    /// Returns the newest number of a record, and the context that replaces all its values.
+    /// Reads a record. Returns its newest sequence number and its context, or `None` after an error.
     async fn read(&self, record: usize, due: Instant) -> Option<(u64, Option<D::Context>)> {
         let shared = &*self.shared;
         let known = shared.ledger.acknowledged(record);
@@ -141,14 +142,14 @@ impl<D: Driver> Worker<D> {
             Ok(seen) => {
                 let ended = Instant::now();
                 let verdict = shared.ledger.check(record, &seen.values, known);
-                shared.tally(|tally| {
-                    tally.done(Kind::Get, ended - due, ended - started);
-                    tally.checked(verdict);
+                shared.stats(|stats| {
+                    stats.done(OpKind::Get, ended - due, ended - started);
+                    stats.checked(verdict);
                 });
                 Some((verdict.newest, seen.context))
             }
             Err(body) => {
-                shared.tally(|tally| tally.failed(&body));
+                shared.stats(|stats| stats.failed(&body));
                 None
             }
         }
@@ -156,7 +157,7 @@ impl<D: Driver> Worker<D> {
 
     async fn put(&mut self, due: Instant) {
         let own = self.own.next(&mut self.rng, self.owned.len());
-        // The tally has recorded the result.
+        // `write` has already counted the success or the error.
         drop(self.write(own, due).await);
     }
 
@@ -167,16 +168,16 @@ impl<D: Driver> Worker<D> {
         let Some((newest, context)) = self.read(record, due).await else {
             return;
         };
-        // A stale read may miss own writes. The context of the last write covers them, so keep
-        // that.
-        if self.shared.ledger.acknowledged(record) <= newest && context.is_some() {
+        // A stale read may miss this client's last write. In that case keep the context of that
+        // write, so that the next one replaces it.
+        if newest >= self.shared.ledger.acknowledged(record) && context.is_some() {
             self.owned[own].context = context;
         }
         let began = Instant::now();
         if self.write(own, began).await.is_ok() {
             let took = due.elapsed();
             self.shared
-                .tally(|tally| tally.done(Kind::Change, took, took));
+                .stats(|stats| stats.done(OpKind::Change, took, took));
         }
     }
 
@@ -185,7 +186,7 @@ impl<D: Driver> Worker<D> {
         let Some(number) = self.shared.inserts(Inserts::begin) else {
             return self.get(due).await;
         };
-        let owned = Owned {
+        let owned = OwnRecord {
             record: self.shared.run.records + number,
             context: None,
             number: self.shared.names.first_number(),
@@ -197,7 +198,7 @@ impl<D: Driver> Worker<D> {
         self.shared.inserts(|inserts| inserts.end(number));
     }
 
-    /// Writes the next value of an own record, with the last context.
+    /// Writes the next value of `self.owned[own]`, with the last context of that record.
     pub(crate) async fn write(&mut self, own: usize, due: Instant) -> Result<(), ErrorBody> {
         let shared = self.shared.clone();
         let sizes = shared.run.value_bytes;
@@ -216,12 +217,12 @@ impl<D: Driver> Worker<D> {
                 let ended = Instant::now();
                 owned.context = context;
                 shared.ledger.acknowledge(owned.record, owned.number);
-                shared.tally(|tally| tally.done(Kind::Put, ended - due, ended - started));
+                shared.stats(|stats| stats.done(OpKind::Put, ended - due, ended - started));
                 Ok(())
             }
             Err(body) => {
                 shared.ledger.doubt(owned.record, owned.number);
-                shared.tally(|tally| tally.failed(&body));
+                shared.stats(|stats| stats.failed(&body));
                 Err(body)
             }
         }

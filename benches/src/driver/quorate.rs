@@ -1,17 +1,17 @@
-//! Quorate through its client library, with the usual retries and routing.
+//! Drives Quorate through its client library, with the library's default retries and routing.
 
 use std::path::Path;
 
 use bytes::Bytes;
-use quorate_client::{Client, Context, Options, Profile, ReadError, Routing};
+use quorate_client::{Client, Context, Profile, ReadError};
 use quorate_wire::{BucketOptions, ErrorBody, ErrorCode};
 
 use crate::{
-    driver::{Driver, Seen},
-    options::Run,
+    driver::{Driver, ReadValues},
+    options::RunOptions,
 };
 
-/// A bucket of a cluster.
+/// A client of one bucket, with the quorums of the run.
 #[derive(Debug)]
 pub(crate) struct Quorate {
     client: Client,
@@ -22,18 +22,10 @@ pub(crate) struct Quorate {
 
 impl Quorate {
     /// Connects, and creates the bucket if it does not exist.
-    pub(crate) async fn connect(
-        profile: &Path,
-        run: &Run,
-        routing: Routing,
-    ) -> Result<Self, ErrorBody> {
+    pub(crate) async fn connect(profile: &Path, run: &RunOptions) -> Result<Self, ErrorBody> {
         let profile = Profile::load(profile)
             .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()))?;
-        let options = Options {
-            routing,
-            ..Options::default()
-        };
-        let client = Client::connect_with(&profile, &options)
+        let client = Client::connect(&profile)
             .await
             .map_err(|error| error.body())?;
         match client.bucket(&run.bucket).await {
@@ -56,14 +48,14 @@ impl Quorate {
 impl Driver for Quorate {
     type Context = Context;
 
-    async fn read(&self, key: &str) -> Result<Seen<Context>, ErrorBody> {
+    async fn read(&self, key: &str) -> Result<ReadValues<Context>, ErrorBody> {
         let mut get = self.client.get(&*self.bucket, key);
         if let Some(r) = self.r {
             get = get.r(r);
         }
         let got = get.send().await.map_err(|error| error.body().clone())?;
         let values = got.siblings.into_iter().filter_map(|version| version.value);
-        Ok(Seen {
+        Ok(ReadValues {
             values: values.collect(),
             context: got.context,
         })

@@ -9,29 +9,29 @@ use hdrhistogram::Histogram;
 use quorate_wire::ErrorBody;
 use serde_json::{Map, Value, json};
 
-use crate::ledger::Verdict;
+use crate::{ledger::ReadCheck, units};
 
-/// Longest latency in the histograms, in microseconds; longer ones count as this.
+/// Longest latency in the histograms, in microseconds. Longer latencies are clamped to it.
 const LATENCY_US_MAX: u64 = 60_000_000;
-/// Points in a percentile curve each time the remaining share halves.
+/// Resolution of a percentile curve: its points from 0 to 50 %, again from 50 to 75 %, and so on.
 const TICKS_PER_HALF: u32 = 4;
 
 /// The kind of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum OpKind {
     Get,
     Put,
     /// A get and a put of the same record. Both also count separately.
     Change,
 }
 
-/// Counts and latencies.
+/// Latency histograms in microseconds, and counts of errors and anomalies.
 #[derive(Clone, Debug)]
-pub(crate) struct Tally {
+pub(crate) struct OpStats {
     pub(crate) get: Histogram<u64>,
     pub(crate) put: Histogram<u64>,
     change: Histogram<u64>,
-    /// Latencies of gets and puts from their actual start, not from when they were due.
+    /// Latencies of gets and puts from their actual start, not from their scheduled start.
     service: Histogram<u64>,
     /// Number of errors by code.
     pub(crate) errors: BTreeMap<&'static str, u64>,
@@ -40,7 +40,7 @@ pub(crate) struct Tally {
     pub(crate) resurrected: u64,
 }
 
-impl Tally {
+impl OpStats {
     pub(crate) fn new() -> Self {
         let histogram = || {
             Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("three digits fit these bounds")
@@ -57,14 +57,16 @@ impl Tally {
         }
     }
 
-    pub(crate) fn done(&mut self, kind: Kind, latency: Duration, service: Duration) {
+    /// Records a successful operation. `latency` counts from its scheduled start, `service` from
+    /// its actual start.
+    pub(crate) fn done(&mut self, kind: OpKind, latency: Duration, service: Duration) {
         let histogram = match kind {
-            Kind::Get => &mut self.get,
-            Kind::Put => &mut self.put,
-            Kind::Change => &mut self.change,
+            OpKind::Get => &mut self.get,
+            OpKind::Put => &mut self.put,
+            OpKind::Change => &mut self.change,
         };
         histogram.saturating_record(micros(latency));
-        if kind != Kind::Change {
+        if kind != OpKind::Change {
             self.service.saturating_record(micros(service));
         }
     }
@@ -73,7 +75,7 @@ impl Tally {
         *self.errors.entry(body.code.as_str()).or_default() += 1;
     }
 
-    pub(crate) fn checked(&mut self, verdict: Verdict) {
+    pub(crate) fn checked(&mut self, verdict: ReadCheck) {
         self.stale += u64::from(verdict.stale);
         self.duplicated += u64::from(verdict.duplicated);
         self.resurrected += u64::from(verdict.resurrected);
@@ -96,7 +98,7 @@ impl Tally {
         self.resurrected += other.resurrected;
     }
 
-    /// Number of successful gets and puts.
+    /// Returns the number of successful gets and puts.
     pub(crate) fn ops(&self) -> u64 {
         self.get.len() + self.put.len()
     }
@@ -105,7 +107,17 @@ impl Tally {
         self.errors.values().sum()
     }
 
-    /// The histograms that are not empty, by name.
+    /// Formats the errors by code: `none`, or `3 unavailable, 1 unknown_outcome`.
+    pub(crate) fn errors_text(&self) -> String {
+        if self.errors.is_empty() {
+            return "none".to_owned();
+        }
+        let errors = self.errors.iter();
+        let errors = errors.map(|(code, count)| format!("{} {code}", units::count(*count)));
+        errors.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns the histograms that are not empty, each with the name of its operation.
     pub(crate) fn latencies(&self) -> impl Iterator<Item = (&'static str, &Histogram<u64>)> {
         let all = [
             ("get", &self.get),
@@ -116,7 +128,7 @@ impl Tally {
             .filter(|(_, histogram)| !histogram.is_empty())
     }
 
-    /// Percentiles of each kind of operation.
+    /// Returns the latency percentiles of each kind of operation.
     pub(crate) fn latency_json(&self) -> Value {
         let all = self
             .latencies()
@@ -124,12 +136,12 @@ impl Tally {
         Value::Object(all.collect::<Map<_, _>>())
     }
 
-    /// Percentiles from the actual start of operations.
+    /// Returns the latency percentiles of gets and puts, counted from their actual start.
     pub(crate) fn service_json(&self) -> Value {
         percentiles(&self.service)
     }
 
-    /// Pairs of quantile and microseconds for each kind of operation.
+    /// Returns the percentile curve of each kind of operation, as pairs of quantile and microseconds.
     pub(crate) fn curves_json(&self) -> Value {
         let all = self
             .latencies()
@@ -153,7 +165,7 @@ fn curve(histogram: &Histogram<u64>) -> Value {
         .collect()
 }
 
-/// Whole microseconds, up to the longest latency in the histograms.
+/// Converts a duration to whole microseconds.
 pub(crate) fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(LATENCY_US_MAX)
 }
@@ -164,17 +176,17 @@ mod tests {
 
     #[test]
     fn seconds_add_up_to_the_run() {
-        let mut total = Tally::new();
+        let mut total = OpStats::new();
         for second in 1..=10 {
-            let mut tally = Tally::new();
+            let mut stats = OpStats::new();
             let latency = Duration::from_millis(second);
-            tally.done(Kind::Get, latency, latency / 2);
-            tally.done(Kind::Change, latency * 2, latency);
-            tally.checked(Verdict {
+            stats.done(OpKind::Get, latency, latency / 2);
+            stats.done(OpKind::Change, latency * 2, latency);
+            stats.checked(ReadCheck {
                 stale: true,
-                ..Verdict::default()
+                ..ReadCheck::default()
             });
-            total.add(&tally);
+            total.add(&stats);
         }
         assert_eq!((total.ops(), total.stale), (10, 10));
         let latency = total.latency_json();

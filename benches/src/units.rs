@@ -1,0 +1,65 @@
+//! Formats times, sizes and counts for people. The JSON of a run holds plain numbers instead.
+
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use indicatif::{HumanCount, HumanFloatCount};
+
+/// Formats microseconds with three significant digits and a fitting unit: `740 µs`, `1.25 ms`.
+///
+/// humantime would print `1ms 250us`, which is hard to compare down a column.
+pub(crate) fn time(micros: f64) -> String {
+    let (number, unit) = match micros {
+        ..999.5 => (micros, "µs"),
+        ..999_500.0 => (micros / 1e3, "ms"),
+        _ => (micros / 1e6, "s"),
+    };
+    let decimals = match number {
+        ..9.995 => 2,
+        ..99.95 => 1,
+        _ => 0,
+    };
+    format!("{number:.decimals$} {unit}")
+}
+
+/// Formats a value of a latency histogram, which counts microseconds.
+pub(crate) fn latency(micros: u64) -> String {
+    time(Duration::from_micros(micros).as_secs_f64() * 1e6)
+}
+
+/// Formats a count with separators: `12,500`.
+pub(crate) fn count(count: u64) -> String {
+    HumanCount(count).to_string()
+}
+
+/// Formats operations per second: `12,500 op/s`.
+pub(crate) fn rate(per_second: f64) -> String {
+    format!("{} op/s", HumanFloatCount(per_second.round()))
+}
+
+/// Formats bytes: `100 B`, `64.0 KiB`.
+pub(crate) fn size(bytes: u64) -> String {
+    ByteSize(bytes).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_have_three_digits_and_a_unit() {
+        let printed = [7, 74, 740, 1_250, 99_960, 999_600, 60_000_000].map(latency);
+        let want = [
+            "7.00 µs", "74.0 µs", "740 µs", "1.25 ms", "100 ms", "1.00 s", "60.0 s",
+        ];
+        assert_eq!(printed, want);
+    }
+
+    #[test]
+    fn counts_have_separators() {
+        assert_eq!(count(1_234_567), "1,234,567");
+        assert_eq!(rate(12_499.6), "12,500 op/s");
+        assert_eq!(rate(0.0), "0 op/s");
+        assert_eq!(size(65_536), "64.0 KiB");
+    }
+}
