@@ -118,10 +118,10 @@ pub(crate) struct RunOptions {
     /// Most records that workload d may insert; each takes 8 bytes in this process.
     #[arg(long, default_value_t = 1_000_000)]
     pub(crate) inserts_max: usize,
-    /// Size of each value, at least 16 bytes; with a range like 100..4KiB, each put draws a size.
+    /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put draws a size.
     #[arg(long, default_value = "100")]
     pub(crate) value_bytes: Sizes,
-    /// Distribution of the requests over the records; by default latest for workload d and zipf for the others.
+    /// Distribution of requests over records; by default latest for workload d and zipf for the others.
     #[arg(long, value_enum)]
     pub(crate) key_dist: Option<KeyDist>,
     /// Number of clients; each has at most one operation in progress.

@@ -1,5 +1,5 @@
-//! The chapters of the documentation: operation, consistency, protocols, limits, releases,
-//! architecture and transcripts.
+//! The chapters of the documentation: operations, reference, consistency, protocols, limits,
+//! releases, architecture and transcripts.
 //!
 //! The texts are the files in `node/docs`. Tests compare them with the code: commands, HTTP
 //! requests, metrics, configuration and bytes. Links between chapters have two targets, files in a
@@ -15,8 +15,17 @@ pub mod operations {
     //!
     //! [http]: super::http
     //! [limits]: super::limits
+    //! [reference]: super::reference
     //!
     #![doc = include_str!("../docs/operations.md")]
+}
+
+pub mod reference {
+    //! Exit codes, settings, metrics and refusals.
+    //!
+    //! [operations]: super::operations
+    //!
+    #![doc = include_str!("../docs/reference.md")]
 }
 
 /// What reads and writes guarantee.

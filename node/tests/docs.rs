@@ -22,6 +22,7 @@ use quorate_wire::{
 
 const PROTOCOL: &str = include_str!("../docs/protocol.md");
 const OPERATIONS: &str = include_str!("../docs/operations.md");
+const REFERENCE: &str = include_str!("../docs/reference.md");
 const GOLDEN: [&str; 3] = [
     include_str!("../../client/wire/tests/wire.rs"),
     include_str!("../core/src/message/wire/golden.rs"),
@@ -192,9 +193,10 @@ fn sources_under(dir: &Path, found: &mut String) {
 #[test]
 fn every_metric_in_the_chapters_exists() {
     let mut sources = String::new();
-    let shell = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/server");
+    let shell = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("server/src");
     sources_under(&shell, &mut sources);
-    let words = OPERATIONS.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let chapters = [OPERATIONS, REFERENCE].concat();
+    let words = chapters.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let mut metrics: Vec<&str> = words
         .filter_map(|word| word.strip_prefix("quorate_"))
         .collect();

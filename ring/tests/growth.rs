@@ -1,7 +1,7 @@
 //! Measures how balanced a cluster stays, and how much data moves, while it grows from 3 to 30
 //! nodes.
 //!
-//! `cargo test -p quorate-ring --test growth -- --nocapture` prints the table in benches/README.md.
+//! `cargo test -p quorate-ring --test growth -- --nocapture` prints the figures as a table.
 //! All results are computed, so they are the same on every machine.
 
 #![allow(
