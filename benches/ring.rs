@@ -3,7 +3,7 @@
 #![allow(missing_docs, reason = "criterion generates the entry point")]
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use quorate_ring::{Member, Partitions, Ring, Token};
+use quorate_ring::{Member, Partitions, Placement, Ring, Token};
 
 fn ring(nodes: usize, partitions: u32) -> Ring {
     let member = |at| Member::new(&format!("n{at}"), "127.0.0.1:1", "z", 1).expect("well formed");
@@ -19,7 +19,7 @@ fn lookup(c: &mut Criterion) {
         b.iter(|| {
             next = (next + 1) % keys.len();
             let token = Token::of(ring.seed(), "default", keys[next].as_bytes());
-            ring.preference(token).owners(3)[0]
+            ring.owners(token, Placement::new(3))[0]
         });
     });
     c.bench_function("place 30 nodes on 1024 partitions", |b| {

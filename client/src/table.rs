@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use quorate_ring::{Member, NodeId, Ring, Token};
+use quorate_ring::{Member, NodeId, Placement, Ring, Token};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -14,7 +14,8 @@ use crate::{
 /// The first replicas of a key, among which requests are distributed: the usual n of a bucket. If a
 /// bucket has more replicas, the others are used only when these are down. If it has fewer, the
 /// node forwards the request.
-const REPLICAS: usize = 3;
+const PLACEMENT: Placement = Placement::new(3);
+const REPLICAS: usize = PLACEMENT.replicas() as usize;
 
 /// The nodes that can serve a request.
 #[derive(Clone, Copy, Debug)]
@@ -93,7 +94,7 @@ impl Table {
         match route {
             Route::Key(bucket, key) if preference != Preference::Any => {
                 let token = Token::of(self.ring.seed(), bucket, key);
-                let owners = self.ring.preference(token).owners(REPLICAS);
+                let owners = self.ring.owners(token, PLACEMENT);
                 let replicas = owners.iter().filter_map(|id| self.links.get(id));
                 known.add(replicas.filter(fresh), true, dice.now);
                 if let Some(good) = known.good(preference, dice.word) {
@@ -193,7 +194,7 @@ mod tests {
         let seeds = [Arc::new(Link::new(None, "seed:1".to_owned()))];
         let order = all(&table, &seeds, Route::Key("b", b"k"));
         let token = Token::of(7, "b", b"k");
-        let owners = table.ring.preference(token).owners(3).to_vec();
+        let owners = table.ring.owners(token, Placement::new(3)).to_vec();
         for (label, id) in order.iter().zip(&owners) {
             assert_eq!(*label, table.links[id].label());
         }

@@ -15,7 +15,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use quorate_core::message::wire;
-use quorate_ring::{Member, NodeId, Partition, Partitions, Ring, Token};
+use quorate_ring::{Member, NodeId, Partition, Partitions, Placement, Ring, Token};
 use quorate_wire::{
     Frame, FrameReader, Hello, HelloReply, Request, Response, decode_body, frame, frame::kind,
 };
@@ -175,7 +175,10 @@ fn the_ring_in_the_protocol_is_the_code_s() {
         let at = |place: usize| usize::from(lists[(partition * 2 + place) * 2]);
         let owners = [members[at(0)].id, members[at(1)].id];
         let number = u32::try_from(partition).unwrap();
-        assert_eq!(ring.list(Partition(number)).owners(2), owners);
+        assert_eq!(
+            ring.partition_owners(Partition(number), Placement::new(2)),
+            owners
+        );
     }
 }
 

@@ -13,6 +13,7 @@ use crate::{
     codec::{BadRing, take},
     ids::{NodeId, NodeUuid, RingEpoch},
     member::Member,
+    placement::Placement,
     ring::{MEMBERS_MAX, Ring},
     token::Token,
 };
@@ -276,8 +277,7 @@ impl ClusterConfig {
     #[must_use]
     pub fn moved(&self, token: Token) -> bool {
         let Some(old) = &self.old else { return false };
-        let (before, after) = (old.preference(token), self.ring.preference(token));
-        before.owners(usize::MAX) != after.owners(usize::MAX)
+        old.owners(token, Placement::ALL) != self.ring.owners(token, Placement::ALL)
     }
 
     /// True if a request planned under `epoch` may be executed for this token. Epochs of one change

@@ -9,6 +9,7 @@ mod config;
 pub mod ids;
 mod member;
 mod partition;
+mod placement;
 mod plan;
 mod ring;
 mod staged;
@@ -19,7 +20,8 @@ pub use config::{BUCKETS_BYTES_MAX, CONFIG_FORMAT, ClusterConfig, NOTE_BYTES_MAX
 pub use ids::{NodeId, NodeUuid, RingEpoch};
 pub use member::{Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX};
 pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, Partitions};
+pub use placement::Placement;
 pub use plan::{Move, Plan, PlanError};
-pub use ring::{MEMBERS_MAX, Preference, Ring, RingError};
+pub use ring::{MEMBERS_MAX, Ring, RingError};
 pub use staged::{Change, Staged};
 pub use token::Token;

@@ -12,6 +12,7 @@ use crate::{
     ids::NodeId,
     member::Member,
     partition::{Partition, Partitions},
+    placement::Placement,
     ring::{Ring, RingError},
     staged::{Change, Staged},
 };
@@ -57,9 +58,9 @@ pub struct Plan {
     pub ring: Ring,
     /// Members that the operator has declared dead.
     pub dead: Vec<NodeId>,
-    /// The replicas that get new owners, for buckets of `n` replicas.
+    /// The replicas that get new owners, for the planned placement.
     pub moves: Vec<Move>,
-    /// Replicas of each node before and after, for buckets of `n` replicas.
+    /// Replicas of each node before and after, for the planned placement.
     pub held: BTreeMap<NodeId, (u64, u64)>,
     /// The highest load per weight, divided by the mean, before and after.
     pub balance: (f64, f64),
@@ -80,7 +81,7 @@ impl Plan {
         is_majority(&self.dead, old)
     }
 
-    /// Plans the staged changes to a configuration's ring, for buckets of up to `n` replicas.
+    /// Plans the staged changes to a configuration's ring, for the widest placement in use.
     ///
     /// # Errors
     ///
@@ -89,7 +90,11 @@ impl Plan {
     /// # Panics
     ///
     /// Never: reading from memory cannot fail.
-    pub fn new(config: &ClusterConfig, staged: &Staged, n: usize) -> Result<Self, PlanError> {
+    pub fn new(
+        config: &ClusterConfig,
+        staged: &Staged,
+        placement: Placement,
+    ) -> Result<Self, PlanError> {
         let old = &config.ring;
         if staged.base() != config.epoch || staged.changes().next().is_none() {
             return Err(PlanError::Nothing);
@@ -102,14 +107,14 @@ impl Plan {
         }
         let hash = murmur3::murmur3_x64_128(&mut Cursor::new(bytes), 0)
             .expect("reading from memory cannot fail");
-        let moves = moves(old, &ring, n);
-        let held = held(old, &ring, n);
-        let places = places(&ring, n);
+        let moves = moves(old, &ring, placement);
+        let held = held(old, &ring, placement);
+        let places = places(&ring, placement);
         Ok(Self {
-            balance: (balance(old, n), balance(&ring, n)),
+            balance: (balance(old, placement), balance(&ring, placement)),
             moved_share: ratio(moves.len() as u64, places),
-            minimum_share: minimum(old, &ring, n),
-            warnings: warnings(config, &ring, &dead, n),
+            minimum_share: minimum(old, &ring, placement),
+            warnings: warnings(config, &ring, &dead, placement),
             digest: format!("{:012x}", hash & 0xffff_ffff_ffff),
             ring,
             dead,
@@ -127,9 +132,12 @@ fn ratio(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64
 }
 
-fn places(ring: &Ring, n: usize) -> u64 {
-    let list = n.min(usize::from(ring.replicas_max())) as u64;
-    u64::from(ring.partitions().count()) * list
+fn places(ring: &Ring, placement: Placement) -> u64 {
+    u64::from(ring.partitions().count()) * owner_count(ring, placement) as u64
+}
+
+fn owner_count(ring: &Ring, placement: Placement) -> usize {
+    ring.partition_owners(Partition(0), placement).len()
 }
 
 fn outcome(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<NodeId>), PlanError> {
@@ -198,17 +206,22 @@ fn outcome(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<NodeId>
     Ok((base.successor_with(members, &fallbacks)?, dead))
 }
 
-/// The first `n` owners in `old` of a partition of `ring`.
-fn before<'a>(old: &'a Ring, ring: &Ring, partition: Partition, n: usize) -> &'a [NodeId] {
+/// The owners in `old` of a partition of `ring`.
+fn before<'a>(
+    old: &'a Ring,
+    ring: &Ring,
+    partition: Partition,
+    placement: Placement,
+) -> &'a [NodeId] {
     let token = crate::token::Token::new(*ring.partitions().tokens(partition).start());
-    old.preference(token).owners(n)
+    old.owners(token, placement)
 }
 
-fn moves(old: &Ring, ring: &Ring, n: usize) -> Vec<Move> {
+fn moves(old: &Ring, ring: &Ring, placement: Placement) -> Vec<Move> {
     let mut moves = Vec::new();
     for partition in (0..ring.partitions().count()).map(Partition) {
-        let after = ring.list(partition).owners(n);
-        let before = before(old, ring, partition, n);
+        let after = ring.partition_owners(partition, placement);
+        let before = before(old, ring, partition, placement);
         let mut gone = before.iter().filter(|node| !after.contains(node));
         for to in after.iter().filter(|node| !before.contains(node)) {
             let from = *gone.next().unwrap_or(&before[0]);
@@ -223,31 +236,31 @@ fn moves(old: &Ring, ring: &Ring, n: usize) -> Vec<Move> {
     moves
 }
 
-fn held(old: &Ring, ring: &Ring, n: usize) -> BTreeMap<NodeId, (u64, u64)> {
+fn held(old: &Ring, ring: &Ring, placement: Placement) -> BTreeMap<NodeId, (u64, u64)> {
     let mut held: BTreeMap<NodeId, (u64, u64)> = BTreeMap::new();
     for member in old.members().iter().chain(ring.members()) {
         held.entry(member.id).or_default();
     }
     for partition in (0..ring.partitions().count()).map(Partition) {
-        for node in before(old, ring, partition, n) {
+        for node in before(old, ring, partition, placement) {
             held.entry(*node).or_default().0 += 1;
         }
-        for node in ring.list(partition).owners(n) {
+        for node in ring.partition_owners(partition, placement) {
             held.entry(*node).or_default().1 += 1;
         }
     }
     held
 }
 
-fn balance(ring: &Ring, n: usize) -> f64 {
+fn balance(ring: &Ring, placement: Placement) -> f64 {
     let mut load: BTreeMap<NodeId, u64> = BTreeMap::new();
     for partition in (0..ring.partitions().count()).map(Partition) {
-        for node in ring.list(partition).owners(n) {
+        for node in ring.partition_owners(partition, placement) {
             *load.entry(*node).or_default() += 1;
         }
     }
     let weights: u64 = ring.members().iter().map(|m| u64::from(m.weight)).sum();
-    let mean = ratio(places(ring, n), weights);
+    let mean = ratio(places(ring, placement), weights);
     let full = ring.members().iter().map(|member| {
         let held = load.get(&member.id).copied().unwrap_or(0);
         ratio(held, u64::from(member.weight)) / mean
@@ -257,11 +270,11 @@ fn balance(ring: &Ring, n: usize) -> f64 {
 
 /// A lower bound of the replicas that must move, as a fraction of all: the nodes whose fair share
 /// grows must receive the difference.
-fn minimum(old: &Ring, ring: &Ring, n: usize) -> f64 {
-    let held = held(old, ring, n);
-    let all = places(ring, n);
+fn minimum(old: &Ring, ring: &Ring, placement: Placement) -> f64 {
+    let held = held(old, ring, placement);
+    let all = places(ring, placement);
     let most = u64::from(ring.partitions().count());
-    let shares = zone_shares(ring, n);
+    let shares = zone_shares(ring, placement);
     let lacks = ring.members().iter().map(|member| {
         let (share, weights) = shares.get(member.zone.as_str()).copied().unwrap_or((0, 1));
         let fair = (share * u64::from(member.weight) / weights).min(most);
@@ -271,20 +284,20 @@ fn minimum(old: &Ring, ring: &Ring, n: usize) -> f64 {
         fair.min(after).saturating_sub(before)
     });
     let lacks: u64 = lacks.sum();
-    ratio(lacks.max(crowded(old, ring, n)), all)
+    ratio(lacks.max(crowded(old, ring, placement)), all)
 }
 
 /// The number of replicas that each zone should hold by its weight, and that weight. If there are
 /// at least as many zones as replicas, a zone holds at most one replica of each partition, and the
 /// other zones share the rest.
-fn zone_shares(ring: &Ring, n: usize) -> BTreeMap<&str, (u64, u64)> {
+fn zone_shares(ring: &Ring, placement: Placement) -> BTreeMap<&str, (u64, u64)> {
     let mut open: BTreeMap<&str, u64> = BTreeMap::new();
     for member in ring.members() {
         *open.entry(&member.zone).or_default() += u64::from(member.weight);
     }
     let most = u64::from(ring.partitions().count());
-    let capped = n.min(usize::from(ring.replicas_max())) <= open.len();
-    let (mut shares, mut left) = (BTreeMap::new(), places(ring, n));
+    let capped = owner_count(ring, placement) <= open.len();
+    let (mut shares, mut left) = (BTreeMap::new(), places(ring, placement));
     loop {
         let weights: u64 = open.values().sum();
         let full = |(_, weight): &(&&str, &u64)| capped && most * weights < left * **weight;
@@ -301,11 +314,11 @@ fn zone_shares(ring: &Ring, n: usize) -> BTreeMap<&str, (u64, u64)> {
 
 /// Replicas that must move because they share a zone in the new ring, although other zones are
 /// free.
-fn crowded(old: &Ring, ring: &Ring, n: usize) -> u64 {
-    let zones = zones(ring).len().min(n).min(ring.members().len());
+fn crowded(old: &Ring, ring: &Ring, placement: Placement) -> u64 {
+    let zones = zones(ring).len().min(owner_count(ring, placement));
     let partitions = (0..ring.partitions().count()).map(Partition);
     let lacks = partitions.map(|partition| {
-        let before = before(old, ring, partition, n).iter();
+        let before = before(old, ring, partition, placement).iter();
         let mut here: Vec<&str> = before
             .filter_map(|node| ring.member(*node))
             .map(|member| member.zone.as_str())
@@ -331,9 +344,14 @@ fn is_majority(dead: &[NodeId], old: &Ring) -> bool {
     2 * members.count() >= old.members().len()
 }
 
-fn warnings(config: &ClusterConfig, ring: &Ring, dead: &[NodeId], n: usize) -> Vec<String> {
+fn warnings(
+    config: &ClusterConfig,
+    ring: &Ring,
+    dead: &[NodeId],
+    placement: Placement,
+) -> Vec<String> {
     let mut warnings = Vec::new();
-    let count = ring.members().len();
+    let (count, n) = (ring.members().len(), usize::from(placement.replicas()));
     if count < n {
         warnings.push(format!(
             "the ring has fewer nodes ({count}) than a bucket has replicas ({n}): buckets are \

@@ -12,6 +12,7 @@ use crate::{
     ids::{NodeId, RingEpoch},
     member::Member,
     partition::{Partition, Partitions},
+    placement::Placement,
     token::Token,
 };
 
@@ -46,22 +47,6 @@ pub struct Ring {
     /// `length` nodes for each partition, one after the other.
     pub(crate) lists: Vec<NodeId>,
     pub(crate) length: usize,
-}
-
-/// The preference list of a key.
-#[derive(Clone, Copy, Debug)]
-pub struct Preference<'a> {
-    /// The key's partition.
-    pub partition: Partition,
-    list: &'a [NodeId],
-}
-
-impl<'a> Preference<'a> {
-    /// The first `n` nodes, or all if there are fewer: the replicas for a bucket with this `n`.
-    #[must_use]
-    pub fn owners(&self, n: usize) -> &'a [NodeId] {
-        &self.list[..n.min(self.list.len())]
-    }
 }
 
 impl Ring {
@@ -238,44 +223,45 @@ impl Ring {
         Some(&self.members[at])
     }
 
-    /// The preference list of a token.
+    /// Returns the nodes that own a token, in order of preference.
     #[must_use]
-    pub fn preference(&self, token: Token) -> Preference<'_> {
-        self.list(self.partitions.of(token))
+    pub fn owners(&self, token: Token, placement: Placement) -> &[NodeId] {
+        self.partition_owners(self.partitions.of(token), placement)
     }
 
-    /// The preference list of a partition.
+    /// Returns the nodes that own a partition, in order of preference. A ring with fewer members
+    /// than the placement has replicas returns all its members.
     ///
     /// # Panics
     ///
     /// If the partition does not exist.
     #[must_use]
-    pub fn list(&self, partition: Partition) -> Preference<'_> {
+    pub fn partition_owners(&self, partition: Partition, placement: Placement) -> &[NodeId] {
         let start = partition.0 as usize * self.length;
-        let list = &self.lists[start..start + self.length];
-        Preference { partition, list }
+        &self.lists[start..start + self.length.min(placement.replicas().into())]
     }
 
-    /// Fallbacks for the first `n` nodes, in order of preference: the rest of the preference list,
-    /// then the other members in the order in which they follow along the ring.
-    pub fn fallbacks(&self, partition: Partition, n: usize) -> impl Iterator<Item = NodeId> + '_ {
-        let list = self.list(partition).list;
-        let mut seen = list.to_vec();
-        let along = self
-            .lists
-            .iter()
-            .cycle()
-            .skip((partition.0 as usize + 1) * self.length);
-        let along = along.take(self.lists.len()).copied();
+    /// Returns the members that may stand in for the owners of a partition, in order of preference:
+    /// the rest of its preference list, then the other members as they follow along the ring.
+    pub fn fallbacks(
+        &self,
+        partition: Partition,
+        placement: Placement,
+    ) -> impl Iterator<Item = NodeId> + '_ {
+        let mut seen = self.partition_owners(partition, placement).to_vec();
+        // Without this count, the iterator would search all lists for a member that cannot exist.
+        let count = self.members.len() - seen.len();
+        let (before, after) = self.lists.split_at(partition.0 as usize * self.length);
+        let along = after.iter().chain(before).copied();
         let idle = self.members.iter().map(|member| member.id);
-        let rest = along.chain(idle).filter(move |node| {
-            let new = !seen.contains(node);
-            if new {
+        let is_new = move |node: &NodeId| {
+            let is_new = !seen.contains(node);
+            if is_new {
                 seen.push(*node);
             }
-            new
-        });
-        list.iter().skip(n).copied().chain(rest)
+            is_new
+        };
+        along.chain(idle).filter(is_new).take(count)
     }
 }
 

@@ -4,8 +4,8 @@
 
 use proptest::prelude::*;
 use quorate_ring::{
-    Change, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Phase, Plan, PlanError, Ring,
-    RingEpoch, Staged, Token, Voter,
+    Change, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Phase, Placement, Plan, PlanError,
+    Ring, RingEpoch, Staged, Token, Voter,
 };
 
 const ME: NodeId = NodeId::new(1);
@@ -38,10 +38,10 @@ fn a_join_moves_little_more_than_it_must() {
     for count in [5, 8, 20] {
         let config = found(count, 256);
         let staged = staged(&config, [Change::Join(member(count))]);
-        let plan = Plan::new(&config, &staged, 3).unwrap();
+        let plan = Plan::new(&config, &staged, Placement::new(3)).unwrap();
         assert!(plan.moved_share <= 1.10 * plan.minimum_share, "{count}");
         assert!(plan.moves.iter().all(|step| step.to == member(count).id));
-        let again = Plan::new(&config, &staged, 3).unwrap();
+        let again = Plan::new(&config, &staged, Placement::new(3)).unwrap();
         assert_eq!(plan.digest, again.digest);
     }
 }
@@ -54,17 +54,17 @@ fn a_zone_may_change_beside_a_weight_and_the_spread_follows() {
     let weight = Change::Weight("n5".to_owned(), 2);
     let all = staged(&config, changes.into_iter().chain([weight]));
     assert_eq!(Staged::from_bytes(&all.to_bytes()).unwrap(), all);
-    let plan = Plan::new(&config, &all, 3).unwrap();
+    let plan = Plan::new(&config, &all, Placement::new(3)).unwrap();
     let weighty = plan.ring.member(NodeId::of_name("n5")).unwrap();
     assert_eq!((weighty.zone.as_str(), weighty.weight), ("z", 2));
     for p in (0..64).map(quorate_ring::Partition) {
-        let owners = plan.ring.list(p).owners(3).iter();
+        let owners = plan.ring.partition_owners(p, Placement::new(3)).iter();
         let zones = owners.map(|id| plan.ring.member(*id).unwrap().zone.as_str());
         assert_eq!(zones.collect::<std::collections::BTreeSet<_>>().len(), 3);
     }
     let odd = staged(&config, [zone(0, "no zone")]);
     assert!(matches!(
-        Plan::new(&config, &odd, 3),
+        Plan::new(&config, &odd, Placement::new(3)),
         Err(PlanError::Setting(_))
     ));
 }
@@ -73,7 +73,7 @@ fn a_zone_may_change_beside_a_weight_and_the_spread_follows() {
 fn a_replacement_takes_exactly_the_places_of_the_replaced() {
     let config = found(6, 64);
     let change = Change::Replace("n2".to_owned(), member(9));
-    let plan = Plan::new(&config, &staged(&config, [change]), 3).unwrap();
+    let plan = Plan::new(&config, &staged(&config, [change]), Placement::new(3)).unwrap();
     let gone = NodeId::of_name("n2");
     assert!(
         plan.moves
@@ -86,9 +86,18 @@ fn a_replacement_takes_exactly_the_places_of_the_replaced() {
 #[test]
 fn doubling_the_partitions_moves_nothing() {
     let config = found(5, 64);
-    let plan = Plan::new(&config, &staged(&config, [Change::Resize(128)]), 3).unwrap();
+    let plan = Plan::new(
+        &config,
+        &staged(&config, [Change::Resize(128)]),
+        Placement::new(3),
+    )
+    .unwrap();
     assert!(plan.moves.is_empty());
-    let odd = Plan::new(&config, &staged(&config, [Change::Resize(512)]), 3);
+    let odd = Plan::new(
+        &config,
+        &staged(&config, [Change::Resize(512)]),
+        Placement::new(3),
+    );
     assert_eq!(odd, Err(PlanError::Partitions(512)));
     let moving = config.moving(plan.ring, Vec::new(), String::new(), uuid);
     for token in (0..1000).map(|at| Token::new(u64::MAX / 1000 * at)) {
@@ -99,17 +108,20 @@ fn doubling_the_partitions_moves_nothing() {
 #[test]
 fn nonsense_makes_no_plan() {
     let config = found(3, 8);
-    let plan = |change| Plan::new(&config, &staged(&config, [change]), 3);
+    let plan = |change| Plan::new(&config, &staged(&config, [change]), Placement::new(3));
     let unknown = Change::Leave("n7".to_owned());
     assert_eq!(plan(unknown), Err(PlanError::NoMember("n7".to_owned())));
     assert_eq!(
         plan(Change::Join(member(1))),
         Err(PlanError::Member("n1".to_owned()))
     );
-    let nothing = Plan::new(&config, &Staged::new(config.epoch), 3);
+    let nothing = Plan::new(&config, &Staged::new(config.epoch), Placement::new(3));
     assert_eq!(nothing, Err(PlanError::Nothing));
     let stale = Staged::new(RingEpoch::new(9));
-    assert_eq!(Plan::new(&config, &stale, 3), Err(PlanError::Nothing));
+    assert_eq!(
+        Plan::new(&config, &stale, Placement::new(3)),
+        Err(PlanError::Nothing)
+    );
 }
 
 #[test]

@@ -14,11 +14,12 @@
 use std::collections::BTreeSet;
 
 use quorate_ring::{
-    Change, ClusterConfig, Member, NodeId, Partition, Partitions, Plan, Ring, Staged,
+    Change, ClusterConfig, Member, NodeId, Partition, Partitions, Placement, Plan, Ring, Staged,
 };
 
 const ME: NodeId = NodeId::new(1);
-const N: usize = 3;
+const PLACEMENT: Placement = Placement::new(3);
+const N: usize = PLACEMENT.replicas() as usize;
 
 /// A kind of cluster.
 #[derive(Clone, Copy)]
@@ -94,7 +95,7 @@ fn grow(kind: Kind, stops: impl IntoIterator<Item = usize>) -> Growth {
         for at in config.ring.members().len()..stop {
             assert!(staged.stage(ME, Change::Join(kind.member(at))));
         }
-        let plan = Plan::new(&config, &staged, N).unwrap();
+        let plan = Plan::new(&config, &staged, PLACEMENT).unwrap();
         check_spread(&plan.ring, kind.zones);
         growth.last = plan.balance.1;
         growth.worst = growth.worst.max(plan.balance.1 / best(&plan.ring));
@@ -109,7 +110,7 @@ fn grow(kind: Kind, stops: impl IntoIterator<Item = usize>) -> Growth {
 
 fn check_spread(ring: &Ring, zones: usize) {
     for partition in (0..ring.partitions().count()).map(Partition) {
-        let owners = ring.list(partition).owners(N).iter();
+        let owners = ring.partition_owners(partition, PLACEMENT).iter();
         let here: BTreeSet<&str> = owners
             .map(|id| ring.member(*id).unwrap().zone.as_str())
             .collect();

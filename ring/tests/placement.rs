@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use quorate_ring::{Member, NodeId, Partition, Partitions, Ring};
+use quorate_ring::{Member, NodeId, Partition, Partitions, Placement, Ring};
 
 fn members(count: usize, zones: usize, weight: impl Fn(usize) -> u32) -> Vec<Member> {
     let member = |at| {
@@ -34,7 +34,8 @@ fn found(members: Vec<Member>, q: u32) -> Ring {
 }
 
 fn lists(ring: &Ring, n: usize) -> impl Iterator<Item = &[NodeId]> {
-    (0..ring.partitions().count()).map(move |p| ring.list(Partition(p)).owners(n))
+    let placement = Placement::new(u8::try_from(n).unwrap_or(u8::MAX));
+    (0..ring.partitions().count()).map(move |p| ring.partition_owners(Partition(p), placement))
 }
 
 fn load(ring: &Ring, n: usize) -> BTreeMap<NodeId, f64> {
@@ -150,8 +151,8 @@ fn weights_decide_the_share() {
 fn fallbacks_are_everyone_else_once() {
     let ring = found(even(9), 64);
     for partition in (0..64).map(Partition) {
-        let mut all: Vec<_> = ring.list(partition).owners(3).to_vec();
-        all.extend(ring.fallbacks(partition, 3));
+        let mut all: Vec<_> = ring.partition_owners(partition, Placement::new(3)).to_vec();
+        all.extend(ring.fallbacks(partition, Placement::new(3)));
         assert_eq!(all.len(), 9);
         assert_eq!(all.into_iter().collect::<BTreeSet<_>>().len(), 9);
     }

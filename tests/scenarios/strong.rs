@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_ring::{ClusterConfig, NodeId, Phase, Token};
+use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
 use quorate_sim::{
     Options,
     process::Process,
@@ -54,7 +54,7 @@ impl Logs {
         let is_up = |id: &&NodeId| processes.iter().any(|node| node.id == **id && node.is_up());
         let mut rings = [config.reading()].into_iter().chain(config.other());
         rings.all(|ring| {
-            let owners = ring.preference(token).owners(self.n.into());
+            let owners = ring.owners(token, Placement::new(self.n));
             owners.len() / 2 < owners.iter().filter(is_up).count()
         })
     }

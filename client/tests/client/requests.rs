@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_client::{Client, Options, Outcome, Routing, WriteError};
-use quorate_ring::Token;
+use quorate_ring::{Placement, Token};
 use quorate_wire::{KeysReply, Request, Response};
 use tokio::time::Instant;
 
@@ -82,7 +82,7 @@ async fn a_ring_that_a_node_tells_is_followed_at_once() {
     // One of the three nodes leaves, and sends the new ring itself.
     let ring = client.ring().await.unwrap().ring;
     let token = Token::of(ring.seed(), "b", b"k");
-    let gone = ring.preference(token).owners(1)[0];
+    let gone = ring.owners(token, Placement::new(1))[0];
     let name = &ring.member(gone).unwrap().name;
     let number = name[1..].parse::<usize>().unwrap() - 1;
     let rest = ring.members().iter().filter(|member| member.id != gone);

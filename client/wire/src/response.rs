@@ -217,6 +217,14 @@ pub struct BucketInfo {
     pub id: Option<u64>,
 }
 
+impl BucketInfo {
+    /// Returns the placement that chooses the owners of the bucket's keys.
+    #[must_use]
+    pub const fn placement(&self) -> quorate_ring::Placement {
+        quorate_ring::Placement::new(self.n)
+    }
+}
+
 /// The ring, for routing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingReply {

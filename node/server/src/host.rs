@@ -687,7 +687,10 @@ impl Host {
         let inner = self.inner();
         let node = &inner.node;
         let (config, pairs) = (node.view().config().clone(), node.view().pairs());
-        let (replicas, progress) = (node.view().replicas_most(), node.view().progress_of_moves());
+        let (placement, progress) = (
+            node.view().widest_placement(),
+            node.view().progress_of_moves(),
+        );
         let rebuilding = (node.view().is_rebuilding(), node.view().rebuild_left());
         let (quarantine, received_bytes) = (node.view().quarantine(), node.view().received_bytes());
         let links = inner.links.values();
@@ -700,7 +703,7 @@ impl Host {
         self.metrics.cluster.show(&ClusterState {
             config: &config,
             me: NodeId::of_name(&self.name),
-            replicas,
+            placement,
             progress,
             received_bytes,
             rebuilding,

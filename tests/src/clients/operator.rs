@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ring::{ClusterConfig, Partition, Phase};
+use quorate_ring::{ClusterConfig, Partition, Phase, Placement};
 use quorate_wire::{Request, Response, RingRequest};
 
 use crate::{options::Options, world::rng::Rng};
@@ -67,7 +67,9 @@ impl Operator {
             names.partition(|name| members.contains(name.as_str()));
         let mut asked = request();
         if let Some(turn) = self.turns.filter(|_| !outside.is_empty()) {
-            let owners = config.ring.list(Partition(0)).owners(MEMBERS_MIN);
+            let owners = config
+                .ring
+                .partition_owners(Partition(0), Placement::new(3));
             let member = config.ring.member(owners[turn % owners.len()])?;
             "replace".clone_into(&mut asked.verb);
             asked.node.clone_from(&member.name);

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Ring, Token};
+use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, Token};
 
 use crate::{
     faults::nemesis::{Fault, Harm},
@@ -82,8 +82,7 @@ impl World {
     /// The owners of a key in some ring.
     pub(crate) fn owners_in(&self, ring: &Ring, key: usize) -> Vec<usize> {
         let token = self.layout.record_keys[key].token;
-        let preference = ring.preference(Token::new(token));
-        let owners = preference.owners(usize::from(self.options.replicas));
+        let owners = ring.owners(Token::new(token), Placement::new(self.options.replicas));
         owners.iter().filter_map(|id| self.number(*id)).collect()
     }
 
@@ -95,8 +94,7 @@ impl World {
         };
         let token = Token::of(new.seed(), STRONG_BUCKET, &name);
         let owners = |ring: &Ring| {
-            let preference = ring.preference(token);
-            let owners = preference.owners(usize::from(self.options.replicas));
+            let owners = ring.owners(token, Placement::new(self.options.replicas));
             owners.iter().filter_map(|id| self.number(*id)).collect()
         };
         let (before, after): (Vec<usize>, Vec<usize>) = (owners(old), owners(new));
@@ -163,7 +161,7 @@ impl World {
     fn takes_nothing(&self, node: usize, old: &Ring, new: &Ring) -> bool {
         let id = self.processes[node].id;
         let place = |ring: &Ring, partition| {
-            let owners = ring.list(partition).owners(usize::MAX);
+            let owners = ring.partition_owners(partition, Placement::ALL);
             owners.iter().position(|owner| *owner == id)
         };
         let count = old.partitions().count();

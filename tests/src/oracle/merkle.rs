@@ -27,11 +27,13 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
             let theirs = peer.map(|peer| peer.view().pairs()).unwrap_or_default();
             let theirs = theirs
                 .iter()
-                .find(|their| their.peer == process.id && their.n == pair.n);
+                .find(|their| their.peer == process.id && their.placement == pair.placement);
             if theirs.map(|their| their.root) != Some(pair.root) {
                 let name = &process.name;
-                let (peer, n) = (pair.peer, pair.n);
-                return Some(format!("{name} and {peer} differ for n={n}: {pair:?}"));
+                let (peer, placement) = (pair.peer, pair.placement);
+                return Some(format!(
+                    "{name} and {peer} differ for {placement}: {pair:?}"
+                ));
             }
         }
     }

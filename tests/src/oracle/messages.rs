@@ -19,7 +19,7 @@ use quorate_core::{
     runtime::event::Event as NodeEvent,
     storage::{Table, format, quarantine::META_QUARANTINE_KEY},
 };
-use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, Token};
+use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Ring, RingEpoch, Token};
 use quorate_wire::Response;
 
 use crate::{
@@ -303,9 +303,7 @@ impl World {
             .position(|known| known == key);
         let number = number.and_then(|number| u32::try_from(number).ok());
         let ring = config.reading();
-        let owners = ring
-            .preference(Token::new(key.token))
-            .owners(usize::from(self.options.replicas));
+        let owners = ring.owners(Token::new(key.token), Placement::new(self.options.replicas));
         let (Some(number), true) = (number, owners.contains(&self.processes[node].id)) else {
             return Ok(());
         };

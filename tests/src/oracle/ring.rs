@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use quorate_ring::{ClusterConfig, NodeId, Partition, Phase};
+use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement};
 
 use super::{Broken, Ruling};
 
@@ -163,7 +163,7 @@ fn covered(config: &ClusterConfig, at: u64) -> Ruling {
     let ring = &config.ring;
     let want = usize::from(ring.replicas_max());
     for partition in (0..ring.partitions().count()).map(Partition) {
-        let owners = ring.list(partition).owners(usize::MAX);
+        let owners = ring.partition_owners(partition, Placement::ALL);
         let distinct: BTreeSet<_> = owners.iter().collect();
         let strange = owners.iter().any(|node| ring.member(*node).is_none());
         if distinct.len() != want || owners.len() != want || strange {

@@ -5,7 +5,7 @@
 //! must be healthy, but it does not matter how many of them join or leave, or how many steps the
 //! change takes during the request. `reach` determines who is healthy.
 
-use quorate_ring::{ClusterConfig, NodeId, Phase, Token};
+use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
 use quorate_wire::ErrorBody;
 
 use super::Broken;
@@ -22,7 +22,7 @@ pub fn has_majorities(config: &ClusterConfig, token: Token, n: u8, healthy: &[No
         .as_ref()
         .filter(|_| config.phase != Phase::Stable);
     old.into_iter().chain([&config.ring]).all(|ring| {
-        let owners = ring.preference(token).owners(n.into());
+        let owners = ring.owners(token, Placement::new(n));
         owners.iter().filter(votes).count() > owners.len() / 2
     })
 }

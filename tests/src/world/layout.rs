@@ -8,7 +8,7 @@ use quorate_core::{
     message::BucketId,
     storage::RecordKey,
 };
-use quorate_ring::{Member, NodeId, Partitions, Ring, Token};
+use quorate_ring::{Member, NodeId, Partitions, Placement, Ring, Token};
 use quorate_wire::BucketOptions;
 
 use crate::options::{LWW_BUCKET, Options, STRONG_BUCKET};
@@ -68,9 +68,9 @@ impl Layout {
 
     fn place(&mut self, key: &Bytes, options: &Options) {
         let token = Token::of(self.ring.seed(), options.bucket(), key);
-        let preference = self.ring.preference(token);
-        let owners: Vec<usize> = preference
-            .owners(usize::from(options.replicas))
+        let owners: Vec<usize> = self
+            .ring
+            .owners(token, Placement::new(options.replicas))
             .iter()
             .map(|id| self.index(*id))
             .collect();
@@ -90,8 +90,7 @@ impl Layout {
     #[must_use]
     pub fn strong_place(&self, key: &[u8], replicas: u8) -> (Vec<usize>, RecordKey) {
         let token = Token::of(self.ring.seed(), STRONG_BUCKET, key);
-        let preference = self.ring.preference(token);
-        let owners = preference.owners(usize::from(replicas));
+        let owners = self.ring.owners(token, Placement::new(replicas));
         let bucket = self.strong.expect("the run has strong keys");
         (
             owners.iter().map(|id| self.index(*id)).collect(),
@@ -110,8 +109,7 @@ impl Layout {
     /// `owner_names`, because answers in flight may still name them.
     pub fn follow(&mut self, ring: &Ring, replicas: u8) {
         for (at, key) in self.record_keys.iter().enumerate() {
-            let preference = ring.preference(Token::new(key.token));
-            let owners = preference.owners(usize::from(replicas));
+            let owners = ring.owners(Token::new(key.token), Placement::new(replicas));
             self.owners[at] = owners.iter().map(|id| self.index(*id)).collect();
             for node in self.owners[at].clone() {
                 if !self.owner_names[at].contains(&self.names[node]) {

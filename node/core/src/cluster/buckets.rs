@@ -20,7 +20,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Placement};
 use quorate_wire::{BucketInfo, BucketOptions, ErrorBody, ErrorCode, UnderReplicated, decode_body};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -271,10 +271,10 @@ impl Catalogue {
         id & ((1 << COUNT_BITS) - 1) <= last
     }
 
-    /// The number of replicas of a bucket. None if it is unknown or was dropped.
+    /// The placement of a bucket. None if it is unknown or was dropped.
     #[must_use]
-    pub fn replicas(&self, id: BucketId) -> Option<u8> {
-        self.by_id.get(&id).map(|info| info.n)
+    pub fn placement(&self, id: BucketId) -> Option<Placement> {
+        self.by_id.get(&id).map(|info| info.placement())
     }
 
     /// The name of a bucket. None if it is unknown or was dropped.
@@ -303,11 +303,11 @@ impl Catalogue {
         self.entries.values().any(|entry| entry.info.mode == LWW)
     }
 
-    /// The distinct numbers of replicas in use, ascending.
+    /// The distinct placements in use, ascending.
     #[must_use]
-    pub fn replica_counts(&self) -> Vec<u8> {
-        let counts: BTreeSet<u8> = self.entries.values().map(|entry| entry.info.n).collect();
-        counts.into_iter().collect()
+    pub fn placements(&self) -> Vec<Placement> {
+        let placements: BTreeSet<_> = self.by_id.values().map(|info| info.placement()).collect();
+        placements.into_iter().collect()
     }
 
     /// The buckets with more replicas than a ring of this many nodes can hold. None if there is none.

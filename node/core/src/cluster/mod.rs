@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
-use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Phase, Ring, Token};
+use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Phase, Placement, Ring, Token};
 use quorate_wire::{ErrorBody, ErrorCode};
 
 use crate::{
@@ -310,37 +310,41 @@ impl Cluster {
         self.ring.relocated(|node| self.addresses.address(node))
     }
 
-    /// The key's replicas in the second ring, whose quorum a write needs as well. Empty if no
-    /// change moves the key.
-    pub(crate) fn others(&self, address: &RecordKey, n: u8) -> Vec<NodeId> {
-        let token = Token::new(address.token);
-        let Some(other) = self.other.as_ref().filter(|_| self.config.moved(token)) else {
+    /// Returns the key's owners in the ring that reads ask. Empty if its bucket is unknown.
+    pub(crate) fn owners(&self, address: &RecordKey) -> Vec<NodeId> {
+        self.owners_in(&self.ring, address).to_vec()
+    }
+
+    /// Returns the key's owners in the second ring of a change, whose quorum a write needs as well.
+    /// Empty if no change moves the key.
+    pub(crate) fn others(&self, address: &RecordKey) -> Vec<NodeId> {
+        let ring = self.second_ring(address);
+        ring.map_or_else(Vec::new, |ring| self.owners_in(ring, address).to_vec())
+    }
+
+    fn second_ring(&self, address: &RecordKey) -> Option<&Ring> {
+        let ring = self.other.as_deref();
+        ring.filter(|_| self.config.moved(Token::new(address.token)))
+    }
+
+    fn owners_in<'a>(&self, ring: &'a Ring, address: &RecordKey) -> &'a [NodeId] {
+        let placement = self.catalogue.placement(address.bucket);
+        placement.map_or(&[], |placement| {
+            ring.owners(Token::new(address.token), placement)
+        })
+    }
+
+    /// Returns the nodes that may keep hints for the key's owners, in order of preference. Owners in
+    /// either ring are excluded.
+    pub(crate) fn fallbacks(&self, address: &RecordKey) -> Vec<NodeId> {
+        let Some(placement) = self.catalogue.placement(address.bucket) else {
             return Vec::new();
         };
-        other.preference(token).owners(usize::from(n)).to_vec()
-    }
-
-    /// The key's replicas in the ring that reads ask.
-    pub(crate) fn owners(&self, address: &RecordKey) -> Vec<NodeId> {
-        let n = self.catalogue.replicas(address.bucket).unwrap_or(0);
-        let preference = self.ring.preference(Token::new(address.token));
-        preference.owners(usize::from(n)).to_vec()
-    }
-
-    /// Nodes that may keep hints for replicas of the key, in order. Replicas in either ring are
-    /// excluded.
-    pub(crate) fn fallbacks(&self, address: &RecordKey, n: u8) -> Vec<NodeId> {
-        let token = Token::new(address.token);
-        let mut holders = self.owners(address);
-        holders.extend(self.others(address, n));
-        let other = self.other.as_ref().filter(|_| self.config.moved(token));
         let mut found = Vec::new();
-        for ring in [Some(&self.ring), other].into_iter().flatten() {
-            let walk = ring.fallbacks(ring.partitions().of(token), usize::from(n));
-            // No more can be found, and the walk is long.
-            let most = ring.members().len().saturating_sub(usize::from(n));
-            for node in walk.take(most.min(FALLBACKS_MAX)) {
-                if !holders.contains(&node) && !found.contains(&node) {
+        for ring in [&*self.ring].into_iter().chain(self.second_ring(address)) {
+            let partition = ring.partitions().of(Token::new(address.token));
+            for node in ring.fallbacks(partition, placement).take(FALLBACKS_MAX) {
+                if !self.belongs_to(node, address) && !found.contains(&node) {
                     found.push(node);
                 }
             }
@@ -348,22 +352,22 @@ impl Cluster {
         found
     }
 
-    /// The fallbacks that this node reaches.
-    pub(crate) fn fallbacks_in_reach(&self, address: &RecordKey, n: u8) -> Vec<NodeId> {
-        let mut all = self.fallbacks(address, n);
+    /// Returns the key's fallbacks that this node reaches.
+    pub(crate) fn fallbacks_in_reach(&self, address: &RecordKey) -> Vec<NodeId> {
+        let mut all = self.fallbacks(address);
         all.retain(|node| self.reaches(*node));
         all
     }
 
-    /// True if this node is a replica of the key in either ring.
+    /// True if this node owns the key in either ring.
     pub(crate) fn belongs_here(&self, address: &RecordKey) -> bool {
         self.belongs_to(self.me, address)
     }
 
+    /// True if `node` owns the key in either ring.
     pub(crate) fn belongs_to(&self, node: NodeId, address: &RecordKey) -> bool {
-        let n = self.catalogue.replicas(address.bucket).unwrap_or(0);
-        let preference = self.ring.preference(Token::new(address.token));
-        preference.owners(usize::from(n)).contains(&node) || self.others(address, n).contains(&node)
+        let owns = |ring| self.owners_in(ring, address).contains(&node);
+        owns(&self.ring) || self.second_ring(address).is_some_and(owns)
     }
 
     pub(crate) fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
@@ -381,10 +385,10 @@ impl Cluster {
     /// Returns the record key and its replicas, in order of preference.
     pub(crate) fn locate(&self, bucket: &Bucket, key: &Bytes) -> (RecordKey, Vec<NodeId>) {
         let address = self.record_key(bucket, key);
-        let preference = self.ring.preference(Token::new(address.token));
+        let token = Token::new(address.token);
         (
             address,
-            preference.owners(usize::from(bucket.info.n)).to_vec(),
+            self.ring.owners(token, bucket.info.placement()).to_vec(),
         )
     }
 
@@ -406,11 +410,10 @@ impl Cluster {
         }
     }
 
-    /// The largest number of replicas of any bucket.
-    pub(crate) fn replicas_in_use(&self) -> usize {
-        let buckets = self.catalogue.list();
-        let most = buckets.iter().map(|bucket| bucket.n).max();
-        usize::from(most.unwrap_or(1))
+    /// Returns the placement whose owners include those of every bucket.
+    pub(crate) fn widest_placement(&self) -> Placement {
+        let placements = self.catalogue.placements();
+        placements.last().copied().unwrap_or(Placement::new(1))
     }
 
     /// The name of the phase of the ring change.

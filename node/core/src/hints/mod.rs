@@ -348,9 +348,10 @@ pub(crate) fn targets(cx: &Cx<'_>, owner: NodeId, address: &RecordKey) -> Option
     if cx.cluster.catalogue.is_dropped(address.bucket) {
         return Some(Vec::new());
     }
-    let n = cx.cluster.catalogue.replicas(address.bucket)?;
+    // The hint waits until this node knows its bucket.
+    cx.cluster.catalogue.placement(address.bucket)?;
     let mut owners = cx.cluster.owners(address);
-    let others = cx.cluster.others(address, n);
+    let others = cx.cluster.others(address);
     let stays = owners.contains(&owner) && (others.is_empty() || others.contains(&owner));
     if stays {
         return Some(vec![owner]);

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ring::{NodeId, Token};
+use quorate_ring::{NodeId, Placement, Token};
 
 use crate::{
     message::{Message, RpcId, Verdict, hint::HintMessage, ring::RingMessage},
@@ -181,7 +181,12 @@ fn hints_are_delivered_after_a_restart_without_any_traffic() {
 fn a_hint_for_a_node_that_has_left_goes_to_all_owners() {
     let mut bench = Bench::new(5);
     let after = settled(&bench.config(), &[1, 2, 3, 4]);
-    let owners = |token| after.ring.preference(Token::new(token)).owners(3).to_vec();
+    let owners = |token| {
+        after
+            .ring
+            .owners(Token::new(token), Placement::new(3))
+            .to_vec()
+    };
     let key = bench.key_with(|address, before| {
         before[0] == node(5) && !owners(address.token).contains(&node(1))
     });

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, Partition, Token};
+use quorate_ring::{ClusterConfig, NodeId, Partition, Placement, Token};
 
 use crate::{replica::OpKey, sync::pull::Range};
 
@@ -17,7 +17,7 @@ pub(crate) const PARTS_MIN: u32 = 16;
 pub(crate) struct Rebuild {
     /// Hash of the ring, and the number of replicas, for which the transfers were planned. None
     /// while nothing is rebuilt.
-    pub(crate) of: Option<(u128, usize)>,
+    pub(crate) of: Option<(u128, Placement)>,
     pub(crate) tasks: Vec<Range>,
     pub(crate) done: BTreeSet<usize>,
     pub(crate) running: BTreeMap<OpKey, usize>,
@@ -40,8 +40,8 @@ impl Rebuild {
 }
 
 /// The ranges to pull from each other member: all partitions where both it and `me` are among the
-/// first `n` owners.
-pub(crate) fn tasks(config: &ClusterConfig, me: NodeId, n: usize) -> Vec<Range> {
+/// owners.
+pub(crate) fn tasks(config: &ClusterConfig, me: NodeId, placement: Placement) -> Vec<Range> {
     let ring = &config.ring;
     let count = ring.partitions().count();
     let most = count.div_ceil(PARTS_MIN);
@@ -51,7 +51,7 @@ pub(crate) fn tasks(config: &ClusterConfig, me: NodeId, n: usize) -> Vec<Range> 
         let mut joined = 0;
         for partition in (0..count).map(Partition) {
             let tokens = ring.partitions().tokens(partition);
-            let owners = ring.preference(Token::new(*tokens.start())).owners(n);
+            let owners = ring.owners(Token::new(*tokens.start()), placement);
             if !owners.contains(&me) || !owners.contains(&source) {
                 continue;
             }

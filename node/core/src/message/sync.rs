@@ -4,7 +4,7 @@
 //! repeats a request if the answer is lost.
 
 use bytes::Bytes;
-use quorate_ring::{NodeId, RingEpoch};
+use quorate_ring::{NodeId, Placement, RingEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -145,13 +145,14 @@ impl From<EntryFields> for Entry {
     }
 }
 
-/// The state of comparisons with a peer, for one replication factor.
+/// The state of comparisons with a peer, for one placement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PairReport {
     /// The peer.
     pub peer: NodeId,
-    /// Number of replicas (n) of the compared keys.
-    pub n: u8,
+    /// The placement of the compared keys.
+    #[serde(rename = "n")]
+    pub placement: Placement,
     /// This node's sum over all keys that both nodes own.
     pub root: u64,
     /// True if this node starts the comparisons with this peer.
@@ -180,8 +181,9 @@ pub enum TreeMessage {
         /// The sender's epoch.
         #[serde(rename = "e")]
         epoch: RingEpoch,
-        /// Number of replicas (n) of the compared keys.
-        n: u8,
+        /// The placement of the compared keys.
+        #[serde(rename = "n")]
+        placement: Placement,
         /// The prefixes to compare.
         #[serde(rename = "b")]
         branches: Vec<Branch>,
@@ -206,8 +208,9 @@ pub enum TreeMessage {
         /// The sender's epoch.
         #[serde(rename = "e")]
         epoch: RingEpoch,
-        /// Number of replicas (n) of the wanted keys.
-        n: u8,
+        /// The placement of the wanted keys.
+        #[serde(rename = "n")]
+        placement: Placement,
         /// Ascending.
         #[serde(rename = "l")]
         leaves: Vec<u32>,

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::State;
-use quorate_ring::{ClusterConfig, Member, NodeId, Partition, Phase};
+use quorate_ring::{ClusterConfig, Member, NodeId, Partition, Phase, Placement};
 use quorate_wire::{BucketInfo, NodeStatus, RingReply, UnderReplicated};
 
 use crate::{
@@ -138,10 +138,10 @@ impl<'a> View<'a> {
         self.rebalance.received_bytes
     }
 
-    /// The largest number of replicas of any bucket.
+    /// Returns the placement whose owners include those of every bucket.
     #[must_use]
-    pub fn replicas_most(self) -> usize {
-        self.shared.cluster.replicas_in_use()
+    pub fn widest_placement(self) -> Placement {
+        self.shared.cluster.widest_placement()
     }
 
     /// The buckets that have more replicas than the ring has nodes, if any.

@@ -149,9 +149,8 @@ fn stray(
     record: &Bytes,
 ) -> Option<(RecordKey, Vec<NodeId>, Bytes)> {
     let address = RecordKey::parse(store_key)?;
-    let n = cx.cluster.catalogue.replicas(address.bucket)?;
-    let owners = cx.cluster.ring.preference(Token::new(address.token));
-    let owners = owners.owners(usize::from(n));
+    let placement = cx.cluster.catalogue.placement(address.bucket)?;
+    let owners = cx.cluster.ring.owners(Token::new(address.token), placement);
     if owners.contains(&cx.cluster.me) {
         return None;
     }

@@ -126,10 +126,10 @@ impl RingChange {
         if !cx.cluster.catalogues_compared {
             return;
         }
-        let n = cx.cluster.replicas_in_use();
-        let of = Some((config.ring.hash(), n));
+        let placement = cx.cluster.widest_placement();
+        let of = Some((config.ring.hash(), placement));
         if directory.rebuild.of != of {
-            let tasks = tasks(config, cx.cluster.me, n);
+            let tasks = tasks(config, cx.cluster.me, placement);
             cx.out.event(Event::Rebuilding {
                 transfers: tasks.len(),
             });

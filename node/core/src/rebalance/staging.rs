@@ -59,7 +59,7 @@ fn plan(cx: &Cx<'_>, staged: &Staged) -> Result<Plan, PlanError> {
     }
     let stable = cx.cluster.config.ended(|_| NodeUuid::ANY);
     let staged = staged.clone().rebased(stable.epoch);
-    Plan::new(&stable, &staged, cx.cluster.replicas_in_use())
+    Plan::new(&stable, &staged, cx.cluster.widest_placement())
 }
 
 impl RingChange {

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Partition, Phase, Ring, Token};
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Partition, Phase, Placement, Ring, Token};
 
 use crate::{
     identity::Identity,
@@ -188,7 +188,7 @@ pub(crate) fn tasks(config: &ClusterConfig, me: NodeId) -> Vec<Range> {
         old
     };
     let place = |ring: &Ring, token| {
-        let list = ring.preference(token).owners(usize::MAX);
+        let list = ring.owners(token, Placement::ALL);
         list.iter().position(|node| *node == me)
     };
     for partition in (0..finer.partitions().count()).map(Partition) {
@@ -197,12 +197,12 @@ pub(crate) fn tasks(config: &ClusterConfig, me: NodeId) -> Vec<Range> {
         let Some(after) = place(&config.ring, token) else {
             continue;
         };
-        let length = |ring: &Ring| ring.preference(token).owners(usize::MAX).len();
+        let length = |ring: &Ring| ring.owners(token, Placement::ALL).len();
         let shrinks = length(&config.ring) < length(old);
         if !shrinks && place(old, token).is_some_and(|before| before <= after) {
             continue;
         }
-        for source in old.preference(token).owners(usize::MAX) {
+        for source in old.owners(token, Placement::ALL) {
             if *source != me && !config.dead.contains(source) {
                 tasks.push(Range {
                     first: *tokens.start(),
@@ -232,7 +232,7 @@ mod tests {
         for name in ["n2", "n3"] {
             staged.stage(NodeId::of_name(name), Change::Leave(name.to_owned()));
         }
-        let ring = Plan::new(&config, &staged, 3).unwrap().ring;
+        let ring = Plan::new(&config, &staged, Placement::new(3)).unwrap().ring;
         let moving = config.moving(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
         assert_eq!(tasks(&moving, NodeId::of_name("n1")).len(), 2 * 16);
     }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ring::{NodeId, Partition, Plan, Ring, Token};
+use quorate_ring::{NodeId, Partition, Placement, Plan, Ring, Token};
 use quorate_wire::BucketInfo;
 
 use crate::{
@@ -58,22 +58,25 @@ impl PlanWarnings<'_> {
     /// Warns about buckets whose only replicas of some keys are on members that are given up.
     fn lost(&self) -> Vec<String> {
         let all = self.old.partitions().count();
-        let is_lost = |at: &u32, n: u8| {
-            let mut owners = self.old.list(Partition(*at)).owners(n.into()).iter();
+        let is_lost = |at: &u32, placement: Placement| {
+            let mut owners = self.old.partition_owners(Partition(*at), placement).iter();
             owners.all(|owner| self.plan.dead.contains(owner))
         };
-        let mut names: BTreeMap<u8, Vec<&str>> = BTreeMap::new();
+        let mut names: BTreeMap<Placement, Vec<&str>> = BTreeMap::new();
         for bucket in self.buckets {
-            names.entry(bucket.n).or_default().push(&bucket.name);
+            names
+                .entry(bucket.placement())
+                .or_default()
+                .push(&bucket.name);
         }
-        let counted = names.into_iter().map(|(n, names)| {
-            let count = (0..all).filter(|at| is_lost(at, n)).count();
-            (count, n, names.join(", "))
+        let counted = names.into_iter().map(|(placement, names)| {
+            let count = (0..all).filter(|at| is_lost(at, placement)).count();
+            (count, placement, names.join(", "))
         });
         let lost = counted.filter(|(count, ..)| *count != 0);
-        lost.map(|(count, n, names)| {
+        lost.map(|(count, placement, names)| {
             format!(
-                "all keys in {count} of {all} partitions are lost in these buckets with n={n}: {names}"
+                "all keys in {count} of {all} partitions are lost in these buckets with {placement}: {names}"
             )
         })
         .collect()
@@ -132,7 +135,7 @@ impl PlanWarnings<'_> {
         let moving: BTreeSet<Partition> = self.plan.moves.iter().map(|m| m.partition).collect();
         let lacks = |ring: &Ring, partition: Partition, bucket: &BucketInfo| {
             let token = Token::new(*new.partitions().tokens(partition).start());
-            let owners = ring.preference(token).owners(usize::from(bucket.n));
+            let owners = ring.owners(token, bucket.placement());
             let gone = |node: &&NodeId| self.down.contains(node) || self.plan.dead.contains(node);
             let up = owners.iter().filter(|node| !gone(node)).count();
             up < quorum::of_writes(bucket, owners.len())
@@ -194,7 +197,7 @@ mod tests {
         for (name, change) in changes {
             staged.stage(NodeId::of_name(name), change);
         }
-        let plan = Plan::new(&config, &staged, 3).unwrap();
+        let plan = Plan::new(&config, &staged, Placement::new(3)).unwrap();
         let report = |name: &str| {
             let progress = Progress {
                 disk_bytes: 160 << 20,

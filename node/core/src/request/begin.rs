@@ -306,9 +306,8 @@ pub(crate) fn begin_forwarded(
 fn reaches_another(cx: &Cx<'_>, plan: &Plan) -> bool {
     let me = cx.cluster.me;
     let is_up = |node: &NodeId| *node != me && cx.cluster.reaches(*node);
-    let n = plan.bucket.info.n;
     plan.replicas.iter().any(is_up)
-        || (plan.sloppy && cx.cluster.fallbacks(&plan.address, n).iter().any(is_up))
+        || (plan.sloppy && cx.cluster.fallbacks(&plan.address).iter().any(is_up))
 }
 
 fn begin_write(
@@ -363,7 +362,6 @@ fn begin_write(
     let route = Route {
         address: plan.address,
         replicas: plan.replicas,
-        n: plan.bucket.info.n,
         sloppy: plan.sloppy,
         is_strong: false,
     };
@@ -413,7 +411,7 @@ fn plan(
     };
     let timing = Timing::of(cx, &bucket, write, u128::from_be_bytes(id));
     Ok(Plan {
-        others: cx.cluster.others(&address, info.n),
+        others: cx.cluster.others(&address),
         address,
         replicas,
         op: OpId {

@@ -35,7 +35,6 @@ const TURNS: u32 = 5;
 pub(crate) struct Route {
     pub(crate) address: RecordKey,
     pub(crate) replicas: Vec<NodeId>,
-    pub(crate) n: u8,
     /// Fallbacks may coordinate it.
     pub(crate) sloppy: bool,
     /// The key is strong: the replica that has proposed last is the best one.
@@ -138,10 +137,7 @@ impl ForwardOp {
             && order.iter().all(|node| self.times(*node) > 0)
             && replicas.iter().any(is_away)
         {
-            order.extend(
-                cx.cluster
-                    .fallbacks_in_reach(&self.route.address, self.route.n),
-            );
+            order.extend(cx.cluster.fallbacks_in_reach(&self.route.address));
             order.retain(|node| may(node));
         }
         order.into_iter().min_by_key(|node| self.times(*node))

@@ -263,7 +263,7 @@ impl ReadOp {
             if !self.wanted.sloppy || order.len() < usize::from(primaries) {
                 return false;
             }
-            let mut fallbacks = self.fallbacks_in_reach(cx);
+            let mut fallbacks = cx.cluster.fallbacks_in_reach(&self.address);
             fallbacks.truncate(lacking);
             if fallbacks.len() < lacking {
                 return false;
@@ -291,7 +291,7 @@ impl ReadOp {
     /// Asks the fallbacks for their hints. If this node and a fallback were the only nodes to
     /// acknowledge a write, no other replica has it, so recovery needs the hints as well.
     fn ask_for_hints(&mut self, cx: &mut Cx<'_>) {
-        self.fallbacks = self.fallbacks_in_reach(cx);
+        self.fallbacks = cx.cluster.fallbacks_in_reach(&self.address);
         self.fallbacks.retain(|node| *node != cx.cluster.me);
         for node in self.fallbacks.clone() {
             self.ask(cx, node, true);

@@ -44,7 +44,7 @@ pub(crate) fn recover(
     }
     // Beyond the maximum, the next access to the key tries again.
     if is_hint
-        || cx.cluster.catalogue.replicas(address.bucket).is_none()
+        || cx.cluster.catalogue.placement(address.bucket).is_none()
         || cx.limits.recoveries_max <= operations.recoveries().len()
     {
         return;

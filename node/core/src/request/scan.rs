@@ -131,8 +131,9 @@ impl ScanOp {
 
     /// The replicas of a partition.
     fn replicas<'a>(&self, cx: &'a Cx<'_>, partition: Partition) -> &'a [NodeId] {
-        let n = usize::from(self.bucket.info.n);
-        cx.cluster.ring.list(partition).owners(n)
+        cx.cluster
+            .ring
+            .partition_owners(partition, self.bucket.info.placement())
     }
 
     /// Scans the longest run of partitions from `first` on that have few replicas in all.

@@ -88,12 +88,7 @@ impl Plan {
     /// down, and otherwise takes the first one, which did not answer. None if this node may not be
     /// a fallback.
     pub(crate) fn absent(&self, cx: &Cx<'_>) -> Option<NodeId> {
-        let n = self.bucket.info.n;
-        let may = self.sloppy
-            && cx
-                .cluster
-                .fallbacks(&self.address, n)
-                .contains(&cx.cluster.me);
+        let may = self.sloppy && cx.cluster.fallbacks(&self.address).contains(&cx.cluster.me);
         let mut owners = self.replicas.iter().copied();
         let down = owners.clone().find(|node| !cx.cluster.reaches(*node));
         down.or_else(|| owners.next()).filter(|_| may)
@@ -479,7 +474,6 @@ impl WriteOp {
         let route = Route {
             address: self.plan.address.clone(),
             replicas: others.copied().collect(),
-            n: self.plan.bucket.info.n,
             sloppy: self.plan.sloppy,
             is_strong: false,
         };
@@ -667,9 +661,7 @@ impl Operation for WriteOp {
     /// count.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.plan.replicas = cx.cluster.owners(&self.plan.address);
-        self.plan.others = cx
-            .cluster
-            .others(&self.plan.address, self.plan.bucket.info.n);
+        self.plan.others = cx.cluster.others(&self.plan.address);
         // A former owner may deliver and delete its copy at any time, so its copy does not count.
         let holders = self.holders();
         // A node that is being rebuilt may have lost records that it acknowledged.

@@ -1,7 +1,7 @@
 //! The format of stored Merkle trees: an entry for each leaf, and a *seal*.
 //!
 //! ```text
-//! leaf u32 -> sums: (n u8, sum u64), ascending    the leaf has no entry if it has no records
+//! leaf u32 -> sums: (placement id, sum u64), ascending    the leaf has no entry if it has no records
 //! leaf u32 -> nothing                             the sums are unknown: read the records
 //! 0 u8     -> version 1 | check u64 | buckets: (id u64), ascending
 //! ```
@@ -9,6 +9,7 @@
 //! The entries count only under a seal. It names all buckets whose records they include.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quorate_ring::Placement;
 
 use super::{SEAL_KEY, Table, Write};
 
@@ -20,17 +21,17 @@ const SUM_BYTES: usize = 9;
 pub(crate) enum Item {
     /// The check value, and the ids of the buckets.
     Seal(u64, Vec<u64>),
-    /// A leaf, and its sum for each n. No sums if they are unknown.
-    Leaf(u32, Vec<(u8, u64)>),
+    /// A leaf, and its sum for each placement. No sums if they are unknown.
+    Leaf(u32, Vec<(Placement, u64)>),
 }
 
 /// Stores the sums of a leaf, except those that are zero. None if they are unknown.
-pub(crate) fn leaf(leaf: u32, sums: Option<impl Iterator<Item = (u8, u64)>>) -> Write {
+pub(crate) fn leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)>>) -> Write {
     let (table, key) = (Table::Trees, Bytes::copy_from_slice(&leaf.to_be_bytes()));
     let is_known = sums.is_some();
     let mut value = BytesMut::with_capacity(SUM_BYTES);
-    for (n, sum) in sums.into_iter().flatten().filter(|(_, sum)| *sum != 0) {
-        value.put_u8(n);
+    for (placement, sum) in sums.into_iter().flatten().filter(|(_, sum)| *sum != 0) {
+        value.put_u8(placement.id());
         value.put_u64_le(sum);
     }
     if is_known && value.is_empty() {
@@ -75,7 +76,7 @@ pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<Item> {
     let leaf = u32::from_be_bytes(key.try_into().ok()?);
     let sums = value.chunks(SUM_BYTES).map(|mut bytes| {
         let is_whole = bytes.len() == SUM_BYTES;
-        is_whole.then(|| (bytes.get_u8(), bytes.get_u64_le()))
+        is_whole.then(|| (Placement::from_id(bytes.get_u8()), bytes.get_u64_le()))
     });
     // A damaged entry is as good as none.
     let sums = sums.collect::<Option<_>>().unwrap_or_default();
@@ -95,11 +96,12 @@ mod tests {
 
     #[test]
     fn items_have_these_bytes() {
-        let (key, value) = stored(leaf(0x1_0203, Some([(2, 5), (3, 0x0102)].into_iter())));
+        let by_placement = [(Placement::new(2), 5), (Placement::new(3), 0x0102)];
+        let (key, value) = stored(leaf(0x1_0203, Some(by_placement.into_iter())));
         assert_eq!(key[..], [0, 1, 2, 3]);
         let sums = [2, 5, 0, 0, 0, 0, 0, 0, 0, 3, 2, 1, 0, 0, 0, 0, 0, 0];
         assert_eq!(value[..], sums);
-        let item = Item::Leaf(0x1_0203, vec![(2, 5), (3, 0x0102)]);
+        let item = Item::Leaf(0x1_0203, by_placement.to_vec());
         assert_eq!(parse(&key, &value), Some(item));
         let (key, value) = stored(seal(7, [9].into_iter()));
         assert_eq!(key[..], [0]);

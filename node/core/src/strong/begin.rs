@@ -167,7 +167,7 @@ fn forward(
     operations: &mut Operations,
     origin: Origin,
     principal: &Principal,
-    (bucket, (address, replicas)): Place,
+    (_, (address, replicas)): Place,
     mut write: WriteRequest,
     deadline: Instant,
 ) {
@@ -178,7 +178,6 @@ fn forward(
     let route = Route {
         address,
         replicas,
-        n: bucket.info.n,
         sloppy: false,
         is_strong: true,
     };

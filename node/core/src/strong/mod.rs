@@ -29,8 +29,8 @@ use crate::{
 pub(crate) type Place = (Bucket, (RecordKey, Vec<NodeId>));
 
 /// The error if this node reaches too few owners of a key to agree on anything, in either ring of a change.
-fn out_of_reach(cx: &Cx<'_>, (bucket, (address, owners)): &Place) -> Option<ErrorBody> {
-    let others = cx.cluster.others(address, bucket.info.n);
+fn out_of_reach(cx: &Cx<'_>, (_, (address, owners)): &Place) -> Option<ErrorBody> {
+    let others = cx.cluster.others(address);
     let mut sets = [owners, &others].into_iter().filter(|set| !set.is_empty());
     sets.find_map(|owners| too_few(cx, address, owners))
 }

@@ -131,7 +131,7 @@ impl ProposeOp {
     ) -> Self {
         let mut op = Self {
             key,
-            others: cx.cluster.others(&address, bucket.info.n),
+            others: cx.cluster.others(&address),
             bucket,
             address,
             owners,
@@ -632,7 +632,7 @@ impl Operation for ProposeOp {
     /// The ring has changed, which may have ended the round.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.owners = cx.cluster.owners(&self.address);
-        self.others = cx.cluster.others(&self.address, self.bucket.info.n);
+        self.others = cx.cluster.others(&self.address);
         self.restart(cx)
     }
 

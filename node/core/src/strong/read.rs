@@ -102,7 +102,7 @@ impl StrongReadOp {
         let mut op = Self {
             key,
             origin,
-            others: cx.cluster.others(&address, bucket.info.n),
+            others: cx.cluster.others(&address),
             bucket,
             address,
             owners,
@@ -287,7 +287,6 @@ impl StrongReadOp {
         let route = Route {
             address: self.address.clone(),
             replicas: self.owners.clone(),
-            n: self.bucket.info.n,
             sloppy: false,
             is_strong: true,
         };
@@ -445,7 +444,7 @@ impl Operation for StrongReadOp {
             return forward.replan(cx);
         }
         self.owners = cx.cluster.owners(&self.address);
-        self.others = cx.cluster.others(&self.address, self.bucket.info.n);
+        self.others = cx.cluster.others(&self.address);
         self.ask_first(cx);
         self.wait()
     }

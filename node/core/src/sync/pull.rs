@@ -16,7 +16,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_ring::{NodeId, Token};
+use quorate_ring::{NodeId, Placement, Token};
 
 use crate::{
     message::{
@@ -172,9 +172,12 @@ impl PullOp {
     }
 
     fn merge(&mut self, cx: &mut Cx<'_>, item: Item) {
-        let known = cx.cluster.catalogue.replicas(item.key.bucket);
+        let known = cx.cluster.catalogue.placement(item.key.bucket);
         let dropped = cx.cluster.catalogue.is_dropped(item.key.bucket);
-        if dropped || known.is_some_and(|n| !gains(cx, item.key.token, n, self.range.again)) {
+        if dropped
+            || known
+                .is_some_and(|placement| !gains(cx, item.key.token, placement, self.range.again))
+        {
             return;
         }
         let Ok(decoded) = format::decode(&item.key, &item.record) else {
@@ -393,15 +396,15 @@ pub(crate) fn scan_objects(cx: &mut Cx<'_>, purpose: Purpose, start: Bytes, end:
     ticket
 }
 
-/// True if this node becomes an owner of the token, for a bucket with `n` replicas, or stays one
+/// True if this node becomes an owner of the token, for a bucket with this placement, or stays one
 /// of fewer owners than before. Previous ownership does not matter if the data has to be
 /// transferred `again`.
-fn gains(cx: &Cx<'_>, token: u64, n: u8, again: bool) -> bool {
-    let (token, n, me) = (Token::new(token), usize::from(n), cx.cluster.me);
+fn gains(cx: &Cx<'_>, token: u64, placement: Placement, again: bool) -> bool {
+    let (token, me) = (Token::new(token), cx.cluster.me);
     let config = &cx.cluster.config;
-    let owners = config.ring.preference(token).owners(n);
+    let owners = config.ring.owners(token, placement);
     let keeps_its_place = config.old.as_ref().is_some_and(|old| {
-        let before = old.preference(token).owners(n);
+        let before = old.owners(token, placement);
         before.contains(&me) && before.len() <= owners.len()
     });
     owners.contains(&me) && (again || !keeps_its_place)

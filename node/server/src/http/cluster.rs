@@ -7,7 +7,7 @@ use axum::{
     extract::{Request, State},
     http::HeaderMap,
 };
-use quorate_ring::Ring;
+use quorate_ring::{Placement, Ring};
 use quorate_wire::{
     BucketInfo, BucketRequest, ExplainRequest, MaintenanceRequest, RingAnswer, RingRequest,
 };
@@ -94,7 +94,7 @@ pub(super) async fn ring(State(web): Shared, headers: HeaderMap) -> Answer {
     Ok(Json(view::json(Shown {
         ring: RingView::new(&ring, &reply.state),
         n,
-        moving: moving(&web.host.config(), usize::from(n)),
+        moving: moving(&web.host.config(), Placement::new(n)),
     })))
 }
 

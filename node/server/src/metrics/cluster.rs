@@ -14,7 +14,7 @@ use prometheus_client::{
 };
 use quorate_client::tls::Expiry;
 use quorate_core::message::{ring::Progress, sync::PairReport};
-use quorate_ring::{ClusterConfig, NodeId, Phase, Ring};
+use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Ring};
 
 use super::family::{Label, family, single};
 
@@ -34,15 +34,15 @@ pub(crate) struct Cluster {
     agreed: Gauge<f64, AtomicU64>,
     rtt: Family<Peer, Gauge<f64, AtomicU64>>,
     expiry: Family<Label, Gauge>,
-    counted: Mutex<(u64, usize)>,
+    counted: Mutex<(u64, Placement)>,
 }
 
 /// The values for these series.
 pub(crate) struct ClusterState<'a> {
     pub(crate) config: &'a ClusterConfig,
     pub(crate) me: NodeId,
-    /// The largest number of replicas of any bucket.
-    pub(crate) replicas: usize,
+    /// The placement whose owners include those of every bucket.
+    pub(crate) placement: Placement,
     pub(crate) progress: Progress,
     /// The bytes of all transfers since the start.
     pub(crate) received_bytes: u64,
@@ -126,16 +126,16 @@ impl Cluster {
             agreed,
             rtt,
             expiry,
-            counted: Mutex::new((0, 0)),
+            counted: Mutex::new((0, Placement::ALL)),
         }
     }
 
     pub(crate) fn show(&self, now: &ClusterState<'_>) {
-        let ring = (now.config.epoch.get(), now.replicas);
+        let ring = (now.config.epoch.get(), now.placement);
         let mut counted = self.counted.lock().expect("a panic ends the process");
         if *counted != ring {
             *counted = ring;
-            let owned = partitions(now.config, now.me, now.replicas);
+            let owned = partitions(now.config, now.me, now.placement);
             for (state, count) in ["stable", "incoming", "outgoing"].into_iter().zip(owned) {
                 self.owned.get_or_create(&[("state", state)]).set(count);
             }
@@ -197,7 +197,7 @@ impl Cluster {
 
 /// Counts the partitions that a node keeps, receives and gives up. While the number of partitions
 /// changes, those of the finer ring are counted.
-fn partitions(config: &ClusterConfig, me: NodeId, replicas: usize) -> [i64; 3] {
+fn partitions(config: &ClusterConfig, me: NodeId, placement: Placement) -> [i64; 3] {
     let reading = config.reading();
     let other = config.other().unwrap_or_else(|| reading.clone());
     let (before, after) = match config.phase {
@@ -216,8 +216,8 @@ fn partitions(config: &ClusterConfig, me: NodeId, replicas: usize) -> [i64; 3] {
             .tokens(quorate_ring::Partition(partition))
             .start();
         let owns = |ring: &Ring| {
-            let list = ring.preference(quorate_ring::Token::new(first));
-            list.owners(replicas).contains(&me)
+            ring.owners(quorate_ring::Token::new(first), placement)
+                .contains(&me)
         };
         match (owns(before), owns(after)) {
             (true, true) => counts[0] += 1,
@@ -249,11 +249,11 @@ mod tests {
         let (old, new) = (NodeId::of_name("n1"), NodeId::of_name("n2"));
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::founding(ring(&["n1"], 64));
-        assert_eq!(partitions(&stable, old, 1), [64, 0, 0]);
+        assert_eq!(partitions(&stable, old, Placement::new(1)), [64, 0, 0]);
         let moving = stable.moving(ring(&["n2"], 128), Vec::new(), String::new(), uuid);
         for config in [&moving, &moving.switched(uuid)] {
-            assert_eq!(partitions(config, old, 1), [0, 0, 128]);
-            assert_eq!(partitions(config, new, 1), [0, 128, 0]);
+            assert_eq!(partitions(config, old, Placement::new(1)), [0, 0, 128]);
+            assert_eq!(partitions(config, new, Placement::new(1)), [0, 128, 0]);
         }
     }
 
@@ -265,7 +265,7 @@ mod tests {
         let mut now = ClusterState {
             config: &config,
             me: NodeId::of_name("n1"),
-            replicas: 3,
+            placement: Placement::new(3),
             rebuilding: (false, 0),
             quarantine: (0, 0),
             progress: Progress::default(),

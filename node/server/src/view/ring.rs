@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Ring, Token};
+use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, Token};
 use quorate_wire::{PlanMove, PlanReply, RingAnswer, TransferRow};
 use serde::Serialize;
 
@@ -33,7 +33,7 @@ impl<'a> RingView<'a> {
     pub fn new(ring: &'a Ring, state: &'a str) -> Self {
         let partitions = (0..ring.partitions().count()).map(|partition| ReplicasView {
             partition,
-            replicas: replicas(ring, Partition(partition), usize::from(ring.replicas_max())),
+            replicas: replicas(ring, Partition(partition), Placement::ALL),
         });
         let nodes = ring.members().iter().map(|member| MemberView {
             name: &member.name,
@@ -50,7 +50,7 @@ impl<'a> RingView<'a> {
     }
 }
 
-/// One partition, or the partition of one key, with its first `n` nodes and the fallbacks.
+/// One partition, or the partition of one key, with its owners and the fallbacks.
 #[derive(Debug, Serialize)]
 pub struct PartitionView {
     pub partition: u32,
@@ -61,26 +61,26 @@ pub struct PartitionView {
 }
 
 impl PartitionView {
-    pub fn new(ring: &Ring, partition: Partition, n: usize) -> Self {
-        let fallbacks = ring.fallbacks(partition, n);
+    pub fn new(ring: &Ring, partition: Partition, placement: Placement) -> Self {
+        let fallbacks = ring.fallbacks(partition, placement);
         Self {
             partition: partition.0,
-            replicas: replicas(ring, partition, n),
+            replicas: replicas(ring, partition, placement),
             fallbacks: fallbacks.map(|node| name(ring, node)).collect(),
             token: None,
         }
     }
 
-    pub fn of_token(ring: &Ring, token: Token, n: usize) -> Self {
+    pub fn of_token(ring: &Ring, token: Token, placement: Placement) -> Self {
         Self {
             token: Some(token.to_string()),
-            ..Self::new(ring, ring.partitions().of(token), n)
+            ..Self::new(ring, ring.partitions().of(token), placement)
         }
     }
 }
 
-fn replicas(ring: &Ring, partition: Partition, n: usize) -> Vec<String> {
-    let owners = ring.list(partition).owners(n).iter();
+fn replicas(ring: &Ring, partition: Partition, placement: Placement) -> Vec<String> {
+    let owners = ring.partition_owners(partition, placement).iter();
     owners.map(|node| name(ring, *node)).collect()
 }
 
@@ -98,8 +98,8 @@ pub struct MovingView {
 }
 
 /// All partitions whose owners change. Empty unless a change is in progress. Uses the partitions of
-/// the ring for reads, and the first `n` nodes of each list.
-pub fn moving(config: &ClusterConfig, n: usize) -> Vec<MovingView> {
+/// the ring for reads.
+pub fn moving(config: &ClusterConfig, placement: Placement) -> Vec<MovingView> {
     let Some(other) = config.other() else {
         return Vec::new();
     };
@@ -114,8 +114,8 @@ pub fn moving(config: &ClusterConfig, n: usize) -> Vec<MovingView> {
     };
     let count = reading.partitions().count();
     let differing = (0..count).filter_map(|partition| {
-        let here = owners(&reading, partition, count, n);
-        let there = owners(&other, partition, count, n);
+        let here = owners(&reading, partition, count, placement);
+        let there = owners(&other, partition, count, placement);
         let (mut from, mut to) = (only(&here, &there), only(&there, &here));
         if config.phase == Phase::Switched {
             std::mem::swap(&mut from, &mut to);
@@ -129,15 +129,15 @@ pub fn moving(config: &ClusterConfig, n: usize) -> Vec<MovingView> {
     differing.collect()
 }
 
-/// The first `n` owners, in `ring`, of the token range that is partition number `partition` in a
+/// The owners, in `ring`, of the token range that is partition number `partition` in a
 /// ring of `count` partitions.
-fn owners(ring: &Ring, partition: u32, count: u32, n: usize) -> BTreeSet<NodeId> {
+fn owners(ring: &Ring, partition: u32, count: u32, placement: Placement) -> BTreeSet<NodeId> {
     let own = u64::from(ring.partitions().count());
     let (at, count) = (u64::from(partition), u64::from(count));
     let covered = at * own / count..=((at + 1) * own - 1) / count;
     let lists = covered.map(|part| {
         let part = Partition(u32::try_from(part).expect("below the number of partitions"));
-        ring.list(part).owners(n)
+        ring.partition_owners(part, placement)
     });
     lists.flatten().copied().collect()
 }
@@ -244,9 +244,9 @@ mod tests {
     fn the_receivers_are_the_same_before_and_after_reads_switch() {
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::founding(ring(&["n1"], 64));
-        assert!(moving(&stable, 1).is_empty());
+        assert!(moving(&stable, Placement::new(1)).is_empty());
         let under_way = stable.moving(ring(&["n2"], 64), Vec::new(), String::new(), uuid);
-        let before = moving(&under_way, 1);
+        let before = moving(&under_way, Placement::new(1));
         assert_eq!(before.len(), 64);
         assert_eq!(
             before[0],
@@ -257,8 +257,8 @@ mod tests {
             }
         );
         let switched = under_way.switched(uuid);
-        assert_eq!(moving(&switched, 1), before);
-        assert!(moving(&switched.settled(uuid), 1).is_empty());
+        assert_eq!(moving(&switched, Placement::new(1)), before);
+        assert!(moving(&switched.settled(uuid), Placement::new(1)).is_empty());
     }
 
     #[test]
@@ -266,12 +266,12 @@ mod tests {
         let (coarse, fine) = (ring(&["n1", "n2"], 64), ring(&["n1", "n2"], 128));
         for partition in 0..64 {
             let halves = [2 * partition, 2 * partition + 1];
-            let both = halves.map(|half| owners(&fine, half, 128, 1));
+            let both = halves.map(|half| owners(&fine, half, 128, Placement::new(1)));
             let both: BTreeSet<NodeId> = both.into_iter().flatten().collect();
-            assert_eq!(owners(&fine, partition, 64, 1), both);
+            assert_eq!(owners(&fine, partition, 64, Placement::new(1)), both);
             assert_eq!(
-                owners(&coarse, 2 * partition + 1, 128, 1),
-                owners(&coarse, partition, 64, 1)
+                owners(&coarse, 2 * partition + 1, 128, Placement::new(1)),
+                owners(&coarse, partition, 64, Placement::new(1))
             );
         }
     }

@@ -417,14 +417,13 @@ impl RingShow {
             let bucket = bucket.to_string_lossy();
             let about = client.bucket(&bucket).await?;
             let token = Token::of(ring.seed(), &bucket, key.as_bytes());
-            PartitionView::of_token(ring, token, usize::from(about.n))
+            PartitionView::of_token(ring, token, about.placement())
         } else if let Some(partition) = self.partition {
             if ring.partitions().count() <= partition {
                 let message = format!("there are {} partitions", ring.partitions().count());
                 return Err(Failure::usage(message));
             }
-            let n = usize::from(ring.replicas_max());
-            PartitionView::new(ring, Partition(partition), n)
+            PartitionView::new(ring, Partition(partition), quorate_ring::Placement::ALL)
         } else {
             let view = RingView::new(ring, &info.state);
             return out.answer(&view, || ring_lines(&view));

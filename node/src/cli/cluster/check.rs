@@ -84,7 +84,9 @@ impl Left {
         let (members, _) = after.members();
         let (mut least, mut short, mut lost) = (usize::MAX, (0, 0), 0);
         for p in 0..after.ring.partitions().count() {
-            let owners = after.ring.list(Partition(p)).owners(usize::from(bucket.n));
+            let owners = after
+                .ring
+                .partition_owners(Partition(p), bucket.placement());
             let left = owners.iter().filter(|id| after.stays(**id)).count();
             let readable = owners.iter().filter(|id| after.reads(**id)).count();
             least = least.min(left);

@@ -39,7 +39,7 @@ fn a_name_created_again_means_other_keys() {
     let second = catalogue.find("b").unwrap().id;
     assert_ne!(second, first);
     assert!(catalogue.is_dropped(first) && !catalogue.is_dropped(second));
-    assert_eq!(catalogue.replicas(first), None);
+    assert_eq!(catalogue.placement(first), None);
     let read = Catalogue::from_bytes(&catalogue.to_bytes()).unwrap();
     assert!(read.is_dropped(first) && !read.is_dropped(second));
 }

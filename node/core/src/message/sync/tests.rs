@@ -1,7 +1,7 @@
 //! Golden bytes of messages about Merkle trees. Lines may only be added.
 
 use bytes::BytesMut;
-use quorate_ring::NodeUuid;
+use quorate_ring::{NodeUuid, Placement};
 use quorate_wire::frame;
 
 use super::*;
@@ -28,7 +28,7 @@ fn place() -> RecordKey {
 fn report() -> PairReport {
     PairReport {
         peer: NodeId::new(2),
-        n: 3,
+        placement: Placement::new(3),
         root: 4,
         leads: true,
         generation: 5,
@@ -54,7 +54,7 @@ fn samples() -> Vec<Message> {
     let bodies = [
         TreeMessage::Ask {
             epoch,
-            n: 3,
+            placement: Placement::new(3),
             branches: vec![Branch { prefix, sum: 9 }],
             doubtful: vec![1],
         },
@@ -67,7 +67,7 @@ fn samples() -> Vec<Message> {
         },
         TreeMessage::AskLeaves {
             epoch,
-            n: 3,
+            placement: Placement::new(3),
             leaves: vec![4],
             after: Some(place()),
         },
@@ -150,7 +150,7 @@ fn prefixes_that_do_not_exist_are_refused() {
         let prefix = Prefix { depth, bits };
         let body = TreeMessage::Ask {
             epoch: RingEpoch::FIRST,
-            n: 3,
+            placement: Placement::new(3),
             branches: vec![Branch { prefix, sum: 0 }],
             doubtful: Vec::new(),
         };

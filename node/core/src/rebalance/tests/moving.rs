@@ -1,7 +1,7 @@
 //! How data gets to its new owners, and what holds meanwhile.
 
 use bytes::Bytes;
-use quorate_ring::Token;
+use quorate_ring::{Placement, Token};
 
 use super::*;
 use crate::{
@@ -60,7 +60,7 @@ fn a_new_owner_pulls_from_every_old_owner_that_is_not_dead() {
         for (_, tokens) in &pulled {
             let same = pulled.iter().filter(|(_, other)| other == tokens);
             let mut sources: Vec<NodeId> = same.map(|(from, _)| *from).collect();
-            let owners = before.preference(Token::new(*tokens.start())).owners(3);
+            let owners = before.owners(Token::new(*tokens.start()), Placement::new(3));
             let mut owners = owners.to_vec();
             owners.retain(|owner| *owner != node(1) && Some(*owner) != dead);
             sources.sort_unstable();
@@ -89,7 +89,11 @@ fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
     let config = moving(&bench.config(), &[1, 2, 3, 4]);
     let key = bench.key_with(|address, owners| {
         let token = Token::new(address.token);
-        !owners.contains(&node(1)) && config.ring.preference(token).owners(3).contains(&node(1))
+        !owners.contains(&node(1))
+            && config
+                .ring
+                .owners(token, Placement::new(3))
+                .contains(&node(1))
     });
     let place = bench.place(&key);
     let item = Item {
@@ -235,8 +239,10 @@ fn former_owner() -> (Bench, String) {
     let mut bench = Bench::new(3);
     let config = settled(&bench.config(), &[1, 2, 3, 4]);
     let key = bench.key_with(|address, _| {
-        let owners = config.ring.preference(Token::new(address.token));
-        !owners.owners(3).contains(&node(1))
+        let owners = config
+            .ring
+            .owners(Token::new(address.token), Placement::new(3));
+        !owners.contains(&node(1))
     });
     let put = bench.put(&key, |write| write.w = Some(1));
     bench.written(put);

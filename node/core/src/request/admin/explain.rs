@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_gossip::Instant;
-use quorate_ring::{NodeId, Partition};
+use quorate_ring::{NodeId, Partition, Placement};
 use quorate_wire::{
     AgreementReport, ExplainReply, HintReport, ReplicaReport, Response, RoundReport, Version,
 };
@@ -128,10 +128,9 @@ impl ExplainOp {
             let found = self.reports.remove(node);
             replicas.push(found.unwrap_or_else(|| report(cx, *node, "silent", None)));
         }
-        let fallbacks = cx
-            .cluster
-            .ring
-            .fallbacks(self.partition, self.replicas.len());
+        let placement = cx.cluster.catalogue.placement(self.address.bucket);
+        let placement = placement.unwrap_or(Placement::ALL);
+        let fallbacks = cx.cluster.ring.fallbacks(self.partition, placement);
         let reply = ExplainReply {
             token: self.address.token,
             partition: self.partition.0,

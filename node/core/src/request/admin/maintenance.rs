@@ -59,11 +59,11 @@ pub(crate) fn begin(
             operations.run(key, op);
         }
         "compare" | "roots" => {
-            let n = match request.bucket.as_str() {
+            let placement = match request.bucket.as_str() {
                 "" => None,
-                bucket => Some(cx.cluster.catalogue.find(bucket)?.info.n),
+                bucket => Some(cx.cluster.catalogue.find(bucket)?.info.placement()),
             };
-            let op = RepairStatus::survey(cx, key, origin, n, verb == "compare");
+            let op = RepairStatus::survey(cx, key, origin, placement, verb == "compare");
             operations.run(key, op);
         }
         "salvage" | "salvage-discard" => {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use quorate_gossip::{Instant, State};
-use quorate_ring::{Member, NodeId, Ring};
+use quorate_ring::{Member, NodeId, Placement, Ring};
 use quorate_wire::{NodeStatus, Response, StatusReply};
 use rand::RngExt as _;
 
@@ -186,9 +186,13 @@ fn place(cx: &Cx<'_>, node: NodeId) -> &'static str {
 /// The node's share of all places in preference lists, in millionths.
 fn owned(cx: &Cx<'_>, node: NodeId) -> u32 {
     let count = cx.cluster.ring.partitions().count();
-    let n = usize::from(cx.cluster.ring.replicas_max()).min(3);
-    let places = u64::from(count) * n as u64;
-    let list = |p| cx.cluster.ring.list(quorate_ring::Partition(p)).owners(n);
+    let n = cx.cluster.ring.replicas_max().min(3);
+    let places = u64::from(count) * u64::from(n);
+    let list = |p| {
+        cx.cluster
+            .ring
+            .partition_owners(quorate_ring::Partition(p), Placement::new(n))
+    };
     let held = (0..count).filter(|p| list(*p).contains(&node)).count() as u64;
     u32::try_from(held * 1_000_000 / places).unwrap_or(1_000_000)
 }

@@ -165,7 +165,7 @@ fn if_all_replicas_are_silent_the_outcome_is_unknown() {
 fn if_all_replicas_are_down_a_fallback_coordinates() {
     let mut bench = Bench::new(5);
     let cluster = &bench.node.shared.cluster;
-    let fallback = |address: &RecordKey| cluster.fallbacks(address, 3)[0];
+    let fallback = |address: &RecordKey| cluster.fallbacks(address)[0];
     let key = bench
         .key_with(|address, owners| !owners.contains(&node(1)) && fallback(address) != node(1));
     let fallback = fallback(&address(cluster, &key));

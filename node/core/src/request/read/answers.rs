@@ -103,10 +103,9 @@ impl ReadOp {
     /// nowhere. A ring change is the exception: the data may be on a future owner, which is not
     /// asked. An unreadable record never counts, since it may become readable later.
     fn recovers_by(&self, cx: &Cx<'_>, state: &ReplicaState) -> bool {
-        let n = u8::try_from(self.replicas.len()).unwrap_or(u8::MAX);
         self.is_recovery()
             && matches!(state, ReplicaState::Present(_))
-            && cx.cluster.others(&self.address, n).is_empty()
+            && cx.cluster.others(&self.address).is_empty()
     }
 
     /// A fallback has answered with its hints for the key.

@@ -89,14 +89,8 @@ impl ReadOp {
         if self.fallbacks_answered() >= wanted {
             return None;
         }
-        let mut fallbacks = self.fallbacks_in_reach(cx).into_iter();
+        let mut fallbacks = cx.cluster.fallbacks_in_reach(&self.address).into_iter();
         fallbacks.find(|node| !self.asked.contains_key(node))
-    }
-
-    /// The fallbacks that this node reaches, in the order in which writes use them.
-    pub(super) fn fallbacks_in_reach(&self, cx: &Cx<'_>) -> Vec<NodeId> {
-        let n = u8::try_from(self.replicas.len()).unwrap_or(u8::MAX);
-        cx.cluster.fallbacks_in_reach(&self.address, n)
     }
 
     /// The error if only fallbacks have answered, and they have no value.

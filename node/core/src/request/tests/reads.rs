@@ -203,7 +203,7 @@ fn a_slow_local_disk_is_not_asked_again() {
 fn a_slow_fallback_does_not_change_when_reads_of_its_own_keys_are_hedged() {
     let mut bench = Bench::new(5);
     let (key, cluster) = (bench.key(true), &bench.node.shared.cluster);
-    let fallback = cluster.fallbacks(&address(cluster, &key), 3)[0];
+    let fallback = cluster.fallbacks(&address(cluster, &key))[0];
     stop_other_owners(&mut bench, &key);
     let usual = |bench: &Bench| {
         let shared = &bench.node.shared;

@@ -70,7 +70,7 @@ fn a_fallback_that_coordinates_counts_its_hint_under_a_new_configuration() {
     let mut bench = Bench::new(7);
     let cluster = &bench.node.shared.cluster;
     let key = bench.key_with(|address, owners| {
-        cluster.fallbacks(address, 3)[0] == node(1) && !owners.contains(&node(2))
+        cluster.fallbacks(address)[0] == node(1) && !owners.contains(&node(2))
     });
     stop_other_owners(&mut bench, &key);
     bench.hold_disk();

@@ -33,9 +33,7 @@ pub(super) fn out_of_reach(cx: &Cx<'_>, plan: &Plan) -> Option<ErrorBody> {
         }
         let mut reached = up;
         if plan.sloppy {
-            let fallbacks = cx
-                .cluster
-                .fallbacks_in_reach(&plan.address, plan.bucket.info.n);
+            let fallbacks = cx.cluster.fallbacks_in_reach(&plan.address);
             reached += fallbacks.len().min(set.len() - up);
         }
         if reached < usize::from(w) {
@@ -72,9 +70,7 @@ impl WriteOp {
 
     /// Asks the next free fallback to store a hint for this replica.
     fn use_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
-        let fallbacks = cx
-            .cluster
-            .fallbacks_in_reach(&self.plan.address, self.plan.bucket.info.n);
+        let fallbacks = cx.cluster.fallbacks_in_reach(&self.plan.address);
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
         if let Some(holder) = fallbacks.into_iter().find(free) {
             self.ask_fallback(cx, holder, owner);

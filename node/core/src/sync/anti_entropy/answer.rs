@@ -5,7 +5,7 @@
 //! repeats them.
 
 use bytes::Bytes;
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Placement};
 
 use super::trees::Trees;
 use crate::{
@@ -51,9 +51,14 @@ enum Making {
 }
 
 /// The parts whose hashes differ from the peer's.
-pub(super) fn sums(trees: &Trees<'_>, from: NodeId, n: u8, branches: &[Branch]) -> TreeMessage {
-    let domain = trees.layout.domain((from, n));
-    let trie = trees.forest.trie(n);
+pub(super) fn sums(
+    trees: &Trees<'_>,
+    from: NodeId,
+    placement: Placement,
+    branches: &[Branch],
+) -> TreeMessage {
+    let domain = trees.layout.domain((from, placement));
+    let trie = trees.forest.trie(placement);
     let sum = |prefix| trie.map_or(0, |trie| trie.sum_within(prefix, domain));
     let differing = branches
         .iter()
@@ -79,11 +84,11 @@ impl Answer {
         cx: &mut Cx<'_>,
         trees: &mut Trees<'_>,
         asker: (NodeId, RpcId),
-        n: u8,
+        placement: Placement,
         leaves: Vec<u32>,
         after: Option<&RecordKey>,
     ) -> Option<Self> {
-        let domain = trees.layout.domain((asker.0, n));
+        let domain = trees.layout.domain((asker.0, placement));
         let ours = |leaf: &u32| {
             let at = domain.partition_point(|span| span.end <= *leaf);
             domain.get(at).is_some_and(|span| span.first <= *leaf)
@@ -94,7 +99,7 @@ impl Answer {
             entries: ENTRIES_MAX,
         };
         let ticket = cx.out.ticket();
-        let (scan, command) = LeafScan::start(ticket, n, leaves, after, room);
+        let (scan, command) = LeafScan::start(ticket, placement, leaves, after, room);
         let Some(command) = command else {
             send(cx, asker.0, asker.1, list(scan));
             return None;

@@ -1,40 +1,40 @@
 //! Decides which peers this node compares with, and over which parts of the token space.
 //!
-//! Two nodes compare the partitions for which both are among the first n owners, separately for
-//! each n. Both nodes derive this from the ring, so they can compare only at the same epoch.
+//! Two nodes compare the partitions for which both are owners, separately for
+//! each placement. Both nodes derive this from the ring, so they can compare only at the same epoch.
 
 use std::collections::BTreeMap;
 
-use quorate_ring::{NodeId, Partition, Ring, RingEpoch};
+use quorate_ring::{NodeId, Partition, Placement, Ring, RingEpoch};
 
 use crate::storage::trie::{LEAF_BITS, Span};
 
-/// A peer and a value of n.
-pub(super) type PairKey = (NodeId, u8);
+/// A peer and a placement.
+pub(super) type PairKey = (NodeId, Placement);
 
 /// The parts of the token space that each pair has in common.
 #[derive(Debug, Default)]
 pub(super) struct Layout {
-    made_of: Option<(RingEpoch, Vec<u8>)>,
+    made_of: Option<(RingEpoch, Vec<Placement>)>,
     domains: BTreeMap<PairKey, Vec<Span>>,
 }
 
 impl Layout {
     /// Follows changes of the ring and the buckets. True if anything changed.
-    pub(super) fn refresh(&mut self, ring: &Ring, me: NodeId, ns: Vec<u8>) -> bool {
-        let made_of = Some((ring.epoch(), ns));
+    pub(super) fn refresh(&mut self, ring: &Ring, me: NodeId, placements: Vec<Placement>) -> bool {
+        let made_of = Some((ring.epoch(), placements));
         if self.made_of == made_of {
             return false;
         }
         self.domains.clear();
-        for n in made_of.iter().flat_map(|(_, ns)| ns) {
+        for placement in made_of.iter().flat_map(|(_, placements)| placements) {
             for member in ring.members() {
                 if member.id == me {
                     continue;
                 }
-                let spans = common(ring, *n, me, member.id);
+                let spans = common(ring, *placement, me, member.id);
                 if !spans.is_empty() {
-                    self.domains.insert((member.id, *n), spans);
+                    self.domains.insert((member.id, *placement), spans);
                 }
             }
         }
@@ -52,13 +52,13 @@ impl Layout {
     }
 }
 
-/// The leaves for which both nodes are among the first `n` owners, with adjacent spans joined.
-pub(super) fn common(ring: &Ring, n: u8, a: NodeId, b: NodeId) -> Vec<Span> {
+/// The leaves for which both nodes are owners, with adjacent spans joined.
+pub(super) fn common(ring: &Ring, placement: Placement, a: NodeId, b: NodeId) -> Vec<Span> {
     let count = ring.partitions().count();
     let width = LEAF_BITS - count.trailing_zeros();
     let mut spans: Vec<Span> = Vec::new();
     for partition in 0..count {
-        let owners = ring.list(Partition(partition)).owners(usize::from(n));
+        let owners = ring.partition_owners(Partition(partition), placement);
         if !owners.contains(&a) || !owners.contains(&b) {
             continue;
         }
@@ -88,8 +88,8 @@ mod tests {
             let mut leaves = 0_u64;
             for (at, a) in ids.iter().enumerate() {
                 for b in &ids[at + 1..] {
-                    let spans = common(&ring, n, *a, *b);
-                    assert_eq!(spans, common(&ring, n, *b, *a));
+                    let spans = common(&ring, Placement::new(n), *a, *b);
+                    assert_eq!(spans, common(&ring, Placement::new(n), *b, *a));
                     assert!(spans.windows(2).all(|pair| pair[0].end < pair[1].first));
                     let here = spans.iter().map(|span| u64::from(span.end - span.first));
                     leaves += here.sum::<u64>();

@@ -64,7 +64,7 @@ const RETRY_MAX: Duration = Duration::from_secs(512);
 /// How often the sums of leaves are saved that no write could save.
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The state of synchronisation with one peer, for one value of n.
+/// The state of synchronisation with one peer, for one placement.
 #[derive(Debug)]
 struct Pair {
     next: Instant,
@@ -136,8 +136,11 @@ impl AntiEntropy {
 
     /// Follows changes of the ring and the buckets.
     fn refresh(&mut self, cx: &mut Cx<'_>) {
-        let ns = cx.cluster.catalogue.replica_counts();
-        if !self.layout.refresh(&cx.cluster.ring, cx.cluster.me, ns) {
+        let placements = cx.cluster.catalogue.placements();
+        if !self
+            .layout
+            .refresh(&cx.cluster.ring, cx.cluster.me, placements)
+        {
             return;
         }
         let mut before = std::mem::take(&mut self.pairs);
@@ -157,7 +160,7 @@ impl AntiEntropy {
         }
         let layout = &self.layout;
         self.sessions
-            .retain(|_, session| !layout.domain((session.peer, session.n)).is_empty());
+            .retain(|_, session| !layout.domain((session.peer, session.placement)).is_empty());
     }
 
     /// When the next tick is due.
@@ -187,8 +190,8 @@ impl AntiEntropy {
         if !self.forest.is_built() {
             return;
         }
-        let due = self.pairs.iter().filter(|((peer, n), pair)| {
-            let running = |s: &Session| s.peer == *peer && s.n == *n;
+        let due = self.pairs.iter().filter(|((peer, placement), pair)| {
+            let running = |s: &Session| s.peer == *peer && s.placement == *placement;
             cx.cluster.me < *peer
                 && pair.next <= now
                 && cx.cluster.reaches(*peer)
@@ -283,7 +286,7 @@ impl AntiEntropy {
         let now = cx.now.mono;
         let interval = cx.limits.anti_entropy_interval;
         let jitter = cx.jitter(interval / 2);
-        let Some(pair) = self.pairs.get_mut(&(session.peer, session.n)) else {
+        let Some(pair) = self.pairs.get_mut(&(session.peer, session.placement)) else {
             return;
         };
         let tally = session.tally;
@@ -329,8 +332,11 @@ impl AntiEntropy {
         let asker = (from, id);
         let answer = match question {
             TreeMessage::AskLeaves {
-                n, leaves, after, ..
-            } => Answer::leaves(cx, &mut trees, asker, n, leaves, after.as_ref()),
+                placement,
+                leaves,
+                after,
+                ..
+            } => Answer::leaves(cx, &mut trees, asker, placement, leaves, after.as_ref()),
             TreeMessage::Pull { places } => Some(Answer::pull(cx, asker, task, places)),
             TreeMessage::Push { records } => Some(Answer::push(cx, asker, task, records)),
             TreeMessage::Ask { .. }
@@ -377,13 +383,13 @@ impl AntiEntropy {
     }
 
     fn pairs_of(&self, me: NodeId, now: Instant) -> Vec<PairReport> {
-        let report = |((peer, n), pair): (&PairKey, &Pair)| {
-            let domain = self.layout.domain((*peer, *n));
-            let trie = self.forest.trie(*n);
+        let report = |((peer, placement), pair): (&PairKey, &Pair)| {
+            let domain = self.layout.domain((*peer, *placement));
+            let trie = self.forest.trie(*placement);
             let ago = |agreed| u64::try_from(now.since(agreed).as_millis()).unwrap_or(u64::MAX);
             PairReport {
                 peer: *peer,
-                n: *n,
+                placement: *placement,
                 root: trie.map_or(0, |trie| trie.sum_within(Prefix::ROOT, domain)),
                 leads: me < *peer,
                 generation: pair.generation,
@@ -400,7 +406,7 @@ impl AntiEntropy {
     fn ask(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, question: &TreeMessage) {
         let TreeMessage::Ask {
             epoch,
-            n,
+            placement,
             branches,
             doubtful,
         } = question
@@ -422,7 +428,7 @@ impl AntiEntropy {
             layout: &self.layout,
         };
         let body = if readiness == TreeReadiness::Ready {
-            answer::sums(&trees, from, *n, branches)
+            answer::sums(&trees, from, *placement, branches)
         } else {
             let differing = Vec::new();
             TreeMessage::Sums {
@@ -627,7 +633,7 @@ impl AntiEntropy {
 
     /// A peer is up again, and may have missed writes.
     pub(crate) fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
-        for ((_, _), pair) in self.pairs.range_mut((peer, 0)..=(peer, u8::MAX)) {
+        for (_, pair) in self.pairs.iter_mut().filter(|((node, _), _)| *node == peer) {
             let soon = cx.now.mono + cx.jitter(Duration::from_secs(1));
             pair.next = pair.next.min(soon);
             pair.after_failure.reset();

@@ -14,7 +14,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Placement};
 
 use super::trees::Trees;
 use crate::{
@@ -94,7 +94,7 @@ enum Phase {
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) peer: NodeId,
-    pub(super) n: u8,
+    pub(super) placement: Placement,
     pub(super) generation: u64,
     pub(super) begun: Instant,
     pub(super) tally: Tally,
@@ -117,10 +117,10 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(id: u64, pair: (NodeId, u8), generation: u64, now: Instant) -> Self {
+    pub(super) fn new(id: u64, pair: (NodeId, Placement), generation: u64, now: Instant) -> Self {
         Self {
             peer: pair.0,
-            n: pair.1,
+            placement: pair.1,
             generation,
             begun: now,
             tally: Tally::default(),
@@ -205,15 +205,15 @@ impl Session {
             return Outcome::Going;
         }
         let from = self.work.len().saturating_sub(ASK_MAX);
-        let trie = trees.forest.trie(self.n);
-        let domain = trees.layout.domain((self.peer, self.n));
+        let trie = trees.forest.trie(self.placement);
+        let domain = trees.layout.domain((self.peer, self.placement));
         let branches = self.work.drain(from..).map(|prefix| Branch {
             prefix,
             sum: trie.map_or(0, |trie| trie.sum_within(prefix, domain)),
         });
         let message = TreeMessage::Ask {
             epoch: cx.cluster.ring.epoch(),
-            n: self.n,
+            placement: self.placement,
             branches: branches.collect(),
             doubtful: std::mem::take(&mut self.doubtful),
         };
@@ -254,7 +254,7 @@ impl Session {
             let after = theirs.last().map(|entry| entry.place.clone());
             let message = TreeMessage::AskLeaves {
                 epoch: cx.cluster.ring.epoch(),
-                n: self.n,
+                placement: self.placement,
                 leaves: self.batch.clone(),
                 after,
             };
@@ -266,7 +266,8 @@ impl Session {
                 entries: OWN_ENTRIES_MAX,
             };
             let ticket = cx.out.ticket();
-            let (scan, command) = LeafScan::start(ticket, self.n, self.batch.clone(), None, room);
+            let (scan, command) =
+                LeafScan::start(ticket, self.placement, self.batch.clone(), None, room);
             if let Some(command) = command {
                 self.own_scan = Some((ticket, scan));
                 cx.out.scan(Purpose::Trees, command);
@@ -437,8 +438,8 @@ impl Session {
     /// Finds the children of the differing parts whose hashes differ from the local ones.
     fn descend(&mut self, trees: &Trees<'_>, differing: &[Differing]) -> Outcome {
         let empty = Trie::default();
-        let trie = trees.forest.trie(self.n).unwrap_or(&empty);
-        let domain = trees.layout.domain((self.peer, self.n));
+        let trie = trees.forest.trie(self.placement).unwrap_or(&empty);
+        let domain = trees.layout.domain((self.peer, self.placement));
         for part in differing {
             if part.prefix.is_leaf() {
                 continue;

@@ -19,7 +19,7 @@ pub(crate) mod saved;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{NodeId, NodeUuid, Placement};
 
 use self::saved::Saved;
 use super::{hash::Hasher, leaf_set::LeafSet};
@@ -147,15 +147,15 @@ pub(crate) struct Progress {
     pub(crate) round: bool,
 }
 
-/// The tries, by n.
+/// The tries, by placement.
 #[derive(Debug)]
 pub(crate) struct Forest {
     /// The node's data directory, and the number of its starts.
     life: (NodeUuid, u64),
     hasher: Hasher,
-    tries: BTreeMap<u8, Trie>,
-    /// The n of each bucket, which never changes.
-    replicas: BTreeMap<BucketId, u8>,
+    tries: BTreeMap<Placement, Trie>,
+    /// The placement of each bucket, which never changes.
+    placements: BTreeMap<BucketId, Placement>,
     /// Leaves that lack the record of an unknown bucket, and the hash of the catalogue without it.
     strange: Option<(u64, LeafSet)>,
     /// All leaves below this one have been scanned.
@@ -174,7 +174,7 @@ impl Forest {
             life,
             hasher: Hasher::new(secret, me),
             tries: BTreeMap::new(),
-            replicas: BTreeMap::new(),
+            placements: BTreeMap::new(),
             strange: None,
             frontier: 0,
             unread: LeafSet::default(),
@@ -185,8 +185,8 @@ impl Forest {
         }
     }
 
-    pub(crate) fn trie(&self, n: u8) -> Option<&Trie> {
-        self.tries.get(&n)
+    pub(crate) fn trie(&self, placement: Placement) -> Option<&Trie> {
+        self.tries.get(&placement)
     }
 
     pub(crate) fn hasher(&mut self) -> &mut Hasher {
@@ -265,9 +265,9 @@ impl Forest {
 
     /// Begins to rebuild the tries if they include records of a dropped bucket.
     fn forget_dropped(&mut self, catalogue: &Catalogue) {
-        let before = self.replicas.len();
-        self.replicas.retain(|id, _| !catalogue.is_dropped(*id));
-        if self.replicas.len() < before {
+        let before = self.placements.len();
+        self.placements.retain(|id, _| !catalogue.is_dropped(*id));
+        if self.placements.len() < before {
             // The sums stay as they are until they are scanned: they equal what is saved.
             self.unread = LeafSet::default();
             self.doubts = LeafSet::default();
@@ -277,22 +277,27 @@ impl Forest {
         }
     }
 
-    /// The n of a record's bucket. None if the bucket was dropped, or is unknown.
-    fn n(&mut self, bucket: BucketId, leaf: u32, catalogue: &Catalogue) -> Option<u8> {
+    /// The placement of a record's bucket. None if the bucket was dropped, or is unknown.
+    fn placement(
+        &mut self,
+        bucket: BucketId,
+        leaf: u32,
+        catalogue: &Catalogue,
+    ) -> Option<Placement> {
         if catalogue.is_dropped(bucket) {
             return None;
         }
-        if let Some(n) = self.replicas.get(&bucket) {
-            return Some(*n);
+        if let Some(placement) = self.placements.get(&bucket) {
+            return Some(*placement);
         }
-        let Some(n) = catalogue.replicas(bucket) else {
+        let Some(placement) = catalogue.placement(bucket) else {
             let unknown = || (catalogue.hash(), LeafSet::default());
             self.strange.get_or_insert_with(unknown).1.insert(leaf);
             self.saved.outdated.insert(leaf);
             return None;
         };
-        self.replicas.insert(bucket, n);
-        Some(n)
+        self.placements.insert(bucket, placement);
+        Some(placement)
     }
 
     /// A record has changed: updates its leaf.
@@ -315,8 +320,8 @@ impl Forest {
             self.doubt(leaf);
         }
         let old = self.hasher.held(address, old);
-        if let Some(n) = self.n(address.bucket, leaf, catalogue) {
-            let trie = self.tries.entry(n).or_default();
+        if let Some(placement) = self.placement(address.bucket, leaf, catalogue) {
+            let trie = self.tries.entry(placement).or_default();
             trie.add(leaf, new.wrapping_sub(old));
         } else {
             self.saved.outdated.insert(leaf);
@@ -467,32 +472,32 @@ impl Forest {
             let hash = self.hasher.held(address, held);
             states.insert(address.clone(), hash);
         }
-        let mut sums: BTreeMap<u8, BTreeMap<u32, u64>> = BTreeMap::new();
+        let mut sums: BTreeMap<Placement, BTreeMap<u32, u64>> = BTreeMap::new();
         for (address, hash) in states {
             let leaf = leaf_of(address.token);
             if hash != 0
-                && let Some(n) = self.n(address.bucket, leaf, catalogue)
+                && let Some(placement) = self.placement(address.bucket, leaf, catalogue)
             {
-                let leaves = sums.entry(n).or_default();
+                let leaves = sums.entry(placement).or_default();
                 let sum = leaves.entry(leaf).or_default();
                 *sum = sum.wrapping_add(hash);
             }
         }
-        for n in sums.keys() {
-            self.tries.entry(*n).or_default();
+        for placement in sums.keys() {
+            self.tries.entry(*placement).or_default();
         }
         if let Some(leaf) = blind {
             let hash = self.hasher.doubt_of_leaf(leaf);
-            for n in self.tries.keys() {
-                let leaves = sums.entry(*n).or_default();
+            for placement in self.tries.keys() {
+                let leaves = sums.entry(*placement).or_default();
                 let sum = leaves.entry(leaf).or_default();
                 *sum = sum.wrapping_add(hash);
             }
         }
         let none = BTreeMap::new();
         let mut wrong = 0;
-        for (n, trie) in &mut self.tries {
-            let right = sums.get(n).unwrap_or(&none);
+        for (placement, trie) in &mut self.tries {
+            let right = sums.get(placement).unwrap_or(&none);
             let gone: Vec<u32> = trie
                 .used(span)
                 .map(|(leaf, _)| leaf)
@@ -519,32 +524,35 @@ impl Forest {
         catalogue: &Catalogue,
     ) -> Option<String> {
         let mut hasher = Hasher::new(secret.0, secret.1);
-        let mut right: BTreeMap<u8, Trie> = BTreeMap::new();
+        let mut right: BTreeMap<Placement, Trie> = BTreeMap::new();
         for (store_key, value) in objects {
             let key = RecordKey::parse(store_key)?;
             if catalogue.is_dropped(key.bucket) {
                 continue;
             }
-            let n = catalogue.replicas(key.bucket)?;
+            let placement = catalogue.placement(key.bucket)?;
             let hash = hasher.held(&key, &Held::decode(&key, value));
-            right.entry(n).or_default().add(leaf_of(key.token), hash);
+            right
+                .entry(placement)
+                .or_default()
+                .add(leaf_of(key.token), hash);
         }
         let empty = Trie::default();
         let all = Span {
             first: 0,
             end: LEAVES,
         };
-        let ns: BTreeSet<&u8> = self.tries.keys().chain(right.keys()).collect();
-        ns.into_iter().find_map(|n| {
-            let ours = self.tries.get(n).unwrap_or(&empty);
-            let right = right.get(n).unwrap_or(&empty);
+        let placements: BTreeSet<&Placement> = self.tries.keys().chain(right.keys()).collect();
+        placements.into_iter().find_map(|placement| {
+            let ours = self.tries.get(placement).unwrap_or(&empty);
+            let right = right.get(placement).unwrap_or(&empty);
             let mut leaves = ours.used(all).chain(right.used(all));
             let is_wrong =
                 |leaf| ours.leaf(leaf) != right.leaf(leaf) && !self.unread.contains(leaf);
             let (leaf, _) = leaves.find(|(leaf, _)| is_wrong(*leaf))?;
             let (is, should) = (ours.leaf(leaf), right.leaf(leaf));
             Some(format!(
-                "leaf {leaf} of n={n} is {is:x}, stored is {should:x}"
+                "leaf {leaf} of {placement} is {is:x}, stored is {should:x}"
             ))
         })
     }

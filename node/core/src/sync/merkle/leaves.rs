@@ -4,6 +4,7 @@
 //! shows which keys do.
 
 use bytes::Bytes;
+use quorate_ring::Placement;
 
 use super::{
     forest::{edge, successor},
@@ -28,7 +29,7 @@ pub(crate) struct Room {
 /// A list in preparation.
 #[derive(Debug)]
 pub(crate) struct LeafScan {
-    n: u8,
+    placement: Placement,
     room: Room,
     /// The leaves to read, in ascending order.
     leaves: Vec<u32>,
@@ -46,7 +47,7 @@ impl LeafScan {
     /// Begins a list. The caller must pass the command to the store.
     pub(crate) fn start(
         ticket: Ticket,
-        n: u8,
+        placement: Placement,
         leaves: Vec<u32>,
         after: Option<&RecordKey>,
         room: Room,
@@ -54,7 +55,7 @@ impl LeafScan {
         let first = after.map_or(0, |place| leaf_of(place.token));
         let at = leaves.partition_point(|leaf| *leaf < first);
         let scan = Self {
-            n,
+            placement,
             room,
             leaves,
             at,
@@ -122,7 +123,7 @@ impl LeafScan {
         let Some(place) = RecordKey::parse(store_key) else {
             return;
         };
-        if catalogue.replicas(place.bucket) != Some(self.n) {
+        if catalogue.placement(place.bucket) != Some(self.placement) {
             return;
         }
 

@@ -1,6 +1,6 @@
-//! Merkle trees of the stored records: one hash trie for each value of n in use.
+//! Merkle trees of the stored records: one hash trie for each placement in use.
 //!
-//! Records of buckets with different n need separate tries, since two nodes that share a partition
+//! Records of buckets with different placements need separate tries, since two nodes that share a partition
 //! for n = 3 may not share it for n = 2.
 
 pub(crate) mod forest;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Placement};
 use quorate_wire::{MaintenanceReply, PairStatus, Response};
 
 use crate::{
@@ -35,8 +35,8 @@ pub(crate) struct Roots {
 #[derive(Debug)]
 pub(crate) struct RepairStatus {
     origin: Origin,
-    /// Report only pairs with this n; all pairs if None.
-    n: Option<u8>,
+    /// Report only pairs with this placement; all pairs if None.
+    placement: Option<Placement>,
 }
 
 impl RepairStatus {
@@ -45,7 +45,7 @@ impl RepairStatus {
         cx: &mut Cx<'_>,
         key: OpKey,
         origin: Origin,
-        n: Option<u8>,
+        placement: Option<Placement>,
         compare: bool,
     ) -> Survey<Self> {
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
@@ -55,7 +55,12 @@ impl RepairStatus {
             body: TreeMessage::AskRoots { compare },
         };
         let deadline = cx.now.mono + cx.limits.status_wait;
-        Survey::start(cx, Self { origin, n }, (members, &message), deadline)
+        Survey::start(
+            cx,
+            Self { origin, placement },
+            (members, &message),
+            deadline,
+        )
     }
 }
 
@@ -102,7 +107,7 @@ impl Question for RepairStatus {
                 reply.reasons.push(reason);
             }
             for pair in &roots.pairs {
-                if self.n.is_none_or(|n| n == pair.n) {
+                if self.placement.is_none_or(|only| only == pair.placement) {
                     compare(cx, (*node, pair, roots.generation), &found, &mut reply);
                 }
             }
@@ -123,7 +128,7 @@ fn compare(
     let theirs = found.get(&pair.peer);
     let mirror = theirs.and_then(|theirs| {
         let mut pairs = theirs.pairs.iter();
-        pairs.find(|their| their.peer == node && their.n == pair.n)
+        pairs.find(|their| their.peer == node && their.placement == pair.placement)
     });
     let equal = mirror.is_some_and(|mirror| mirror.root == pair.root);
     // If the leader has not answered, the pair is reported by the other node.
@@ -132,14 +137,14 @@ fn compare(
     }
     let (name, peer) = (cx.cluster.name(node), cx.cluster.name(pair.peer));
     if !equal && theirs.is_some() {
-        let n = pair.n;
-        let reason = format!("{name} and {peer} differ (n={n})");
+        let placement = pair.placement;
+        let reason = format!("{name} and {peer} differ ({placement})");
         reply.reasons.push(reason);
     }
     reply.pairs.push(PairStatus {
         node: name,
         peer,
-        n: pair.n,
+        n: pair.placement.replicas(),
         equal,
         done: pair.leads && generation <= pair.generation,
         agreed_ms_ago: pair.agreed_ms_ago,

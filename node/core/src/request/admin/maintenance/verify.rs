@@ -197,14 +197,13 @@ impl VerifyOp {
 
     fn wrong(&self, cx: &Cx<'_>, place: &RecordKey, held: &[Copied]) -> Vec<(NodeId, Wrong)> {
         let mut wrong = Vec::new();
-        let Some(n) = cx.cluster.catalogue.replicas(place.bucket) else {
+        if cx.cluster.catalogue.placement(place.bucket).is_none() {
             return wrong;
-        };
-
+        }
         let owners = cx.cluster.owners(place);
         let settled = cx.cluster.config.phase == Phase::Stable;
         for (node, hash, suspect) in held {
-            let owns = owners.contains(node) || cx.cluster.others(place, n).contains(node);
+            let owns = owners.contains(node) || cx.cluster.others(place).contains(node);
             if hash.is_none() {
                 wrong.push((*node, Wrong::Damaged));
             } else if *suspect {

@@ -14,6 +14,7 @@
 //! before the first scan is complete, so the scan saves only what it has changed.
 
 use bytes::Bytes;
+use quorate_ring::Placement;
 
 use super::{
     Forest,
@@ -70,7 +71,7 @@ impl Forest {
                 Some(Item::Seal(check, buckets)) if self.is_current(check) => {
                     let replicas = buckets.into_iter().map(|id| {
                         let id = BucketId(id);
-                        Some((id, catalogue.replicas(id)?))
+                        Some((id, catalogue.placement(id)?))
                     });
                     // None if a bucket was dropped: the sums still include its records.
                     self.saved.sealed = replicas.collect();
@@ -80,8 +81,8 @@ impl Forest {
                         self.unread.insert(leaf);
                         self.saved.outdated.insert(leaf);
                     }
-                    for (n, sum) in sums {
-                        self.tries.entry(n).or_default().set(leaf, sum);
+                    for (placement, sum) in sums {
+                        self.tries.entry(placement).or_default().set(leaf, sum);
                     }
                 }
                 Some(Item::Seal(..) | Item::Leaf(..)) | None => {}
@@ -104,14 +105,14 @@ impl Forest {
             self.unread = LeafSet::default();
             return;
         };
-        self.replicas.clone_from(sealed);
+        self.placements.clone_from(sealed);
         self.frontier = LEAVES;
         // No peer may take an unknown leaf for equal.
         let mut next = self.unread.next(0);
         while let Some(leaf) = next {
             let sum = self.hasher.doubt_of_leaf(leaf);
-            for n in catalogue.replica_counts() {
-                self.tries.entry(n).or_default().set(leaf, sum);
+            for placement in catalogue.placements() {
+                self.tries.entry(placement).or_default().set(leaf, sum);
             }
             next = self.unread.next(leaf + 1);
         }
@@ -148,16 +149,16 @@ impl Forest {
             let sums = self
                 .tries
                 .iter()
-                .map(move |(n, trie)| (*n, trie.leaf(leaf)));
-            sums.map(move |(n, sum)| {
-                let change = if n == changed { change } else { 0 };
-                (n, sum.wrapping_add(change))
+                .map(move |(placement, trie)| (*placement, trie.leaf(leaf)));
+            sums.map(move |(placement, sum)| {
+                let change = if placement == changed { change } else { 0 };
+                (placement, sum.wrapping_add(change))
             })
         });
         writes.push(trees::leaf(leaf, sums));
     }
 
-    /// What a write adds to the sum of its leaf, and for which n. None if the sum after it is
+    /// What a write adds to the sum of its leaf, and for which placement. None if the sum after it is
     /// uncertain.
     fn certain_change(
         &mut self,
@@ -165,7 +166,7 @@ impl Forest {
         leaf: u32,
         replica: &Replica,
         catalogue: &Catalogue,
-    ) -> Option<(u8, u64)> {
+    ) -> Option<(Placement, u64)> {
         let (address, old, write) = replica.writes(leaf).find(|(.., w)| w.ticket == ticket)?;
         // Other writes to the same record do not matter: each replaces all of it.
         let is_alone = replica.writes(leaf).all(|(other, ..)| other == address);
@@ -173,12 +174,11 @@ impl Forest {
         if !certain || matches!(old, Held::Unreadable) {
             return None;
         }
-        let n = self.n(address.bucket, leaf, catalogue)?;
-        self.tries.entry(n).or_default();
-
+        let placement = self.placement(address.bucket, leaf, catalogue)?;
+        self.tries.entry(placement).or_default();
         let new = self.hasher.held(address, &write.state);
         let old = self.hasher.held(address, old);
-        Some((n, new.wrapping_sub(old)))
+        Some((placement, new.wrapping_sub(old)))
     }
 
     /// True if the sums of a leaf include all completed writes.
@@ -201,9 +201,9 @@ impl Forest {
         // dropped, must wait until no leaf is left that is neither right nor unknown.
         let holds = sealed.is_some_and(|sealed| {
             let mut buckets = sealed.keys();
-            buckets.all(|id| self.replicas.contains_key(id))
+            buckets.all(|id| self.placements.contains_key(id))
         });
-        let is_due = sealed != Some(&self.replicas) || !self.saved.is_renewed;
+        let is_due = sealed != Some(&self.placements) || !self.saved.is_renewed;
         let mut seals = is_due && (holds || self.is_built() && !self.has_work());
         let (mut writes, mut leaves) = (Vec::new(), Vec::new());
         let mut next = self.saved.outdated.next(0);
@@ -213,7 +213,10 @@ impl Forest {
                 break;
             }
             if self.is_certain(leaf) && replica.writes(leaf).next().is_none() {
-                let sums = self.tries.iter().map(|(n, trie)| (*n, trie.leaf(leaf)));
+                let sums = self
+                    .tries
+                    .iter()
+                    .map(|(placement, trie)| (*placement, trie.leaf(leaf)));
                 writes.push(trees::leaf(leaf, Some(sums)));
                 leaves.push(leaf);
             } else if seals && !holds {
@@ -224,7 +227,7 @@ impl Forest {
         }
         if seals {
             let check = self.hasher.life(self.life);
-            writes.push(trees::seal(check, self.replicas.keys().map(|id| id.0)));
+            writes.push(trees::seal(check, self.placements.keys().map(|id| id.0)));
         }
         if writes.is_empty() {
             return None;
@@ -232,7 +235,7 @@ impl Forest {
         for leaf in &leaves {
             self.saved.outdated.remove(*leaf);
         }
-        let seal = seals.then(|| self.replicas.clone());
+        let seal = seals.then(|| self.placements.clone());
         self.saved.saving = Some(Saving { leaves, seal });
         Some(writes)
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_ring::Placement;
 
 use crate::{message::BucketId, storage::Ticket, sync::merkle::leaf_set::LeafSet};
 
@@ -15,7 +16,7 @@ pub(super) struct Saved {
     /// The next page of the sums, and its ticket if it was requested. None once all are loaded.
     pub(super) load: Option<(Bytes, Option<Ticket>)>,
     /// The buckets that the seal names. None if there is no seal.
-    pub(super) sealed: Option<BTreeMap<BucketId, u8>>,
+    pub(super) sealed: Option<BTreeMap<BucketId, Placement>>,
     /// Whether this process has written a seal.
     pub(super) is_renewed: bool,
     /// Leaves whose sums on disk are unknown, or differ from those in memory.
@@ -28,7 +29,7 @@ pub(super) struct Saved {
 #[derive(Debug)]
 pub(super) struct Saving {
     pub(super) leaves: Vec<u32>,
-    pub(super) seal: Option<BTreeMap<BucketId, u8>>,
+    pub(super) seal: Option<BTreeMap<BucketId, Placement>>,
 }
 
 impl Default for Saved {

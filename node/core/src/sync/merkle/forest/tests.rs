@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_ring::NodeUuid;
+use quorate_ring::{NodeUuid, Placement};
 use quorate_wire::BucketOptions;
 
 use super::*;
@@ -274,7 +274,7 @@ fn what_was_lost_rotten_or_copied_back_is_noticed_by_the_audit() {
     assert_eq!(bench.round().1, 3);
     bench.check();
     let absent = Trie::default();
-    let trie = bench.forest.trie(3).unwrap_or(&absent);
+    let trie = bench.forest.trie(Placement::new(3)).unwrap_or(&absent);
     assert_ne!(trie.leaf(leaf_of(7 << 55)), 0, "unreadable is not absent");
 }
 
@@ -298,12 +298,18 @@ fn a_leaf_that_cannot_be_listed_is_found_quickly_and_differs() {
     }
     bench.round();
     let leaf = leaf_of(200 << 55);
-    let sound = bench.forest.trie(3).map(|trie| trie.leaf(leaf));
+    let sound = bench
+        .forest
+        .trie(Placement::new(3))
+        .map(|trie| trie.leaf(leaf));
     bench.disk.unreadable = Some(bench.address(200 << 55).store_key());
     let (pages, corrected) = bench.round();
     assert_eq!(corrected, 1);
     assert!(pages < 60, "{pages}");
-    let blind = bench.forest.trie(3).map(|trie| trie.leaf(leaf));
+    let blind = bench
+        .forest
+        .trie(Placement::new(3))
+        .map(|trie| trie.leaf(leaf));
     assert!(blind != sound && blind != Some(0));
     bench.put(200 << 55, 7_000, true);
     let doubts = &bench.forest.doubts;
