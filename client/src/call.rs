@@ -25,12 +25,10 @@ use crate::{
     routing::Preference,
     table::Route,
 };
-use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response};
+use quorate_wire::{ErrorBody, ErrorCode, Frame, Limit, Request, Response};
 
 /// Most attempts after errors that may affect a single node only.
 const FEW: u32 = 3;
-/// The limit that a draining node names in its refusal.
-const DRAINING: &str = "draining";
 /// The operation's timeout is reduced by at most this for the node, so that its answer can arrive.
 const MARGIN_MAX: Duration = Duration::from_millis(100);
 
@@ -66,7 +64,7 @@ enum Try {
     /// Nothing was sent.
     NotSent(String),
     /// Nothing was sent, because too many requests to this node are unfinished.
-    Full(&'static str, String),
+    Full(Limit, String),
     /// There is no answer yet. The request stays open while another node is asked too.
     Slow,
     /// The request was sent, and its outcome is unknown.
@@ -116,7 +114,7 @@ pub(crate) async fn run(pool: &Arc<Pool>, operation: Operation) -> Result<Respon
     // The semaphore is never closed, and its total covers the cost of any operation.
     let Ok(Ok(_room)) = room else {
         let message = "this client has too many unfinished operations";
-        return Err(ErrorBody::overloaded("client_operations", message));
+        return Err(ErrorBody::overloaded(Limit::ClientOperations, message));
     };
     let mut call = Call {
         pool,
@@ -211,7 +209,7 @@ impl Call<'_> {
     /// True if the node is draining and has done nothing. Another node is asked at once, at no cost
     /// to the retry budget.
     fn is_sent_away(&self, body: &ErrorBody) -> bool {
-        let drains = body.limit.as_deref() == Some(DRAINING) && !self.pool.is_pinned();
+        let drains = body.limit == Some(Limit::Draining) && !self.pool.is_pinned();
         if let Some(link) = self.tried.last().filter(|_| drains) {
             link.sent_away(Instant::now());
         }

@@ -19,8 +19,8 @@ use crate::{
     profile::Profile,
 };
 use quorate_wire::{
-    BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, MaintenanceReply,
-    MaintenanceRequest, Request, Response, RingAnswer, RingRequest, StatusReply,
+    BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, MaintenanceReply,
+    MaintenanceRequest, PlanReply, Request, Response, RingAnswer, RingRequest, StatusReply,
 };
 
 /// The ring, as a node reports it.
@@ -39,7 +39,7 @@ pub struct RingInfo {
     /// Members and preference lists.
     pub ring: Ring,
     /// `stable`, or the current step of a ring change.
-    pub state: String,
+    pub state: quorate_ring::Phase,
 }
 
 /// A connection to a cluster. Clones are cheap and share their connections; dropping the last clone
@@ -137,7 +137,7 @@ impl Client {
         options: BucketOptions,
     ) -> Result<BucketInfo, WriteError> {
         let buckets = self
-            .bucket_call("create", name, options, Effect::Once)
+            .bucket_call(BucketChange::Create(options).of(name), Effect::Once)
             .await;
         Ok(buckets.and_then(the_one)?)
     }
@@ -161,7 +161,9 @@ impl Client {
     ) -> Result<BucketInfo, WriteError> {
         // Applying the same settings twice has no further effect.
         let effect = Effect::Idempotent;
-        let buckets = self.bucket_call("set", name, options, effect).await;
+        let buckets = self
+            .bucket_call(BucketChange::Set(options).of(name), effect)
+            .await;
         Ok(buckets.and_then(the_one)?)
     }
 
@@ -175,8 +177,7 @@ impl Client {
     /// # }
     /// ```
     pub async fn drop_bucket(&self, name: &str) -> Result<(), WriteError> {
-        let options = BucketOptions::default();
-        self.bucket_call("drop", name, options, Effect::Once)
+        self.bucket_call(BucketChange::Drop.of(name), Effect::Once)
             .await?;
         Ok(())
     }
@@ -191,8 +192,10 @@ impl Client {
     /// # }
     /// ```
     pub async fn bucket(&self, name: &str) -> Result<BucketInfo, ReadError> {
-        let options = BucketOptions::default();
-        let buckets = self.bucket_call("show", name, options, Effect::Read).await;
+        let name = name.to_owned();
+        let buckets = self
+            .bucket_call(BucketRequest::Show { name }, Effect::Read)
+            .await;
         Ok(buckets.and_then(the_one)?)
     }
 
@@ -208,8 +211,7 @@ impl Client {
     /// # }
     /// ```
     pub async fn buckets(&self) -> Result<Vec<BucketInfo>, ReadError> {
-        let options = BucketOptions::default();
-        Ok(self.bucket_call("list", "", options, Effect::Read).await?)
+        Ok(self.bucket_call(BucketRequest::List, Effect::Read).await?)
     }
 
     /// The ring, as one node knows it.
@@ -254,35 +256,12 @@ impl Client {
         Ok(reply)
     }
 
-    /// Compares the state of all replicas, by asking every member of the ring. The verb `compare`
-    /// also starts a comparison of all pairs; `roots` only asks. An empty bucket means all buckets.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(client: Client) -> Result<(), ReadError> {
-    /// if !client.repair("roots", "").await?.converged {
-    ///     client.repair("compare", "").await?;
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn repair(&self, verb: &str, bucket: &str) -> Result<MaintenanceReply, ReadError> {
-        let (verb, bucket) = (verb.to_owned(), bucket.to_owned());
-        let request = MaintenanceRequest {
-            verb,
-            bucket,
-            ..MaintenanceRequest::default()
-        };
-        self.maintain(request).await
-    }
-
     /// Sends any [`MaintenanceRequest`].
     ///
     /// ```no_run
     /// # use quorate_client::{*, wire::MaintenanceRequest};
     /// # async fn example(client: Client) -> Result<(), ReadError> {
-    /// let verb = "verify".to_owned();
-    /// let reply = client.maintain(MaintenanceRequest { verb, ..MaintenanceRequest::default() }).await?;
+    /// let reply = client.maintain(MaintenanceRequest::Hints).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -290,7 +269,7 @@ impl Client {
         &self,
         request: MaintenanceRequest,
     ) -> Result<MaintenanceReply, ReadError> {
-        let request = Request::Maintenance(request);
+        let request = request.within(0);
         let response = self.call(request, Effect::Read, None).await?;
         let Response::Maintenance(reply) = response else {
             return Err(unexpected(&response).into());
@@ -298,24 +277,23 @@ impl Client {
         Ok(reply)
     }
 
-    /// Starts or ends the draining of a node, which refuses clients meanwhile. The verb is `drain`
-    /// or `undrain`.
+    /// Returns the plan for the staged changes of the ring.
     ///
     /// ```no_run
-    /// # use quorate_client::{*, wire::RingRequest};
-    /// # async fn example(client: Client) -> Result<(), WriteError> {
-    /// let (verb, node) = ("drain".to_owned(), "n2".to_owned());
-    /// client.drain(RingRequest { verb, node, ..RingRequest::default() }).await?;
+    /// # use quorate_client::*;
+    /// # async fn example(client: Client) -> Result<(), ReadError> {
+    /// println!("{} replicas would move", client.plan().await?.moves.len());
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn drain(&self, request: RingRequest) -> Result<(), WriteError> {
-        let request = Request::RingChange(request);
-        let response = self.call(request, Effect::Idempotent, None).await?;
-        if matches!(response, Response::Maintenance(_)) {
-            return Ok(());
-        }
-        Err(unexpected(&response).into())
+    pub async fn plan(&self) -> Result<PlanReply, ReadError> {
+        let response = self
+            .call(RingRequest::Plan.within(0), Effect::Read, None)
+            .await?;
+        let Response::Plan(plan) = response else {
+            return Err(unexpected(&response).into());
+        };
+        Ok(*plan)
     }
 
     /// Queries or changes the ring. The client's timeout applies.
@@ -323,20 +301,18 @@ impl Client {
     /// ```no_run
     /// # use quorate_client::{*, wire::RingRequest};
     /// # async fn example(client: Client) -> Result<(), WriteError> {
-    /// let verb = "plan".to_owned();
-    /// let answer = client.change_ring(RingRequest { verb, ..RingRequest::default() }).await?;
+    /// let answer = client.change_ring(RingRequest::Transfers).await?;
     /// println!("{} changes are staged", answer.staged.len());
     /// # Ok(())
     /// # }
     /// ```
     pub async fn change_ring(&self, request: RingRequest) -> Result<RingAnswer, WriteError> {
-        let effect = match request.verb.as_str() {
-            "plan" | "transfers" => Effect::Read,
-            _ => Effect::Once,
+        let effect = if request.is_query() {
+            Effect::Read
+        } else {
+            Effect::Once
         };
-        let response = self
-            .call(Request::RingChange(request), effect, None)
-            .await?;
+        let response = self.call(request.within(0), effect, None).await?;
         let Response::RingChange(answer) = response else {
             return Err(unexpected(&response).into());
         };
@@ -375,18 +351,13 @@ impl Client {
 
     async fn bucket_call(
         &self,
-        verb: &str,
-        name: &str,
-        options: BucketOptions,
+        request: BucketRequest,
         effect: Effect,
     ) -> Result<Vec<BucketInfo>, ErrorBody> {
-        let request = Request::Bucket(BucketRequest {
-            verb: verb.to_owned(),
-            name: name.to_owned(),
-            options,
-            timeout_ms: 0,
-        });
-        let response = self.call(request, effect, None).await?;
+        let response = self.call(request.within(0), effect, None).await?;
+        if let Response::Bucket(bucket) = response {
+            return Ok(vec![bucket]);
+        }
         let Response::Buckets(buckets) = response else {
             return Err(unexpected(&response));
         };

@@ -26,7 +26,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::{pending::Pending, transport::close};
 use quorate_wire::{
-    EncodeError, Frame, FrameReader, Request,
+    EncodeError, Frame, FrameReader, Limit, Request,
     frame::{append_cancel, kind},
 };
 
@@ -56,7 +56,7 @@ pub(crate) enum SendError {
     /// The connection is closed.
     Closed,
     /// Too many requests are unanswered, or too many bytes unsent. Contains the name of the limit.
-    Full(&'static str),
+    Full(Limit),
     /// The request cannot be encoded.
     Encode(EncodeError),
 }
@@ -150,10 +150,10 @@ impl Lane {
                 return Err(SendError::Closed);
             }
             if shared.out.len() > WAITING_BYTES_MAX {
-                return Err(SendError::Full("lane_bytes"));
+                return Err(SendError::Full(Limit::LaneBytes));
             }
             if shared.pending.len() >= REQUESTS_MAX {
-                return Err(SendError::Full("lane_requests"));
+                return Err(SendError::Full(Limit::LaneRequests));
             }
             let first = shared.out.is_empty();
             let id = shared.pending.insert(sender);

@@ -20,7 +20,7 @@ use crate::{
     ops::{Delete, Get, Got, Put, Written},
     value::TextError,
 };
-use quorate_wire::{ErrorBody, ErrorCode, SessionToken};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, SessionToken};
 
 /// Default number of keys that a session remembers.
 const KEYS_MAX: usize = 10_000;
@@ -259,7 +259,7 @@ impl Session {
         }
         let Ok(context) = begun else {
             let message = "too many writes of this key are under way in this session";
-            return Err(ErrorBody::overloaded("session_contexts", message));
+            return Err(ErrorBody::overloaded(Limit::SessionContexts, message));
         };
         Ok(Writing {
             session: self,

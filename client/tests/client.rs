@@ -21,7 +21,8 @@ use std::{
 use bytes::Bytes;
 use quorate_client::{Client, ConnectError, Context, Options, Outcome, ReadError, WriteError};
 use quorate_wire::{
-    BucketInfo, BucketOptions, ErrorCode, KeyItem, KeysReply, Request, Response, WriteReply,
+    BucketInfo, BucketOptions, BucketRequest, ErrorCode, KeyItem, KeysReply, Request, Response,
+    WriteReply,
 };
 use support::server::{Cluster, Handler, Reaction, Store, error};
 use tokio::time::Instant;
@@ -356,14 +357,14 @@ async fn a_bucket_is_made_at_most_once() {
     let cluster = Cluster::start(
         3,
         handler(move |_, request| match request {
-            Request::Bucket(bucket) if bucket.verb == "create" => {
+            Request::Bucket(bucket) if matches!(bucket.action, BucketRequest::Change { .. }) => {
                 count.fetch_add(1, Ordering::SeqCst);
                 Reaction::HangUp
             }
-            Request::Bucket(bucket) => Reaction::Answer(Response::Buckets(vec![BucketInfo {
-                name: bucket.name.clone(),
+            Request::Bucket(_) => Reaction::Answer(Response::Bucket(BucketInfo {
+                name: request.named().1.to_owned(),
                 ..BucketInfo::default()
-            }])),
+            })),
             _ => Reaction::Silence,
         }),
     );

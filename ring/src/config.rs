@@ -28,9 +28,23 @@ pub const NOTE_BYTES_MAX: usize = 1_000;
 pub const BUCKETS_BYTES_MAX: usize = 1 << 20;
 
 /// The step of a ring change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[serde(rename_all = "snake_case")]
 pub enum Phase {
     /// One ring is in force.
+    #[default]
     Stable = 1,
     /// New owners receive data. Reads ask the old ring; writes need a quorum of both.
     Moving = 2,
@@ -47,6 +61,12 @@ impl Phase {
             Self::Moving => "moving",
             Self::Switched => "switched",
         }
+    }
+}
+
+impl std::fmt::Display for Phase {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(self.as_str())
     }
 }
 

@@ -6,12 +6,15 @@ use std::time::Duration;
 use quorate_ring::Phase;
 use quorate_sim::{
     Options,
-    story::{Story, admin::commit},
+    story::{
+        Story,
+        admin::{Stage, commit},
+    },
     world::disk::Disk,
 };
-use quorate_wire::{BucketInfo, ErrorBody, ErrorCode};
+use quorate_wire::{BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode};
 
-type Told = Result<Vec<BucketInfo>, Option<ErrorBody>>;
+type Told = Result<BucketInfo, Option<ErrorBody>>;
 
 /// Five members, spare nodes, and clients that wait for the final answer.
 fn patient(seed: u64, spare: usize) -> Story {
@@ -29,13 +32,25 @@ fn code(told: &Told) -> Option<ErrorCode> {
 }
 
 fn replicas(told: &Told) -> Option<u8> {
-    let list = told.as_ref().ok()?;
-    list.first().map(|info| info.n)
+    told.as_ref().ok().map(|info| info.n)
+}
+
+fn create(name: &str, n: u8) -> BucketRequest {
+    BucketChange::Create(BucketOptions {
+        n: Some(n),
+        ..BucketOptions::default()
+    })
+    .of(name)
 }
 
 /// What a node knows of a bucket.
 fn shown(story: &mut Story, node: usize, name: &str) -> Told {
-    let serial = story.start_bucket(node, "show", name, None);
+    let serial = story.start_bucket(
+        node,
+        BucketRequest::Show {
+            name: name.to_owned(),
+        },
+    );
     story.hear_bucket(serial)
 }
 
@@ -45,8 +60,7 @@ fn shown(story: &mut Story, node: usize, name: &str) -> Told {
 fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
     for seed in 0..6 {
         let mut story = patient(370 + seed, 0);
-        let asked =
-            [(0, 1), (3, 3)].map(|(node, n)| story.start_bucket(node, "create", "b", Some(n)));
+        let asked = [(0, 1), (3, 3)].map(|(node, n)| story.start_bucket(node, create("b", n)));
         let told = asked.map(|serial| story.hear_bucket(serial));
         let codes = told.each_ref().map(code);
         assert!(
@@ -83,8 +97,8 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
         story.world.network.set_cut(few, many, true);
         story.world.network.set_cut(many, few, true);
     }
-    let few = story.start_bucket(3, "create", "b", Some(1));
-    let many = story.start_bucket(0, "create", "b", Some(3));
+    let few = story.start_bucket(3, create("b", 1));
+    let many = story.start_bucket(0, create("b", 3));
     let (few, many) = (story.hear_bucket(few), story.hear_bucket(many));
     assert!(
         matches!(
@@ -95,13 +109,13 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
     );
     story.wait(20_000);
     // By now the majority knows that the others are down.
-    let again = story.start_bucket(0, "create", "b", Some(2));
+    let again = story.start_bucket(0, create("b", 2));
     let again = story.hear_bucket(again);
     assert!(
         many.is_ok() || code(&again) == Some(ErrorCode::Conflict),
         "{many:?} {again:?}"
     );
-    let refused = story.start_bucket(4, "create", "c", Some(1));
+    let refused = story.start_bucket(4, create("c", 1));
     assert_eq!(
         code(&story.hear_bucket(refused)),
         Some(ErrorCode::Unavailable)
@@ -127,10 +141,10 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
 #[test]
 fn a_bucket_waits_for_the_end_of_a_ring_change() {
     let mut story = patient(378, 2);
-    let digest = story.stage(0, &[("join", 5)]);
+    let digest = story.stage(0, &[(Stage::Join, 5)]);
     story.ring(0, commit(&digest)).expect("it is agreed on");
     assert_ne!(story.config().phase, Phase::Stable);
-    let asked = story.start_bucket(2, "create", "b", Some(2));
+    let asked = story.start_bucket(2, create("b", 2));
     assert_eq!(replicas(&story.hear_bucket(asked)), Some(2));
     assert_eq!(
         story.config().phase,
@@ -138,10 +152,10 @@ fn a_bucket_waits_for_the_end_of_a_ring_change() {
         "the change was over first"
     );
     story.wait_until_settled();
-    let digest = story.stage(0, &[("join", 6)]);
+    let digest = story.stage(0, &[(Stage::Join, 6)]);
     story.world.isolate(6);
     story.ring(0, commit(&digest)).expect("it is agreed on");
-    let asked = story.start_bucket(2, "create", "c", Some(2));
+    let asked = story.start_bucket(2, create("c", 2));
     let told = story.hear_bucket(asked);
     assert_eq!(code(&told), Some(ErrorCode::Conflict), "{told:?}");
     story.world.network.mend();
@@ -169,7 +183,7 @@ fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
         assert_eq!(records(&story), 3 * 2_000);
         story.world.crash(1, None);
         story.wait(20_000);
-        let drop = story.start_bucket(0, "drop", "gone", None);
+        let drop = story.start_bucket(0, BucketChange::Drop.of("gone"));
         story.hear_bucket(drop).expect("n2 is known to be down");
         story.wait(1_000);
         story.world.start(1);

@@ -7,15 +7,12 @@ use quorate_core::message::{Message, RpcId};
 use quorate_ring::{Phase, RingEpoch};
 use quorate_sim::{
     Options,
-    story::{
-        Story,
-        admin::{commit, say},
-    },
+    story::{Story, admin::commit},
     world::{Event, Payload},
 };
 use quorate_wire::{
-    BucketOptions, BucketRequest, Condition, GetRequest, Request, Response, RingRequest,
-    WriteRequest,
+    BucketChange, BucketOptions, Condition, GetRequest, Request, Response, RingRequest,
+    StagedChange, WriteRequest,
 };
 
 const KEY: u32 = 0;
@@ -238,18 +235,14 @@ fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
     for other in (0..6).filter(|other| ![c, leaver].contains(other)) {
         cut(&mut story, other, false);
     }
-    let replace = RingRequest {
-        node: format!("n{}", leaver + 1),
-        other: "n6".to_owned(),
-        ..say("replace")
-    };
+    let replace = RingRequest::Stage(StagedChange::Replace {
+        old: format!("n{}", leaver + 1),
+        new: "n6".to_owned(),
+    });
     story.wait(5_000);
     story.ring(a, replace).expect("it is staged");
-    let plan = story.ring(a, say("plan")).expect("a plan").plan;
-    let plan = plan.expect("a plan is in it");
-    story
-        .ring(a, commit(&plan.digest))
-        .expect("it is agreed on");
+    let digest = story.plan_digest(a).expect("a plan");
+    story.ring(a, commit(&digest)).expect("it is agreed on");
     story.wait(10_000);
     assert_eq!(story.config().phase, Phase::Stable);
     assert_eq!(story.get(b, KEY, 3).ops(), [op]);
@@ -272,17 +265,14 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
     let (bucket, key, timeout_ms) = ("locks", Bytes::from_static(b"0"), 5_000);
     let mut story = story(338);
     story.fill_bucket(0, bucket, 3, 1);
-    let raise = Request::Bucket(BucketRequest {
-        verb: "set".to_owned(),
-        name: bucket.to_owned(),
-        options: BucketOptions {
-            version_floor: Some(FLOOR),
-            ..BucketOptions::default()
-        },
-        timeout_ms,
-    });
+    let raise = BucketChange::Set(BucketOptions {
+        version_floor: Some(FLOOR),
+        ..BucketOptions::default()
+    })
+    .of(bucket)
+    .within(timeout_ms);
     let raised = story.ask(0, raise, timeout_ms);
-    assert!(matches!(raised, Some(Response::Buckets(_))), "{raised:?}");
+    assert!(matches!(raised, Some(Response::Bucket(_))), "{raised:?}");
 
     let mut highest = FLOOR;
     for round in 1..=3_u128 {

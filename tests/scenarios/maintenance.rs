@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_sim::{Options, story::Story};
-use quorate_wire::Difference;
+use quorate_wire::{Defect, Difference};
 
 const KEY: u32 = 0;
 const HOUR: Duration = Duration::from_hours(1);
@@ -101,7 +101,7 @@ fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
     story.world.go_back(owners[2], KEY, old);
     assert!(story.world.damage(owners[0], keys[1]));
     assert!(story.world.lose(owners[1], keys[2]));
-    let mut found: Vec<(String, Bytes, String)> = verify(&mut story)
+    let mut found: Vec<(Defect, Bytes, String)> = verify(&mut story)
         .into_iter()
         .map(|difference| (difference.what, difference.key, difference.node))
         .collect();
@@ -111,9 +111,9 @@ fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
     assert_eq!(
         found,
         [
-            ("damaged".to_owned(), key(1), name(0)),
-            ("differs".to_owned(), key(0), name(2)),
-            ("missing".to_owned(), key(2), name(1)),
+            (Defect::Damaged, key(1), name(0)),
+            (Defect::Missing, key(2), name(1)),
+            (Defect::Differs, key(0), name(2)),
         ]
     );
 }

@@ -6,10 +6,10 @@ use quorate_sim::{
     Options,
     story::{
         Story,
-        admin::{commit, say},
+        admin::{Stage, commit},
     },
 };
-use quorate_wire::{ErrorCode, RingRequest};
+use quorate_wire::{ErrorCode, RingRequest, StagedChange};
 
 const KEYS: u32 = 6;
 
@@ -41,7 +41,12 @@ fn two_join_and_two_leave_at_once_and_reads_follow_writes_all_the_while() {
     let mut story = with_spares(11);
     let all = [0, 1, 2, 3, 4, 5, 6];
     use_all(&mut story, &all[..5]);
-    let moving = [("join", 5), ("join", 6), ("leave", 0), ("leave", 1)];
+    let moving = [
+        (Stage::Join, 5),
+        (Stage::Join, 6),
+        (Stage::Leave, 0),
+        (Stage::Leave, 1),
+    ];
     let digest = story.stage(0, &moving);
     // Slow transfers, so that every step lasts long enough for all these requests.
     story.world.network.slow(Some(5), 300);
@@ -64,7 +69,7 @@ fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody()
     let mut story = with_spares(13);
     let members = [0, 1, 2, 3, 4];
     use_all(&mut story, &members);
-    let digest = story.stage(0, &[("join", 5)]);
+    let digest = story.stage(0, &[(Stage::Join, 5)]);
     story.ring(0, commit(&digest)).expect("it is agreed on");
     story.world.isolate(5);
     for _ in 0..3 {
@@ -74,7 +79,7 @@ fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody()
     }
     story.world.crash(5, None);
     // Through another node than the one that began the change.
-    story.ring(3, say("abort")).expect("it is taken back");
+    story.ring(3, RingRequest::Abort).expect("it is taken back");
     story.wait_until_settled();
     let ring = story.config();
     assert!(ring.ring.members().iter().all(|node| node.name != "n6"));
@@ -91,7 +96,7 @@ fn a_leaver_that_dies_on_the_way_is_waited_for_or_stays_a_member() {
         let mut story = with_spares(seed);
         let others = [0, 1, 2, 3];
         use_all(&mut story, &[0, 1, 2, 3, 4]);
-        let digest = story.stage(0, &[("leave", 4), ("join", 5)]);
+        let digest = story.stage(0, &[(Stage::Leave, 4), (Stage::Join, 5)]);
         story.world.network.slow(Some(5), 300);
         story.ring(1, commit(&digest)).expect("it is agreed on");
         story.wait(100);
@@ -102,7 +107,7 @@ fn a_leaver_that_dies_on_the_way_is_waited_for_or_stays_a_member() {
         if comes_back {
             story.world.start(4);
         } else {
-            story.ring(2, say("abort")).expect("it is taken back");
+            story.ring(2, RingRequest::Abort).expect("it is taken back");
             story.world.start(4);
         }
         story.wait_until_settled();
@@ -125,7 +130,7 @@ fn a_change_goes_on_without_the_node_that_was_told_to_begin_it() {
     for after in [0, 1, 2, 3, 4, 6, 8, 12, 20, 50, 100, 200, 400] {
         let mut story = with_spares(3_700 + after);
         use_all(&mut story, &[0, 1, 2, 3, 4]);
-        let digest = story.stage(1, &[("weight", 2)]);
+        let digest = story.stage(1, &[(Stage::Weight, 2)]);
         let serial = story.start_ring(0, commit(&digest));
         story.wait(after);
         story.world.crash(0, None);
@@ -134,8 +139,7 @@ fn a_change_goes_on_without_the_node_that_was_told_to_begin_it() {
         let _ = story.hear_ring(serial);
         story.wait(10_000);
         if story.config().epoch.get() == 2 {
-            let digest = story.ring(3, say("plan")).expect("a plan").plan;
-            let digest = digest.expect("a plan is in it").digest;
+            let digest = story.plan_digest(3).expect("a plan");
             story.ring(3, commit(&digest)).expect("it is agreed on");
         } else {
             resumed += 1;
@@ -160,14 +164,16 @@ fn a_change_is_taken_back_through_any_other_node_when_the_first_is_dead() {
     for other in 1..5 {
         let mut story = with_spares(3_750);
         use_all(&mut story, &[0, 1, 2, 3, 4]);
-        let digest = story.stage(0, &[("join", 5), ("leave", 4)]);
+        let digest = story.stage(0, &[(Stage::Join, 5), (Stage::Leave, 4)]);
         story.world.network.slow(Some(5), 300);
         story.ring(0, commit(&digest)).expect("it is agreed on");
         story.wait(50);
         story.world.crash(0, None);
         story.wait(5_000);
         assert_eq!(story.config().phase, Phase::Moving);
-        story.ring(other, say("abort")).expect("it is taken back");
+        story
+            .ring(other, RingRequest::Abort)
+            .expect("it is taken back");
         use_all(&mut story, &[1, 2, 3, 4]);
         story.world.start(0);
         story.wait_until_settled();
@@ -184,7 +190,7 @@ fn every_node_soon_knows_that_a_change_is_over() {
     for seed in 3_800..3_810 {
         let mut story = with_spares(seed);
         use_all(&mut story, &[0, 1, 2, 3, 4]);
-        let digest = story.stage(0, &[("join", 5), ("leave", 4)]);
+        let digest = story.stage(0, &[(Stage::Join, 5), (Stage::Leave, 4)]);
         story.ring(0, commit(&digest)).expect("it is agreed on");
         story.wait_until_settled();
         story.wait(300);
@@ -225,11 +231,15 @@ fn cut(story: &mut Story, side: &[usize]) {
 #[test]
 fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
     let mut story = with_spares(37);
-    let lost = story.stage(0, &[("weight", 0)]);
-    story.ring(2, say("unstage")).expect("nothing is staged");
-    let won = story.stage(3, &[("weight", 4)]);
-    story.ring(2, say("unstage")).expect("nothing is staged");
-    let again = story.stage(0, &[("weight", 0)]);
+    let lost = story.stage(0, &[(Stage::Weight, 0)]);
+    story
+        .ring(2, RingRequest::Unstage)
+        .expect("nothing is staged");
+    let won = story.stage(3, &[(Stage::Weight, 4)]);
+    story
+        .ring(2, RingRequest::Unstage)
+        .expect("nothing is staged");
+    let again = story.stage(0, &[(Stage::Weight, 0)]);
     assert_eq!(lost, again, "a plan is what it says");
     cut(&mut story, &[0, 1]);
     let waiting = story.start_ring(0, commit(&lost));
@@ -240,8 +250,10 @@ fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
     assert_eq!(code, Some(ErrorCode::UnknownOutcome));
     // A node that misses most others suspects itself first, so it is slow to declare them down.
     story.wait(40_000);
-    story.ring(3, say("unstage")).expect("nothing is staged");
-    assert_eq!(story.stage(3, &[("weight", 4)]), won);
+    story
+        .ring(3, RingRequest::Unstage)
+        .expect("nothing is staged");
+    assert_eq!(story.stage(3, &[(Stage::Weight, 4)]), won);
     story.ring(4, commit(&won)).expect("three of five agree");
     let told = story.ring(1, commit(&lost)).expect_err("it knows now");
     let code = told.map(|error| error.code);
@@ -274,7 +286,7 @@ fn join_beside(clients: bool) -> u64 {
     for key in 0..600 {
         story.put(0, key, None);
     }
-    let digest = story.stage(0, &[("join", 5)]);
+    let digest = story.stage(0, &[(Stage::Join, 5)]);
     // Long enough for the members to see no load from clients.
     story.wait(6_000);
     story.world.network.slow(Some(0), 50);
@@ -312,7 +324,7 @@ fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
     let mut alone = 0;
     for pause in 4..14 {
         let mut story = Story::begin(3_950 + pause);
-        let digest = story.stage(0, &[("weight", 2)]);
+        let digest = story.stage(0, &[(Stage::Weight, 2)]);
         let before = story.config().epoch.get();
         story.start_ring(0, commit(&digest));
         // It receives the others' votes, and then they receive nothing more. Each round cuts the
@@ -337,16 +349,14 @@ fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
             story.world.start(node);
         }
         story.wait(3_000);
-        let other = RingRequest {
+        let other = RingRequest::Stage(StagedChange::Weight {
             node: "n5".to_owned(),
-            weight: Some(3),
-            ..say("weight")
-        };
+            weight: 3,
+        });
         for _ in 0..5 {
             let _ = story.ring(3, other.clone());
-            let plan = story.ring(3, say("plan")).ok().and_then(|told| told.plan);
-            if let Some(plan) = plan {
-                let _ = story.ring(3, commit(&plan.digest));
+            if let Some(digest) = story.plan_digest(3) {
+                let _ = story.ring(3, commit(&digest));
             }
             story.wait(500);
         }
@@ -371,7 +381,7 @@ fn each_owner_is_replaced_in_turn_and_reads_follow_writes_all_the_while() {
     for place in 0..3 {
         let leaver = story.owner(0, place);
         let stays = story.owner(0, (place + 1) % 3);
-        let digest = story.stage(stays, &[("join", spare), ("leave", leaver)]);
+        let digest = story.stage(stays, &[(Stage::Join, spare), (Stage::Leave, leaver)]);
         story.world.network.slow(Some(spare), 300);
         story.ring(stays, commit(&digest)).expect("it is agreed on");
         while !story.is_settled() {
@@ -393,7 +403,7 @@ fn join_takes(delay_ms: u64) -> u64 {
     options.net.delay_min += delay_ms * 1_000_000;
     let mut story = Story::with(options);
     story.fill_bucket(0, "filled", 3, 300);
-    let digest = story.stage(0, &[("join", 5)]);
+    let digest = story.stage(0, &[(Stage::Join, 5)]);
     story.ring(0, commit(&digest)).expect("it is agreed on");
     let began = story.world.now;
     while !story.is_settled() {

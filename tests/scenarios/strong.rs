@@ -9,7 +9,7 @@ use quorate_sim::{
     process::Process,
     story::{
         Story,
-        admin::{commit, say},
+        admin::{Stage, commit},
     },
 };
 use quorate_store::memory::Image;
@@ -31,7 +31,7 @@ struct Logs {
 
 impl Logs {
     /// A ring of so many members, and three pending ones. Commits these changes.
-    fn change(seed: u64, members: usize, n: u8, changes: &[(&str, usize)]) -> Self {
+    fn change(seed: u64, members: usize, n: u8, changes: &[(Stage, usize)]) -> Self {
         let mut options = Options::calm(seed);
         (options.nodes, options.spare) = (members, 3);
         let mut story = Story::with(options);
@@ -155,10 +155,9 @@ impl Logs {
 }
 
 fn forced(digest: &str) -> RingRequest {
-    RingRequest {
-        force: true,
-        cluster: "simulated".to_owned(),
-        ..commit(digest)
+    RingRequest::Commit {
+        digest: digest.to_owned(),
+        force: Some("simulated".to_owned()),
     }
 }
 
@@ -166,12 +165,20 @@ fn forced(digest: &str) -> RingRequest {
 /// its new owners. It does not matter how many of them join or leave.
 #[test]
 fn members_that_join_or_leave_vote_in_both_steps() {
-    let changes: [(usize, &[(&str, usize)]); 5] = [
-        (3, &[("join", 3)]),
-        (3, &[("join", 3), ("join", 4)]),
-        (3, &[("join", 3), ("join", 4), ("join", 5)]),
-        (5, &[("leave", 3), ("leave", 4)]),
-        (5, &[("join", 5), ("join", 6), ("leave", 3), ("leave", 4)]),
+    let changes: [(usize, &[(Stage, usize)]); 5] = [
+        (3, &[(Stage::Join, 3)]),
+        (3, &[(Stage::Join, 3), (Stage::Join, 4)]),
+        (3, &[(Stage::Join, 3), (Stage::Join, 4), (Stage::Join, 5)]),
+        (5, &[(Stage::Leave, 3), (Stage::Leave, 4)]),
+        (
+            5,
+            &[
+                (Stage::Join, 5),
+                (Stage::Join, 6),
+                (Stage::Leave, 3),
+                (Stage::Leave, 4),
+            ],
+        ),
     ];
     for (seed, (members, changes)) in (0..).zip(changes) {
         for n in [1, 2, 3] {
@@ -199,7 +206,7 @@ fn members_that_join_or_leave_vote_in_both_steps() {
 #[test]
 fn a_ring_with_fewer_members_than_replicas_serves_and_grows() {
     for (members, n) in [(1, 3), (2, 3), (1, 5), (2, 5)] {
-        let joins: Vec<_> = (members..3).map(|node| ("join", node)).collect();
+        let joins: Vec<_> = (members..3).map(|node| (Stage::Join, node)).collect();
         let mut logs = Logs::change(13, members, n, &joins);
         logs.hold(2);
         logs.use_all(Phase::Moving);
@@ -239,7 +246,7 @@ fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
         for key in keys {
             logs.append(&key);
         }
-        let leaves: Vec<_> = (stay..members).map(|node| ("leave", node)).collect();
+        let leaves: Vec<_> = (stay..members).map(|node| (Stage::Leave, node)).collect();
         let digest = logs.story.stage(logs.by, &leaves);
         logs.story
             .ring(logs.by, commit(&digest))
@@ -260,7 +267,7 @@ fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
 /// One of two members is given up. Both had accepted every write, so the other goes on alone.
 #[test]
 fn the_last_member_of_two_serves_when_the_other_is_given_up() {
-    let mut logs = Logs::change(15, 1, 3, &[("join", 1)]);
+    let mut logs = Logs::change(15, 1, 3, &[(Stage::Join, 1)]);
     logs.story.wait_until_settled();
     logs.use_all(Phase::Stable);
     logs.hold(1);
@@ -275,7 +282,7 @@ fn the_last_member_of_two_serves_when_the_other_is_given_up() {
         matches!(answer, Some(Response::Error(_))),
         "a member that is down counts"
     );
-    let digest = logs.story.stage(0, &[("remove", 1)]);
+    let digest = logs.story.stage(0, &[(Stage::Remove, 1)]);
     logs.story
         .ring(0, forced(&digest))
         .expect("it needs no majority");
@@ -288,7 +295,7 @@ fn the_last_member_of_two_serves_when_the_other_is_given_up() {
 #[test]
 fn a_joining_member_that_loses_its_directory_is_named_anew() {
     for n in [1, 3] {
-        let mut logs = Logs::change(7, 3, n, &[("join", 3), ("join", 4)]);
+        let mut logs = Logs::change(7, 3, n, &[(Stage::Join, 3), (Stage::Join, 4)]);
         logs.hold(1);
         logs.use_all(Phase::Moving);
         let before = logs.story.config();
@@ -317,7 +324,7 @@ fn a_node_that_is_lost_during_a_change_is_given_up() {
     let (stays, leaves, joins) = (3, 4, 5);
     for phase in [Phase::Moving, Phase::Switched, Phase::Stable] {
         for lost in [stays, leaves, joins] {
-            let mut logs = Logs::change(9, 5, 3, &[("leave", leaves), ("join", joins)]);
+            let mut logs = Logs::change(9, 5, 3, &[(Stage::Leave, leaves), (Stage::Join, joins)]);
             if phase == Phase::Switched {
                 // With a fast disk, it could be the first to adopt the switch.
                 logs.story.world.processes[lost].disk.set_slow(true);
@@ -328,7 +335,7 @@ fn a_node_that_is_lost_during_a_change_is_given_up() {
             }
             logs.hold(lost);
             logs.use_all(phase);
-            let digest = logs.story.stage(2, &[("remove", lost)]);
+            let digest = logs.story.stage(2, &[(Stage::Remove, lost)]);
             logs.story
                 .ring(2, commit(&digest))
                 .expect("it is agreed on");
@@ -347,11 +354,13 @@ fn a_node_that_is_lost_during_a_change_is_given_up() {
 /// Most members die for good while data moves. A forced commit aborts the change, and gives them up.
 #[test]
 fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
-    let mut logs = Logs::change(10, 4, 3, &[("join", 4)]);
+    let mut logs = Logs::change(10, 4, 3, &[(Stage::Join, 4)]);
     logs.hold(2);
     logs.use_all(Phase::Moving);
     logs.hold(3);
-    let digest = logs.story.stage(0, &[("remove", 2), ("remove", 3)]);
+    let digest = logs
+        .story
+        .stage(0, &[(Stage::Remove, 2), (Stage::Remove, 3)]);
     let refused = logs.story.ring(0, commit(&digest)).unwrap_err();
     assert_eq!(
         refused.map(|error| error.code),
@@ -369,12 +378,14 @@ fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
 /// to start again.
 #[test]
 fn members_restart_without_the_nodes_of_the_previous_ring() {
-    for verb in ["leave", "join"] {
-        let members = if verb == "leave" { 6 } else { 3 };
+    for verb in [Stage::Leave, Stage::Join] {
+        let members = if verb == Stage::Leave { 6 } else { 3 };
         let mut logs = Logs::change(11, members, 3, &[3, 4, 5].map(|node| (verb, node)));
-        if verb == "join" {
+        if verb == Stage::Join {
             logs.hold(5);
-            logs.story.ring(0, say("abort")).expect("it is taken back");
+            logs.story
+                .ring(0, RingRequest::Abort)
+                .expect("it is taken back");
         }
         logs.story.wait_until_settled();
         for node in 0..6 {
@@ -393,15 +404,15 @@ fn members_restart_without_the_nodes_of_the_previous_ring() {
 fn dead_nodes_are_given_up_one_after_the_other() {
     // In the smaller ring, the two are half of the members.
     for (members, force) in [(5, false), (4, true)] {
-        let mut logs = Logs::change(12, members, 3, &[("weight", 0)]);
+        let mut logs = Logs::change(12, members, 3, &[(Stage::Weight, 0)]);
         logs.story.wait_until_settled();
         logs.hold(2);
-        let digest = logs.story.stage(0, &[("remove", 2)]);
+        let digest = logs.story.stage(0, &[(Stage::Remove, 2)]);
         logs.story
             .ring(0, commit(&digest))
             .expect("it is agreed on");
         logs.hold(3);
-        let digest = logs.story.stage(0, &[("remove", 3)]);
+        let digest = logs.story.stage(0, &[(Stage::Remove, 3)]);
         let request = if force {
             forced(&digest)
         } else {

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 
 use quorate_sim::{
     Options, run,
-    story::{Story, admin::commit},
+    story::{
+        Story,
+        admin::{Stage, commit},
+    },
     world::World,
 };
 
@@ -99,12 +102,12 @@ fn a_ring_of_a_hundred_nodes_becomes_stable() {
             "{percent} % lost: founded together, {} ms from the start of all",
             story.world.now / MS
         );
-        let some: Vec<_> = (0..10).map(|node| ("weight", 10 * node)).collect();
+        let some: Vec<_> = (0..10).map(|node| (Stage::Weight, 10 * node)).collect();
         for (what, changes) in [
             ("one weight", &some[..1]),
             ("nine weights", &some[1..]),
-            ("a join", &[("join", HUNDRED)]),
-            ("a leave", &[("leave", 50)]),
+            ("a join", &[(Stage::Join, HUNDRED)]),
+            ("a leave", &[(Stage::Leave, 50)]),
         ] {
             let digest = story.stage(0, changes);
             let (stable, told) = until_stable(&mut story, &digest);

@@ -18,7 +18,7 @@ use quorate_client::{
     transport,
     transport::EndpointKeys,
 };
-use quorate_ring::{Member, Partitions, Ring};
+use quorate_ring::{Member, Partitions, Phase, Ring};
 use quorate_wire::{
     Condition, ErrorBody, ErrorCode, Frame, FrameReader, GetReply, Hello, HelloReply, Request,
     Response, RingReply, Version, WriteReply, decode_body, frame, frame::kind,
@@ -129,7 +129,7 @@ impl Cluster {
     pub fn tell_ring(&self, number: usize, ring: &Ring) {
         let response = Response::Ring(RingReply {
             ring: ring.to_bytes().into(),
-            state: "stable".to_owned(),
+            state: Phase::Stable,
             time_ms: 0,
         });
         for lane in self.nodes[number].lanes.lock().unwrap().iter() {
@@ -314,7 +314,7 @@ fn react(frame: &Frame, served: &Served) -> Reaction {
     match Request::decode(frame.kind, &frame.body).unwrap() {
         Request::Ring => Reaction::Answer(Response::Ring(RingReply {
             ring: served.ring.get().unwrap().to_bytes().into(),
-            state: "stable".to_owned(),
+            state: Phase::Stable,
             time_ms: served.time_ms.load(Ordering::SeqCst),
         })),
         request => (served.handler)(served.number, &request),

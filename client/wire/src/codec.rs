@@ -1,28 +1,29 @@
 //! Encodes and decodes the bodies of requests and answers.
 //!
-//! Bodies are `MessagePack` maps with named fields. A decoder ignores unknown fields and uses
-//! defaults for missing ones, so that successive releases can communicate. It refuses bytes after
-//! the body, unknown kinds, and nesting deeper than [`DEPTH_MAX`]. It never trusts a length in a
-//! body: no memory is reserved for bytes that have not arrived.
+//! Bodies are `MessagePack` maps with named fields, decoded by `rmp-serde`. A missing optional field
+//! gets its default. An unknown field is refused in a request, and skipped in an answer. Bytes after
+//! the body, unknown kinds, and nesting deeper than [`DEPTH_MAX`] are refused. No memory is reserved
+//! for items that a body only announces.
 
 use bytes::BytesMut;
+use rmp_serde::decode::{Error as BodyError, ReadRefReader};
 use serde::{
     Deserialize, Deserializer, Serialize,
     de::{
-        DeserializeSeed, EnumAccess, Error as _, IgnoredAny, IntoDeserializer, VariantAccess,
-        Visitor,
-        value::{self, EnumAccessDeserializer},
+        DeserializeSeed, EnumAccess, IgnoredAny, IntoDeserializer, VariantAccess, Visitor,
+        value::EnumAccessDeserializer,
     },
 };
 
 use super::{
+    bucket::{BucketInfo, BucketRequest},
     frame::{self, EncodeError, kind},
-    reader::Reader,
     request::Request,
-    response::{BucketInfo, Response},
+    response::Response,
 };
 
-pub use super::reader::DEPTH_MAX;
+/// The deepest nesting of arrays and maps in a body. The protocol's own messages need about six.
+pub const DEPTH_MAX: usize = 32;
 
 /// Why a body cannot be decoded. The stream it came from can still be used.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +36,7 @@ pub enum DecodeError {
     },
     /// The body does not match its kind.
     #[error("the body does not fit its kind: {0}")]
-    Body(#[from] rmp_serde::decode::Error),
+    Body(#[from] BodyError),
     /// There are bytes after the body.
     #[error("there are bytes after the body")]
     TrailingBytes,
@@ -57,16 +58,27 @@ pub fn decode_variant<'a, T: Deserialize<'a>>(kind: u16, body: &'a [u8]) -> Resu
     })
 }
 
+type BodyReader<'a> = rmp_serde::Deserializer<ReadRefReader<'a, [u8]>>;
+
+/// Checks the structure of a body, and then decodes it.
 fn decode_all<'a, T>(
     body: &'a [u8],
-    decode: impl FnOnce(&mut Reader<'a>) -> Result<T, value::Error>,
+    decode: impl FnOnce(&mut BodyReader<'a>) -> Result<T, BodyError>,
 ) -> Result<T, DecodeError> {
-    let mut reader = Reader::new(body);
-    let value = decode(&mut reader).map_err(rmp_serde::decode::Error::custom)?;
-    if reader.is_at_end() {
-        Ok(value)
-    } else {
-        Err(DecodeError::TrailingBytes)
+    // The check comes first because serde reserves memory for the announced length of an array.
+    check_structure(body)?;
+    Ok(decode(&mut BodyReader::from_read_ref(body))?)
+}
+
+/// Checks, without allocating, that a body is exactly one complete item and not nested too deeply.
+fn check_structure(body: &[u8]) -> Result<(), DecodeError> {
+    let mut reader = BodyReader::from_read_ref(body);
+    reader.set_max_depth(DEPTH_MAX);
+    IgnoredAny::deserialize(&mut reader)?;
+    // The reader does not tell its position. Only at the end does it fail to read one more marker.
+    match bool::deserialize(&mut reader) {
+        Err(BodyError::InvalidMarkerRead(_)) => Ok(()),
+        Ok(_) | Err(_) => Err(DecodeError::TrailingBytes),
     }
 }
 
@@ -80,7 +92,6 @@ impl<'a, D: Deserializer<'a>> EnumAccess<'a> for Variant<D> {
     type Error = D::Error;
     type Variant = Self;
 
-    #[inline]
     fn variant_seed<V: DeserializeSeed<'a>>(self, seed: V) -> Result<(V::Value, Self), D::Error> {
         let name = [self.kind / 100, self.kind / 10, self.kind].map(|n| b'0' + (n % 10) as u8);
         let variant = seed.deserialize(name[..].into_deserializer())?;
@@ -95,7 +106,6 @@ impl<'a, D: Deserializer<'a>> VariantAccess<'a> for Variant<D> {
         IgnoredAny::deserialize(self.fields).map(|_| ())
     }
 
-    #[inline]
     fn newtype_variant_seed<T: DeserializeSeed<'a>>(self, seed: T) -> Result<T::Value, D::Error> {
         seed.deserialize(self.fields)
     }
@@ -104,7 +114,6 @@ impl<'a, D: Deserializer<'a>> VariantAccess<'a> for Variant<D> {
         self.fields.deserialize_tuple(len, visitor)
     }
 
-    #[inline]
     fn struct_variant<V: Visitor<'a>>(
         self,
         _: &'static [&'static str],
@@ -114,8 +123,9 @@ impl<'a, D: Deserializer<'a>> VariantAccess<'a> for Variant<D> {
     }
 }
 
-/// A body without fields, so that later releases can add some.
+/// A request without fields. It is a map, so that later releases can add some.
 #[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Empty {}
 
 /// A map around the list, so that later releases can add fields.
@@ -171,10 +181,15 @@ impl Request {
             Self::Delete(write) => ("delete", &write.bucket[..]),
             Self::Keys(keys) => ("keys", &keys.bucket[..]),
             Self::Explain(explain) => ("explain", &explain.bucket[..]),
-            Self::Bucket(bucket) => ("bucket", &bucket.name[..]),
+            Self::Bucket(bucket) => match &bucket.action {
+                BucketRequest::List => ("bucket", ""),
+                BucketRequest::Show { name } | BucketRequest::Change { name, .. } => {
+                    ("bucket", name)
+                }
+            },
             Self::Ring => ("ring", ""),
             Self::Status => ("status", ""),
-            Self::Maintenance(request) => ("maintenance", &request.bucket[..]),
+            Self::Maintenance(_) => ("maintenance", ""),
             Self::RingChange(_) => ("ring_change", ""),
         }
     }
@@ -206,6 +221,8 @@ impl Response {
             Self::Written(_) => kind::WRITTEN,
             Self::Keys(_) => kind::KEYS_PAGE,
             Self::Explained(_) => kind::EXPLAINED,
+            Self::Bucket(_) => kind::BUCKET_IS,
+            Self::Plan(_) => kind::PLAN,
             Self::Buckets(_) => kind::BUCKETS,
             Self::Ring(_) => kind::RING_IS,
             Self::Status(_) => kind::STATUS_IS,
@@ -223,6 +240,8 @@ impl Response {
             Self::Written(body) => frame::append(out, kind, id, body),
             Self::Keys(body) => frame::append(out, kind, id, body),
             Self::Explained(body) => frame::append(out, kind, id, body),
+            Self::Bucket(body) => frame::append(out, kind, id, body),
+            Self::Plan(body) => frame::append(out, kind, id, body),
             Self::Buckets(buckets) => frame::append(out, kind, id, &BucketsBody { buckets }),
             Self::Ring(body) => frame::append(out, kind, id, body),
             Self::Status(body) => frame::append(out, kind, id, body),
@@ -239,6 +258,8 @@ impl Response {
             kind::WRITTEN => Self::Written(decode_body(body)?),
             kind::KEYS_PAGE => Self::Keys(decode_body(body)?),
             kind::EXPLAINED => Self::Explained(decode_body(body)?),
+            kind::BUCKET_IS => Self::Bucket(decode_body(body)?),
+            kind::PLAN => Self::Plan(decode_body(body)?),
             kind::BUCKETS => {
                 Self::Buckets(decode_body(body).map(|body: BucketsOwned| body.buckets)?)
             }

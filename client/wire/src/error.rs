@@ -5,63 +5,44 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The kind of an error, for programs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ErrorCode {
-    /// The request is invalid, and will always fail.
-    InvalidArgument,
-    /// No such bucket.
-    UnknownBucket,
-    /// The context is forged or damaged, or belongs to another key or cluster.
-    BadContext,
-    /// This release does not support the request yet.
-    NotAvailableYet,
-    /// No such key.
-    NotFound,
-    /// The write may or may not have been applied.
-    UnknownOutcome,
-    /// Too few replicas; nothing was applied.
-    Unavailable,
-    /// A limit was reached; nothing was applied.
-    Overloaded,
-    /// No reachable replica has all versions that the reader has already seen.
-    Stale,
-    /// A precondition failed.
-    Conflict,
-    /// A blind write to a key with too many siblings.
-    TooManySiblings,
-    /// The operation id was used before for another operation.
-    OpIdReused,
-    /// The certificate's role does not permit this.
-    Denied,
-    /// A bug, or a failing node.
-    Internal,
+use super::{limit::Limit, words::words};
+
+words! {
+    /// The kind of an error, for programs.
+    pub enum ErrorCode {
+        /// The request is invalid, and will always fail.
+        InvalidArgument = "invalid_argument",
+        /// No such bucket.
+        UnknownBucket = "unknown_bucket",
+        /// The context is forged or damaged, or belongs to another key or cluster.
+        BadContext = "bad_context",
+        /// This release does not support the request yet.
+        NotAvailableYet = "not_available_yet",
+        /// No such key.
+        NotFound = "not_found",
+        /// The write may or may not have been applied.
+        UnknownOutcome = "unknown_outcome",
+        /// Too few replicas; nothing was applied.
+        Unavailable = "unavailable",
+        /// A limit was reached; nothing was applied.
+        Overloaded = "overloaded",
+        /// No reachable replica has all versions that the reader has already seen.
+        Stale = "stale",
+        /// A precondition failed.
+        Conflict = "conflict",
+        /// A blind write to a key with too many siblings.
+        TooManySiblings = "too_many_siblings",
+        /// The operation id was used before for another operation.
+        OpIdReused = "op_id_reused",
+        /// The certificate's role does not permit this.
+        Denied = "denied",
+        /// A bug, or a failing node.
+        Internal = "internal",
+    }
 }
 
 impl ErrorCode {
-    /// The name of the code on the wire and in JSON.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::InvalidArgument => "invalid_argument",
-            Self::UnknownBucket => "unknown_bucket",
-            Self::BadContext => "bad_context",
-            Self::NotAvailableYet => "not_available_yet",
-            Self::NotFound => "not_found",
-            Self::UnknownOutcome => "unknown_outcome",
-            Self::Unavailable => "unavailable",
-            Self::Overloaded => "overloaded",
-            Self::Stale => "stale",
-            Self::Conflict => "conflict",
-            Self::TooManySiblings => "too_many_siblings",
-            Self::OpIdReused => "op_id_reused",
-            Self::Denied => "denied",
-            Self::Internal => "internal",
-        }
-    }
-
-    /// The exit code of the command line.
+    /// Returns the exit code with which the command line reports this error.
     #[must_use]
     pub const fn exit_code(self) -> u8 {
         match self {
@@ -87,16 +68,16 @@ pub struct ErrorBody {
     pub code: ErrorCode,
     /// For people: what happened, to which node and key, and what to do next.
     pub message: String,
-    /// The limit that was reached, when `code` is `overloaded`.
+    /// The limit that caused the error. Always set when `code` is `overloaded`.
     #[serde(default)]
-    pub limit: Option<String>,
+    pub limit: Option<Limit>,
     /// Names of the nodes known to have the write, when `code` is `unknown_outcome`.
     #[serde(default)]
     pub stored_on: Vec<String>,
 }
 
 impl ErrorBody {
-    /// An error without a limit or nodes.
+    /// Returns an error without a limit or nodes.
     #[must_use]
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
@@ -107,11 +88,11 @@ impl ErrorBody {
         }
     }
 
-    /// A refusal because of the limit `limit`.
+    /// Returns an `overloaded` error that names the limit.
     #[must_use]
-    pub fn overloaded(limit: &str, message: impl Into<String>) -> Self {
+    pub fn overloaded(limit: Limit, message: impl Into<String>) -> Self {
         Self {
-            limit: Some(limit.to_owned()),
+            limit: Some(limit),
             ..Self::new(ErrorCode::Overloaded, message)
         }
     }

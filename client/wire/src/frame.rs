@@ -1,6 +1,6 @@
 //! Frames: a header of sixteen bytes, then a body.
 //!
-//! Decides where a message begins and ends, which number identifies its type, and how large it may
+//! Defines where a message begins and ends, which number identifies its type, and how large it may
 //! be. The limit is checked on the header, before memory is allocated for the body. While a body
 //! arrives, memory grows with the bytes received, not with the announced length.
 //! [`codec`](super::codec) decodes the bodies of clients' messages, and the node decodes those of
@@ -11,7 +11,7 @@
 
 use std::collections::VecDeque;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::Serialize;
 
 /// Size of a header in bytes.
@@ -72,6 +72,10 @@ pub mod kind {
     pub const ERROR: u16 = 108;
     /// [`Response::RingChange`](crate::Response::RingChange).
     pub const RING_CHANGED: u16 = 131;
+    /// [`Response::Bucket`](crate::Response::Bucket).
+    pub const BUCKET_IS: u16 = 109;
+    /// [`Response::Plan`](crate::Response::Plan).
+    pub const PLAN: u16 = 132;
     /// First number of the messages between nodes.
     pub const PEER_FIRST: u16 = 201;
     /// Last number of the messages between nodes.
@@ -184,9 +188,8 @@ pub fn append<T: Serialize + ?Sized>(
     body: &T,
 ) -> Result<(), EncodeError> {
     or_undo(out, |out, start| {
-        let mut sink = Sink::new(out, HEADER_BYTES);
-        rmp_serde::encode::write_named(&mut sink, body)?;
-        sink.spill();
+        out.put_bytes(0, HEADER_BYTES);
+        rmp_serde::encode::write_named(&mut out.writer(), body)?;
         put_header(out, start, kind, id)
     })
 }
@@ -203,9 +206,8 @@ pub fn append_variant<T: Serialize + ?Sized>(
     /// fields: the mark of a map with one entry, that of a string with three characters, the name.
     const NAME_BYTES: usize = 5;
     or_undo(out, |out, start| {
-        let mut sink = Sink::new(out, HEADER_BYTES - NAME_BYTES);
-        rmp_serde::encode::write_named(&mut sink, message)?;
-        sink.spill();
+        out.put_bytes(0, HEADER_BYTES - NAME_BYTES);
+        rmp_serde::encode::write_named(&mut out.writer(), message)?;
         let kind = match out[start + HEADER_BYTES - NAME_BYTES..] {
             [
                 0x81,
@@ -225,7 +227,7 @@ pub fn append_variant<T: Serialize + ?Sized>(
     })
 }
 
-/// Appends to `out`, from `start`. If that fails, removes what was appended.
+/// Calls `append` with `out` and its present length. If `append` fails, removes what it appended.
 fn or_undo(
     out: &mut BytesMut,
     append: impl FnOnce(&mut BytesMut, usize) -> Result<(), EncodeError>,
@@ -270,60 +272,6 @@ pub fn append_cancel(out: &mut BytesMut, id: u64) {
     };
     out.extend_from_slice(&header.encode());
     out.extend_from_slice(&[0x80]);
-}
-
-/// `BytesMut` as a writer that grows. Bodies are written in many small pieces, so it collects these
-/// before it appends them.
-struct Sink<'a> {
-    out: &'a mut BytesMut,
-    small: [u8; 128],
-    filled: usize,
-}
-
-impl<'a> Sink<'a> {
-    const fn new(out: &'a mut BytesMut, filled: usize) -> Self {
-        Self {
-            out,
-            small: [0; 128],
-            filled,
-        }
-    }
-
-    fn spill(&mut self) {
-        self.out.extend_from_slice(&self.small[..self.filled]);
-        self.filled = 0;
-    }
-}
-
-impl std::io::Write for Sink<'_> {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.write_all(bytes)?;
-        Ok(bytes.len())
-    }
-
-    #[inline]
-    fn write_all(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        if let [byte] = bytes
-            && let Some(room) = self.small.get_mut(self.filled)
-        {
-            *room = *byte;
-            self.filled += 1;
-            return Ok(());
-        }
-        if let Some(room) = self.small.get_mut(self.filled..self.filled + bytes.len()) {
-            room.copy_from_slice(bytes);
-            self.filled += bytes.len();
-        } else {
-            self.spill();
-            self.out.extend_from_slice(bytes);
-        }
-        Ok(())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        self.spill();
-        Ok(())
-    }
 }
 
 /// Memory reserved at first for a body that has not arrived. It grows with the bytes received.

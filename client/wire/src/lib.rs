@@ -2,34 +2,38 @@
 //!
 //! A stream is a sequence of frames: a fixed binary header ([`frame`]) and a `MessagePack` body
 //! with named fields. The `kind` in the header identifies the type of the body. Kinds are numbers,
-//! not names of Rust types, so a renamed type cannot break the protocol. No type contains itself.
+//! not names of Rust types, so a renamed type cannot break the protocol.
 
+pub mod bucket;
 pub mod codec;
 pub mod error;
 pub mod frame;
 pub mod hello;
+pub mod limit;
 pub mod maintenance;
-mod reader;
 pub mod request;
 pub mod response;
 pub mod ring;
 pub mod session;
 pub mod version;
+mod words;
 
+pub use bucket::{BucketChange, BucketInfo, BucketOptions, BucketRequest, Mode};
 pub use codec::{DecodeError, decode_body, decode_variant};
 pub use error::{ErrorBody, ErrorCode};
 pub use frame::{EncodeError, Frame, FrameError, FrameReader};
 pub use hello::{Hello, HelloError, HelloReply};
+pub use limit::Limit;
 pub use maintenance::*;
 pub use request::{
-    BucketOptions, BucketRequest, Condition, ExplainRequest, GetRequest, KeysRequest, Request,
-    Update, WriteRequest,
+    Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WriteRequest,
 };
 pub use response::{
-    AgreementReport, BucketInfo, ExplainReply, GetReply, HintReport, KeyItem, KeysReply,
+    AgreementReport, CopyState, ExplainReply, GetReply, HintReport, KeyItem, KeysReply, NodeState,
     NodeStatus, ReplicaReport, Response, RingReply, RoundReport, StatusReply, UnderReplicated,
     WriteReply,
 };
-pub use ring::{PlanMove, PlanNode, PlanReply, RingAnswer, RingRequest, TransferRow};
+pub use ring::{PlanMove, PlanNode, PlanReply, RingAnswer, RingRequest, StagedChange, TransferRow};
 pub use session::{SeenKey, SessionToken};
 pub use version::Version;
+pub use words::UnknownWord;

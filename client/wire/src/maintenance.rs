@@ -1,44 +1,85 @@
-//! Maintenance requests: compare replicas, scrub and verify records, list hints, and manage
-//! quarantine.
+//! Maintenance requests: compare replicas, scrub and verify records, list hints, manage quarantine,
+//! and drain nodes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::version::Version;
+use super::{version::Version, words::words};
 
-/// A maintenance request for the cluster. `verb` is one of:
-///
-/// - `compare`: starts a comparison of all pairs of replicas, and returns their state;
-/// - `roots`: returns that state only;
-/// - `scrub`: starts a scrub on every node;
-/// - `scrubs`: returns the progress of the scrubs;
-/// - `compact`: starts a scrub on every node, and then a compaction of its store;
-/// - `compactions`: returns their progress;
-/// - `verify`: compares one page of all records;
-/// - `hints`: returns which nodes keep hints, and for whom;
-/// - `salvage`: returns a page of the records that one node has in quarantine;
-/// - `salvage-discard`: deletes some of these records.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MaintenanceRequest {
-    /// What is requested.
-    pub verb: String,
-    /// Only replicas with keys of this bucket; all buckets if empty.
-    #[serde(default)]
-    pub bucket: String,
-    /// For `verify` and `salvage`: the end of the previous page; empty for the first.
-    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
-    pub after: Bytes,
-    /// For `salvage` and `salvage-discard`: the node with the quarantine.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub node: String,
-    /// For `salvage-discard`: the ids of the records, from `salvage`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub ids: Vec<Bytes>,
-    /// The remaining time in milliseconds.
-    pub timeout_ms: u32,
+/// A maintenance request. Its answer is the variant of [`MaintenanceReply`] with the same name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum MaintenanceRequest {
+    /// Reports which pairs of replicas agree, by the roots of their Merkle trees.
+    Repair {
+        /// Reports only the replicas that hold keys of this bucket.
+        bucket: Option<String>,
+        /// Also starts an anti-entropy session for every pair.
+        start: bool,
+    },
+    /// Reports the progress of each node's scrub, which checks all its stored records.
+    Scrub {
+        /// Also starts a new scrub on every node.
+        start: bool,
+    },
+    /// Reports the progress of each node's compaction, which gives disk space back.
+    Compact {
+        /// Also starts a new compaction on every node.
+        start: bool,
+    },
+    /// Compares one page of the records of all nodes.
+    Verify {
+        /// The `next` of the previous page; `None` for the first page.
+        after: Option<Bytes>,
+    },
+    /// Reports which nodes keep hints, and for whom.
+    Hints,
+    /// Lists one page of the records that a node has in quarantine.
+    Quarantine {
+        /// The name of the node.
+        node: String,
+        /// The `next` of the previous page; `None` for the first page.
+        after: Option<Bytes>,
+    },
+    /// Deletes records from a node's quarantine.
+    Discard {
+        /// The name of the node.
+        node: String,
+        /// The ids of the records, from a [`QuarantinePage`].
+        ids: Vec<Bytes>,
+    },
+    /// Makes a node refuse clients, or serve them again.
+    Drain {
+        /// The name of the node.
+        node: String,
+        /// True to start draining, false to end it.
+        on: bool,
+    },
 }
 
-/// The state of two replicas, as the first one knows it.
+/// The answer to the variant of [`MaintenanceRequest`] with the same name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MaintenanceReply {
+    /// Which pairs of replicas agree.
+    Repair(RepairReport),
+    /// The progress of each node's scrub, ordered by name.
+    Scrub(Vec<ScrubStatus>),
+    /// The progress of each node's compaction, ordered by name.
+    Compact(Vec<CompactionStatus>),
+    /// The findings for one page of keys.
+    Verify(Box<Verified>),
+    /// The hints of all nodes.
+    Hints(HintsReport),
+    /// One page of quarantined records.
+    Quarantine(QuarantinePage),
+    /// The number of deleted records.
+    Discard(u64),
+    /// The node has started or ended draining.
+    Drain,
+}
+
+/// The anti-entropy state of two replicas, as reported by `node`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PairStatus {
@@ -60,8 +101,8 @@ pub struct PairStatus {
     pub moved_keys: u64,
     /// Bytes that their comparisons have transferred.
     pub moved_bytes: u64,
-    /// Why the last comparison failed; empty if it did not.
-    pub trouble: String,
+    /// Why the last comparison failed, if it did.
+    pub trouble: Option<String>,
 }
 
 /// The hints that one node keeps for another.
@@ -80,57 +121,90 @@ pub struct HintStatus {
     pub oldest_ms: u64,
     /// Hints delivered per minute at present.
     pub per_minute: u64,
-    /// Why no hints are delivered; empty if nothing prevents it.
-    pub trouble: String,
+    /// Why no hints are delivered, if something prevents it.
+    pub trouble: Option<String>,
 }
 
-/// The answer to a maintenance request.
+/// Whether the replicas of the cluster agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct MaintenanceReply {
+pub struct RepairReport {
     /// True if every member answered, no hints are left and all trees are equal.
     pub converged: bool,
-    /// The reasons why `converged` is false.
+    /// For people: why `converged` is false.
     pub reasons: Vec<String>,
+    /// Names of the members that did not answer.
+    pub silent: Vec<String>,
     /// Number of hints on all nodes.
     pub hints: u64,
     /// Each pair of replicas once.
     pub pairs: Vec<PairStatus>,
-    /// For `hints`: the hints of each fallback and owner.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub kept: Vec<HintStatus>,
-    /// For `scrub` and `scrubs`: the progress of each node.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub scrubs: Vec<ScrubStatus>,
-    /// For `compact` and `compactions`: the progress of each node.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub compactions: Vec<CompactionStatus>,
-    /// For `verify`: a page of results.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub verified: Option<Box<Verified>>,
-    /// For `salvage` and `salvage-discard`: a page of the quarantine, or the number of deleted
-    /// records.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "aside")]
-    pub quarantined: Option<Box<QuarantinePage>>,
 }
 
-/// A record in quarantine: it is too old to be merged by any node.
+/// The hints that nodes keep for each other.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HintsReport {
+    /// One row for each holder and owner, ordered by their names.
+    pub kept: Vec<HintStatus>,
+    /// For people: why `kept` may be incomplete.
+    pub reasons: Vec<String>,
+    /// Names of the nodes that did not answer.
+    pub silent: Vec<String>,
+}
+
+/// Why a record was quarantined. Stores keep the number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[repr(u8)]
+pub enum QuarantineReason {
+    /// The node had left the ring, and tombstones were collected meanwhile.
+    Away = 1,
+    /// The data directory was restored, rolled back or copied.
+    Old = 2,
+    /// The data directory had lost acknowledged writes.
+    Lossy = 3,
+    /// The record was received before the cluster agreed that the node's earlier data does not
+    /// count.
+    Early = 4,
+}
+
+impl QuarantineReason {
+    /// Returns the reason with this number: the reverse of `as u8`.
+    #[must_use]
+    pub fn of(number: u8) -> Option<Self> {
+        let all = [Self::Away, Self::Old, Self::Lossy, Self::Early];
+        all.into_iter().find(|why| *why as u8 == number)
+    }
+
+    /// Returns a description for people.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Away => "was out of the ring",
+            Self::Old => "directory restored or copied",
+            Self::Lossy => "directory cut short",
+            Self::Early => "taken in too early",
+        }
+    }
+}
+
+/// A quarantined record. No node merges it, because it might bring deleted data back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QuarantineRow {
     /// The id of the record.
     pub id: Bytes,
-    /// Its bucket; empty if the bucket no longer exists.
-    pub bucket: String,
+    /// Its bucket; `None` if the bucket was dropped.
+    pub bucket: Option<String>,
     /// Its key.
     pub key: Bytes,
     /// When it was quarantined, in Unix milliseconds by the node's clock.
     pub since_ms: u64,
-    /// Why it was quarantined.
-    pub why: String,
-    /// For a hint, the node that it was meant for; empty for the node's own record.
-    pub hint_for: String,
+    /// Why it was quarantined; `None` if the entry is damaged.
+    pub why: Option<QuarantineReason>,
+    /// For a hint, the node that it was meant for; `None` for the node's own record.
+    pub hint_for: Option<String>,
     /// Its size in bytes.
     pub bytes: u64,
     /// True if the record is damaged and cannot be decoded.
@@ -149,8 +223,6 @@ pub struct QuarantinePage {
     pub rows: Vec<QuarantineRow>,
     /// The start of the next page; absent at the end.
     pub next: Option<Bytes>,
-    /// Number of deleted records.
-    pub discarded: u64,
 }
 
 /// The progress of one node's scrub.
@@ -161,9 +233,10 @@ pub struct ScrubStatus {
     pub node: String,
     /// True if the node did not answer; the other fields are then meaningless.
     pub silent: bool,
-    /// Number of requests for a pass since the node started.
+    /// The number of scrubs that were requested since the node started.
     pub wished: u64,
-    /// The last of these requests that a complete pass has fulfilled.
+    /// The value of `wished` when the last complete pass began. A request is done when this
+    /// reaches its number.
     pub fulfilled: u64,
     /// Completed passes since the node started.
     pub passes: u64,
@@ -189,14 +262,15 @@ pub struct CompactionStatus {
     pub node: String,
     /// True if the node did not answer; the other fields are then meaningless.
     pub silent: bool,
-    /// The number of the last request since the node started. Numbers rise.
+    /// The number of the last compaction request since the node started. Later requests have higher
+    /// numbers.
     pub wished: u64,
     /// The number of the last request whose compaction has ended.
     pub fulfilled: u64,
     /// True during the first step, which removes expired values and dropped buckets. The second
     /// step rewrites the files of the store.
     pub scrubbing: bool,
-    /// How far the current step is.
+    /// The progress of the current step.
     pub percent: u8,
     /// The size of the store.
     pub disk_bytes: u64,
@@ -204,8 +278,24 @@ pub struct CompactionStatus {
     pub failure: Option<String>,
 }
 
+words! {
+    /// What is wrong with one node's copy of a key.
+    pub enum Defect {
+        /// The record cannot be read.
+        Damaged = "damaged",
+        /// The record replaces a damaged one, and not all replicas have been merged into it yet.
+        Suspect = "suspect",
+        /// The node holds the record, but is not a replica of the key.
+        Misplaced = "misplaced",
+        /// The node is a replica of the key, but lacks the record.
+        Missing = "missing",
+        /// The record differs from that of most replicas.
+        Differs = "differs",
+    }
+}
+
 /// A problem with one node's copy of a key.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
     /// The node.
     pub node: String,
@@ -213,8 +303,8 @@ pub struct Difference {
     pub bucket: String,
     /// The key.
     pub key: Bytes,
-    /// `damaged`, `suspect`, `misplaced`, `missing` or `differs`.
-    pub what: String,
+    /// What is wrong with the copy.
+    pub what: Defect,
 }
 
 /// The result of `verify` for one page of keys, over all nodes.

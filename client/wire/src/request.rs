@@ -2,11 +2,14 @@
 //!
 //! Every request contains its remaining time; nodes drop a request whose time is over. Absent
 //! quorums come from the bucket's settings.
+//!
+//! A node refuses a request with a field that it does not know, because the field might change which
+//! key is meant. So a field that is added later must be left out while it has its default.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{maintenance::MaintenanceRequest, ring::RingRequest};
+use super::{bucket::BucketRequest, maintenance::MaintenanceRequest, ring::RingRequest};
 
 /// A request; the variant determines the kind of the frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,19 +25,20 @@ pub enum Request {
     /// Show the copy of each replica of a key.
     Explain(ExplainRequest),
     /// Create, change, show, list or drop buckets.
-    Bucket(BucketRequest),
-    /// The current ring.
+    Bucket(Timed<BucketRequest>),
+    /// Get the current ring.
     Ring,
-    /// The state of the cluster, as the node knows it.
+    /// Get the state of the cluster, as the node knows it.
     Status,
-    /// Compare, scrub or verify replicas, and manage hints and quarantine.
-    Maintenance(MaintenanceRequest),
+    /// Compare, scrub or verify replicas, manage hints and quarantine, or drain a node.
+    Maintenance(Timed<MaintenanceRequest>),
     /// Query or change the ring.
-    RingChange(RingRequest),
+    RingChange(Timed<RingRequest>),
 }
 
 /// Read a key from `r` replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct GetRequest {
     /// Name of the bucket.
     pub bucket: String,
@@ -50,18 +54,19 @@ pub struct GetRequest {
     /// of them, or is an error with code `stale`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub seen: Vec<Bytes>,
-    /// True if nobody waits for this read, as in a backup. The answer then has a `share`.
+    /// True for a read of a background job, such as a backup. The answer then has a `share`, by
+    /// which the job paces itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub background: bool,
     /// The remaining time in milliseconds.
     pub timeout_ms: u32,
 }
 
-/// Most contexts in a get.
+/// The maximum number of contexts in [`GetRequest::seen`].
 pub const SEEN_MAX: usize = 16;
 
 /// A precondition, checked before the write. If the write is refused, it was certainly not applied.
-/// In strong buckets, it is exact. In others, two racing writers may both succeed.
+/// In strong buckets, the check is exact. In others, two racing writers may both succeed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     /// No precondition.
@@ -76,10 +81,10 @@ pub enum Condition {
     IfAbsent,
 }
 
-/// What a write does to the value. Only strong buckets know more than `Set`.
+/// What a write does to the value. Buckets that are not strong support only `Set`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Update {
-    /// Replaces or deletes it.
+    /// Replaces or deletes the value.
     #[default]
     #[serde(rename = "set")]
     Set,
@@ -89,7 +94,7 @@ pub enum Update {
     /// Appends `value`.
     #[serde(rename = "append")]
     Append,
-    /// Nothing. Used between nodes only.
+    /// Leaves the value unchanged: a read that needs a round of agreement. Used between nodes only.
     #[serde(rename = "read")]
     Read,
     /// Deletes the value if it has expired. Used between nodes only.
@@ -99,6 +104,7 @@ pub enum Update {
 
 /// Write a value, or a tombstone when `value` is absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct WriteRequest {
     /// Name of the bucket.
     pub bucket: String,
@@ -161,6 +167,7 @@ fn is_set(update: &Update) -> bool {
 
 /// One page of a bucket's keys, in token order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct KeysRequest {
     /// Name of the bucket.
     pub bucket: String,
@@ -170,7 +177,7 @@ pub struct KeysRequest {
     /// The cursor of the previous page; empty for the first page.
     #[serde(default)]
     pub cursor: Bytes,
-    /// Most keys in the page, 1 to 1,000.
+    /// The maximum number of keys in the page, 1 to 1,000.
     pub limit: u32,
     /// Replicas of each key that must answer, 1 to n; the bucket's r if absent.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -181,6 +188,7 @@ pub struct KeysRequest {
 
 /// Shows the copy of each replica of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ExplainRequest {
     /// Name of the bucket.
     pub bucket: String,
@@ -190,48 +198,39 @@ pub struct ExplainRequest {
     pub timeout_ms: u32,
 }
 
-/// An operation on buckets. `verb` is one of `create`, `set`, `show`, `list`, `drop`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BucketRequest {
-    /// `create`, `set`, `show`, `list` or `drop`.
-    pub verb: String,
-    /// The bucket; empty for `list`.
-    #[serde(default)]
-    pub name: String,
-    /// Settings for `create` and `set`. Absent ones get their default, or keep their value.
-    #[serde(default)]
-    pub options: BucketOptions,
+/// An operator's request, with the time that the node has for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Timed<T> {
+    /// What the operator asks for.
+    pub action: T,
     /// The remaining time in milliseconds.
     pub timeout_ms: u32,
 }
 
-/// Settings of a bucket, each optional.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct BucketOptions {
-    /// Replicas of each key; fixed at creation.
-    pub n: Option<u8>,
-    /// Replicas a read waits for.
-    pub r: Option<u8>,
-    /// Replicas that must have a write on disk.
-    pub w: Option<u8>,
-    /// Primaries among the replicas that a read waits for.
-    pub pr: Option<u8>,
-    /// Primaries among the replicas that a write waits for.
-    pub pw: Option<u8>,
-    /// Whether fallbacks may replace primaries that are down.
-    pub sloppy: Option<bool>,
-    /// `siblings`, `lww` or `strong`; fixed at creation.
-    pub mode: Option<String>,
-    /// Default time to live in milliseconds; zero means forever.
-    pub ttl_ms: Option<u64>,
-    /// Largest value in bytes.
-    pub value_bytes_max: Option<u32>,
-    /// Number of siblings from which a warning event is raised.
-    pub siblings_warn: Option<u32>,
-    /// Number of siblings from which blind writes are refused.
-    pub siblings_max: Option<u32>,
-    /// Each later write to a strong key gets a version above this one. It is never lowered.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub version_floor: Option<u64>,
+impl BucketRequest {
+    /// Returns this action as a request that has `timeout_ms` milliseconds.
+    #[must_use]
+    pub const fn within(self, timeout_ms: u32) -> Request {
+        let action = self;
+        Request::Bucket(Timed { action, timeout_ms })
+    }
+}
+
+impl RingRequest {
+    /// Returns this action as a request that has `timeout_ms` milliseconds.
+    #[must_use]
+    pub const fn within(self, timeout_ms: u32) -> Request {
+        let action = self;
+        Request::RingChange(Timed { action, timeout_ms })
+    }
+}
+
+impl MaintenanceRequest {
+    /// Returns this action as a request that has `timeout_ms` milliseconds.
+    #[must_use]
+    pub const fn within(self, timeout_ms: u32) -> Request {
+        let action = self;
+        Request::Maintenance(Timed { action, timeout_ms })
+    }
 }

@@ -1,31 +1,43 @@
 //! Answers from nodes to clients.
 
 use bytes::Bytes;
+use quorate_ring::Phase;
 use serde::{Deserialize, Serialize};
 
-use super::{error::ErrorBody, maintenance::MaintenanceReply, ring::RingAnswer, version::Version};
+use super::{
+    bucket::BucketInfo,
+    error::ErrorBody,
+    maintenance::MaintenanceReply,
+    ring::{PlanReply, RingAnswer},
+    version::Version,
+    words::words,
+};
 
 /// An answer; the variant determines the kind of the frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// To a get, even if the key does not exist.
+    /// The result of a get, also if the key does not exist.
     Got(GetReply),
-    /// To a put or delete that reached its quorum.
+    /// The result of a put or delete that reached its quorum.
     Written(WriteReply),
     /// A page of keys.
     Keys(KeysReply),
-    /// To an explain: the copy of each replica.
+    /// The copy of a key on each replica.
     Explained(ExplainReply),
-    /// To every bucket request: the buckets concerned, with their present settings.
+    /// The bucket that was shown, created, changed or dropped.
+    Bucket(BucketInfo),
+    /// All buckets, ordered by name.
     Buckets(Vec<BucketInfo>),
     /// The ring.
     Ring(RingReply),
     /// The state of the cluster, as the node knows it.
     Status(StatusReply),
-    /// To a maintenance request.
+    /// The result of a maintenance request.
     Maintenance(MaintenanceReply),
-    /// To a ring request: the state of the ring.
+    /// The state of the ring after a ring request.
     RingChange(Box<RingAnswer>),
+    /// The plan for the staged changes of the ring.
+    Plan(Box<PlanReply>),
     /// The request failed.
     Error(ErrorBody),
 }
@@ -43,12 +55,12 @@ pub struct GetReply {
     /// Replicas that answered in time.
     pub answered: u8,
     /// How many of these answers came from fallbacks, with the hints that they keep.
-    #[serde(rename = "stand_ins", default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub fallbacks: u8,
     /// In strong buckets: rises by one with each write of the key. 0 if there never was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// Of a background read: the share of the time that such work may take, in thousandths.
+    /// Set for a background read: the share of time that background work may take, in thousandths.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<u32>,
 }
@@ -61,7 +73,7 @@ const fn is_zero(value: &u8) -> bool {
 /// A write that reached its quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteReply {
-    /// Covers exactly the versions in `siblings`.
+    /// The sealed context, which covers exactly the versions in `siblings`.
     pub context: Bytes,
     /// All versions live at the coordinator after the write.
     pub siblings: Vec<Version>,
@@ -107,27 +119,41 @@ pub struct KeysReply {
     pub cursor: Option<Bytes>,
 }
 
+words! {
+    /// What a replica holds of a key.
+    pub enum CopyState {
+        /// The replica has a record.
+        Present = "present",
+        /// The replica has no record.
+        Absent = "absent",
+        /// The replica's record is damaged.
+        Unreadable = "unreadable",
+        /// The record replaces a damaged one, and not all replicas have been merged into it yet.
+        Suspect = "suspect",
+        /// The replica did not answer.
+        Silent = "silent",
+    }
+}
+
 /// The copy of a key on one replica.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
     /// Name of the node.
     pub node: String,
-    /// `primary` or `fallback`.
-    pub role: String,
-    /// `present`, `absent`, `unreadable`, `suspect` or `silent`.
-    pub state: String,
+    /// Whether the replica has a readable record.
+    pub state: CopyState,
     /// Versions, without values.
     #[serde(default)]
     pub versions: Vec<Version>,
     /// The version vector: (actor, counter).
     #[serde(default)]
     pub clock: Vec<(String, u64)>,
-    /// The replica's part in the agreement on a strong key.
+    /// The replica's Paxos state, if the key is strong.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agreement: Option<AgreementReport>,
 }
 
-/// A replica's part in the agreement on a strong key.
+/// A replica's Paxos state for a strong key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgreementReport {
     /// The key's version in this copy.
@@ -140,7 +166,7 @@ pub struct AgreementReport {
     pub promised: RoundReport,
 }
 
-/// A round of the agreement on a strong key.
+/// A Paxos round of a strong key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundReport {
     /// The ring epoch in which it began.
@@ -182,56 +208,13 @@ pub struct HintReport {
     pub clock: Vec<(String, u64)>,
 }
 
-/// The settings of a bucket.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BucketInfo {
-    /// Name.
-    pub name: String,
-    /// Replicas of each key.
-    pub n: u8,
-    /// Replicas a read waits for.
-    pub r: u8,
-    /// Replicas that must have a write on disk.
-    pub w: u8,
-    /// Primaries among the replicas that a read waits for.
-    pub pr: u8,
-    /// Primaries among the replicas that a write waits for.
-    pub pw: u8,
-    /// Whether fallbacks may replace primaries that are down.
-    pub sloppy: bool,
-    /// `siblings` or `lww`.
-    pub mode: String,
-    /// Default time to live in milliseconds; zero means forever.
-    pub ttl_ms: u64,
-    /// Largest value in bytes.
-    pub value_bytes_max: u32,
-    /// Number of siblings from which a warning event is raised.
-    pub siblings_warn: u32,
-    /// Number of siblings from which blind writes are refused.
-    pub siblings_max: u32,
-    /// Each write to a strong key gets a version above this one. A restore raises it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub version_floor: Option<u64>,
-    /// Only in the answer to `show`. A bucket that is dropped and created again gets another id.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub id: Option<u64>,
-}
-
-impl BucketInfo {
-    /// Returns the placement that chooses the owners of the bucket's keys.
-    #[must_use]
-    pub const fn placement(&self) -> quorate_ring::Placement {
-        quorate_ring::Placement::new(self.n)
-    }
-}
-
 /// The ring, for routing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingReply {
     /// The canonical bytes of the ring (`quorate_ring::Ring::from_bytes`).
     pub ring: Bytes,
-    /// `stable`, or the current step of a ring change.
-    pub state: String,
+    /// The step of the current ring change.
+    pub state: Phase,
     /// The cluster's time in unix milliseconds; zero if the node does not know it.
     #[serde(default, skip_serializing_if = "is_no_count")]
     pub time_ms: u64,
@@ -242,18 +225,44 @@ fn is_no_count(value: &u64) -> bool {
     *value == 0
 }
 
+words! {
+    /// Whether a node is alive and has a place in the ring, as another node sees it.
+    #[derive(Default)]
+    pub enum NodeState {
+        /// The node is alive, and a member of the ring.
+        #[default]
+        Up = "up",
+        /// The node is alive, and does not serve reads of any partition yet.
+        Joining = "joining",
+        /// The node is alive, and hands its data over to others.
+        Leaving = "leaving",
+        /// The node has missed gossip probes, and has a few seconds to refute the suspicion.
+        Suspect = "suspect",
+        /// Gossip has declared the node dead.
+        Down = "down",
+    }
+}
+
+impl NodeState {
+    /// Returns true if gossip considers the node alive.
+    #[must_use]
+    pub const fn is_alive(self) -> bool {
+        matches!(self, Self::Up | Self::Joining | Self::Leaving)
+    }
+}
+
 /// The state of one node, as the answering node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeStatus {
     /// Name.
     pub name: String,
-    /// Uuid of its data directory in hex; empty if unknown.
-    pub id: String,
+    /// Uuid of its data directory in hex, if known.
+    pub id: Option<String>,
     /// QUIC address.
     pub address: String,
-    /// `up`, `suspect` or `down`.
-    pub state: String,
+    /// Whether it is alive, and has a place in the ring.
+    pub state: NodeState,
     /// Zone.
     pub zone: String,
     /// Weight.
@@ -290,17 +299,16 @@ pub struct NodeStatus {
     /// Free bytes on that disk, if there are so few that the node takes no new values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_low: Option<u64>,
-    /// Release.
-    pub version: String,
+    /// The release that it runs; `None` if it has not answered.
+    pub version: Option<String>,
     /// Seconds since it started.
     pub uptime_seconds: u64,
-    /// The replica with which it has not been known to agree for the longest time, and that time in
-    /// seconds, at most since its start.
+    /// The peer whose last successful anti-entropy comparison is oldest, and the seconds since then.
+    /// If there was none, the seconds count from the start of the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_pair: Option<(String, u64)>,
     /// Records in quarantine; see `salvage`.
     #[serde(skip_serializing_if = "is_no_count")]
-    #[serde(rename = "quarantined")]
     pub quarantine: u64,
     /// True while the node is rebuilt after its store has lost data. Its copies do not count for
     /// reads.
@@ -314,11 +322,11 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// True if the node itself has answered. Otherwise only what others know of it is set, even if
-    /// they still take it for up.
+    /// Returns true if the node itself has answered. Otherwise only the fields that other nodes know
+    /// are set, and `state` may still be `Up`.
     #[must_use]
     pub const fn has_answered(&self) -> bool {
-        !self.version.is_empty()
+        self.version.is_some()
     }
 }
 
@@ -331,8 +339,8 @@ pub struct StatusReply {
     pub cluster_id: String,
     /// Ring epoch.
     pub epoch: u64,
-    /// `stable`, or the current step of a ring change.
-    pub ring_state: String,
+    /// The step of the current ring change.
+    pub ring_state: Phase,
     /// Ordered by name.
     pub nodes: Vec<NodeStatus>,
     /// Set while the ring has fewer nodes than a bucket has replicas.

@@ -1,32 +1,89 @@
 //! Requests to query or change the ring, and their answers.
 
+use quorate_ring::Phase;
 use serde::{Deserialize, Serialize};
 
-/// A query or change of the ring. `verb` is one of `join`, `leave`, `remove`, `replace`, `weight`,
-/// `zone`, `resize`, `unstage`, `plan`, `commit`, `abort`, `transfers`, `drain`, `undrain`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RingRequest {
-    /// The action.
-    pub verb: String,
-    /// The node to change; for `replace`, the node to be replaced.
-    pub node: String,
-    /// For `replace`, the new node.
-    pub other: String,
-    /// For `join`, a zone that overrides the node's own; for `zone`, the new zone.
-    pub zone: Option<String>,
-    /// The weight.
-    pub weight: Option<u32>,
-    /// For `resize`, the number of partitions.
-    pub partitions: u32,
-    /// For `commit`, the digest of the plan.
-    pub digest: String,
-    /// Commit without a majority of the members.
-    pub force: bool,
-    /// The name of the cluster, which the operator must type to force a commit.
-    pub cluster: String,
-    /// The remaining time in milliseconds.
-    pub timeout_ms: u32,
+/// A query or change of the ring. Changes are staged first; a commit applies all of them together.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum RingRequest {
+    /// Adds a change to the staged ones.
+    Stage(StagedChange),
+    /// Discards all staged changes.
+    Unstage,
+    /// Computes the ring that the staged changes would produce. The answer is a [`PlanReply`].
+    Plan,
+    /// Applies the staged changes.
+    Commit {
+        /// The digest of the plan. If the plan has changed since, the commit fails with `conflict`.
+        digest: String,
+        /// Commits without a majority of the members. Must be the name of the cluster, as a
+        /// confirmation.
+        force: Option<String>,
+    },
+    /// Returns to the old ring, if reads have not switched to the new one yet.
+    Abort,
+    /// Reports the progress of the current change.
+    Transfers,
+}
+
+impl RingRequest {
+    /// Returns true if the request changes nothing.
+    #[must_use]
+    pub const fn is_query(&self) -> bool {
+        matches!(self, Self::Plan | Self::Transfers)
+    }
+}
+
+/// A change of the ring that an operator stages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum StagedChange {
+    /// Gives nodes that have joined the cluster their share of the data. All are staged, or none.
+    Join {
+        /// The names of the nodes.
+        nodes: Vec<String>,
+        /// A zone that overrides each node's own setting.
+        zone: Option<String>,
+        /// A weight that overrides each node's own setting.
+        weight: Option<u32>,
+    },
+    /// Moves a member's data to the others, and removes it from the ring.
+    Leave {
+        /// The name of the member.
+        node: String,
+    },
+    /// Removes a node that is lost for good, without waiting for its data.
+    Remove {
+        /// The name of the node.
+        node: String,
+    },
+    /// Moves a member's data to a node that has joined the cluster.
+    Replace {
+        /// The name of the member.
+        old: String,
+        /// The name of the node that takes its place.
+        new: String,
+    },
+    /// Changes a member's share of the data.
+    Weight {
+        /// The name of the member.
+        node: String,
+        /// Its share, relative to the other members.
+        weight: u32,
+    },
+    /// Changes a member's failure zone.
+    Zone {
+        /// The name of the member.
+        node: String,
+        /// Its new zone.
+        zone: String,
+    },
+    /// Doubles or halves the number of partitions.
+    Resize {
+        /// The new number of partitions.
+        partitions: u32,
+    },
 }
 
 /// A replica that a plan moves.
@@ -62,9 +119,13 @@ pub struct PlanNode {
 /// The plan that follows from the staged changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanReply {
-    /// Identifies the plan.
+    /// The epoch of the ring that the plan starts from.
+    pub epoch: u64,
+    /// Descriptions of the staged changes.
+    pub staged: Vec<String>,
+    /// Identifies the plan in a commit.
     pub digest: String,
-    /// The command that applies it.
+    /// The command that applies the plan.
     pub commit: String,
     /// Partitions of the new ring.
     pub partitions: u32,
@@ -74,7 +135,7 @@ pub struct PlanReply {
     pub nodes: Vec<PlanNode>,
     /// The highest load per weight before the change, divided by the mean, in millionths.
     pub balance_before_ppm: u64,
-    /// The same after the change.
+    /// The same ratio after the change.
     pub balance_after_ppm: u64,
     /// Replicas that move, in millionths of all.
     pub moved_share_ppm: u64,
@@ -89,9 +150,9 @@ pub struct PlanReply {
 pub struct TransferRow {
     /// Its name.
     pub node: String,
-    /// Whether it is believed to be up.
+    /// True if gossip considers the member up.
     pub up: bool,
-    /// Whether it has adopted the current step.
+    /// True if the member has adopted the current epoch.
     pub adopted: bool,
     /// Transfers it has completed.
     pub done: u32,
@@ -99,24 +160,24 @@ pub struct TransferRow {
     pub total: u32,
     /// Bytes it has received.
     pub bytes: u64,
-    /// Whether it has no more records that belong to other nodes.
+    /// True if the member holds no more records that belong to other nodes.
     pub clean: bool,
 }
 
-/// The answer to every ring request.
+/// The state of the ring: the answer to every ring request but `Plan`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RingAnswer {
     /// The epoch of the ring.
     pub epoch: u64,
-    /// `stable`, `moving` or `switched`.
-    pub state: String,
+    /// The step of the current change.
+    pub state: Phase,
     /// A description of the last change.
     pub note: String,
-    /// The staged changes.
+    /// Descriptions of the staged changes.
     pub staged: Vec<String>,
-    /// The plan, if requested.
-    pub plan: Option<PlanReply>,
+    /// True if `Remove` named a node outside the ring. The node was forgotten, and nothing was staged.
+    pub forgotten: bool,
     /// The progress of each member.
     pub transfers: Vec<TransferRow>,
 }

@@ -4,12 +4,14 @@
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
+use quorate_ring::Phase;
 use quorate_wire::{
-    BucketInfo, BucketOptions, BucketRequest, Condition, DecodeError, ErrorBody, ErrorCode,
-    ExplainReply, ExplainRequest, FrameReader, GetReply, GetRequest, Hello, HelloReply, KeyItem,
-    KeysReply, KeysRequest, MaintenanceReply, MaintenanceRequest, NodeStatus, PairStatus,
-    ReplicaReport, Request, Response, RingReply, SeenKey, SessionToken, StatusReply, Update,
-    Version, WriteReply, WriteRequest, decode_body, frame, frame::kind,
+    BucketChange, BucketInfo, BucketOptions, Condition, CopyState, DecodeError, ErrorBody,
+    ErrorCode, ExplainReply, ExplainRequest, FrameReader, GetReply, GetRequest, Hello, HelloReply,
+    KeyItem, KeysReply, KeysRequest, Limit, MaintenanceReply, MaintenanceRequest, Mode, NodeStatus,
+    PairStatus, RepairReport, ReplicaReport, Request, Response, RingReply, RingRequest, SeenKey,
+    SessionToken, StagedChange, StatusReply, Update, Version, WriteReply, WriteRequest,
+    decode_body, frame, frame::kind,
 };
 
 fn hex(bytes: &[u8]) -> String {
@@ -177,21 +179,18 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
              83a66275636b6574a162a36b6579c4016baa74696d656f75745f6d73cd01f4",
         ),
         (
-            Request::Bucket(BucketRequest {
-                verb: "create".to_owned(),
-                name: "b".to_owned(),
-                options: BucketOptions {
-                    n: Some(3),
-                    mode: Some("lww".to_owned()),
-                    ..BucketOptions::default()
-                },
-                timeout_ms: 500,
-            }),
-            "83000000060000010100000000000000\
-             84a476657262a6637265617465a46e616d65a162a76f7074696f6e738ba16e03a172c0a1\
-             77c0a27072c0a27077c0a6736c6f707079c0a46d6f6465a36c7777a674746c5f6d73c0af\
-             76616c75655f62797465735f6d6178c0ad7369626c696e67735f7761726ec0ac7369626c\
-             696e67735f6d6178c0aa74696d656f75745f6d73cd01f4",
+            BucketChange::Create(BucketOptions {
+                n: Some(3),
+                mode: Some(Mode::Lww),
+                ..BucketOptions::default()
+            })
+            .of("b")
+            .within(500),
+            "8e000000060000010100000000000000\
+             82a6616374696f6e81a66368616e676582a46e616d65a162a66368616e676581a6637265\
+             6174658ba16e03a172c0a177c0a27072c0a27077c0a6736c6f707079c0a46d6f6465a36c\
+             7777a674746c5f6d73c0af76616c75655f62797465735f6d6178c0ad7369626c696e6773\
+             5f7761726ec0ac7369626c696e67735f6d6178c0aa74696d656f75745f6d73cd01f4",
         ),
         (
             Request::Ring,
@@ -199,14 +198,30 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
          80",
         ),
         (
-            Request::Maintenance(MaintenanceRequest {
-                verb: "roots".to_owned(),
-                bucket: "b".to_owned(),
-                timeout_ms: 7,
-                ..MaintenanceRequest::default()
-            }),
-            "2100000017000001010000000000000083a476657262a5726f6f7473a6627563\
-             6b6574a162aa74696d656f75745f6d7307",
+            MaintenanceRequest::Repair {
+                bucket: Some("b".to_owned()),
+                start: false,
+            }
+            .within(7),
+            "2d000000170000010100000000000000\
+             82a6616374696f6e81a672657061697282a66275636b6574a162a57374617274c2aa7469\
+             6d656f75745f6d7307",
+        ),
+        (
+            RingRequest::Plan.within(7),
+            "190000001f0000010100000000000000\
+             82a6616374696f6ea4706c616eaa74696d656f75745f6d7307",
+        ),
+        (
+            RingRequest::Stage(StagedChange::Join {
+                nodes: vec!["n4".to_owned(), "n5".to_owned()],
+                zone: None,
+                weight: Some(2),
+            })
+            .within(7),
+            "3d0000001f0000010100000000000000\
+             82a6616374696f6e81a5737461676581a46a6f696e83a56e6f64657392a26e34a26e35a4\
+             7a6f6e65c0a677656967687402aa74696d656f75745f6d7307",
         ),
         (
             Request::Status,
@@ -226,7 +241,7 @@ fn bucket() -> BucketInfo {
         pr: 0,
         pw: 0,
         sloppy: true,
-        mode: "siblings".to_owned(),
+        mode: Mode::Siblings,
         ttl_ms: 0,
         value_bytes_max: 1 << 20,
         siblings_warn: 25,
@@ -291,8 +306,7 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
                 partition: 7,
                 replicas: vec![ReplicaReport {
                     node: "n1".to_owned(),
-                    role: "primary".to_owned(),
-                    state: "present".to_owned(),
+                    state: CopyState::Present,
                     versions: vec![],
                     clock: vec![("a".to_owned(), 1)],
                     agreement: None,
@@ -300,10 +314,10 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
                 fallbacks: vec!["n4".to_owned()],
                 hints: vec![],
             }),
-            "6c000000680000010100000000000000\
+            "5f000000680000010100000000000000\
              84a5746f6b656ecfffffffffffffffffa9706172746974696f6e07a87265706c69636173\
-             9185a46e6f6465a26e31a4726f6c65a77072696d617279a57374617465a770726573656e\
-             74a876657273696f6e7390a5636c6f636b9192a16101a966616c6c6261636b7391a26e34",
+             9184a46e6f6465a26e31a57374617465a770726573656e74a876657273696f6e7390a563\
+             6c6f636b9192a16101a966616c6c6261636b7391a26e34",
         ),
     ]
 }
@@ -321,7 +335,7 @@ fn answers_for_buckets_and_nodes() -> Vec<(Response, &'static str)> {
         (
             Response::Ring(RingReply {
                 ring: bytes("ring"),
-                state: "stable".to_owned(),
+                state: Phase::Stable,
                 time_ms: 0,
             }),
             "190000006a0000010100000000000000\
@@ -332,42 +346,42 @@ fn answers_for_buckets_and_nodes() -> Vec<(Response, &'static str)> {
                 cluster_name: "dev".to_owned(),
                 cluster_id: "00".to_owned(),
                 epoch: 1,
-                ring_state: "stable".to_owned(),
+                ring_state: Phase::Stable,
                 nodes: vec![NodeStatus {
                     name: "n1".to_owned(),
                     ..NodeStatus::default()
                 }],
                 under_replicated: None,
             }),
-            "e50000006b0000010100000000000000\
+            "e70000006b0000010100000000000000\
              85ac636c75737465725f6e616d65a3646576aa636c75737465725f6964a23030a565706f\
              636801aa72696e675f7374617465a6737461626c65a56e6f64657391de0010a46e616d65\
-             a26e31a26964a0a761646472657373a0a57374617465a0a47a6f6e65a0a6776569676874\
-             00b06f776e65645f6d696c6c696f6e74687300a565706f636800aa68696e74735f68656c\
-             6400aa68696e74735f6f77656400a7636f727275707400ab626568696e645f6b65797300\
-             aa6469736b5f627974657300a776657273696f6ea0ae757074696d655f7365636f6e6473\
-             00aa72656275696c64696e67c2",
+             a26e31a26964c0a761646472657373a0a57374617465a27570a47a6f6e65a0a677656967\
+             687400b06f776e65645f6d696c6c696f6e74687300a565706f636800aa68696e74735f68\
+             656c6400aa68696e74735f6f77656400a7636f727275707400ab626568696e645f6b6579\
+             7300aa6469736b5f627974657300a776657273696f6ec0ae757074696d655f7365636f6e\
+             647300aa72656275696c64696e67c2",
         ),
         (
-            Response::Maintenance(MaintenanceReply {
+            Response::Maintenance(MaintenanceReply::Repair(RepairReport {
                 reasons: vec!["r".to_owned()],
                 pairs: vec![PairStatus::default()],
-                ..MaintenanceReply::default()
-            }),
-            "800000007b000001010000000000000084a9636f6e766572676564c2a7726561\
-             736f6e7391a172a568696e747300a57061697273918aa46e6f6465a0a4706565\
-             72a0a16e00a5657175616cc2a4646f6e65c2ad6167726565645f6d735f61676f\
-             c0ab626568696e645f6b65797300aa6d6f7665645f6b65797300ab6d6f766564\
-             5f627974657300a774726f75626c65a0",
+                ..RepairReport::default()
+            })),
+            "900000007b0000010100000000000000\
+             81a672657061697285a9636f6e766572676564c2a7726561736f6e7391a172a673696c65\
+             6e7490a568696e747300a57061697273918aa46e6f6465a0a470656572a0a16e00a56571\
+             75616cc2a4646f6e65c2ad6167726565645f6d735f61676fc0ab626568696e645f6b6579\
+             7300aa6d6f7665645f6b65797300ab6d6f7665645f627974657300a774726f75626c65c0",
         ),
         (
             Response::Error(ErrorBody {
                 stored_on: vec!["n1".to_owned()],
-                ..ErrorBody::overloaded("in_flight", "m")
+                ..ErrorBody::overloaded(Limit::DiskFull, "m")
             }),
             "390000006c0000010100000000000000\
-             84a4636f6465aa6f7665726c6f61646564a76d657373616765a16da56c696d6974a9696e\
-             5f666c69676874a973746f7265645f6f6e91a26e31",
+             84a4636f6465aa6f7665726c6f61646564a76d657373616765a16da56c696d6974a96469\
+             736b5f66756c6ca973746f7265645f6f6e91a26e31",
         ),
     ]
 }
@@ -433,6 +447,12 @@ fn every_kind_has_a_number_of_its_own() {
         (kind::RING_IS, 106),
         (kind::STATUS_IS, 107),
         (kind::ERROR, 108),
+        (kind::BUCKET_IS, 109),
+        (kind::MAINTENANCE, 23),
+        (kind::MAINTENANCE_IS, 123),
+        (kind::RING_CHANGE, 31),
+        (kind::RING_CHANGED, 131),
+        (kind::PLAN, 132),
         (kind::HELLO, 1000),
         (kind::HELLO_REPLY, 1001),
     ];
@@ -491,37 +511,63 @@ fn bytes_after_the_body_are_refused() {
 }
 
 #[test]
-fn unknown_fields_are_skipped_and_missing_ones_defaulted() {
-    // {"bucket": "b", "key": bin "k", "timeout_ms": 5, "later": [1, {"x": nil}]}
-    let body =
-        b"\x84\xa6bucket\xa1b\xa3key\xc4\x01k\xaatimeout_ms\x05\xa5later\x92\x01\x81\xa1x\xc0";
+fn missing_fields_of_a_request_get_their_defaults() {
+    // {"bucket": "b", "key": bin "k", "timeout_ms": 5}
+    let body = b"\x83\xa6bucket\xa1b\xa3key\xc4\x01k\xaatimeout_ms\x05";
     let expected = GetRequest {
         bucket: "b".to_owned(),
         key: bytes("k"),
-        r: None,
-        pr: None,
-        seen: Vec::new(),
         timeout_ms: 5,
-        background: false,
+        ..GetRequest::default()
     };
     assert_eq!(
         Request::decode(kind::GET, body).unwrap(),
         Request::Get(expected)
     );
-    // {"later": 1}
-    assert_eq!(
-        Request::decode(kind::STATUS, b"\x81\xa5later\x01").unwrap(),
-        Request::Status
-    );
+}
+
+/// Returns the body of a frame with one more field, `"sort": [1, {"x": nil}]`.
+fn with_unknown_field(frame: &[u8]) -> Vec<u8> {
+    let mut body = frame[frame::HEADER_BYTES..].to_vec();
+    assert!((0x80..0x8f).contains(&body[0]), "a short map");
+    body[0] += 1;
+    body.extend_from_slice(b"\xa4sort\x92\x01\x81\xa1x\xc0");
+    body
+}
+
+#[test]
+fn a_request_with_an_unknown_field_is_refused() {
+    for (request, _) in requests() {
+        let body = with_unknown_field(&request_bytes(&request));
+        let error = Request::decode(request.kind(), &body).unwrap_err();
+        assert!(error.to_string().contains("`sort`"), "{request:?}: {error}");
+    }
+    // {"action": {"scrub": {"start": true, "sort": 1}}, "timeout_ms": 5}
+    let nested = b"\x82\xa6action\x81\xa5scrub\x82\xa5start\xc3\xa4sort\x01\xaatimeout_ms\x05";
+    let error = Request::decode(kind::MAINTENANCE, nested).unwrap_err();
+    assert!(error.to_string().contains("`sort`"), "{error}");
+}
+
+#[test]
+fn an_unknown_field_of_an_answer_is_skipped() {
+    for (response, _) in answers_for_keys() {
+        let body = with_unknown_field(&response_bytes(&response));
+        assert_eq!(Response::decode(response.kind(), &body).unwrap(), response);
+    }
+}
+
+#[test]
+fn a_limit_of_a_later_release_does_not_hide_its_error() {
+    assert_eq!(decode_body::<Limit>(b"\xa5later").unwrap(), Limit::Other);
 }
 
 #[test]
 fn deep_nesting_is_refused() {
     let nested = |depth: usize| {
-        let mut body = b"\x81\xa5later".to_vec();
+        let mut body = b"\x82\xa5items\x90\xa5later".to_vec();
         body.extend(std::iter::repeat_n(0x91, depth));
         body.push(0xc0);
-        Request::decode(kind::STATUS, &body)
+        Response::decode(kind::KEYS_PAGE, &body)
     };
     assert!(nested(10).is_ok());
     assert!(matches!(nested(40), Err(DecodeError::Body(_))));
@@ -661,7 +707,7 @@ proptest! {
 
     #[test]
     fn truncated_and_damaged_bodies_never_panic(
-        which in 0_usize..16,
+        which in any::<prop::sample::Index>(),
         cut in any::<prop::sample::Index>(),
         flip in any::<(prop::sample::Index, u8)>(),
     ) {
@@ -670,7 +716,7 @@ proptest! {
             .map(|(request, _)| (request.kind(), request_bytes(request)))
             .chain(responses().iter().map(|(answer, _)| (answer.kind(), response_bytes(answer))))
             .collect();
-        let (kind, encoded) = &all[which];
+        let (kind, encoded) = which.get(&all);
         let body = &encoded[16..];
         let cut = cut.index(body.len());
         prop_assert!(Request::decode(*kind, &body[..cut]).is_err());

@@ -8,7 +8,7 @@
 //! ones. In a ring that shrinks, the remaining replicas may be exactly those that missed a write, so
 //! they pull from all old ones too (`rebalance::transfers`).
 
-use quorate_wire::BucketInfo;
+use quorate_wire::{BucketInfo, Mode};
 
 /// How many of a key's replicas a request needs that asks for `wanted`. Zero only if it asks for
 /// none: a key without replicas has no quorum.
@@ -36,7 +36,7 @@ pub fn of_writes(bucket: &BucketInfo, replicas: usize) -> usize {
 }
 
 fn of(bucket: &BucketInfo, wanted: u8, replicas: usize) -> usize {
-    if bucket.mode == "strong" {
+    if bucket.mode == Mode::Strong {
         majority(replicas)
     } else {
         needed(wanted, replicas).into()

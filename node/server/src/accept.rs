@@ -18,7 +18,7 @@ use quorate_client::{
 };
 use quorate_core::message::{Principal, Role};
 use quorate_ring::NodeId;
-use quorate_wire::{FrameReader, Hello};
+use quorate_wire::{FrameReader, Hello, Limit};
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -97,7 +97,7 @@ impl Acceptor {
                 return;
             };
             if CONNECTIONS_MAX <= self.connections.load(Ordering::Relaxed) {
-                self.host.metrics.refused("connections");
+                self.host.metrics.refused(Limit::Connections);
                 incoming.refuse();
                 continue;
             }

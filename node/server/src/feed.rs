@@ -257,7 +257,12 @@ mod tests {
     #[test]
     fn what_every_request_causes_is_not_told() {
         let feed = Feed::default();
-        tell(&feed, &Event::Refused { limit: "scans" });
+        tell(
+            &feed,
+            &Event::Refused {
+                limit: quorate_wire::Limit::KeyQueue,
+            },
+        );
         assert!(feed.since(0).is_empty());
     }
 }

@@ -24,7 +24,7 @@ use prometheus_client::{
     },
     registry::{Registry, Unit},
 };
-use quorate_wire::{ErrorCode, Request, Response};
+use quorate_wire::{ErrorCode, Limit, Request, Response};
 
 use quorate_core::cluster::hedging::Hedging;
 
@@ -103,7 +103,9 @@ fn outcome(response: &Response) -> usize {
         | Response::Written(_)
         | Response::Keys(_)
         | Response::Explained(_)
+        | Response::Bucket(_)
         | Response::Buckets(_)
+        | Response::Plan(_)
         | Response::Ring(_)
         | Response::Status(_)
         | Response::Maintenance(_)
@@ -326,8 +328,10 @@ impl Metrics {
         self.repairs[usize::from(blocking)].inc();
     }
 
-    pub(super) fn refused(&self, limit: &'static str) {
-        self.refusals.get_or_create(&[("limit", limit)]).inc();
+    pub(super) fn refused(&self, limit: Limit) {
+        self.refusals
+            .get_or_create(&[("limit", limit.as_str())])
+            .inc();
     }
 
     pub(super) fn dropped(&self, lane: &'static str) {
@@ -416,10 +420,10 @@ mod tests {
         let metrics = Metrics::new("n1");
         let took = Duration::from_millis(1);
         metrics.served(Op::Get, &Response::Got(GetReply::default()), took);
-        let error = ErrorBody::overloaded("requests_in_flight", "no");
+        let error = ErrorBody::overloaded(Limit::RequestsInFlight, "no");
         metrics.served(Op::Put, &Response::Error(error), took);
         metrics.cancelled(Op::Get, took);
-        metrics.refused("requests_in_flight");
+        metrics.refused(Limit::RequestsInFlight);
         let text = metrics.encode(&Snapshot {
             in_flight: 3,
             epoch: 4,

@@ -42,8 +42,8 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             tracing::warn!(bucket, key, count, "many siblings");
         }
         Event::Refused { limit } => {
-            metrics.refused(limit);
-            tracing::debug!(limit, "refused");
+            metrics.refused(*limit);
+            tracing::debug!(%limit, "refused");
         }
         Event::ClocksCorrected { ahead_ms } => {
             metrics.clocks_corrected.inc();

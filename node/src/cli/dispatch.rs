@@ -7,7 +7,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgMatches, parser::ValueSource};
 use quorate_client::{Client, ConnectError, Options, Profile, ProfileError};
-use quorate_wire::ErrorCode;
+use quorate_wire::{ErrorCode, RingRequest};
 
 use crate::cli::{
     cluster::ring,
@@ -229,8 +229,8 @@ async fn ring(
         RingCommand::Stage(stage) => stage.run(client, out).await,
         RingCommand::Plan => ring::plan(client, out).await,
         RingCommand::Commit(commit) => commit.run(client, out).await,
-        RingCommand::Unstage => ring::word(client, "unstage", out).await,
-        RingCommand::Abort => ring::word(client, "abort", out).await,
+        RingCommand::Unstage => ring::word(client, RingRequest::Unstage, out).await,
+        RingCommand::Abort => ring::word(client, RingRequest::Abort, out).await,
         RingCommand::Transfers(transfers) => transfers.run(client, out).await,
         RingCommand::Wait => ring::wait(client, timeout, out).await,
         RingCommand::Other(_) => Ok(()),

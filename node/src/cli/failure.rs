@@ -19,6 +19,14 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
+    /// Returns the failure for an answer that does not fit its request, which is a bug.
+    pub(crate) fn wrong_answer() -> Self {
+        Self::new(
+            ErrorCode::Internal,
+            "the node sent an answer of the wrong kind",
+        )
+    }
+
     pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             code,

@@ -25,7 +25,7 @@ async fn until_seen_at(client: &Client, name: &str, address: &str) {
         let status = client.status().await.expect("it answers");
         let node = status.nodes.iter().find(|node| node.name == name);
         let (at, state) = node
-            .map(|node| (&*node.address, &*node.state))
+            .map(|node| (&*node.address, node.state.as_str()))
             .expect("a member");
         let is_there = (at, state) == (address, "up");
         is_there

@@ -18,7 +18,8 @@ use quorate_harness::{
 };
 use quorate_server::{ExitReason, ServeError};
 use quorate_wire::{
-    ErrorCode, GetReply, GetRequest, Request, Response, RingRequest, WriteReply, WriteRequest,
+    ErrorCode, GetReply, GetRequest, MaintenanceRequest, Request, Response, WriteReply,
+    WriteRequest,
     frame::{HEADER_BYTES, Header, kind},
 };
 
@@ -130,19 +131,15 @@ async fn a_node_that_drains_is_not_ready_and_serves_until_its_grace_period_is_ov
     };
     write.w = Some(1);
     wait_for_readiness(&cluster, 200).await;
-    let mut drain = async |verb: &str| {
-        let request = Request::RingChange(RingRequest {
-            verb: verb.to_owned(),
-            node: "n1".to_owned(),
-            timeout_ms: TIMEOUT_MS,
-            ..RingRequest::default()
-        });
+    let mut drain = async |on| {
+        let node = "n1".to_owned();
+        let request = MaintenanceRequest::Drain { node, on }.within(TIMEOUT_MS);
         let answer = client.ask(&request).await;
         assert!(!matches!(answer, Response::Error(_)), "{answer:?}");
     };
-    drain("drain").await;
+    drain(true).await;
     wait_for_readiness(&cluster, 503).await;
-    drain("undrain").await;
+    drain(false).await;
     wait_for_readiness(&cluster, 200).await;
     node.ask_to_stop();
     wait_for_readiness(&cluster, 503).await;

@@ -4,7 +4,9 @@ use bytes::BytesMut;
 use quorate_client::tls::Role;
 use quorate_harness::embedded::{EmbeddedCluster, EmbeddedNode};
 use quorate_ring::Member;
-use quorate_wire::{GetRequest, Request, Response, RingRequest, frame::append_cancel};
+use quorate_wire::{
+    GetRequest, Request, Response, RingRequest, StagedChange, frame::append_cancel,
+};
 
 fn get(key: &'static [u8]) -> Request {
     Request::Get(GetRequest {
@@ -43,23 +45,22 @@ async fn clients_are_told_a_new_ring_without_asking() {
     let _node = cluster.start(0);
     let mut listener = cluster.client(0, Role::Read).await;
     let mut operator = cluster.client(0, Role::Admin).await;
-    let mut change = async |verb: &str, digest: &str| {
-        let request = Request::RingChange(RingRequest {
-            verb: verb.to_owned(),
-            node: "n1".to_owned(),
-            weight: Some(3),
-            digest: digest.to_owned(),
-            timeout_ms: super::TIMEOUT_MS,
-            ..RingRequest::default()
-        });
-        match operator.ask(&request).await {
-            Response::RingChange(answer) => answer,
-            other => panic!("{other:?}"),
-        }
+    let mut ask =
+        async |request: RingRequest| match operator.ask(&request.within(super::TIMEOUT_MS)).await {
+            Response::Error(error) => panic!("{error:?}"),
+            answer => answer,
+        };
+    let node = "n1".to_owned();
+    ask(RingRequest::Stage(StagedChange::Weight { node, weight: 3 })).await;
+    let Response::Plan(plan) = ask(RingRequest::Plan).await else {
+        panic!("no plan")
     };
-    change("weight", "").await;
-    let plan = change("plan", "").await.plan.unwrap();
-    change("commit", &plan.digest).await;
+    let digest = plan.digest;
+    ask(RingRequest::Commit {
+        digest,
+        force: None,
+    })
+    .await;
     listener.told(|ring| ring.members()[0].weight == 3).await;
 }
 

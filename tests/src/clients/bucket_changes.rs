@@ -1,7 +1,7 @@
 //! Decides which buckets clients create, change and drop during a run. Sometimes two changes are
 //! sent at once, to different nodes.
 
-use quorate_wire::{BucketOptions, BucketRequest, Request, Response};
+use quorate_wire::{BucketChange, BucketOptions, Mode, Request, Response};
 
 use crate::{
     clients::workload::Call,
@@ -44,33 +44,30 @@ impl BucketChanges {
         Some(self.rng.exponential(interval))
     }
 
-    fn wish(&mut self) -> BucketRequest {
+    fn wish(&mut self) -> Request {
         self.mark += 1;
-        let verb = *self
-            .rng
-            .pick(&["create", "create", "create", "set", "set", "drop"]);
-        let wish = Wish {
-            mark: self.mark,
-            verb,
-            name: format!("b{}", self.rng.below(2)),
-            after: self.history.confirmed(),
-        };
-        let mut options = BucketOptions {
+        let kind = self.rng.index(6);
+        let name = format!("b{}", self.rng.below(2));
+        let options = BucketOptions {
             value_bytes_max: Some(self.mark),
             ..BucketOptions::default()
         };
-        if verb == "create" {
-            options.n = Some(*self.rng.pick(&[1, 2, 3]));
-            options.mode = self.rng.chance(300_000).then(|| "lww".to_owned());
-        }
-        let request = BucketRequest {
-            verb: verb.to_owned(),
-            name: wish.name.clone(),
-            options,
-            timeout_ms: 3_000,
+        let change = match kind {
+            0..=2 => BucketChange::Create(BucketOptions {
+                n: Some(*self.rng.pick(&[1, 2, 3])),
+                mode: self.rng.chance(300_000).then_some(Mode::Lww),
+                ..options
+            }),
+            3 | 4 => BucketChange::Set(options),
+            _ => BucketChange::Drop,
         };
-        self.history.asked(wish);
-        request
+        self.history.asked(Wish {
+            mark: self.mark,
+            change: change.clone(),
+            name: name.clone(),
+            after: self.history.confirmed(),
+        });
+        change.of(name).within(3_000)
     }
 }
 
@@ -95,7 +92,7 @@ impl World {
 
     /// Sends one change of a bucket to a node.
     fn define(&mut self, target: usize) {
-        let request = Request::Bucket(self.bucket_changes.wish());
+        let request = self.bucket_changes.wish();
         let call = Call::Define(self.bucket_changes.mark);
         let client = self.options.workload.clients;
         let attempt = self.workload.attempt(client, target, BUDGET, call, request);

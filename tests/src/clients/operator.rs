@@ -7,12 +7,14 @@
 use std::collections::BTreeSet;
 
 use quorate_ring::{ClusterConfig, Partition, Phase, Placement};
-use quorate_wire::{Request, Response, RingRequest};
+use quorate_wire::{Request, Response, RingRequest, StagedChange};
 
 use crate::{options::Options, world::rng::Rng};
 
 /// The fewest members in the ring, unless it was founded with fewer: as many as there are replicas.
 const MEMBERS_MIN: usize = 3;
+/// The time that a node has for a request of the operator.
+const TIMEOUT_MS: u32 = 3_000;
 
 /// Draws the operator's requests.
 #[derive(Debug)]
@@ -52,9 +54,10 @@ impl Operator {
     /// The next request for this configuration, if any.
     pub fn ask(&mut self, config: &ClusterConfig) -> Option<Request> {
         if config.phase != Phase::Stable {
-            let verb = "abort".to_owned();
-            let abort = RingRequest { verb, ..request() };
-            return (self.rng.chance(150_000)).then_some(Request::RingChange(abort));
+            return self
+                .rng
+                .chance(150_000)
+                .then(|| RingRequest::Abort.within(TIMEOUT_MS));
         }
         let members: BTreeSet<&str> = config
             .ring
@@ -65,94 +68,73 @@ impl Operator {
         let names = self.names.iter().cloned();
         let (inside, outside): (Vec<String>, Vec<String>) =
             names.partition(|name| members.contains(name.as_str()));
-        let mut asked = request();
         if let Some(turn) = self.turns.filter(|_| !outside.is_empty()) {
             let owners = config
                 .ring
                 .partition_owners(Partition(0), Placement::new(3));
             let member = config.ring.member(owners[turn % owners.len()])?;
-            "replace".clone_into(&mut asked.verb);
-            asked.node.clone_from(&member.name);
-            asked.other.clone_from(self.rng.pick(&outside));
+            let old = member.name.clone();
+            let new = self.rng.pick(&outside).clone();
             self.turns = Some(turn + 1);
-            return Some(Request::RingChange(asked));
+            return Some(RingRequest::Stage(StagedChange::Replace { old, new }).within(TIMEOUT_MS));
         }
-        match self.rng.below(8) {
-            0..=2 if !outside.is_empty() => {
-                "join".clone_into(&mut asked.verb);
-                asked.node.clone_from(self.rng.pick(&outside));
-            }
+        let change = match self.rng.below(8) {
+            0..=2 if !outside.is_empty() => StagedChange::Join {
+                nodes: vec![self.rng.pick(&outside).clone()],
+                zone: None,
+                weight: None,
+            },
             3 | 4 if inside.len() > if self.is_small { 1 } else { MEMBERS_MIN } => {
-                "leave".clone_into(&mut asked.verb);
-                asked.node.clone_from(self.rng.pick(&inside));
+                StagedChange::Leave {
+                    node: self.rng.pick(&inside).clone(),
+                }
             }
-            5 if !outside.is_empty() => {
-                "replace".clone_into(&mut asked.verb);
-                asked.node.clone_from(self.rng.pick(&inside));
-                asked.other.clone_from(self.rng.pick(&outside));
-            }
-            6 => {
-                "weight".clone_into(&mut asked.verb);
-                asked.node.clone_from(self.rng.pick(&inside));
-                asked.weight = Some(u32::try_from(self.rng.between(1, 3)).expect("small"));
-            }
+            5 if !outside.is_empty() => StagedChange::Replace {
+                old: self.rng.pick(&inside).clone(),
+                new: self.rng.pick(&outside).clone(),
+            },
+            6 => StagedChange::Weight {
+                node: self.rng.pick(&inside).clone(),
+                weight: u32::try_from(self.rng.between(1, 3)).expect("small"),
+            },
             7 if self.rng.chance(500_000) => {
-                "resize".clone_into(&mut asked.verb);
                 let now = config.ring.partitions().count();
-                asked.partitions = if now < 64 { now * 2 } else { now / 2 };
+                let partitions = if now < 64 { now * 2 } else { now / 2 };
+                StagedChange::Resize { partitions }
             }
-            _ => "plan".clone_into(&mut asked.verb),
-        }
-        Some(Request::RingChange(asked))
+            _ => return Some(RingRequest::Plan.within(TIMEOUT_MS)),
+        };
+        Some(RingRequest::Stage(change).within(TIMEOUT_MS))
     }
 
     /// The next request to give up a node that is dead for good.
     pub fn give_up(&mut self, node: String) -> Request {
         // Changes that were staged before may prevent a plan, or its commit.
-        let verb = if self.rng.chance(200_000) {
-            "unstage"
+        let request = if self.rng.chance(200_000) {
+            RingRequest::Unstage
         } else {
-            "remove"
+            RingRequest::Stage(StagedChange::Remove { node })
         };
-        Request::RingChange(RingRequest {
-            verb: verb.to_owned(),
-            node,
-            ..request()
-        })
+        request.within(TIMEOUT_MS)
     }
 
     /// The next request after this answer, if any.
     pub fn heard(&mut self, response: &Response) -> Option<Request> {
-        let Response::RingChange(answer) = response else {
-            return None;
-        };
-        if let Some(plan) = &answer.plan {
+        if let Response::Plan(plan) = response {
             // Several staged leaves may add up. A single member would not survive a lost directory.
             let members = plan.nodes.iter().filter(|node| node.after > 0).count();
             if members == 1 && !self.is_small {
-                let verb = "unstage".to_owned();
-                return Some(Request::RingChange(RingRequest { verb, ..request() }));
+                return Some(RingRequest::Unstage.within(TIMEOUT_MS));
             }
-            let commit = RingRequest {
-                verb: "commit".to_owned(),
-                digest: plan.digest.clone(),
-                ..request()
-            };
-            return Some(Request::RingChange(commit));
+            let (digest, force) = (plan.digest.clone(), None);
+            return Some(RingRequest::Commit { digest, force }.within(TIMEOUT_MS));
         }
+        let Response::RingChange(answer) = response else {
+            return None;
+        };
         let gives_up = answer.staged.iter().any(|it| it.starts_with("remove"));
-        let wants = gives_up || (answer.state == "stable" && !answer.staged.is_empty());
+        let wants = gives_up || (answer.state == Phase::Stable && !answer.staged.is_empty());
         // Not always, so that several changes may come together in one plan.
-        (wants && self.rng.chance(700_000)).then(|| {
-            let verb = "plan".to_owned();
-            Request::RingChange(RingRequest { verb, ..request() })
-        })
-    }
-}
-
-fn request() -> RingRequest {
-    RingRequest {
-        timeout_ms: 3_000,
-        ..RingRequest::default()
+        (wants && self.rng.chance(700_000)).then(|| RingRequest::Plan.within(TIMEOUT_MS))
     }
 }

@@ -412,7 +412,9 @@ impl World {
             }
             Response::Keys(_)
             | Response::Explained(_)
+            | Response::Bucket(_)
             | Response::Buckets(_)
+            | Response::Plan(_)
             | Response::Ring(_)
             | Response::Status(_)
             | Response::Maintenance(_)

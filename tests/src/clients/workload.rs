@@ -639,7 +639,9 @@ pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
         Response::Written(reply) => Some((&reply.siblings, Some(&reply.context))),
         Response::Keys(_)
         | Response::Explained(_)
+        | Response::Bucket(_)
         | Response::Buckets(_)
+        | Response::Plan(_)
         | Response::Ring(_)
         | Response::Status(_)
         | Response::Maintenance(_)

@@ -9,7 +9,7 @@
 //!
 //! After all faults have ended, every key must be readable, however large its values are.
 
-use quorate_wire::{ErrorBody, ErrorCode, GetReply};
+use quorate_wire::{ErrorBody, ErrorCode, GetReply, Limit};
 
 use super::{Broken, Ruling};
 
@@ -37,7 +37,7 @@ impl Count {
 /// Whether an error says that too few nodes answered, or that they had no space.
 #[must_use]
 pub fn is_refusal(error: &ErrorBody) -> bool {
-    let no_space = error.limit.as_deref() == Some("disk_full");
+    let no_space = error.limit == Some(Limit::DiskFull);
     matches!(
         error.code,
         ErrorCode::Unavailable | ErrorCode::UnknownOutcome

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::ClusterConfig;
-use quorate_wire::{BucketInfo, ErrorCode};
+use quorate_wire::{BucketChange, BucketInfo, ErrorCode};
 
 use super::{Broken, Ruling};
 
@@ -18,8 +18,8 @@ const PROMISE: &str = "buckets (P6, W8)";
 pub struct Wish {
     /// Its unique mark.
     pub mark: u32,
-    /// `create`, `set` or `drop`.
-    pub verb: &'static str,
+    /// What is to happen to the bucket.
+    pub change: BucketChange,
     /// The bucket.
     pub name: String,
     /// The epoch of the newest change that was confirmed when this one was requested.
@@ -92,8 +92,12 @@ impl Buckets {
             return Ok(());
         };
         let wish = self.wishes.get(&new.value_bytes_max);
-        let verb = if old.is_some() { "set" } else { "create" };
-        if wish.is_none_or(|wish| wish.name != *name || wish.verb != verb) {
+        let fits = |wish: &Wish| match wish.change {
+            BucketChange::Create(_) => old.is_none(),
+            BucketChange::Set(_) => old.is_some(),
+            BucketChange::Drop => false,
+        };
+        if wish.is_none_or(|wish| wish.name != *name || !fits(wish)) {
             return fail(format!(
                 "{old:?} became {new:?}, which was wanted by {wish:?}"
             ));
@@ -121,7 +125,7 @@ impl Buckets {
         let Some(wish) = self.wishes.get(&mark) else {
             return Ok(());
         };
-        let epoch = if wish.verb == "drop" {
+        let epoch = if wish.change == BucketChange::Drop {
             let epochs = self.dropped.get(&wish.name);
             epochs.and_then(|epochs| epochs.range(wish.after + 1..).next_back())
         } else {

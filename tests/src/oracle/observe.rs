@@ -14,10 +14,10 @@ use std::{rc::Rc, sync::Arc};
 use bytes::Bytes;
 use quorate_core::{
     runtime::event::Event as NodeEvent,
-    storage::{Table, format, format::Record, quarantine::Why},
+    storage::{Table, format, format::Record},
     versions::{ContextKey, Dot, OpId, SEEN_MAX},
 };
-use quorate_wire::{ErrorCode, Response, Verified, WriteReply};
+use quorate_wire::{ErrorCode, MaintenanceReply, QuarantineReason, Response, Verified, WriteReply};
 
 use quorate_ring::ClusterConfig;
 
@@ -98,7 +98,7 @@ impl World {
             // The operator gives no node up, so one that leaves the ring has to deliver all its records.
             // Only a restored directory can have some again.
             NodeEvent::Quarantined { records: 1.., why }
-                if *why == Why::Away.as_str() && !self.displaced.contains(&node) =>
+                if *why == QuarantineReason::Away.as_str() && !self.displaced.contains(&node) =>
             {
                 self.never("handover (P1, W7)", event)
             }
@@ -228,9 +228,7 @@ impl World {
             self.trace
                 .line(self.now, format_args!("{name}: {serial} = {response:?}"));
         }
-        if let Response::Maintenance(reply) = &response
-            && let Some(verified) = &reply.verified
-        {
+        if let Response::Maintenance(MaintenanceReply::Verify(verified)) = &response {
             self.verified = Some(Verified::clone(verified));
         }
         if let (Call::Operate, Response::Keys(reply)) = (&attempt.call, &response) {

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_core::storage::trie::leaf_of;
-use quorate_wire::{MaintenanceRequest, Request, RingRequest, Verified};
+use quorate_wire::{Defect, MaintenanceRequest, Request, Verified};
 
 use crate::{
     clients::history::place,
@@ -45,14 +45,10 @@ impl Drains {
         Some(self.rng.exponential(interval))
     }
 
-    fn request(&mut self) -> RingRequest {
-        let verb = *self.rng.pick(&["drain", "undrain", "undrain"]);
-        RingRequest {
-            verb: verb.to_owned(),
-            node: format!("n{}", 1 + self.rng.index(self.nodes)),
-            timeout_ms: 3_000,
-            ..RingRequest::default()
-        }
+    fn request(&mut self) -> Request {
+        let on = *self.rng.pick(&[true, false, false]);
+        let node = format!("n{}", 1 + self.rng.index(self.nodes));
+        MaintenanceRequest::Drain { node, on }.within(3_000)
     }
 }
 
@@ -66,7 +62,7 @@ impl World {
     pub(crate) fn drain_some(&mut self) {
         if self.faulty {
             let request = self.drains.request();
-            self.ask_ring(Request::RingChange(request));
+            self.ask_ring(request);
             self.plan_drain();
         }
     }
@@ -212,7 +208,8 @@ impl World {
             // A repaired record is a suspect until all replicas have answered.
             // And a replica may miss the round that settles a strong key before it is collected.
             let mut found = page.differences.iter();
-            let waits = found.any(|found| found.what == "suspect" || found.bucket == STRONG_BUCKET);
+            let waits =
+                found.any(|found| found.what == Defect::Suspect || found.bucket == STRONG_BUCKET);
             if waits && self.now < limit {
                 continue;
             }
@@ -251,12 +248,8 @@ impl World {
     /// Asks for one page of `verify`; none if no answer comes.
     pub fn verify_page(&mut self, after: Bytes) -> Option<Verified> {
         self.verified = None;
-        self.ask_ring(Request::Maintenance(MaintenanceRequest {
-            verb: "verify".to_owned(),
-            after,
-            timeout_ms: 8_000,
-            ..MaintenanceRequest::default()
-        }));
+        let after = Some(after).filter(|after| !after.is_empty());
+        self.ask_ring(MaintenanceRequest::Verify { after }.within(8_000));
         for _ in 0..100 {
             self.run_until(self.now + SECOND / 10);
             if self.verified.is_some() || self.broken.is_some() {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_ring::{ClusterConfig, Phase};
 use quorate_wire::{
-    BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Request, Response, RingAnswer,
-    RingRequest, WriteRequest,
+    BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Mode, Request,
+    Response, RingAnswer, RingRequest, StagedChange, WriteRequest,
 };
 
 use crate::{
@@ -18,6 +18,21 @@ use crate::{
 };
 
 const MS: u64 = 1_000_000;
+/// The time that a node has for a request about the ring.
+const RING_TIMEOUT_MS: u32 = 1_000;
+
+/// A change that a story stages for one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// The node joins the ring.
+    Join,
+    /// The node leaves the ring.
+    Leave,
+    /// The node is given up as dead.
+    Remove,
+    /// The node gets the weight 2.
+    Weight,
+}
 
 /// The result for the operator: an answer, an error, or none if there was no answer.
 pub type Told = Result<RingAnswer, Option<ErrorBody>>;
@@ -26,24 +41,13 @@ impl Story {
     /// Sends an operator's request to a node without waiting. Pass the returned number to
     /// [`hear_ring`](Self::hear_ring).
     pub fn start_ring(&mut self, node: usize, request: RingRequest) -> u64 {
-        let timeout_ms = request.timeout_ms;
-        self.send_operator(node, Request::RingChange(request), timeout_ms)
+        self.send_operator(node, request.within(RING_TIMEOUT_MS), RING_TIMEOUT_MS)
     }
 
     /// Asks a node to create or change a bucket without waiting. Pass the returned number to
     /// [`hear_bucket`](Self::hear_bucket).
-    pub fn start_bucket(&mut self, node: usize, verb: &str, name: &str, n: Option<u8>) -> u64 {
-        let timeout_ms = 5_000;
-        let request = BucketRequest {
-            verb: verb.to_owned(),
-            name: name.to_owned(),
-            options: BucketOptions {
-                n,
-                ..BucketOptions::default()
-            },
-            timeout_ms,
-        };
-        self.send_operator(node, Request::Bucket(request), timeout_ms)
+    pub fn start_bucket(&mut self, node: usize, request: BucketRequest) -> u64 {
+        self.send_operator(node, request.within(5_000), 5_000)
     }
 
     /// Waits for the answer about a bucket.
@@ -51,9 +55,9 @@ impl Story {
     /// # Errors
     ///
     /// The node's error, or none if there was no answer.
-    pub fn hear_bucket(&mut self, serial: u64) -> Result<Vec<BucketInfo>, Option<ErrorBody>> {
+    pub fn hear_bucket(&mut self, serial: u64) -> Result<BucketInfo, Option<ErrorBody>> {
         match self.hear_operator(serial) {
-            Some(Response::Buckets(list)) => Ok(list),
+            Some(Response::Bucket(bucket)) => Ok(bucket),
             Some(Response::Error(error)) => Err(Some(error)),
             _ => Err(None),
         }
@@ -67,16 +71,12 @@ impl Story {
     /// If a request fails.
     pub fn fill_bucket(&mut self, node: usize, name: &str, n: u8, keys: u128) {
         let timeout_ms = 5_000;
-        let create = Request::Bucket(BucketRequest {
-            verb: "create".to_owned(),
-            name: name.to_owned(),
-            options: BucketOptions {
-                mode: Some("strong".to_owned()),
-                n: Some(n),
-                ..BucketOptions::default()
-            },
-            timeout_ms,
-        });
+        let options = BucketOptions {
+            mode: Some(Mode::Strong),
+            n: Some(n),
+            ..BucketOptions::default()
+        };
+        let create = BucketChange::Create(options).of(name).within(timeout_ms);
         let puts = (0..keys).map(|number| {
             Request::Put(WriteRequest {
                 bucket: name.to_owned(),
@@ -89,7 +89,7 @@ impl Story {
         });
         for request in std::iter::once(create).chain(puts) {
             let answer = self.ask(node, request, timeout_ms);
-            let is_done = matches!(answer, Some(Response::Buckets(_) | Response::Written(_)));
+            let is_done = matches!(answer, Some(Response::Bucket(_) | Response::Written(_)));
             assert!(is_done, "{answer:?}");
         }
     }
@@ -137,19 +137,25 @@ impl Story {
         self.hear_ring(serial)
     }
 
-    /// Stages changes through a node, given as pairs of verb and node. Returns the digest of the
+    /// Stages changes through a node, given as pairs of change and node. Returns the digest of the
     /// plan.
     ///
     /// # Panics
     ///
     /// If one of them is refused.
-    pub fn stage(&mut self, by: usize, changes: &[(&str, usize)]) -> String {
-        for (verb, node) in changes {
-            let asked = RingRequest {
-                node: format!("n{}", node + 1),
-                weight: (*verb == "weight").then_some(2),
-                ..say(verb)
-            };
+    pub fn stage(&mut self, by: usize, changes: &[(Stage, usize)]) -> String {
+        for (stage, node) in changes {
+            let node = format!("n{}", node + 1);
+            let asked = RingRequest::Stage(match stage {
+                Stage::Join => StagedChange::Join {
+                    nodes: vec![node],
+                    zone: None,
+                    weight: None,
+                },
+                Stage::Leave => StagedChange::Leave { node },
+                Stage::Remove => StagedChange::Remove { node },
+                Stage::Weight => StagedChange::Weight { node, weight: 2 },
+            });
             let mut told = self.ring(by, asked.clone());
             // If messages are lost, not all nodes may have confirmed it in time.
             let unknown =
@@ -157,10 +163,18 @@ impl Story {
             while unknown(&told) {
                 told = self.ring(by, asked.clone());
             }
-            assert!(told.is_ok(), "{verb} n{}: {told:?}", node + 1);
+            assert!(told.is_ok(), "{asked:?}: {told:?}");
         }
-        let plan = self.ring(by, say("plan")).expect("a plan");
-        plan.plan.expect("a plan is in it").digest
+        self.plan_digest(by).expect("a plan")
+    }
+
+    /// Asks a node for the plan, and returns its digest. Returns `None` if the node has no plan.
+    pub fn plan_digest(&mut self, node: usize) -> Option<String> {
+        let serial = self.start_ring(node, RingRequest::Plan);
+        let Response::Plan(plan) = self.hear_operator(serial)? else {
+            return None;
+        };
+        Some(plan.digest)
     }
 
     /// The newest configuration that any node has adopted.
@@ -186,10 +200,10 @@ impl Story {
     /// True if a node reports that the change has ended and all nodes have delivered their
     /// records.
     pub fn is_told_done(&mut self, by: usize) -> bool {
-        let told = self.ring(by, say("transfers"));
+        let told = self.ring(by, RingRequest::Transfers);
         let done = |answer: RingAnswer| {
             let mut rows = answer.transfers.iter();
-            answer.state == "stable" && rows.all(|row| row.adopted && row.clean)
+            answer.state == Phase::Stable && rows.all(|row| row.adopted && row.clean)
         };
         told.is_ok_and(done)
     }
@@ -210,21 +224,11 @@ impl Story {
     }
 }
 
-/// An operator's request with this verb.
-#[must_use]
-pub fn say(verb: &str) -> RingRequest {
-    RingRequest {
-        verb: verb.to_owned(),
-        timeout_ms: 1_000,
-        ..RingRequest::default()
-    }
-}
-
 /// The request that commits a plan.
 #[must_use]
 pub fn commit(digest: &str) -> RingRequest {
-    RingRequest {
+    RingRequest::Commit {
         digest: digest.to_owned(),
-        ..say("commit")
+        force: None,
     }
 }

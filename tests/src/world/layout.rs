@@ -9,7 +9,7 @@ use quorate_core::{
     storage::RecordKey,
 };
 use quorate_ring::{Member, NodeId, Partitions, Placement, Ring, Token};
-use quorate_wire::BucketOptions;
+use quorate_wire::{BucketOptions, Mode};
 
 use crate::options::{LWW_BUCKET, Options, STRONG_BUCKET};
 
@@ -143,7 +143,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let sloppy = run.sloppy;
     let mut catalogue = Catalogue::founding(ring.replicas_limit());
     let options = BucketOptions {
-        mode: Some("lww".to_owned()),
+        mode: Some(Mode::Lww),
         sloppy: Some(sloppy),
         ..BucketOptions::default()
     };
@@ -161,7 +161,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
         .expect("the first bucket may be changed");
     if run.strong.clients > 0 {
         let options = BucketOptions {
-            mode: Some("strong".to_owned()),
+            mode: Some(Mode::Strong),
             ..BucketOptions::default()
         };
         catalogue

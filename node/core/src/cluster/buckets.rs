@@ -21,7 +21,9 @@ use std::{
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, Placement};
-use quorate_wire::{BucketInfo, BucketOptions, ErrorBody, ErrorCode, UnderReplicated, decode_body};
+use quorate_wire::{
+    BucketInfo, BucketOptions, ErrorBody, ErrorCode, Limit, Mode, UnderReplicated, decode_body,
+};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::message::BucketId;
@@ -49,10 +51,6 @@ const COUNT_BITS: u32 = 40;
 /// Number of distinct creators in ids, which keeps the catalogue small. Two nodes may share a
 /// number, because changes are agreed on one after the other.
 const MAKERS: u64 = 256;
-/// The mode in which the last write wins.
-const LWW: &str = "lww";
-/// The mode in which the replicas agree on each state.
-pub(crate) const STRONG: &str = "strong";
 
 /// The definition of a bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,13 +66,13 @@ impl Bucket {
     /// siblings.
     #[must_use]
     pub fn is_lww(&self) -> bool {
-        self.info.mode == LWW
+        self.info.mode == Mode::Lww
     }
 
     /// True if a majority of the replicas agrees on each state of a key.
     #[must_use]
     pub fn is_strong(&self) -> bool {
-        self.info.mode == STRONG
+        self.info.mode == Mode::Strong
     }
 }
 
@@ -168,7 +166,7 @@ fn default_info(name: &str) -> BucketInfo {
         pr: 0,
         pw: 0,
         sloppy: true,
-        mode: "siblings".to_owned(),
+        mode: Mode::Siblings,
         ttl_ms: 0,
         value_bytes_max: 1 << 20,
         siblings_warn: 25,
@@ -300,7 +298,9 @@ impl Catalogue {
     /// True if there is a bucket in which the last write wins.
     #[must_use]
     pub fn has_lww(&self) -> bool {
-        self.entries.values().any(|entry| entry.info.mode == LWW)
+        self.entries
+            .values()
+            .any(|entry| entry.info.mode == Mode::Lww)
     }
 
     /// The distinct placements in use, ascending.
@@ -347,17 +347,14 @@ impl Catalogue {
         }
         if self.entries.len() >= BUCKETS_MAX {
             let message = format!("a cluster has at most {BUCKETS_MAX} buckets");
-            return Err(ErrorBody::overloaded("buckets", message));
+            return Err(ErrorBody::overloaded(Limit::Buckets, message));
         }
         let mut info = default_info(name);
         let n = options.n.unwrap_or_else(|| info.n.min(replicas_limit));
         fit(&mut info, n);
-        if let Some(mode) = &options.mode {
-            check_mode(mode)?;
-            info.mode.clone_from(mode);
-        }
+        info.mode = options.mode.unwrap_or(info.mode);
         check_options(&info, options)?;
-        info.sloppy = info.mode != STRONG;
+        info.sloppy = info.mode != Mode::Strong;
         apply(&mut info, options);
         check(&info, replicas_limit)?;
         let maker = author.get() % MAKERS;
@@ -393,7 +390,7 @@ impl Catalogue {
                 info.n
             )));
         }
-        if options.mode.as_ref().is_some_and(|mode| *mode != info.mode) {
+        if options.mode.is_some_and(|mode| mode != info.mode) {
             return Err(invalid(format!(
                 "the mode of a bucket is fixed at creation; {name:?} has mode={}",
                 info.mode
@@ -526,22 +523,12 @@ pub fn check_name(name: &str) -> Result<(), ErrorBody> {
     Ok(())
 }
 
-fn check_mode(mode: &str) -> Result<(), ErrorBody> {
-    match mode {
-        "siblings" | LWW | STRONG => Ok(()),
-        other => Err(invalid(format!(
-            "mode is siblings, lww or strong, not {:?}",
-            shorten(other)
-        ))),
-    }
-}
-
 /// Strong buckets have no quorums and no siblings to configure.
 fn check_options(info: &BucketInfo, options: &BucketOptions) -> Result<(), ErrorBody> {
     let quorums = [options.r, options.w, options.pr, options.pw];
     let siblings = options.siblings_warn.or(options.siblings_max);
     let set = quorums.iter().any(Option::is_some) || options.sloppy.is_some() || siblings.is_some();
-    if info.mode == STRONG && set {
+    if info.mode == Mode::Strong && set {
         return Err(invalid(
             "a strong bucket has no quorum or sibling options: a majority of the replicas decides",
         ));
@@ -563,7 +550,6 @@ fn apply(info: &mut BucketInfo, options: &BucketOptions) {
 }
 
 fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
-    check_mode(&info.mode)?;
     let n = info.n;
     if n == 0 || replicas_limit < n {
         return Err(invalid(format!(

@@ -24,7 +24,7 @@ use std::{cmp::Ordering, collections::BTreeMap};
 
 use bytes::{Bytes, BytesMut};
 use quorate_ring::NodeId;
-use quorate_wire::ErrorBody;
+use quorate_wire::{ErrorBody, Limit};
 
 use crate::{
     runtime::api::Moment,
@@ -34,9 +34,6 @@ use crate::{
 
 /// Key of the bound in [`Table::Meta`].
 pub(crate) const META_BOUND_KEY: &[u8] = b"stamps";
-
-/// The limit that refuses requests while the cluster's time is unknown.
-pub(crate) const NO_TIME: &str = "clocks_compared";
 
 /// The time is confirmed if a majority of the clocks fixes it to within this range.
 const UNCERTAINTY_MAX_MS: u64 = 1_000;
@@ -78,18 +75,18 @@ const WHY_NO_TIME: &str = "this request depends on the time, and no majority of 
 pub(crate) fn no_time() -> ErrorBody {
     let message =
         format!("{WHY_NO_TIME}; nothing was applied. Ask another node, or correct the clocks");
-    ErrorBody::overloaded(NO_TIME, message)
+    ErrorBody::overloaded(Limit::ClocksCompared, message)
 }
 
 /// Explains to people why no stamp can be taken, if the limit is one of [`HybridClock::take`].
-pub(crate) fn explain(limit: &str) -> Option<&'static str> {
+pub(crate) fn explain(limit: Limit) -> Option<&'static str> {
     match limit {
-        NO_TIME => Some(WHY_NO_TIME),
-        "clock_skew" => Some(
+        Limit::ClocksCompared => Some(WHY_NO_TIME),
+        Limit::ClockSkew => Some(
             "the clocks of a majority of nodes do not agree on the time, and the last write wins \
              in this bucket",
         ),
-        "stamp_lease" => Some("the next stamps are not durable yet"),
+        Limit::StampLease => Some("the next stamps are not durable yet"),
         _ => None,
     }
 }
@@ -256,17 +253,17 @@ impl HybridClock {
     }
 
     /// A stamp for a new write, above all earlier ones. `Err` names the limit that prevents it.
-    pub(crate) fn take(&mut self, now: Moment) -> Result<Stamp, &'static str> {
-        let time_ms = self.confirmed_ms(now).ok_or(NO_TIME)?;
+    pub(crate) fn take(&mut self, now: Moment) -> Result<Stamp, Limit> {
+        let time_ms = self.confirmed_ms(now).ok_or(Limit::ClocksCompared)?;
         let stamp = Stamp::at_ms(time_ms).max(self.last.next());
         if self.is_ahead(stamp, now) {
-            return Err("clock_skew");
+            return Err(Limit::ClockSkew);
         }
         let Bound::Known { ms, .. } = self.bound else {
-            return Err("stamp_lease");
+            return Err(Limit::StampLease);
         };
         if ms <= stamp.ms() {
-            return Err("stamp_lease");
+            return Err(Limit::StampLease);
         }
         self.last = stamp;
         Ok(stamp)
@@ -428,7 +425,7 @@ mod tests {
         let mut clock = clock();
         clock.confirmed = None;
         clock.expect((2..=6).map(peer).collect());
-        assert_eq!(clock.take(at(1, START_MS)), Err(NO_TIME));
+        assert_eq!(clock.take(at(1, START_MS)), Err(Limit::ClocksCompared));
         clock.expect((2..=5).map(peer).collect());
         assert!(clock.take(at(1, START_MS)).is_ok());
     }
@@ -505,18 +502,22 @@ mod tests {
         };
         let mut second = HybridClock::new();
         let now = at(0, START_MS - 19_000);
-        assert_eq!(second.take(now), Err("stamp_lease"), "nothing is known yet");
+        assert_eq!(
+            second.take(now),
+            Err(Limit::StampLease),
+            "nothing is known yet"
+        );
         second.reading(Ticket(1));
         second.read(Ticket(1), &Ok(Some(value)), now);
         assert_eq!(
             second.take(now),
-            Err("clock_skew"),
+            Err(Limit::ClockSkew),
             "the clock is too far behind"
         );
         let now = at(0, START_MS);
         assert_eq!(
             second.take(now),
-            Err("stamp_lease"),
+            Err(Limit::StampLease),
             "all of them may be used"
         );
         second.extend(now, Ticket(2)).unwrap();
@@ -544,7 +545,7 @@ mod tests {
         let now = at(5_000, START_MS + 5_000);
         assert_eq!(clock.correct(now), None, "the others were not heard yet");
         clock.heard(peer(2), now.wall_ms, now);
-        assert_eq!(clock.take(now), Err("clock_skew"));
+        assert_eq!(clock.take(now), Err(Limit::ClockSkew));
         assert_eq!(clock.correct(now), Some(HOUR_MS - 5_000));
         assert_eq!(clock.correct(now), None, "once");
         let stamp = clock.take(now).unwrap();
@@ -592,10 +593,10 @@ mod tests {
     fn no_stamp_is_taken_beyond_what_is_durable() {
         let mut clock = clock();
         let late = at(BOUND_AHEAD_MS, START_MS + BOUND_AHEAD_MS);
-        assert_eq!(clock.take(late), Err("stamp_lease"));
+        assert_eq!(clock.take(late), Err(Limit::StampLease));
         clock.extend(late, Ticket(5)).unwrap();
         assert!(clock.written(Ticket(5), false), "refused by the disk");
-        assert_eq!(clock.take(late), Err("stamp_lease"));
+        assert_eq!(clock.take(late), Err(Limit::StampLease));
         clock.extend(late, Ticket(6)).unwrap();
         assert!(clock.written(Ticket(6), true));
         assert!(clock.take(late).is_ok());

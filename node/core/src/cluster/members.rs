@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use quorate_gossip::State;
 use quorate_ring::{ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring};
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
 use crate::{
     cluster::{
@@ -106,7 +106,7 @@ impl Cluster {
         }
         if known.is_none() && self.pending_members.len() >= MEMBERS_MAX {
             let message = format!("{MEMBERS_MAX} nodes wait for a place in the ring already");
-            return Err(ErrorBody::overloaded("members", message));
+            return Err(ErrorBody::overloaded(Limit::Members, message));
         }
         let known = known.map_or(0, |known| known.version);
         let version = known.max(self.addresses.version(member.id));
@@ -299,7 +299,7 @@ impl Cluster {
             let version = pending.version.saturating_add(1);
             if !self.take_leave(out, pending.member, version, since) {
                 let message = "too many nodes were forgotten lately";
-                return Err(ErrorBody::overloaded("members", message));
+                return Err(ErrorBody::overloaded(Limit::Members, message));
             }
             self.spread_members(out);
         }

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
 use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Phase, Placement, Ring, Token};
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
 use crate::{
     cluster::{
@@ -169,7 +169,9 @@ impl Cluster {
     /// Takes note of what the node cannot observe itself.
     pub(crate) fn note_surroundings(&mut self, out: &mut Outbox, surroundings: Surroundings) {
         if surroundings.disk_low && !self.surroundings.disk_low {
-            out.event(Event::Refused { limit: "disk_full" });
+            out.event(Event::Refused {
+                limit: Limit::DiskFull,
+            });
         }
         self.surroundings = surroundings;
     }
@@ -417,14 +419,6 @@ impl Cluster {
     }
 
     /// The name of the phase of the ring change.
-    pub(crate) fn ring_state(&self) -> &'static str {
-        match self.config.phase {
-            Phase::Stable => Phase::Stable.as_str(),
-            Phase::Moving => Phase::Moving.as_str(),
-            Phase::Switched => Phase::Switched.as_str(),
-        }
-    }
-
     pub(crate) fn unavailable(&self, what: &str, needed: u8, replicas: &[NodeId]) -> ErrorBody {
         let down = self.names(replicas.iter().copied().filter(|n| !self.reaches(*n)));
         let up = replicas.len() - down.len();

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use quorate_ring::{NodeId, NodeUuid, Voter};
+use quorate_wire::Limit;
 
 use crate::{
     gc::GcCandidate,
@@ -348,7 +349,7 @@ fn a_write_that_is_too_old_for_a_replica_is_read_and_sent_again() {
     let generation = Generations::next(0, bench.config().epoch);
     let body = GcMessage::Behind { slot, generation };
     bench.answer(to, Message::Gc { id: RpcId(0), body });
-    let verdict = Verdict::Overloaded("write_generation".to_owned());
+    let verdict = Verdict::Overloaded(Limit::WriteGeneration);
     bench.answer(to, Message::Replicated { id, verdict });
     let again = bench.take(|message| match message {
         Message::Replicate { id, generation, .. } => Some((*id, *generation)),

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
+use quorate_wire::Limit;
 
 use super::{
     queue::ROUND_KEYS_MAX,
@@ -73,7 +74,7 @@ impl Voter {
         readiness: GcReadiness,
     ) {
         if self.tasks.len() >= TASKS_MAX {
-            let limit = "gc_tasks";
+            let limit = Limit::GcTasks;
             return cx.out.event(Event::Refused { limit });
         }
         let good = readiness == GcReadiness::Good;

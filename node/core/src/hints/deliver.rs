@@ -9,13 +9,14 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
+use quorate_wire::Limit;
 
 use super::targets;
 use crate::{
     message::{Class, Message, RpcId, Verdict, hint::HintMessage},
     replica::{Done, Held, Job, Location, OpKey, Stored},
     runtime::{
-        context::{Cx, OLD_GENERATION},
+        context::Cx,
         notice::{News, Notice, Outcome},
         operation::{Answer, Flow, Operation, Spawned},
         resend::Resend,
@@ -171,7 +172,7 @@ impl Operation for DeliverOp {
             // The slot was collected since the hint was read. Normally the hint is read and sent
             // again. If it was collected while this node was out of the ring, no node will ever
             // accept the hint.
-            Verdict::Overloaded(limit) if limit == OLD_GENERATION => {
+            Verdict::Overloaded(Limit::WriteGeneration) => {
                 if !cx
                     .replica
                     .generations

@@ -1,7 +1,7 @@
 //! Stores hints for other nodes, merges the hints that others kept for this one, and reports them.
 
 use quorate_ring::NodeId;
-use quorate_wire::frame::ANSWER_BYTES_MAX;
+use quorate_wire::{Limit, frame::ANSWER_BYTES_MAX};
 
 use super::Hints;
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     message::{Class, Message, RpcId, Verdict, hint::HintMessage},
     replica::{Caller, Done, Held, Job, Location, Merge, Refusal},
     runtime::{
-        context::{Cx, OLD_GENERATION, UNHEARD},
+        context::Cx,
         event::Event,
         operation::{Answer, Operations},
     },
@@ -154,9 +154,9 @@ fn store_hint(
             Verdict::Failed("a node keeps no hints for itself".to_owned())
         }
         Ok(decoded) if cx.cluster.surroundings.disk_low && !is_deleted(&decoded.container) => {
-            let limit = "disk_full";
+            let limit = Limit::DiskFull;
             cx.out.event(Event::Refused { limit });
-            Verdict::Overloaded(limit.to_owned())
+            Verdict::Overloaded(limit)
         }
         Ok(decoded) => {
             let job = Job::Merge(Merge::of(decoded, record.clone(), generation));
@@ -213,7 +213,7 @@ pub(crate) fn answer_holder(
     done: Done,
 ) {
     let verdict = match done {
-        Done::Stored { .. } if !cx.may_acknowledge() => Verdict::Overloaded(UNHEARD.to_owned()),
+        Done::Stored { .. } if !cx.may_acknowledge() => Verdict::Overloaded(Limit::Unregistered),
         Done::Stored { durable: true } => {
             // The answer has to contain what is on disk, not what was sent.
             let caller = Caller::Receipt(node, id);
@@ -230,11 +230,11 @@ pub(crate) fn answer_holder(
         Done::Refused(Refusal::OldGeneration) => {
             // The sender has to read the hint again before it delivers it.
             cx.tell_behind(node, address.token);
-            Verdict::Overloaded(OLD_GENERATION.to_owned())
+            Verdict::Overloaded(Limit::WriteGeneration)
         }
         Done::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });
-            Verdict::Overloaded(limit.to_owned())
+            Verdict::Overloaded(limit)
         }
         Done::Refused(refusal) => {
             if refusal == Refusal::EqualDotsDiffer {

@@ -20,12 +20,13 @@ pub mod table;
 
 use bytes::{BufMut as _, Bytes};
 use quorate_ring::{NodeId, NodeUuid};
+use quorate_wire::QuarantineReason;
 
 use crate::{
     storage::{
         AMNESIA_KEY, Table, Write,
         fact::{BadFact, Format},
-        quarantine::{self, Why},
+        quarantine::{self},
         trees,
     },
     versions::EPOCH_LEASE,
@@ -131,9 +132,9 @@ pub fn start(
     if amnesia || copied {
         // The records are outdated or another member's: the node must quarantine them first.
         writes.push(quarantine::begin(if copied {
-            Why::Old
+            QuarantineReason::Old
         } else {
-            Why::Lossy
+            QuarantineReason::Lossy
         }));
         // The lost writes may be any, so the Merkle trees may not fit the records.
         writes.push(trees::unseal());

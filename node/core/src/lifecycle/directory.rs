@@ -9,16 +9,14 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, NodeUuid, RingEpoch};
+use quorate_wire::QuarantineReason;
 
 use crate::{
     identity::{Identity, table::IncarnationTable},
     lifecycle::rebuild::Rebuild,
     message::RpcId,
     replica::Replica,
-    storage::{
-        Table, Ticket, Write, format, quarantine,
-        quarantine::{Quarantined, Why},
-    },
+    storage::{Table, Ticket, Write, format, quarantine, quarantine::Quarantined},
 };
 
 /// Whether this node's data directory may be used, and its way back if it may not.
@@ -174,7 +172,7 @@ pub(crate) enum Step {
 /// The quarantine of this node's records, if one is in progress.
 #[derive(Debug)]
 pub(crate) struct Quarantine {
-    pub(crate) run: Option<(Why, Step)>,
+    pub(crate) run: Option<(QuarantineReason, Step)>,
     pub(crate) records: u64,
     pub(crate) next: Instant,
 }

@@ -6,6 +6,7 @@
 //! every operation that holds older states reads them again.
 
 use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
+use quorate_wire::QuarantineReason;
 
 use crate::{
     cluster::takes_part,
@@ -14,7 +15,7 @@ use crate::{
         context::Cx,
         outbox::{Raise, Then},
     },
-    storage::{Write, generations::META_GENERATIONS_KEY, quarantine::Why},
+    storage::{Write, generations::META_GENERATIONS_KEY},
 };
 
 impl Directory {
@@ -66,7 +67,7 @@ impl Directory {
             self.raising = Some(after.epoch);
         }
         if own {
-            writes.extend(self.begin_quarantine(cx, Why::Early));
+            writes.extend(self.begin_quarantine(cx, QuarantineReason::Early));
         }
         writes
     }

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_ring::Phase;
+use quorate_wire::{Limit, QuarantineReason};
 
 use crate::{
     identity::state::Lifecycle,
@@ -27,7 +28,7 @@ use crate::{
     },
     message::{Message, hint::HintMessage, maintenance::MaintenanceMessage, ring::RingMessage},
     runtime::{
-        context::{Cx, QUARANTINING},
+        context::Cx,
         event::Event,
         notice::News,
         outbox::{Purpose, Then},
@@ -35,7 +36,7 @@ use crate::{
     storage::{
         Command, RecordKey, Table, Ticket, Unreadable, Write,
         generations::META_GENERATIONS_KEY,
-        quarantine::{self, Quarantined, Why},
+        quarantine::{self, Quarantined},
         trees,
         trie::{LEAVES, leaf_of},
     },
@@ -52,7 +53,11 @@ impl Directory {
     /// Starts a quarantine: from now on, no record is read. Returns the write that must be durable
     /// before any record is moved. None if this node is the only voter: then its records are all
     /// there are.
-    pub(super) fn begin_quarantine(&mut self, cx: &mut Cx<'_>, why: Why) -> Option<Write> {
+    pub(super) fn begin_quarantine(
+        &mut self,
+        cx: &mut Cx<'_>,
+        why: QuarantineReason,
+    ) -> Option<Write> {
         let voters = &cx.cluster.config.voters;
         if voters.len() == 1 && voters[0].node == cx.cluster.me {
             return None;
@@ -69,7 +74,7 @@ impl Directory {
 
     /// Continues the quarantine of an earlier process, or begins one that was found necessary at
     /// the start.
-    pub(crate) fn resume_quarantine(&mut self, cx: &mut Cx<'_>, why: Why) {
+    pub(crate) fn resume_quarantine(&mut self, cx: &mut Cx<'_>, why: QuarantineReason) {
         if self.begin_quarantine(cx, why).is_some() {
             self.quarantine.is_written();
         } else {
@@ -88,7 +93,7 @@ impl Directory {
         let generations = &cx.replica.generations;
         let was_away = generations.is_away() && generations.left_at() <= cx.cluster.config.epoch;
         if comes && was_away && !cx.replica.is_quarantining() {
-            let writes = self.begin_quarantine(cx, Why::Away);
+            let writes = self.begin_quarantine(cx, QuarantineReason::Away);
             cx.out
                 .persist(writes.into_iter().collect(), Then::Quarantine);
             self.update_lifecycle(cx);
@@ -231,7 +236,7 @@ impl Directory {
             why: why.as_str(),
         });
         // Some writes were still on their way to the disk when the quarantine began.
-        cx.out.refuse_unacknowledged(QUARANTINING);
+        cx.out.refuse_unacknowledged(Limit::Quarantining);
         cx.replica.set_lifecycle(Lifecycle::Unregistered);
         cx.replica.forget_all(cx.limits);
         self.salvage.count_again();
@@ -242,7 +247,7 @@ impl Directory {
 /// The writes that move a record into the quarantine; empty if the record stays.
 fn quarantine_writes(
     cx: &Cx<'_>,
-    why: Why,
+    why: QuarantineReason,
     table: Table,
     store_key: &Bytes,
     record: &Bytes,

@@ -15,6 +15,7 @@
 use std::time::Duration;
 
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid};
+use quorate_wire::QuarantineReason;
 use rand::RngExt as _;
 
 use crate::{
@@ -29,7 +30,7 @@ use crate::{
     },
     message::{Class, Message, RpcId, ring::RingMessage},
     runtime::{context::Cx, event::Event, notice::News, outbox::Then},
-    storage::{Write, quarantine::Why},
+    storage::Write,
 };
 
 /// How often the process announces itself to members that have not answered.
@@ -382,7 +383,7 @@ impl Directory {
         registration.left = Some(before.uuid);
         let identity = before.renamed(NodeUuid::new(uuid));
         cx.out.tell_first(News::DirectoryRefused);
-        self.begin_quarantine(cx, Why::Old);
+        self.begin_quarantine(cx, QuarantineReason::Old);
         self.rename(cx, identity);
         self.update_lifecycle(cx);
     }

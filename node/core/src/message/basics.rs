@@ -1,6 +1,7 @@
 //! Types that several messages share.
 
 use bytes::Bytes;
+use quorate_wire::Limit;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 use super::fields::{codes, frame_id, share, slice, unknown};
@@ -98,7 +99,7 @@ pub enum Verdict {
     /// Merged, but not fsynced: the replica's durability is `interval` or `memory`.
     Stored,
     /// Refused because of this limit. Nothing was changed.
-    Overloaded(String),
+    Overloaded(Limit),
     /// Not stored, for this reason.
     Failed(String),
 }
@@ -116,7 +117,7 @@ impl Serialize for Verdict {
         let (v, d) = match self {
             Self::Durable => (1, None),
             Self::Stored => (2, None),
-            Self::Overloaded(limit) => (3, Some(&limit[..])),
+            Self::Overloaded(limit) => (3, Some(limit.as_str())),
             Self::Failed(reason) => (4, Some(&reason[..])),
         };
         Outcome { v, d }.serialize(serializer)
@@ -130,7 +131,7 @@ impl<'de> Deserialize<'de> for Verdict {
         Ok(match v {
             1 => Self::Durable,
             2 => Self::Stored,
-            3 => Self::Overloaded(detail()),
+            3 => Self::Overloaded(detail().parse().unwrap_or(Limit::Other)),
             4 => Self::Failed(detail()),
             code => return Err(unknown("verdict", code)),
         })

@@ -629,13 +629,8 @@ impl Bench {
         }))
     }
 
-    pub(crate) fn ring(&mut self, change: impl FnOnce(&mut RingRequest)) -> u64 {
-        let mut request = RingRequest {
-            timeout_ms: 5_000,
-            ..RingRequest::default()
-        };
-        change(&mut request);
-        self.ask(Request::RingChange(request))
+    pub(crate) fn ring(&mut self, request: RingRequest) -> u64 {
+        self.ask(request.within(5_000))
     }
 
     /// The answer to a request, if there is one.

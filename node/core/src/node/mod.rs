@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use quorate_gossip::Instant;
 use quorate_ring::{Member, NodeId};
-use quorate_wire::{ErrorBody, ErrorCode, Request, Response};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response};
 
 use crate::{
     cluster::{buckets::BadCatalogue, pending::Welcome},
@@ -175,7 +175,9 @@ impl Node {
                 }
             },
             Completion::Full { ticket } => {
-                self.shared.out.event(Event::Refused { limit: "disk_full" });
+                self.shared.out.event(Event::Refused {
+                    limit: Limit::DiskFull,
+                });
                 let then = self.shared.out.was_written(ticket);
                 let cx = &mut self.shared.cx();
                 match then {

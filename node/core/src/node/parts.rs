@@ -8,7 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_gossip::{Event as MemberEvent, Instant, State};
 use quorate_ring::{ClusterConfig, NodeId};
-use quorate_wire::{CompactionStatus, ErrorBody, Request, Response};
+use quorate_wire::{
+    CompactionStatus, ErrorBody, Limit, Request, Response, RingRequest, StagedChange,
+};
 
 use crate::{
     cluster::buckets::Catalogue,
@@ -36,7 +38,7 @@ use crate::{
         serve,
     },
     runtime::{
-        context::{Cx, Origin, QUARANTINING, Shared},
+        context::{Cx, Origin, Shared},
         event::Event,
         notice::{News, Notice},
         operation::{Answer, Flow, Operations},
@@ -79,10 +81,10 @@ impl Parts {
     ) -> Result<(), ErrorBody> {
         check_role(principal, &request)?;
         if let Request::RingChange(change) = &request
-            && change.verb == "remove"
-            && shared.cluster.is_pending(&change.node)
+            && let RingRequest::Stage(StagedChange::Remove { node }) = &change.action
+            && shared.cluster.is_pending(node)
         {
-            return self.forget(shared, origin, &change.node);
+            return self.forget(shared, origin, node);
         }
         let (cx, operations) = (&mut shared.cx(), &mut self.operations);
         let directory = &mut self.directory;
@@ -109,6 +111,7 @@ impl Parts {
         let Shared { cluster, out, .. } = shared;
         cluster.forget(out, name)?;
         let mut answer = self.rebalance.ring_answer(&shared.cx());
+        answer.forgotten = true;
         answer.note = format!("{name} had no place in the ring and is forgotten");
         let response = Response::RingChange(Box::new(answer));
         shared.cx().reply(origin, response);
@@ -432,7 +435,7 @@ impl Parts {
             News::QuarantineBegan => {
                 self.listings = LocalScans::default();
                 self.rebalance.stop_transfers();
-                shared.out.refuse_unacknowledged(QUARANTINING);
+                shared.out.refuse_unacknowledged(Limit::Quarantining);
                 operations.forget_copies(shared.cluster.me);
                 for pull in operations.of_kind::<PullOp>() {
                     operations.settle(pull, Flow::Over);

@@ -294,7 +294,7 @@ impl<'a> View<'a> {
     pub fn ring_reply(self) -> RingReply {
         RingReply {
             ring: self.shared.cluster.routing_ring().to_bytes().into(),
-            state: self.shared.cluster.ring_state().to_owned(),
+            state: self.shared.cluster.config.phase,
             time_ms: self.time_ms(self.shared.cluster.now).unwrap_or(0),
         }
     }
@@ -395,8 +395,7 @@ impl<'a> View<'a> {
         let (behind_keys, oldest) = self.sync.behind();
         NodeStatus {
             name: self.shared.cluster.name(self.shared.cluster.me),
-            id: self.shared.replica.identity().uuid.to_string(),
-            state: "up".to_owned(),
+            id: Some(self.shared.replica.identity().uuid.to_string()),
             epoch: self.shared.cluster.ring.epoch().get(),
             hints_held: self.shared.replica.hints().count() as u64,
             hints_for: self.hints_for(),
@@ -412,7 +411,7 @@ impl<'a> View<'a> {
             disk_low: self.shared.cluster.surroundings.low_space(),
             unreachable: self.shared.cluster.surroundings.unreachable.clone(),
             certificate_expires: self.shared.cluster.surroundings.certificate_expires,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             draining: self.shared.cluster.drained.is_some(),
             uptime_seconds: self
                 .shared

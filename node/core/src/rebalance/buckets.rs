@@ -7,7 +7,9 @@
 //! it (`request::status`).
 
 use quorate_ring::{ClusterConfig, Phase};
-use quorate_wire::{BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response};
+use quorate_wire::{
+    BucketChange, BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
+};
 
 use crate::{
     lifecycle::directory::Directory,
@@ -31,13 +33,13 @@ impl RingChange {
         while self.proposing.is_none() && cx.cluster.config.phase == Phase::Stable {
             let waiting = operations.of_kind::<CatalogueOp>().into_iter();
             let waiting = waiting.filter_map(|key| {
-                let (request, deadline) = operations.get::<CatalogueOp>(key)?.waits()?;
-                Some((key, request.clone(), deadline))
+                let (name, change, deadline) = operations.get::<CatalogueOp>(key)?.waits()?;
+                Some((key, name.to_owned(), change.clone(), deadline))
             });
-            let Some((key, request, deadline)) = { waiting }.next() else {
+            let Some((key, name, change, deadline)) = { waiting }.next() else {
                 return;
             };
-            let proposal = self.with_change(cx, directory, key, &request);
+            let proposal = self.with_change(cx, directory, key, &name, &change);
             let Some(op) = operations.get::<CatalogueOp>(key) else {
                 return;
             };
@@ -60,16 +62,16 @@ impl RingChange {
         cx: &Cx<'_>,
         directory: &Directory,
         key: OpKey,
-        request: &BucketRequest,
+        name: &str,
+        change: &BucketChange,
     ) -> Result<(ClusterConfig, BucketInfo), ErrorBody> {
         let (me, ring) = (cx.cluster.me, &cx.cluster.ring);
-        let (name, options) = (request.name.as_str(), &request.options);
         let limit = ring.replicas_limit();
         let mut next = cx.cluster.catalogue.clone();
-        let info = match request.verb.as_str() {
-            "create" => next.create(me, name, options, limit)?,
-            "set" => next.set(me, name, options, limit)?,
-            _ => next.drop_bucket(name)?,
+        let info = match change {
+            BucketChange::Create(options) => next.create(me, name, options, limit)?,
+            BucketChange::Set(options) => next.set(me, name, options, limit)?,
+            BucketChange::Drop => next.drop_bucket(name)?,
         };
         let (up, all) = self.voters_up(cx, directory, &cx.cluster.config);
         if 2 * up <= all {
@@ -80,7 +82,7 @@ impl RingChange {
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
         // Another node may propose the same change. The number tells whose was chosen.
-        let note = format!("bucket {name}: {} (request {:x})", request.verb, key.0);
+        let note = format!("bucket {name}: {} (request {:x})", change.verb(), key.0);
         let config = cx.cluster.config.defining(next.to_bytes().into(), note);
         Ok((config, info))
     }
@@ -112,26 +114,22 @@ impl RingChange {
         operations: &mut Operations,
         directory: &mut Directory,
         origin: Origin,
-        request: BucketRequest,
+        request: Timed<BucketRequest>,
     ) -> Result<(), ErrorBody> {
         let catalogue = &cx.cluster.catalogue;
-        match request.verb.as_str() {
-            "list" => cx.reply(origin, Response::Buckets(catalogue.list())),
-            "show" => {
-                let bucket = catalogue.find(&request.name)?;
+        match request.action {
+            BucketRequest::List => cx.reply(origin, Response::Buckets(catalogue.list())),
+            BucketRequest::Show { name } => {
+                let bucket = catalogue.find(&name)?;
                 let mut info = (*bucket.info).clone();
                 info.id = Some(bucket.id.0);
-                cx.reply(origin, Response::Buckets(vec![info]));
+                cx.reply(origin, Response::Bucket(info));
             }
-            "create" | "set" | "drop" => {
+            BucketRequest::Change { name, change } => {
                 let key = cx.out.op_key();
                 let deadline = cx.cluster.deadline(request.timeout_ms);
-                operations.run(key, CatalogueOp::new(key, origin, request, deadline));
+                operations.run(key, CatalogueOp::new(key, origin, name, change, deadline));
                 self.define_buckets(cx, operations, directory);
-            }
-            other => {
-                let message = format!("buckets know no verb {other:?}");
-                return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
             }
         }
         Ok(())

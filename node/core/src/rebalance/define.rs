@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, Phase};
-use quorate_wire::{BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response};
+use quorate_wire::{BucketChange, BucketInfo, ErrorBody, ErrorCode, Response};
 
 use crate::{
     message::{Class, Message, RpcId},
@@ -47,7 +47,8 @@ enum State {
 pub(crate) struct CatalogueOp {
     key: OpKey,
     origin: Origin,
-    request: BucketRequest,
+    name: String,
+    change: BucketChange,
     deadline: Instant,
     state: State,
 }
@@ -56,23 +57,25 @@ impl CatalogueOp {
     pub(crate) const fn new(
         key: OpKey,
         origin: Origin,
-        request: BucketRequest,
+        name: String,
+        change: BucketChange,
         deadline: Instant,
     ) -> Self {
         let state = State::Waiting;
         Self {
             key,
             origin,
-            request,
+            name,
+            change,
             deadline,
             state,
         }
     }
 
-    /// The request and its deadline, if nothing has been proposed for it.
-    pub(crate) const fn waits(&self) -> Option<(&BucketRequest, Instant)> {
+    /// Returns the bucket's name, the change and its deadline, if the change is not proposed yet.
+    pub(crate) fn waits(&self) -> Option<(&str, &BucketChange, Instant)> {
         match self.state {
-            State::Waiting => Some((&self.request, self.deadline)),
+            State::Waiting => Some((&self.name, &self.change, self.deadline)),
             State::Proposed { .. } | State::Spreading { .. } => None,
         }
     }
@@ -174,12 +177,12 @@ impl CatalogueOp {
         {
             return self.wait();
         }
-        cx.reply(self.origin, Response::Buckets(vec![info.clone()]));
+        cx.reply(self.origin, Response::Bucket(info.clone()));
         Flow::Over
     }
 
     fn too_late(&self, cx: &Cx<'_>) -> ErrorBody {
-        let name = &self.request.name;
+        let name = &self.name;
         match &self.state {
             State::Waiting if cx.cluster.config.phase != Phase::Stable => {
                 let message = format!(

@@ -1,4 +1,4 @@
-//! Answers operators' requests about the ring: stage, plan, commit, abort, progress and drain.
+//! Answers operators' requests about the ring: stage, plan, commit, abort and progress.
 //!
 //! A commit proposes the configuration of the plan with the given digest, if that is still the
 //! plan. Only a forced commit changes the ring without a decision of the members.
@@ -7,7 +7,6 @@
 //! commit then ends that change first: it is aborted while data moves, and completed after that.
 
 use super::warnings::replica_bytes;
-use crate::request::admin::maintenance::drain_node;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,8 +16,8 @@ use quorate_ring::{
     Staged,
 };
 use quorate_wire::{
-    ErrorBody, ErrorCode, PlanMove, PlanNode, PlanReply, Response, RingAnswer, RingRequest,
-    TransferRow,
+    ErrorBody, ErrorCode, Limit, PlanMove, PlanNode, PlanReply, Response, RingAnswer, RingRequest,
+    StagedChange, Timed, TransferRow,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -28,7 +27,6 @@ use crate::{
     message::{Principal, RpcId, ring::RingMessage},
     rebalance::{change::RingChange, stage::StageOp},
     runtime::{
-        api::NOT_EMPTY,
         context::{Cx, Origin},
         event::Event,
         operation::Operations,
@@ -62,6 +60,16 @@ fn plan(cx: &Cx<'_>, staged: &Staged) -> Result<Plan, PlanError> {
     Plan::new(&stable, &staged, cx.cluster.widest_placement())
 }
 
+/// An operator's request to commit a plan.
+#[derive(Clone, Copy)]
+struct Commit<'a> {
+    /// The operator's name.
+    by: &'a str,
+    digest: &'a str,
+    /// The name of the cluster, if the operator forces the commit.
+    force: Option<&'a str>,
+}
+
 impl RingChange {
     pub(crate) fn request(
         &mut self,
@@ -70,55 +78,45 @@ impl RingChange {
         directory: &mut Directory,
         origin: Origin,
         principal: &Principal,
-        request: &RingRequest,
+        request: &Timed<RingRequest>,
     ) -> Result<(), ErrorBody> {
         let deadline = cx.cluster.deadline(request.timeout_ms);
-        match request.verb.as_str() {
-            "join" | "leave" | "remove" | "replace" | "weight" | "zone" | "resize" => {
-                let change = change(cx, request)?;
-                self.stage(cx, operations, origin, change, deadline)
+        match &request.action {
+            RingRequest::Stage(change) => {
+                self.stage(cx, change)?;
+                self.share_staged(cx, operations, origin, deadline);
             }
-            "unstage" => {
+            RingRequest::Unstage => {
                 self.staged.clear(cx.cluster.me);
                 self.share_staged(cx, operations, origin, deadline);
-                Ok(())
             }
-            "plan" => {
-                let plan = self.plan_ring(cx)?;
-                let answer = RingAnswer {
-                    plan: Some(self.plan_reply(cx, &plan)),
-                    ..self.ring_answer(cx)
+            RingRequest::Plan => {
+                let plan = self.plan_reply(cx, &self.plan_ring(cx)?);
+                cx.reply(origin, Response::Plan(Box::new(plan)));
+            }
+            RingRequest::Commit { digest, force } => {
+                let commit = Commit {
+                    by: &principal.name,
+                    digest,
+                    force: force.as_deref(),
                 };
-                cx.reply(origin, Response::RingChange(Box::new(answer)));
-                Ok(())
+                self.commit(cx, directory, origin, commit, deadline)?;
             }
-            "commit" => self.commit(cx, directory, origin, principal, request, deadline),
-            "abort" => self.abort(cx, directory, origin, deadline),
-            "transfers" => {
+            RingRequest::Abort => self.abort(cx, directory, origin, deadline)?,
+            RingRequest::Transfers => {
                 let answer = self.ring_answer(cx);
                 cx.reply(origin, Response::RingChange(Box::new(answer)));
-                Ok(())
             }
-            "drain" | "undrain" => drain_node(
-                cx,
-                operations,
-                origin,
-                &request.node,
-                request.verb == "drain",
-            ),
-            other => Err(invalid(format!("the ring knows no verb {other:?}"))),
         }
+        Ok(())
     }
 
-    fn stage(
-        &mut self,
-        cx: &mut Cx<'_>,
-        operations: &mut Operations,
-        origin: Origin,
-        change: Change,
-        deadline: Instant,
-    ) -> Result<(), ErrorBody> {
-        if cx.cluster.config.phase != Phase::Stable && !matches!(change, Change::Remove(_)) {
+    /// Adds a change to the staged ones. After an error, nothing of it is staged.
+    fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
+        let changes = resolve(cx, change)?;
+        if cx.cluster.config.phase != Phase::Stable
+            && !matches!(change, StagedChange::Remove { .. })
+        {
             return Err(under_way(cx));
         }
         let mut next = self.staged.clone();
@@ -127,13 +125,14 @@ impl RingChange {
         for member in config.dead.iter().filter_map(|node| old.member(*node)) {
             next.stage(cx.cluster.me, Change::Remove(member.name.clone()));
         }
-        if !next.stage(cx.cluster.me, change) {
-            return Err(invalid("too much is staged"));
+        for change in changes {
+            if !next.stage(cx.cluster.me, change) {
+                return Err(invalid("too much is staged"));
+            }
         }
         // A change that makes no valid plan is refused now, not at the commit.
         plan(cx, &next).map_err(|error| invalid(error.to_string()))?;
         self.staged = next;
-        self.share_staged(cx, operations, origin, deadline);
         Ok(())
     }
 
@@ -197,8 +196,7 @@ impl RingChange {
         cx: &mut Cx<'_>,
         directory: &mut Directory,
         origin: Origin,
-        principal: &Principal,
-        request: &RingRequest,
+        request: Commit<'_>,
         deadline: Instant,
     ) -> Result<(), ErrorBody> {
         let plan = self.plan_ring(cx)?;
@@ -213,8 +211,8 @@ impl RingChange {
         self.all_switched(cx, &plan)?;
         let changes = self.staged.changes().map(Change::describe);
         let mut note = changes.collect::<Vec<_>>().join(", ");
-        if request.force {
-            note = format!("FORCED by {}: {note}", principal.name);
+        if request.force.is_some() {
+            note = format!("FORCED by {}: {note}", request.by);
         }
         let uuid = |node| self.uuid_of(cx, directory, node);
         let stable = cx.cluster.config.ended(uuid);
@@ -225,8 +223,8 @@ impl RingChange {
             config.joining_or_leaving.clear();
         }
         let voters = self.voters_up(cx, directory, &stable);
-        if request.force {
-            may_force(cx, request, voters)?;
+        if let Some(cluster) = request.force {
+            may_force(cx, cluster, voters)?;
             self.force(cx, directory, origin, config);
             return Ok(());
         }
@@ -271,7 +269,7 @@ impl RingChange {
         match members.find(|member| old.member(member.id).is_none() && !is_empty(member.id)) {
             None => Ok(()),
             Some(member) => Err(ErrorBody {
-                limit: Some(NOT_EMPTY.to_owned()),
+                limit: Some(Limit::NotEmpty),
                 ..conflict(format!(
                     "{} has not reported that it is empty: it is down, or still delivers what it held \
                      when it left the ring (quorate ring transfers). Commit again later",
@@ -360,10 +358,10 @@ impl RingChange {
         });
         RingAnswer {
             epoch: config.epoch.get(),
-            state: cx.cluster.ring_state().to_owned(),
+            state: cx.cluster.config.phase,
             note: config.note.clone(),
             staged: self.staged.changes().map(Change::describe).collect(),
-            plan: None,
+            forgotten: false,
             transfers: rows.collect(),
         }
     }
@@ -433,6 +431,8 @@ impl RingChange {
             format!("quorate ring commit {digest}")
         };
         PlanReply {
+            epoch: config.epoch.get(),
+            staged: self.staged.changes().map(Change::describe).collect(),
             digest: digest.clone(),
             commit,
             partitions: plan.ring.partitions().count(),
@@ -452,12 +452,8 @@ impl RingChange {
     }
 }
 
-fn may_force(
-    cx: &Cx<'_>,
-    request: &RingRequest,
-    (up, all): (usize, usize),
-) -> Result<(), ErrorBody> {
-    if request.cluster != cx.cluster.name {
+fn may_force(cx: &Cx<'_>, cluster: &str, (up, all): (usize, usize)) -> Result<(), ErrorBody> {
+    if cluster != cx.cluster.name {
         let message = "to force a change, type the name of the cluster";
         return Err(invalid(message));
     }
@@ -469,9 +465,9 @@ fn may_force(
     Ok(())
 }
 
-fn change(cx: &Cx<'_>, request: &RingRequest) -> Result<Change, ErrorBody> {
-    let name = &request.node;
-    let record = |name: &str| {
+/// Returns the ring's changes for an operator's change, with the address, zone and weight of new nodes.
+fn resolve(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody> {
+    let record = |name: &str, zone: Option<&str>, weight: Option<u32>| {
         let id = NodeId::of_name(name);
         // A node that has just left is known from the previous ring.
         let left = cx.cluster.config.member(id);
@@ -485,20 +481,30 @@ fn change(cx: &Cx<'_>, request: &RingRequest) -> Result<Change, ErrorBody> {
                 ))
             })?;
         let known = cx.cluster.located(known);
-        let zone = request.zone.as_deref().unwrap_or(&known.zone);
-        let weight = request.weight.unwrap_or(known.weight);
+        let zone = zone.unwrap_or(&known.zone);
+        let weight = weight.unwrap_or(known.weight);
         Member::new(&known.name, &known.address, zone, weight)
             .map_err(|error| invalid(error.to_string()))
     };
-    Ok(match request.verb.as_str() {
-        "join" => Change::Join(record(name)?),
-        "replace" => Change::Replace(name.clone(), record(&request.other)?),
-        "leave" => Change::Leave(name.clone()),
-        "remove" => Change::Remove(name.clone()),
-        "weight" => Change::Weight(name.clone(), request.weight.unwrap_or(1)),
-        "zone" => Change::Zone(name.clone(), request.zone.clone().unwrap_or_default()),
-        _ => Change::Resize(request.partitions),
-    })
+    Ok(vec![match change.clone() {
+        StagedChange::Join {
+            nodes,
+            zone,
+            weight,
+        } => {
+            if nodes.is_empty() {
+                return Err(invalid("a join names at least one node"));
+            }
+            let join = |node: &String| record(node, zone.as_deref(), weight).map(Change::Join);
+            return nodes.iter().map(join).collect();
+        }
+        StagedChange::Replace { old, new } => Change::Replace(old, record(&new, None, None)?),
+        StagedChange::Leave { node } => Change::Leave(node),
+        StagedChange::Remove { node } => Change::Remove(node),
+        StagedChange::Weight { node, weight } => Change::Weight(node, weight),
+        StagedChange::Zone { node, zone } => Change::Zone(node, zone),
+        StagedChange::Resize { partitions } => Change::Resize(partitions),
+    }])
 }
 
 #[expect(

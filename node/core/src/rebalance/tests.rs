@@ -12,6 +12,7 @@ mod voting;
 use quorate_ring::{
     CONFIG_FORMAT, Change, ClusterConfig, NodeId, NodeUuid, Phase, RingEpoch, Staged, Voter,
 };
+use quorate_wire::{Response, RingRequest, StagedChange};
 
 use crate::{
     message::{
@@ -55,20 +56,29 @@ fn confirm(bench: &mut Bench, (from, id): (NodeId, RpcId)) {
 }
 
 /// Stages a change, and confirms that the other members have heard of it.
-fn stage_one(bench: &mut Bench, verb: &str, name: &str) -> u64 {
-    let staged = bench.ring(|request| {
-        verb.clone_into(&mut request.verb);
-        name.clone_into(&mut request.node);
-        request.weight = Some(2);
-    });
+fn stage_one(bench: &mut Bench, change: StagedChange) -> u64 {
+    let staged = bench.ring(RingRequest::Stage(change));
     for told in shared(bench) {
         confirm(bench, told);
     }
     staged
 }
 
+fn weight(node: &str) -> StagedChange {
+    let node = node.to_owned();
+    StagedChange::Weight { node, weight: 2 }
+}
+
+fn join(nodes: &[&str]) -> StagedChange {
+    StagedChange::Join {
+        nodes: nodes.iter().map(|&node| node.to_owned()).collect(),
+        zone: None,
+        weight: None,
+    }
+}
+
 fn stage(bench: &mut Bench) {
-    let staged = stage_one(bench, "weight", "n2");
+    let staged = stage_one(bench, weight("n2"));
     assert_eq!(bench.changed(staged).staged, ["weight n2 2"]);
 }
 
@@ -89,15 +99,18 @@ fn report(bench: &mut Bench, from: usize, change: impl FnOnce(&mut Progress)) {
 }
 
 fn plan(bench: &mut Bench) -> String {
-    let planned = bench.ring(|request| "plan".clone_into(&mut request.verb));
-    let plan = bench.changed(planned).plan.clone();
-    plan.expect("there is something to do").digest
+    let planned = bench.ring(RingRequest::Plan);
+    match bench.reply(planned) {
+        Some(Response::Plan(plan)) => plan.digest.clone(),
+        other => panic!("no plan: {other:?}"),
+    }
 }
 
 fn commit(bench: &mut Bench, digest: &str) -> u64 {
-    bench.ring(|request| {
-        "commit".clone_into(&mut request.verb);
-        digest.clone_into(&mut request.digest);
+    let digest = digest.to_owned();
+    bench.ring(RingRequest::Commit {
+        digest,
+        force: None,
     })
 }
 
@@ -157,7 +170,7 @@ fn a_change_is_agreed_on_by_a_majority() {
     assert_eq!((config.epoch, config.phase), (epoch, Phase::Moving));
     assert!(bench.reply(request).is_none(), "nothing is agreed on yet");
     tell(&mut bench, 2, voted(Vote::Accepted));
-    assert_eq!(bench.changed(request).state, "moving");
+    assert_eq!(bench.changed(request).state, Phase::Moving);
     assert_eq!(bench.node.view().config().epoch, epoch);
 }
 
@@ -165,7 +178,12 @@ fn a_change_is_agreed_on_by_a_majority() {
 fn no_configuration_is_proposed_that_a_member_cannot_read() {
     for (config_format, named) in [(CONFIG_FORMAT, 1), (0, 0)] {
         let mut bench = Bench::new(4);
-        stage_one(&mut bench, "leave", "n4");
+        stage_one(
+            &mut bench,
+            StagedChange::Leave {
+                node: "n4".to_owned(),
+            },
+        );
         report(&mut bench, 3, |report| report.config_format = config_format);
         let digest = plan(&mut bench);
         commit(&mut bench, &digest);
@@ -220,11 +238,7 @@ fn a_vote_leaves_when_it_is_on_disk() {
 #[test]
 fn a_change_is_staged_when_every_member_that_is_up_knows_it() {
     let mut bench = Bench::new(3);
-    let staged = bench.ring(|request| {
-        "weight".clone_into(&mut request.verb);
-        "n2".clone_into(&mut request.node);
-        request.weight = Some(2);
-    });
+    let staged = bench.ring(RingRequest::Stage(weight("n2")));
     let told = shared(&mut bench);
     assert_eq!(told.len(), 2);
     confirm(&mut bench, told[0]);
@@ -257,13 +271,31 @@ fn a_member_that_was_away_is_told_what_is_staged() {
 }
 
 #[test]
+fn a_join_of_several_nodes_stages_all_or_none() {
+    let mut bench = Bench::new(5);
+    let without = settled(&bench.config(), &[1, 2, 3]);
+    bench.adopt(&without);
+    bench.restart();
+    for nodes in [&["n4", "unknown"][..], &["n4", "n2"], &[]] {
+        let refused = stage_one(&mut bench, join(nodes));
+        assert_eq!(bench.code(refused), "invalid_argument", "{nodes:?}");
+        let state = bench.ring(RingRequest::Transfers);
+        assert!(bench.changed(state).staged.is_empty(), "{nodes:?}");
+    }
+    let staged = stage_one(&mut bench, join(&["n4", "n5"]));
+    let staged = &bench.changed(staged).staged;
+    assert_eq!(staged.len(), 2);
+    assert!(staged.iter().all(|change| change.starts_with("join")));
+}
+
+#[test]
 fn a_node_that_still_hands_over_its_records_cannot_come_back() {
     let mut bench = Bench::new(4);
     let without = settled(&bench.config(), &[1, 2, 3]);
     bench.adopt(&without);
     // A new process does not know who has left.
     bench.restart();
-    stage_one(&mut bench, "join", "n4");
+    stage_one(&mut bench, join(&["n4"]));
     let digest = plan(&mut bench);
     let early = commit(&mut bench, &digest);
     assert_eq!(bench.code(early), "conflict");
@@ -278,11 +310,9 @@ fn only_a_majority_that_is_gone_can_be_overruled() {
     stage(&mut bench);
     let digest = plan(&mut bench);
     let force = |bench: &mut Bench, cluster: &str| {
-        bench.ring(|request| {
-            "commit".clone_into(&mut request.verb);
-            digest.clone_into(&mut request.digest);
-            cluster.clone_into(&mut request.cluster);
-            request.force = true;
+        bench.ring(RingRequest::Commit {
+            digest: digest.clone(),
+            force: Some(cluster.to_owned()),
         })
     };
     let alive = force(&mut bench, "bench");

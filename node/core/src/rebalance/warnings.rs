@@ -6,13 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::{NodeId, Partition, Placement, Plan, Ring, Token};
-use quorate_wire::BucketInfo;
+use quorate_wire::{BucketInfo, Mode};
 
-use crate::{
-    cluster::buckets::{REPLICAS, STRONG},
-    message::ring::Progress,
-    quorum,
-};
+use crate::{cluster::buckets::REPLICAS, message::ring::Progress, quorum};
 
 /// The facts that the warnings are based on.
 pub(super) struct PlanWarnings<'a> {
@@ -38,7 +34,7 @@ pub(super) fn replica_bytes(
 
 /// The requests that fail without a write quorum.
 fn needs_w(bucket: &BucketInfo) -> &'static str {
-    if bucket.mode == STRONG {
+    if bucket.mode == Mode::Strong {
         "reads and writes"
     } else {
         "writes"

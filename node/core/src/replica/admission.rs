@@ -6,6 +6,8 @@
 
 use bytes::Bytes;
 
+use quorate_wire::Limit;
+
 use super::job::{Intent, Precondition, Refusal};
 use crate::versions::Container;
 
@@ -15,7 +17,7 @@ pub(super) fn check(local: Option<&Container>, intent: &Intent) -> Result<(), Re
     }
     // Deletes are accepted, because they free space in the end.
     if intent.disk_low && intent.write.value.is_some() {
-        return Err(Refusal::Limit("disk_full"));
+        return Err(Refusal::Limit(Limit::DiskFull));
     }
     let Some(local) = local else {
         return match intent.precondition {
@@ -93,7 +95,7 @@ mod tests {
     #[test]
     fn with_little_space_new_data_is_refused_and_a_delete_is_not() {
         let refused = check(None, &intent(1, Some("milk"), true, 100)).unwrap_err();
-        assert_eq!(refused, Refusal::Limit("disk_full"));
+        assert_eq!(refused, Refusal::Limit(Limit::DiskFull));
         check(None, &intent(2, None, true, 100)).unwrap();
         check(None, &intent(3, Some("milk"), false, 100)).unwrap();
     }

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 
+use quorate_wire::Limit;
+
 use super::{
     held::{Held, Stored},
     job::Refusal,
@@ -74,6 +76,6 @@ fn without_values(key: &RecordKey, record: &Record) -> Bytes {
 pub(super) fn refusal(error: &ReceiveError) -> Refusal {
     match error {
         ReceiveError::EqualDotsDiffer(_) => Refusal::EqualDotsDiffer,
-        ReceiveError::LeaseExhausted(_) => Refusal::Limit("epoch_lease"),
+        ReceiveError::LeaseExhausted(_) => Refusal::Limit(Limit::EpochLease),
     }
 }

@@ -2,6 +2,8 @@
 
 use std::{borrow::Cow, sync::Arc};
 
+use quorate_wire::Limit;
+
 use super::{
     Replica, admission,
     answer::refusal,
@@ -111,7 +113,7 @@ impl Replica {
             }
             Coordinated::OpIdReused => Err(Refusal::OpIdReused),
             Coordinated::TooOld => Err(Refusal::TooOld),
-            Coordinated::LeaseExhausted => Err(Refusal::Limit("epoch_lease")),
+            Coordinated::LeaseExhausted => Err(Refusal::Limit(Limit::EpochLease)),
         }
     }
 }

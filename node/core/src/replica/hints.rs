@@ -11,6 +11,7 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
+use quorate_wire::Limit;
 
 use super::{
     held::{Held, Stored},
@@ -200,11 +201,11 @@ impl HintIndex {
     }
 
     /// The limit that forbids this job on a hint, if there is one.
-    pub(super) const fn refuses(&self, job: &Job) -> Option<&'static str> {
+    pub(super) const fn refuses(&self, job: &Job) -> Option<Limit> {
         match job {
-            Job::Merge(_) | Job::Coordinate(_) if !self.complete => Some("hint_index"),
+            Job::Merge(_) | Job::Coordinate(_) if !self.complete => Some(Limit::HintIndex),
             Job::Merge(_) | Job::Coordinate(_) if self.bytes_max <= self.bytes + self.in_flight => {
-                Some("hint_bytes")
+                Some(Limit::HintBytes)
             }
             Job::Merge(_)
             | Job::Coordinate(_)

@@ -4,6 +4,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, NodeUuid};
+use quorate_wire::Limit;
 use smallvec::SmallVec;
 
 use super::{
@@ -204,14 +205,14 @@ pub(crate) enum Refusal {
     EqualDotsDiffer,
     /// The state to merge was read before a garbage collection of its slot. Read it again.
     OldGeneration,
-    Limit(&'static str),
+    Limit(Limit),
 }
 
 impl Refusal {
     /// The name of the refusal in messages between nodes.
     pub(crate) fn name(&self) -> String {
         if let Self::Limit(limit) = self {
-            return (*limit).to_owned();
+            return limit.to_string();
         }
         format!("{self:?}")
     }

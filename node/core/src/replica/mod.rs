@@ -39,6 +39,8 @@ use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
 use smallvec::SmallVec;
 
+use quorate_wire::Limit;
+
 use self::{
     answer::refusal,
     damage::Damages,
@@ -251,12 +253,12 @@ impl Replica {
         self.quarantined += u64::from(matches!(job, Job::Quarantine(..)));
         let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
         if writes && limits.store_bytes_max <= self.store_bytes {
-            return self.refuse(caller, location, "store_queue_bytes");
+            return self.refuse(caller, location, Limit::StoreQueueBytes);
         }
         if let Some(entry) = self.entries.get_mut(&location) {
             if entry.loading {
                 if limits.key_queue_max <= entry.queue.len() {
-                    return self.refuse(caller, location, "key_queue");
+                    return self.refuse(caller, location, Limit::KeyQueue);
                 }
                 entry.queue.push_back((caller, job));
             } else if let Some(entry) = self.entries.remove(&location) {
@@ -265,7 +267,7 @@ impl Replica {
             return;
         }
         if limits.replica_keys_max <= self.entries.len() {
-            return self.refuse(caller, location, "replica_keys");
+            return self.refuse(caller, location, Limit::ReplicaKeys);
         }
         let remembered = self.recent.find(&location).map(Held::Present);
         match remembered {
@@ -299,7 +301,7 @@ impl Replica {
     }
 
     /// Refuses a job because a limit is reached.
-    pub(crate) fn refuse(&mut self, caller: Caller, location: Location, limit: &'static str) {
+    pub(crate) fn refuse(&mut self, caller: Caller, location: Location, limit: Limit) {
         self.refuse_for(caller, location, Refusal::Limit(limit));
     }
 
@@ -421,7 +423,7 @@ impl Replica {
                 entry.latest = entry.durable.clone();
             }
             for (caller, _) in refused.callers {
-                let done = Done::Refused(Refusal::Limit("disk_full"));
+                let done = Done::Refused(Refusal::Limit(Limit::DiskFull));
                 self.done.push_back((caller, location.clone(), done));
             }
         }

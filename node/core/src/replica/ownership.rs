@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
+use quorate_wire::QuarantineReason;
 
 use super::{
     Replica,
@@ -17,7 +18,7 @@ use crate::{
     message::RpcId,
     storage::{
         Table, Write,
-        quarantine::{self, Quarantined, Why},
+        quarantine::{self, Quarantined},
     },
 };
 
@@ -87,7 +88,7 @@ impl Replica {
             Write::Put {
                 table: Table::Meta,
                 key: quarantined.store_key(),
-                value: quarantine::wrap(Why::Away, record),
+                value: quarantine::wrap(QuarantineReason::Away, record),
             },
             Write::Delete {
                 table: location.table(),

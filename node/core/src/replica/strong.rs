@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use quorate_ring::RingEpoch;
+use quorate_wire::Limit;
 
 use super::{
     Replica,
@@ -190,7 +191,7 @@ impl Replica {
         let has_forgotten = base.strong().is_some_and(|strong| strong.forgot_ms > 0);
         let is_repeated = proposal.commands.iter().any(|command| command.is_elsewhere);
         if !proposal.is_time_confirmed && (base.can_expire() || has_forgotten && is_repeated) {
-            return Err(Refusal::Limit("clocks_compared"));
+            return Err(Refusal::Limit(Limit::ClocksCompared));
         }
         let ballot = Ballot { round, n: n + 1 };
         let version_min = self.generations.of(slot_of(location.key.token));

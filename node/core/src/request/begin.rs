@@ -7,8 +7,8 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, GetRequest, KeysRequest, Request, Response, RingReply, Update,
-    WriteRequest, request::SEEN_MAX,
+    BucketRequest, Condition, ErrorBody, ErrorCode, GetRequest, KeysRequest, Limit, Request,
+    Response, RingReply, Update, WriteRequest, request::SEEN_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -43,26 +43,26 @@ use crate::{
 };
 
 /// The bytes that a request counts as, or the limit that refuses it.
-pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usize, &'static str> {
+pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usize, Limit> {
     let (bytes, _) = size(request);
     let refuses = |drains: Option<Instant>| {
         drains.is_some_and(|since| since + cx.limits.drain_grace <= cx.now.mono)
     };
     let drained = refuses(cx.cluster.drained) && is_data(request);
     if failed || drained || refuses(cx.cluster.stopping) {
-        return Err("draining");
+        return Err(Limit::Draining);
     }
     if cx.limits.requests_max <= cx.load().requests {
-        return Err("requests_in_flight");
+        return Err(Limit::RequestsInFlight);
     }
     if cx.limits.request_bytes_max < cx.load().bytes + bytes {
-        return Err("request_bytes_in_flight");
+        return Err(Limit::RequestBytesInFlight);
     }
     Ok(bytes)
 }
 
 /// The answer to a request that met a limit of this node.
-pub(crate) fn refusal(limit: &'static str, request: &Request) -> ErrorBody {
+pub(crate) fn refusal(limit: Limit, request: &Request) -> ErrorBody {
     let (_, outcome) = size(request);
     let message = format!("limit {limit} is reached on this node{outcome}");
     ErrorBody::overloaded(limit, message)
@@ -113,10 +113,10 @@ pub(crate) fn check_role(principal: &Principal, request: &Request) -> Result<(),
 fn needed_role(request: &Request) -> Role {
     match request {
         Request::Put(_) | Request::Delete(_) => Role::Write,
-        Request::Bucket(bucket) if !matches!(bucket.verb.as_str(), "show" | "list") => Role::Admin,
-        Request::RingChange(change) if !matches!(change.verb.as_str(), "plan" | "transfers") => {
+        Request::Bucket(bucket) if matches!(bucket.action, BucketRequest::Change { .. }) => {
             Role::Admin
         }
+        Request::RingChange(change) if !change.action.is_query() => Role::Admin,
         Request::Get(_)
         | Request::Keys(_)
         | Request::Explain(_)
@@ -124,7 +124,7 @@ fn needed_role(request: &Request) -> Role {
         | Request::Ring
         | Request::Status
         | Request::RingChange(_) => Role::Read,
-        Request::Maintenance(request) => maintenance::needed_role(request),
+        Request::Maintenance(request) => maintenance::needed_role(&request.action),
     }
 }
 
@@ -184,7 +184,7 @@ pub(crate) fn begin(
 pub(crate) fn ring_reply(cx: &Cx<'_>) -> RingReply {
     RingReply {
         ring: cx.cluster.routing_ring().to_bytes().into(),
-        state: cx.cluster.ring_state().to_owned(),
+        state: cx.cluster.config.phase,
         time_ms: cx.cluster_time_ms().unwrap_or(0),
     }
 }

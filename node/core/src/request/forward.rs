@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode, Response, Update, WriteRequest};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update, WriteRequest};
 
 use crate::{
     cluster::show_key,
@@ -88,7 +88,7 @@ impl ForwardOp {
         let is_full = cx.cluster.surroundings.disk_low && op.write.value.is_some();
         let error = if is_full && op.route.replicas == [cx.cluster.me] {
             let message = "the disk of the only replica is full; nothing was applied";
-            ErrorBody::overloaded("disk_full", message)
+            ErrorBody::overloaded(Limit::DiskFull, message)
         } else {
             cx.cluster.unavailable("w", 1, &op.route.replicas)
         };

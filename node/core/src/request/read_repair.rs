@@ -137,7 +137,8 @@ impl Repairs {
         };
         let refusal = match verdict {
             Verdict::Durable | Verdict::Stored => None,
-            Verdict::Overloaded(reason) | Verdict::Failed(reason) => Some(reason.as_str()),
+            Verdict::Overloaded(limit) => Some(limit.as_str()),
+            Verdict::Failed(reason) => Some(reason.as_str()),
         };
         tell(out, from, repair.waiting, refusal);
         true

@@ -1,12 +1,13 @@
 //! Reads and writes of this node's copies for other nodes, and the answers.
 
 use quorate_ring::NodeId;
+use quorate_wire::Limit;
 
 use crate::{
     message::{Class, Message, RpcId, Verdict},
     replica::{Caller, Done, Job, Merge, Refusal, fetched},
     runtime::{
-        context::{Cx, OLD_GENERATION, UNHEARD},
+        context::Cx,
         event::Event,
         operation::{Answer, Operations},
     },
@@ -61,18 +62,18 @@ pub(crate) fn stored(
     let message = match done {
         // Make the peer retry. If the members refuse this directory, its copies do not count.
         Done::Stored { .. } if !cx.may_acknowledge() => {
-            replicated(id, Verdict::Overloaded(UNHEARD.to_owned()))
+            replicated(id, Verdict::Overloaded(Limit::Unregistered))
         }
         Done::Stored { durable: true } => replicated(id, Verdict::Durable),
         Done::Stored { durable: false } => replicated(id, Verdict::Stored),
         Done::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });
-            replicated(id, Verdict::Overloaded(limit.to_owned()))
+            replicated(id, Verdict::Overloaded(limit))
         }
         // The sender has to read the record again before it resends it.
         Done::Refused(Refusal::OldGeneration) => {
             cx.tell_behind(node, address.token);
-            replicated(id, Verdict::Overloaded(OLD_GENERATION.to_owned()))
+            replicated(id, Verdict::Overloaded(Limit::WriteGeneration))
         }
         Done::Refused(refusal) => {
             if refusal == Refusal::EqualDotsDiffer {
@@ -110,7 +111,7 @@ pub(crate) fn read(
         }
         Done::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });
-            replicated(id, Verdict::Overloaded(limit.to_owned()))
+            replicated(id, Verdict::Overloaded(limit))
         }
         Done::Refused(_)
         | Done::Stored { .. }

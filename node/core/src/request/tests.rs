@@ -12,7 +12,7 @@ mod writes;
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
-use quorate_wire::{BucketOptions, Condition, GetRequest, Request, Response, WriteRequest};
+use quorate_wire::{BucketOptions, Condition, GetRequest, Limit, Request, Response, WriteRequest};
 
 use crate::{
     message::{Message, ReplicaState, RpcId, Verdict, gc::GcMessage, hint::HintMessage},
@@ -54,7 +54,7 @@ fn with_bucket(mode: &str) -> Bench {
     let mut bench = Bench::new(3);
     let mut catalogue = bench.node.shared.cluster.catalogue.clone();
     let options = BucketOptions {
-        mode: Some(mode.to_owned()),
+        mode: Some(mode.parse().unwrap()),
         ..BucketOptions::default()
     };
     catalogue.create(node(2), mode, &options, 3).unwrap();
@@ -113,7 +113,7 @@ fn a_copy_that_was_refused_does_not_count() {
     let put = bench.put(&key, |write| write.w = Some(2));
     let copies = bench.copies();
     let (from, id) = copies[0];
-    let verdict = Verdict::Overloaded("store_bytes".to_owned());
+    let verdict = Verdict::Overloaded(Limit::StoreQueueBytes);
     bench.answer(from, Message::Replicated { id, verdict });
     assert!(bench.reply(put).is_none());
     bench.durable(copies[1].0, copies[1].1);
@@ -125,7 +125,7 @@ fn a_write_without_a_quorum_says_why_each_replica_is_missing() {
     let mut bench = Bench::new(3);
     let put = bench.put(&bench.key(true), |write| write.timeout_ms = 1_000);
     let (from, id) = bench.copies()[0];
-    let verdict = Verdict::Overloaded("disk_full".to_owned());
+    let verdict = Verdict::Overloaded(Limit::DiskFull);
     bench.answer(from, Message::Replicated { id, verdict });
     bench.pass(1_500);
     let Some(Response::Error(error)) = bench.reply(put) else {

@@ -26,7 +26,7 @@ use std::{
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode, Response, WriteReply, WriteRequest};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply, WriteRequest};
 
 use super::{
     forward::{ForwardOp, Route},
@@ -34,7 +34,7 @@ use super::{
     version::version,
 };
 use crate::{
-    cluster::{Nodes, buckets::Bucket, hybrid_clock::NO_TIME},
+    cluster::{Nodes, buckets::Bucket},
     message::{Class, Principal, Verdict},
     replica::{Done, Held, Intent, Job, Location, OpKey, Precondition, Refusal, Stored},
     runtime::{
@@ -129,7 +129,7 @@ struct Copy {
     /// The pause after a refusal, which is shorter than the pause after silence.
     after_refusal: Resend,
     /// The limit that the node named in its last refusal. None if it has not refused the copy.
-    limit: Option<String>,
+    limit: Option<Limit>,
 }
 
 #[derive(Debug)]
@@ -235,7 +235,7 @@ impl WriteOp {
                 .as_ref()
                 .is_some_and(|base| cx.time_for(base).is_none());
         let stamp = if self.plan.lacks_time || is_undecided {
-            Err(NO_TIME)
+            Err(Limit::ClocksCompared)
         } else {
             lww.then(|| cx.stamp()).transpose()
         };

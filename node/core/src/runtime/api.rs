@@ -96,9 +96,6 @@ impl Surroundings {
     }
 }
 
-/// The `limit` of a commit that is refused until a new member reports that it is empty.
-pub const NOT_EMPTY: &str = "not_empty";
-
 /// The members that a process knows when it starts, besides those of the ring.
 #[derive(Clone, Debug)]
 pub struct KnownMembers {

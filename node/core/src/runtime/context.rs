@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_gossip::{Instant, State};
 use quorate_ring::{NodeId, NodeUuid, Token};
-use quorate_wire::Response;
+use quorate_wire::{Limit, Response};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
@@ -31,9 +31,6 @@ use crate::{
     versions::{Container, Stamp, strong::Round},
 };
 
-/// The limit that refuses all work on records during a quarantine.
-pub(crate) const QUARANTINING: &str = "setting_aside";
-
 /// The recipient of an operation's answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
@@ -48,12 +45,6 @@ pub(crate) enum Origin {
         rpc: RpcId,
     },
 }
-
-/// The reason in a refusal while copies on this node do not count yet.
-pub(crate) const UNHEARD: &str = "unheard";
-
-/// The reason in a refusal of a record that was read under an outdated write generation.
-pub(crate) const OLD_GENERATION: &str = "write_generation";
 
 /// Everything that a part of the node may use besides its own state.
 #[derive(Debug)]
@@ -196,7 +187,7 @@ impl Cx<'_> {
         let location = location.into();
         let address = &location.key;
         if self.replica.is_quarantining() {
-            return self.replica.refuse(caller, location, QUARANTINING);
+            return self.replica.refuse(caller, location, Limit::Quarantining);
         }
         // Bucket ids are never reused. A late write must not bring a dropped bucket back.
         let brings = matches!(
@@ -208,7 +199,7 @@ impl Cx<'_> {
                 | Job::Propose(_)
         );
         if brings && self.cluster.catalogue.is_dropped(address.bucket) {
-            return self.replica.refuse(caller, location, "bucket_dropped");
+            return self.replica.refuse(caller, location, Limit::BucketDropped);
         }
         let current = self.replica.generation(address.token);
         if job.generation().is_some_and(|read| read < current) {
@@ -344,7 +335,7 @@ impl Cx<'_> {
 
     /// Returns the next timestamp for a last-write-wins write. `Err` names the limit that prevents
     /// one.
-    pub(crate) fn stamp(&mut self) -> Result<Stamp, &'static str> {
+    pub(crate) fn stamp(&mut self) -> Result<Stamp, Limit> {
         self.clock.take(self.now)
     }
 

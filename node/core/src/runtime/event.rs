@@ -2,6 +2,7 @@
 
 use quorate_gossip::Event as MembershipEvent;
 use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
+use quorate_wire::Limit;
 
 use crate::{
     storage::RecordKey,
@@ -58,7 +59,7 @@ pub enum Event {
     /// A request was refused because a limit was met.
     Refused {
         /// Name of the limit.
-        limit: &'static str,
+        limit: Limit,
     },
     /// Most clocks of the cluster were ahead, and are correct again. Keys written meanwhile have
     /// stamps in the future.

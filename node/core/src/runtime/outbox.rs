@@ -9,6 +9,7 @@ use std::{
 };
 
 use quorate_ring::{ClusterConfig, NodeId, RingEpoch};
+use quorate_wire::Limit;
 
 use crate::{
     identity::Identity,
@@ -183,7 +184,7 @@ impl Outbox {
     }
 
     /// Fails the delayed writes, because their copies do not stay in place.
-    pub(crate) fn refuse_unacknowledged(&mut self, limit: &'static str) {
+    pub(crate) fn refuse_unacknowledged(&mut self, limit: Limit) {
         for (op, _) in std::mem::take(&mut self.unacknowledged) {
             let refused = Done::Refused(Refusal::Limit(limit));
             self.notify(op, Notice::Local(refused));

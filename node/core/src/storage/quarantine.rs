@@ -10,6 +10,7 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_ring::NodeId;
+use quorate_wire::QuarantineReason;
 
 use super::{Table, Write, key::RecordKey};
 
@@ -24,43 +25,6 @@ pub const META_QUARANTINE_KEY: &[u8] = b"aside-run";
 const FORMAT: u8 = 1;
 /// Length of the suffix after the object key: the hint's owner, and the time.
 const TAIL_BYTES: usize = 16;
-
-/// Why a record was quarantined.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[repr(u8)]
-pub enum Why {
-    /// The node had left the ring, and tombstones were collected meanwhile.
-    Away = 1,
-    /// The data directory was restored, rolled back or copied.
-    Old = 2,
-    /// The data directory had lost acknowledged writes.
-    Lossy = 3,
-    /// The record was received before the cluster agreed that the node's earlier data does not
-    /// count.
-    Early = 4,
-}
-
-impl Why {
-    /// All reasons.
-    pub const ALL: [Self; 4] = [Self::Away, Self::Old, Self::Lossy, Self::Early];
-
-    /// The reason with this number, which is the reverse of `as u8`.
-    #[must_use]
-    pub fn of(number: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|why| *why as u8 == number)
-    }
-
-    /// A description for people.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Away => "was out of the ring",
-            Self::Old => "directory restored or copied",
-            Self::Lossy => "directory cut short",
-            Self::Early => "taken in too early",
-        }
-    }
-}
 
 /// Identifies a quarantined record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,7 +69,7 @@ impl Quarantined {
 /// The write that begins the quarantine of all records. After a restart, the node continues until
 /// `end` is written.
 #[must_use]
-pub fn begin(why: Why) -> Write {
+pub fn begin(why: QuarantineReason) -> Write {
     Write::Put {
         table: Table::Meta,
         key: Bytes::from_static(META_QUARANTINE_KEY),
@@ -124,7 +88,7 @@ pub const fn end() -> Write {
 
 /// The stored value of a quarantined record, or of [`begin`].
 #[must_use]
-pub fn wrap(why: Why, record: &[u8]) -> Bytes {
+pub fn wrap(why: QuarantineReason, record: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(2 + record.len());
     out.put_u8(FORMAT);
     out.put_u8(why as u8);
@@ -135,9 +99,9 @@ pub fn wrap(why: Why, record: &[u8]) -> Bytes {
 /// The reverse of [`wrap`]. None if the value is damaged or has a newer format. The record itself
 /// has its own checksum.
 #[must_use]
-pub fn unwrap(value: &Bytes) -> Option<(Why, Bytes)> {
+pub fn unwrap(value: &Bytes) -> Option<(QuarantineReason, Bytes)> {
     match value[..] {
-        [FORMAT, why, ..] => Some((Why::of(why)?, value.slice(2..))),
+        [FORMAT, why, ..] => Some((QuarantineReason::of(why)?, value.slice(2..))),
         _ => None,
     }
 }
@@ -171,11 +135,11 @@ mod tests {
         let golden = b"aside/\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03milk\
             \0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05";
         assert_eq!(&key[..], golden);
-        let value = wrap(Why::Old, b"record");
+        let value = wrap(QuarantineReason::Old, b"record");
         assert_eq!(&value[..], b"\x01\x02record");
         assert_eq!(
             unwrap(&value),
-            Some((Why::Old, Bytes::from_static(b"record")))
+            Some((QuarantineReason::Old, Bytes::from_static(b"record")))
         );
     }
 

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_ring::{BadRing, ClusterConfig, Ring, Staged};
+use quorate_wire::QuarantineReason;
 
 use crate::storage::{
     generations::{Generations, META_GENERATIONS_KEY},
     quarantine,
-    quarantine::{META_QUARANTINE_KEY, Why},
+    quarantine::META_QUARANTINE_KEY,
 };
 
 /// Key of the configuration in force in [`Table::Meta`](crate::storage::Table::Meta).
@@ -31,7 +32,7 @@ pub struct StoredRing {
     pub(crate) pulled: Option<Bytes>,
     pub(crate) clean: Option<Bytes>,
     pub(crate) generations: Generations,
-    pub(crate) quarantine: Option<Why>,
+    pub(crate) quarantine: Option<QuarantineReason>,
 }
 
 impl StoredRing {
@@ -51,7 +52,8 @@ impl StoredRing {
         let generations = generations.map(|bytes| Generations::from_bytes(&bytes));
         // Whatever its value is: while this key exists, the quarantine is not complete.
         let quarantine = get(META_QUARANTINE_KEY)?;
-        let why = |bytes| quarantine::unwrap(&bytes).map_or(Why::Lossy, |(why, _)| why);
+        let why =
+            |bytes| quarantine::unwrap(&bytes).map_or(QuarantineReason::Lossy, |(why, _)| why);
         Ok(Self {
             quarantine: quarantine.map(why),
             config: config
@@ -71,7 +73,7 @@ impl StoredRing {
     }
 
     /// Why a quarantine is in progress; none if there is none.
-    pub(crate) const fn quarantine(&self) -> Option<Why> {
+    pub(crate) const fn quarantine(&self) -> Option<QuarantineReason> {
         self.quarantine
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_wire::{
-    Condition as Wanted, ErrorBody, ErrorCode, GetRequest, Update as Kind, WriteRequest,
+    Condition as Wanted, ErrorBody, ErrorCode, GetRequest, Limit, Update as Kind, WriteRequest,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -119,7 +119,7 @@ pub(crate) fn begin_write(
     let adds = matches!(&command.update, Update::Set(Some(_)) | Update::Append(_));
     if adds && cx.cluster.surroundings.disk_low {
         let message = "the disk of the coordinator is full; nothing was applied";
-        return Err(ErrorBody::overloaded("disk_full", message));
+        return Err(ErrorBody::overloaded(Limit::DiskFull, message));
     }
     let ask = Ask::new(origin, command, deadline);
     if let Some(key) = operations.proposer(&address)

@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
-use quorate_wire::{ErrorBody, ErrorCode, Response, WriteReply};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
 use super::{got, is_quorum, note, seal};
 use crate::{
@@ -442,7 +442,7 @@ impl ProposeOp {
                      operations soon, and use UUIDs of version 7 as their ids"
                 );
                 return Response::Error(ErrorBody {
-                    limit: Some("remembered_operations".to_owned()),
+                    limit: Some(Limit::RememberedOperations),
                     ..ErrorBody::new(ErrorCode::UnknownOutcome, message)
                 });
             }
@@ -670,7 +670,12 @@ impl ProposeOp {
     fn refused(&mut self, cx: &mut Cx<'_>, refusal: &Refusal) -> Flow {
         self.take_back();
         let name = refusal.name();
-        self.give_back(cx, hybrid_clock::explain(&name).unwrap_or(&name))
+        let why = if let Refusal::Limit(limit) = refusal {
+            hybrid_clock::explain(*limit)
+        } else {
+            None
+        };
+        self.give_back(cx, why.unwrap_or(&name))
     }
 
     /// Lets the forwarding nodes ask another owner.

@@ -9,12 +9,13 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
+use quorate_wire::Limit;
 
 use crate::{
     message::{Class, RpcId, Verdict},
     replica::{Job, OpKey},
     runtime::{
-        context::{Cx, OLD_GENERATION},
+        context::Cx,
         notice::{News, Notice},
         operation::{Answer, Flow, Operation, Spawned},
         resend::Resend,
@@ -101,9 +102,7 @@ impl Operation for PushOp {
             Answer::Replicated(Verdict::Failed(_)) => return self.end(cx),
             // Sending it again would not help, and the whole cleanup would wait. The next pass reads
             // the record under the generation that the owner has told.
-            Answer::Replicated(Verdict::Overloaded(limit))
-                if limit == OLD_GENERATION && !self.dropping =>
-            {
+            Answer::Replicated(Verdict::Overloaded(Limit::WriteGeneration)) if !self.dropping => {
                 return self.end(cx);
             }
             Answer::Replicated(_)

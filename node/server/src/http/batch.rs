@@ -15,7 +15,9 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use quorate_client::{Context, Got, OpId};
 use quorate_core::message::Principal;
-use quorate_wire::{Condition, ErrorBody, ErrorCode, GetRequest, Update, Version, WriteRequest};
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, GetRequest, Limit, Update, Version, WriteRequest,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -103,7 +105,7 @@ pub(super) async fn run(State(web): Shared, request: Request) -> Result<Response
     let batch: Batch = serde_json::from_slice(&body)
         .map_err(|error| Refusal::bad(format!("that is no batch: {error}")))?;
     if batch.operations.len() > OPERATIONS_MAX {
-        web.host.metrics.refused("batch_operations");
+        web.host.metrics.refused(Limit::BatchOperations);
         return Err(Refusal::bad(format!(
             "a batch has at most {OPERATIONS_MAX} operations (limit batch_operations), not {}",
             batch.operations.len()
@@ -148,9 +150,9 @@ impl Results {
             quorate_wire::Response::Got(reply) => {
                 self.bytes += bytes_of(&reply.siblings);
                 if self.bytes > ANSWER_BYTES_MAX {
-                    web.host.metrics.refused("batch_answer_bytes");
+                    web.host.metrics.refused(Limit::BatchAnswerBytes);
                     failed(ErrorBody::overloaded(
-                        "batch_answer_bytes",
+                        Limit::BatchAnswerBytes,
                         "limit batch_answer_bytes is reached: ask for this key in another batch",
                     ))
                 } else {
@@ -175,7 +177,9 @@ impl Results {
             }
             other @ (quorate_wire::Response::Keys(_)
             | quorate_wire::Response::Explained(_)
+            | quorate_wire::Response::Bucket(_)
             | quorate_wire::Response::Buckets(_)
+            | quorate_wire::Response::Plan(_)
             | quorate_wire::Response::Ring(_)
             | quorate_wire::Response::Status(_)
             | quorate_wire::Response::Maintenance(_)

@@ -9,7 +9,7 @@ use axum::{
 };
 use quorate_ring::{Placement, Ring};
 use quorate_wire::{
-    BucketInfo, BucketRequest, ExplainRequest, MaintenanceRequest, RingAnswer, RingRequest,
+    BucketInfo, BucketRequest, ExplainRequest, MaintenanceReply, MaintenanceRequest, RingRequest,
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -60,12 +60,14 @@ pub(super) async fn status(State(web): Shared, headers: HeaderMap) -> Answer {
 /// `/v1/repair`: whether replicas agree, as at the end of `repair --wait`. Does not start a
 /// repair.
 pub(super) async fn sync(State(web): Shared, headers: HeaderMap) -> Answer {
-    let request = quorate_wire::Request::Maintenance(MaintenanceRequest {
-        verb: "roots".to_owned(),
-        timeout_ms: TIMEOUT_MS,
-        ..MaintenanceRequest::default()
-    });
-    let quorate_wire::Response::Maintenance(reply) = ask(&web, &headers, request).await? else {
+    let request = MaintenanceRequest::Repair {
+        bucket: None,
+        start: false,
+    }
+    .within(TIMEOUT_MS);
+    let quorate_wire::Response::Maintenance(MaintenanceReply::Repair(reply)) =
+        ask(&web, &headers, request).await?
+    else {
         return Err(Refusal::odd());
     };
     Ok(Json(view::json(SyncView::new(&reply))))
@@ -92,18 +94,14 @@ pub(super) async fn ring(State(web): Shared, headers: HeaderMap) -> Answer {
     let buckets = list(&web, &headers).await?;
     let n = buckets.iter().map(|bucket| bucket.n).max().unwrap_or(1);
     Ok(Json(view::json(Shown {
-        ring: RingView::new(&ring, &reply.state),
+        ring: RingView::new(&ring, reply.state),
         n,
         moving: moving(&web.host.config(), Placement::new(n)),
     })))
 }
 
 async fn list(web: &Web, headers: &HeaderMap) -> Result<Vec<BucketInfo>, Refusal> {
-    let request = quorate_wire::Request::Bucket(BucketRequest {
-        verb: "list".to_owned(),
-        timeout_ms: TIMEOUT_MS,
-        ..BucketRequest::default()
-    });
+    let request = BucketRequest::List.within(TIMEOUT_MS);
     let quorate_wire::Response::Buckets(list) = ask(web, headers, request).await? else {
         return Err(Refusal::odd());
     };
@@ -133,18 +131,6 @@ pub(super) async fn explain(State(web): Shared, request: Request) -> Answer {
     Ok(Json(view::json(explained)))
 }
 
-async fn ask_ring(web: &Web, headers: &HeaderMap, verb: &str) -> Result<RingAnswer, Refusal> {
-    let request = quorate_wire::Request::RingChange(RingRequest {
-        verb: verb.to_owned(),
-        timeout_ms: TIMEOUT_MS,
-        ..RingRequest::default()
-    });
-    let quorate_wire::Response::RingChange(answer) = ask(web, headers, request).await? else {
-        return Err(Refusal::odd());
-    };
-    Ok(*answer)
-}
-
 /// `/v1/transfers`: the output of `ring transfers`, and the staged changes.
 pub(super) async fn transfers(State(web): Shared, headers: HeaderMap) -> Answer {
     #[derive(Serialize)]
@@ -153,7 +139,10 @@ pub(super) async fn transfers(State(web): Shared, headers: HeaderMap) -> Answer 
         transfers: TransfersView<'a>,
         staged: &'a [String],
     }
-    let answer = ask_ring(&web, &headers, "transfers").await?;
+    let request = RingRequest::Transfers.within(TIMEOUT_MS);
+    let quorate_wire::Response::RingChange(answer) = ask(&web, &headers, request).await? else {
+        return Err(Refusal::odd());
+    };
     Ok(Json(view::json(Staged {
         transfers: TransfersView::new(&answer),
         staged: &answer.staged,
@@ -162,7 +151,9 @@ pub(super) async fn transfers(State(web): Shared, headers: HeaderMap) -> Answer 
 
 /// `/v1/plan`: the output of `ring plan`.
 pub(super) async fn plan(State(web): Shared, headers: HeaderMap) -> Answer {
-    let answer = ask_ring(&web, &headers, "plan").await?;
-    let plan = answer.plan.clone().unwrap_or_default();
-    Ok(Json(view::json(PlanView::new(&answer, &plan))))
+    let request = RingRequest::Plan.within(TIMEOUT_MS);
+    let quorate_wire::Response::Plan(plan) = ask(&web, &headers, request).await? else {
+        return Err(Refusal::odd());
+    };
+    Ok(Json(view::json(PlanView::new(&plan))))
 }

@@ -14,6 +14,7 @@ use axum::{
 };
 use bytes::Bytes;
 use http_body_util::channel::{Channel, Sender};
+use quorate_wire::Limit;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -58,8 +59,8 @@ pub(super) async fn stream(
     permit(&web, &headers).await?;
     let place = web.streams.clone().try_acquire_owned();
     let Ok(place) = place else {
-        web.host.metrics.refused("http_event_streams");
-        return Err(Refusal::overloaded("http_event_streams"));
+        web.host.metrics.refused(Limit::HttpEventStreams);
+        return Err(Refusal::overloaded(Limit::HttpEventStreams));
     };
     let after = headers.get("last-event-id");
     let after = after.and_then(|after| after.to_str().ok()?.parse().ok());

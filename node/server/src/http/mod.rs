@@ -34,6 +34,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
+use quorate_wire::Limit;
 use tokio::net::TcpListener;
 
 pub(super) use self::web::Web;
@@ -159,8 +160,8 @@ async fn guard(
     next: Next,
 ) -> Response {
     if activity.reserved {
-        web.host.metrics.refused("http_connections");
-        return Refusal::overloaded("http_connections").into_response();
+        web.host.metrics.refused(Limit::HttpConnections);
+        return Refusal::overloaded(Limit::HttpConnections).into_response();
     }
     if !access::is_for_us(&request, &web.names) {
         let message = "this host name is not allowed: use the node's address, or add the name to \

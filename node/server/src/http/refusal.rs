@@ -8,7 +8,7 @@ use axum::{
     http::{HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use serde_json::{Value, json};
 
 use crate::view::error::error_json;
@@ -36,7 +36,7 @@ impl Refusal {
     }
 
     /// A limit of the HTTP interface, by name.
-    pub(super) fn overloaded(limit: &'static str) -> Self {
+    pub(super) fn overloaded(limit: Limit) -> Self {
         let message = format!("limit {limit} is reached on this node; nothing was applied");
         Self::from(ErrorBody::overloaded(limit, message))
     }

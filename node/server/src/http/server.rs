@@ -16,6 +16,7 @@ use hyper_util::{
     rt::{TokioIo, TokioTimer},
     service::TowerToHyperService,
 };
+use quorate_wire::Limit;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpListener,
@@ -46,7 +47,7 @@ pub(super) async fn serve(web: Arc<Web>, router: Router, listener: TcpListener) 
     let make_room = || connections.make_room();
     while let Some(stream) = accept(&listener, &web.stop, make_room).await {
         let Some(place) = connections.admit() else {
-            web.host.metrics.refused("http_connections");
+            web.host.metrics.refused(Limit::HttpConnections);
             continue;
         };
         let (router, stop) = (router.clone(), web.stop.clone());

@@ -16,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use quorate_client::{Context, OpId};
 use quorate_core::message::Principal;
-use quorate_wire::{Condition, ErrorBody, ErrorCode, Update, WriteRequest, frame};
+use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Update, WriteRequest, frame};
 use serde::Deserialize;
 use tokio::{sync::OwnedSemaphorePermit, task::yield_now, time::timeout};
 
@@ -210,8 +210,8 @@ fn reserve(web: &Web, bytes: usize) -> Result<OwnedSemaphorePermit, Refusal> {
     let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
     let held = web.body_bytes.clone().try_acquire_many_owned(bytes);
     held.map_err(|_| {
-        web.host.metrics.refused("http_body_bytes");
-        Refusal::overloaded("http_body_bytes")
+        web.host.metrics.refused(Limit::HttpBodyBytes);
+        Refusal::overloaded(Limit::HttpBodyBytes)
     })
 }
 

@@ -15,6 +15,7 @@ use std::{
 
 use bytes::BytesMut;
 use quorate_redis::resp::{Encoder, Parser, Reply, held_by};
+use quorate_wire::Limit;
 use tokio::{
     io::{
         AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, WriteHalf, copy, sink, split,
@@ -102,7 +103,7 @@ where
             drop(large.take());
             let wanted = u32::try_from(excess * 2).unwrap_or(u32::MAX);
             let Ok(permit) = front.bytes.clone().try_acquire_many_owned(wanted) else {
-                front.host.metrics.refused("redis_bytes");
+                front.host.metrics.refused(Limit::RedisBytes);
                 let message = "TRYAGAIN too many large commands arrive at the same time";
                 let error = Reply::Error(message.to_owned());
                 let _ = session.answer(Awaited::Ready(error)).await;

@@ -15,8 +15,8 @@ use quorate_redis::{
     resp::Reply,
 };
 use quorate_wire::{
-    BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Request, Response,
-    frame::VALUE_BYTES_MAX,
+    BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Mode, Request,
+    Response, frame::VALUE_BYTES_MAX,
 };
 use tokio::{
     sync::{Semaphore, oneshot},
@@ -199,12 +199,21 @@ impl Keys {
             return Ok(database.clone());
         }
         let name = self.names[number as usize].clone();
-        let info = match self.bucket(user, "show", &name).await {
+        let show = || BucketRequest::Show { name: name.clone() };
+        let info = match self.bucket(user, show()).await {
             Err(error) if error.code == ErrorCode::UnknownBucket => {
-                match self.bucket(user, "create", &name).await {
+                let options = BucketOptions {
+                    mode: Some(Mode::Strong),
+                    value_bytes_max: u32::try_from(VALUE_BYTES_MAX).ok(),
+                    ..BucketOptions::default()
+                };
+                match self
+                    .bucket(user, BucketChange::Create(options).of(&name))
+                    .await
+                {
                     // Another client was faster.
                     Err(error) if error.code == ErrorCode::Conflict => {
-                        self.bucket(user, "show", &name).await
+                        self.bucket(user, show()).await
                     }
                     // Not an empty database: a node that was cut off may only not know of it.
                     Err(error) if error.code == ErrorCode::Denied => {
@@ -222,7 +231,7 @@ impl Keys {
         let info = info.map_err(|error| reply_of(&error))?;
         let database = Arc::new(Database {
             bucket: name,
-            is_strong: info.mode == "strong",
+            is_strong: info.mode == Mode::Strong,
             has_ttl: info.ttl_ms != 0,
         });
         let entry = (Instant::now(), database.clone());
@@ -232,11 +241,7 @@ impl Keys {
 
     /// The databases that exist.
     pub(super) async fn used(&self) -> Result<Vec<u32>, Reply> {
-        let request = Request::Bucket(BucketRequest {
-            verb: "list".to_owned(),
-            timeout_ms: TIMEOUT_MS,
-            ..BucketRequest::default()
-        });
+        let request = BucketRequest::List.within(TIMEOUT_MS);
         let answer = self.ask(request).await.map_err(|error| reply_of(&error))?;
         let Response::Buckets(buckets) = answer else {
             return Err(unexpected());
@@ -261,30 +266,14 @@ impl Keys {
     async fn bucket(
         &self,
         user: &Principal,
-        verb: &str,
-        name: &str,
+        request: BucketRequest,
     ) -> Result<BucketInfo, ErrorBody> {
-        let options = BucketOptions {
-            mode: Some("strong".to_owned()),
-            value_bytes_max: u32::try_from(VALUE_BYTES_MAX).ok(),
-            ..BucketOptions::default()
+        let Response::Bucket(bucket) = self.ask_as(user, request.within(TIMEOUT_MS)).await? else {
+            return Err(ErrorBody::new(
+                ErrorCode::Internal,
+                "the bucket cannot be read",
+            ));
         };
-        let options = if verb == "create" {
-            options
-        } else {
-            BucketOptions::default()
-        };
-        let request = Request::Bucket(BucketRequest {
-            verb: verb.to_owned(),
-            name: name.to_owned(),
-            options,
-            timeout_ms: TIMEOUT_MS,
-        });
-        let missing = || ErrorBody::new(ErrorCode::Internal, "the bucket cannot be read");
-        if let Response::Buckets(buckets) = self.ask_as(user, request).await? {
-            buckets.into_iter().next().ok_or_else(missing)
-        } else {
-            Err(missing())
-        }
+        Ok(bucket)
     }
 }

@@ -28,6 +28,7 @@ mod strangers;
 
 use std::{sync::Arc, time::Duration};
 
+use quorate_wire::Limit;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::OwnedSemaphorePermit,
@@ -48,7 +49,7 @@ const REPLACED_WITHIN: Duration = Duration::from_secs(1);
 pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
     while let Some(stream) = accept(&listener, &front.stop, || {}).await {
         let Some(place) = place(&front).await else {
-            front.host.metrics.refused("redis_connections");
+            front.host.metrics.refused(Limit::RedisConnections);
             let refusal = b"-ERR max number of clients reached\r\n";
             let _ = stream.try_write(refusal);
             continue;

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_wire::{BucketInfo, MaintenanceReply, NodeStatus, PairStatus, StatusReply};
+use quorate_ring::Phase;
+use quorate_wire::{BucketInfo, NodeState, NodeStatus, PairStatus, RepairReport, StatusReply};
 use serde::Serialize;
 
 use crate::text::rfc3339;
@@ -19,7 +20,7 @@ struct ClusterView<'a> {
     name: &'a str,
     id: &'a str,
     epoch: u64,
-    ring_state: &'a str,
+    ring_state: Phase,
     hints: u64,
     corrupt: u64,
     under_replicated: &'a [String],
@@ -32,7 +33,7 @@ impl<'a> StatusView<'a> {
                 name: &status.cluster_name,
                 id: &status.cluster_id,
                 epoch: status.epoch,
-                ring_state: &status.ring_state,
+                ring_state: status.ring_state,
                 hints: status.nodes.iter().map(|node| node.hints_held).sum(),
                 corrupt: status.nodes.iter().map(|node| node.corrupt).sum(),
                 under_replicated: status
@@ -50,7 +51,7 @@ struct NodeView<'a> {
     name: &'a str,
     id: &'a str,
     address: &'a str,
-    state: &'a str,
+    state: NodeState,
     zone: &'a str,
     weight: u32,
     owned: f64,
@@ -91,9 +92,9 @@ impl<'a> NodeView<'a> {
         let oldest_pair = node.oldest_pair.as_ref();
         Self {
             name: &node.name,
-            id: &node.id,
+            id: node.id.as_deref().unwrap_or_default(),
             address: &node.address,
-            state: &node.state,
+            state: node.state,
             zone: &node.zone,
             weight: node.weight,
             owned: f64::from(node.owned_millionths) / 1e6,
@@ -105,7 +106,7 @@ impl<'a> NodeView<'a> {
             behind_keys: node.behind_keys,
             disk_bytes: node.disk_bytes,
             disk_low: node.disk_low,
-            version: &node.version,
+            version: node.version.as_deref().unwrap_or_default(),
             uptime_seconds: node.uptime_seconds,
             rebuilding: node.rebuilding,
             draining: node.draining,
@@ -137,16 +138,21 @@ pub struct SyncView<'a> {
     converged: bool,
     reasons: &'a [String],
     hints: u64,
-    pairs: &'a [PairStatus],
+    pairs: Vec<PairStatus>,
 }
 
 impl<'a> SyncView<'a> {
-    pub fn new(reply: &'a MaintenanceReply) -> Self {
+    pub fn new(reply: &'a RepairReport) -> Self {
+        // In JSON, a pair without trouble has an empty text instead of null.
+        let shown = |pair: &PairStatus| PairStatus {
+            trouble: Some(pair.trouble.clone().unwrap_or_default()),
+            ..pair.clone()
+        };
         Self {
             converged: reply.converged,
             reasons: &reply.reasons,
             hints: reply.hints,
-            pairs: &reply.pairs,
+            pairs: reply.pairs.iter().map(shown).collect(),
         }
     }
 }

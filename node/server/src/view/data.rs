@@ -232,8 +232,8 @@ impl<'a> ExplainView<'a> {
     pub fn new(bucket: &'a str, key: &'a [u8], reply: &'a ExplainReply) -> Self {
         let replicas = reply.replicas.iter().map(|replica| ReplicaView {
             node: &replica.node,
-            role: &replica.role,
-            state: &replica.state,
+            role: "primary",
+            state: replica.state.as_str(),
             versions: VersionView::all(&replica.versions),
             clock: clock(&replica.clock),
             agreement: replica.agreement.as_ref(),

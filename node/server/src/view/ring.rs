@@ -10,7 +10,7 @@ use serde::Serialize;
 #[derive(Debug, Serialize)]
 pub struct RingView<'a> {
     pub epoch: u64,
-    pub state: &'a str,
+    pub state: Phase,
     pub partitions: Vec<ReplicasView>,
     nodes: Vec<MemberView<'a>>,
 }
@@ -30,7 +30,7 @@ struct MemberView<'a> {
 }
 
 impl<'a> RingView<'a> {
-    pub fn new(ring: &'a Ring, state: &'a str) -> Self {
+    pub fn new(ring: &'a Ring, state: Phase) -> Self {
         let partitions = (0..ring.partitions().count()).map(|partition| ReplicasView {
             partition,
             replicas: replicas(ring, Partition(partition), Placement::ALL),
@@ -173,7 +173,7 @@ struct PlanNodeView<'a> {
 }
 
 impl<'a> PlanView<'a> {
-    pub fn new(answer: &'a RingAnswer, plan: &'a PlanReply) -> Self {
+    pub fn new(plan: &'a PlanReply) -> Self {
         let nodes = plan.nodes.iter().map(|node| PlanNodeView {
             name: &node.name,
             zone: &node.zone,
@@ -183,8 +183,8 @@ impl<'a> PlanView<'a> {
             moves_out: node.moves_out,
         });
         Self {
-            epoch: answer.epoch,
-            staged: &answer.staged,
+            epoch: plan.epoch,
+            staged: &plan.staged,
             digest: &plan.digest,
             partitions: plan.partitions,
             moves: &plan.moves,
@@ -210,7 +210,7 @@ pub fn fraction(ppm: u64) -> f64 {
 #[derive(Debug, Serialize)]
 pub struct TransfersView<'a> {
     epoch: u64,
-    state: &'a str,
+    state: Phase,
     note: &'a str,
     transfers: &'a [TransferRow],
 }
@@ -219,7 +219,7 @@ impl<'a> TransfersView<'a> {
     pub fn new(answer: &'a RingAnswer) -> Self {
         Self {
             epoch: answer.epoch,
-            state: &answer.state,
+            state: answer.state,
             note: &answer.note,
             transfers: &answer.transfers,
         }

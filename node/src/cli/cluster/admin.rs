@@ -16,7 +16,9 @@ use quorate_server::{
         ring::{PartitionView, RingView},
     },
 };
-use quorate_wire::{BucketInfo, BucketOptions, NodeStatus, StatusReply, UnderReplicated};
+use quorate_wire::{
+    BucketInfo, BucketOptions, Mode, NodeState, NodeStatus, StatusReply, UnderReplicated,
+};
 use serde_json::json;
 
 use crate::cli::{
@@ -99,7 +101,7 @@ pub(crate) struct Settings {
     /// siblings; lww: the last write wins, and concurrent writes are lost; or strong: each key is
     /// linearizable, and needs a majority of its replicas.
     #[arg(long)]
-    mode: Option<String>,
+    mode: Option<Mode>,
     /// Default time to live; 0s means no expiry.
     #[arg(long, value_parser = parse_duration)]
     ttl: Option<Duration>,
@@ -126,7 +128,7 @@ impl From<&Settings> for BucketOptions {
             pr: settings.pr,
             pw: settings.pw,
             sloppy: settings.sloppy,
-            mode: settings.mode.clone(),
+            mode: settings.mode,
             ttl_ms: ttl,
             value_bytes_max: settings.value_bytes_max,
             siblings_warn: settings.siblings_warn,
@@ -142,7 +144,7 @@ fn bucket_line(bucket: &BucketInfo) -> String {
         ms if ms < 1_000 => format!("{ms}ms"),
         ms => duration(ms / 1_000),
     };
-    if bucket.mode == "strong" {
+    if bucket.mode == Mode::Strong {
         let size = size(bucket.value_bytes_max.into()).replace(' ', "");
         return format!(
             "{:<20} n={} mode=strong ttl={ttl} value-max={size}",
@@ -233,14 +235,9 @@ impl Status {
     }
 }
 
-/// Whether gossip takes the node for up.
-fn is_up(node: &NodeStatus) -> bool {
-    matches!(node.state.as_str(), "up" | "joining" | "leaving")
-}
-
 fn status_lines(status: &StatusReply) -> Vec<String> {
     let nodes = &status.nodes;
-    let up = nodes.iter().filter(|node| is_up(node)).count();
+    let up = nodes.iter().filter(|node| node.state.is_alive()).count();
     let mut lines = vec![
         format!(
             "cluster {}   ring {} {}   {up} of {} up",
@@ -290,7 +287,10 @@ fn status_lines(status: &StatusReply) -> Vec<String> {
         ));
     }
     // A node that was cut off or removed takes all others for lost.
-    let down = nodes.iter().filter(|node| node.state == "down").count();
+    let down = nodes
+        .iter()
+        .filter(|node| node.state == NodeState::Down)
+        .count();
     let most = nodes.len() < 2 * down;
     let remarks = nodes.iter().flat_map(|node| remarks(node, most));
     let alone = "most members look down from here, but they may only be cut off. If they are lost for \
@@ -305,7 +305,11 @@ fn status_lines(status: &StatusReply) -> Vec<String> {
 
 /// Failed connections between nodes that are up.
 fn unreachable(nodes: &[NodeStatus]) -> Vec<String> {
-    let is_up = |name: &String| nodes.iter().any(|node| node.name == *name && is_up(node));
+    let is_up = |name: &String| {
+        nodes
+            .iter()
+            .any(|node| node.name == *name && node.state.is_alive())
+    };
     let pairs = nodes.iter().flat_map(|node| {
         let failures = node.unreachable.iter().filter(|(peer, _)| is_up(peer));
         failures.map(|(peer, why)| format!("{} cannot connect to {peer} at {why}", node.name))
@@ -329,18 +333,18 @@ fn stuck(nodes: &[NodeStatus]) -> Option<String> {
 fn remarks(node: &NodeStatus, most: bool) -> Vec<String> {
     let name = &node.name;
     let mut remarks = Vec::new();
-    match node.state.as_str() {
-        "suspect" => remarks.push(format!("{name} does not answer; it may be down")),
-        "down" if most => {}
-        "down" => remarks.push(format!(
+    match node.state {
+        NodeState::Suspect => remarks.push(format!("{name} does not answer; it may be down")),
+        NodeState::Down if most => {}
+        NodeState::Down => remarks.push(format!(
             "{name} is down. If it will not come back: quorate ring stage remove {name} --dead"
         )),
-        _ if !node.has_answered() => {
+        NodeState::Up | NodeState::Joining | NodeState::Leaving if !node.has_answered() => {
             remarks.push(format!(
                 "{name} has not answered; it may be starting or stopping"
             ));
         }
-        _ => {}
+        NodeState::Up | NodeState::Joining | NodeState::Leaving => {}
     }
     if let Some(free) = node.disk_low {
         remarks.push(format!(
@@ -376,7 +380,7 @@ fn remarks(node: &NodeStatus, most: bool) -> Vec<String> {
             "a certificate of {name} {when}: renew it (quorate tls renew), then send the node SIGHUP"
         ));
     }
-    if node.draining && is_up(node) {
+    if node.draining && node.state.is_alive() {
         remarks.push(format!(
             "{name} is draining: clients use other nodes. To undo this: quorate drain {name} --undo"
         ));
@@ -425,7 +429,7 @@ impl RingShow {
             }
             PartitionView::new(ring, Partition(partition), quorate_ring::Placement::ALL)
         } else {
-            let view = RingView::new(ring, &info.state);
+            let view = RingView::new(ring, info.state);
             return out.answer(&view, || ring_lines(&view));
         };
         out.answer(&partition, || partition_lines(&partition))
@@ -460,14 +464,17 @@ mod tests {
     #[test]
     fn a_silent_node_is_named_although_gossip_takes_it_for_up() {
         // Only a node that has answered has a version.
-        let row = |name: &str, version: &str| NodeStatus {
+        let row = |name: &str, version: Option<&str>| NodeStatus {
             name: name.to_owned(),
-            state: "up".to_owned(),
-            version: version.to_owned(),
+            version: version.map(str::to_owned),
             ..NodeStatus::default()
         };
         let status = StatusReply {
-            nodes: vec![row("n1", "0.1.2"), row("n2", ""), row("n3", "0.1.2")],
+            nodes: vec![
+                row("n1", Some("0.2.0")),
+                row("n2", None),
+                row("n3", Some("0.2.0")),
+            ],
             ..StatusReply::default()
         };
         let mut lines = status_lines(&status);

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use quorate_client::Client;
 use quorate_core::quorum;
-use quorate_ring::{NodeId, Partition, Ring};
+use quorate_ring::{NodeId, Partition, Phase, Ring};
 use quorate_wire::{BucketInfo, ErrorCode, NodeStatus, StatusReply};
 use serde_json::{Value, json};
 
@@ -157,7 +157,7 @@ fn reasons(status: &StatusReply, left: &[Left], after: &After<'_>, down: &[Strin
             }
         }
     }
-    if status.ring_state != "stable" {
+    if status.ring_state != Phase::Stable {
         let state = &status.ring_state;
         reasons.push(format!(
             "the ring is {state}: the change needs every node that takes part"
@@ -226,9 +226,7 @@ impl Check {
             gone.insert(name.clone());
         }
         // Gossip needs seconds to notice a death, and a silent node may be back without its data.
-        let is_absent = |node: &&NodeStatus| {
-            !node.has_answered() || matches!(node.state.as_str(), "down" | "suspect")
-        };
+        let is_absent = |node: &&NodeStatus| !node.has_answered() || !node.state.is_alive();
         let absent = status.nodes.iter().filter(is_absent);
         gone.extend(absent.map(|node| node.name.clone()));
         let rebuilding = status.nodes.iter().filter(|node| node.rebuilding);
@@ -337,7 +335,7 @@ mod tests {
             ..NodeStatus::default()
         };
         let status = StatusReply {
-            ring_state: "stable".to_owned(),
+            ring_state: Phase::Stable,
             nodes: vec![row("n1", Some(9)), row("n2", Some(0)), row("n3", None)],
             ..StatusReply::default()
         };
@@ -357,7 +355,7 @@ mod tests {
             ..NodeStatus::default()
         };
         let mut status = StatusReply {
-            ring_state: "stable".to_owned(),
+            ring_state: Phase::Stable,
             nodes: vec![row("n1", 0, 0), row("n2", 0, 0)],
             ..StatusReply::default()
         };

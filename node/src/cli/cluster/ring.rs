@@ -8,12 +8,12 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_core::runtime::api::NOT_EMPTY;
+use quorate_ring::Phase;
 use quorate_server::{
     text::{duration, size},
     view::ring::{PlanView, TransfersView, fraction},
 };
-use quorate_wire::{PlanReply, RingAnswer, RingRequest, TransferRow};
+use quorate_wire::{Limit, PlanReply, RingAnswer, RingRequest, StagedChange, TransferRow};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -33,17 +33,18 @@ const LOOK: Duration = Duration::from_millis(300);
 const WAIT: Duration = Duration::from_mins(10);
 
 /// Stage a change of the ring.
-#[derive(Debug, clap::Subcommand)]
+#[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum Stage {
-    /// Give a node that has joined the cluster its share of the data.
-    #[command(after_help = examples(&["ring stage join n4 --zone b --weight 2"]))]
+    /// Give nodes that have joined the cluster their share of the data.
+    #[command(after_help = examples(&["ring stage join n4 n5", "ring stage join n4 --zone b --weight 2"]))]
     Join {
-        /// Its name, as in cluster status.
-        node: String,
-        /// Its zone, if it differs from the node's own setting.
+        /// Their names, as in cluster status. All are staged, or none.
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        /// Their zone, if it differs from the nodes' own settings.
         #[arg(long)]
         zone: Option<String>,
-        /// Its weight, if it differs from the node's own setting.
+        /// Their weight, if it differs from the nodes' own settings.
         #[arg(long)]
         weight: Option<u32>,
     },
@@ -95,51 +96,32 @@ pub(crate) enum Stage {
 }
 
 impl Stage {
-    fn request(&self) -> RingRequest {
-        let mut asked = RingRequest::default();
-        let verb = match self {
-            Self::Join { node, zone, weight } => {
-                asked.node.clone_from(node);
-                asked.zone.clone_from(zone);
-                asked.weight = *weight;
-                "join"
-            }
-            Self::Leave { node } => {
-                asked.node.clone_from(node);
-                "leave"
-            }
-            Self::Remove { node, .. } => {
-                asked.node.clone_from(node);
-                "remove"
-            }
-            Self::Replace { old, new } => {
-                asked.node.clone_from(old);
-                asked.other.clone_from(new);
-                "replace"
-            }
-            Self::Weight { node, weight } => {
-                asked.node.clone_from(node);
-                asked.weight = Some(*weight);
-                "weight"
-            }
-            Self::Zone { node, zone } => {
-                asked.node.clone_from(node);
-                asked.zone = Some(zone.clone());
-                "zone"
-            }
-            Self::Resize { partitions } => {
-                asked.partitions = *partitions;
-                "resize"
-            }
-        };
-        verb.clone_into(&mut asked.verb);
-        asked
+    fn change(&self) -> StagedChange {
+        match self.clone() {
+            Self::Join {
+                nodes,
+                zone,
+                weight,
+            } => StagedChange::Join {
+                nodes,
+                zone,
+                weight,
+            },
+            Self::Leave { node } => StagedChange::Leave { node },
+            Self::Remove { node, .. } => StagedChange::Remove { node },
+            Self::Replace { old, new } => StagedChange::Replace { old, new },
+            Self::Weight { node, weight } => StagedChange::Weight { node, weight },
+            Self::Zone { node, zone } => StagedChange::Zone { node, zone },
+            Self::Resize { partitions } => StagedChange::Resize { partitions },
+        }
     }
 
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let answer = ask(client, self.request()).await?;
+        let answer = client
+            .change_ring(RingRequest::Stage(self.change()))
+            .await?;
         if let Self::Remove { node, .. } = self
-            && !answer.staged.contains(&format!("remove {node} --dead"))
+            && answer.forgotten
         {
             // The node had no place in the ring, so it was forgotten at once and nothing is staged.
             let mut json = state_json(&answer);
@@ -155,19 +137,6 @@ impl Stage {
     }
 }
 
-async fn ask(client: &Client, request: RingRequest) -> Result<RingAnswer, Failure> {
-    Ok(client.change_ring(request).await?)
-}
-
-async fn simple(client: &Client, verb: &str) -> Result<RingAnswer, Failure> {
-    let verb = verb.to_owned();
-    let request = RingRequest {
-        verb,
-        ..RingRequest::default()
-    };
-    ask(client, request).await
-}
-
 fn state_json(answer: &RingAnswer) -> Value {
     json!({ "epoch": answer.epoch, "state": answer.state, "staged": answer.staged })
 }
@@ -178,14 +147,13 @@ fn state_line(answer: &RingAnswer) -> String {
 
 /// `ring plan`.
 pub(crate) async fn plan(client: &Client, out: &mut Out) -> Result<(), Failure> {
-    let answer = simple(client, "plan").await?;
-    let plan = answer.plan.clone().unwrap_or_default();
-    out.answer(PlanView::new(&answer, &plan), || plan_lines(&answer, &plan))
+    let plan = client.plan().await?;
+    out.answer(PlanView::new(&plan), || plan_lines(&plan))
 }
 
-fn plan_lines(answer: &RingAnswer, plan: &PlanReply) -> Vec<String> {
-    let staged = answer.staged.join(", ");
-    let (digest, epoch) = (&plan.digest, answer.epoch);
+fn plan_lines(plan: &PlanReply) -> Vec<String> {
+    let staged = plan.staged.join(", ");
+    let (digest, epoch) = (&plan.digest, plan.epoch);
     let mut lines = vec![
         format!("plan {digest} on ring {epoch}   (staged: {staged})"),
         "NODE      ZONE        NOW    AFTER       IN      OUT".to_owned(),
@@ -234,26 +202,20 @@ pub(crate) struct Commit {
 
 impl Commit {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let (cluster, digest) = match (self.force, &self.words[..]) {
-            (true, [cluster, digest]) => (cluster.clone(), digest.clone()),
-            (false, [digest]) => (String::new(), digest.clone()),
+        let (force, digest) = match (self.force, &self.words[..]) {
+            (true, [cluster, digest]) => (Some(cluster.clone()), digest.clone()),
+            (false, [digest]) => (None, digest.clone()),
             _ => {
                 let usage = "quorate ring commit DIGEST, or commit --force CLUSTER-NAME DIGEST";
                 return Err(Failure::usage(usage));
             }
         };
-        let request = RingRequest {
-            verb: "commit".to_owned(),
-            digest,
-            force: self.force,
-            cluster,
-            ..RingRequest::default()
-        };
+        let request = RingRequest::Commit { digest, force };
         let began = Instant::now();
         let answer = loop {
             match client.change_ring(request.clone()).await {
                 Err(error)
-                    if error.body().limit.as_deref() == Some(NOT_EMPTY)
+                    if error.body().limit == Some(Limit::NotEmpty)
                         && began.elapsed() < REPORTS_WITHIN =>
                 {
                     tokio::time::sleep(REPORTS_WITHIN / 50).await;
@@ -274,8 +236,12 @@ impl Commit {
 }
 
 /// `ring unstage` and `ring abort`.
-pub(crate) async fn word(client: &Client, verb: &str, out: &mut Out) -> Result<(), Failure> {
-    let answer = simple(client, verb).await?;
+pub(crate) async fn word(
+    client: &Client,
+    request: RingRequest,
+    out: &mut Out,
+) -> Result<(), Failure> {
+    let answer = client.change_ring(request).await?;
     out.answer(state_json(&answer), || vec![state_line(&answer)])
 }
 
@@ -388,7 +354,7 @@ impl Transfers {
         let mut told = Vec::new();
         let mut pace: Option<Pace> = None;
         loop {
-            let answer = simple(client, "transfers").await?;
+            let answer = client.change_ring(RingRequest::Transfers).await?;
             let mut lines = transfers_lines(&answer);
             let mut view = Watched::new(&answer);
             let left = pace.get_or_insert_with(|| Pace::of(&answer)).look(&answer);
@@ -419,7 +385,7 @@ impl Transfers {
 
 fn is_over(answer: &RingAnswer) -> bool {
     let done = answer.transfers.iter().all(|row| row.adopted && row.clean);
-    answer.state == "stable" && done
+    answer.state == Phase::Stable && done
 }
 
 /// The names of the matching nodes, if there are any.
@@ -431,9 +397,9 @@ fn names(answer: &RingAnswer, matches: impl Fn(&TransferRow) -> bool) -> Option<
 
 /// Says what to do if the change cannot end because nodes are down.
 fn blocked(answer: &RingAnswer) -> Option<String> {
-    let has_ended = |row: &TransferRow| answer.state == "stable" && row.adopted && row.clean;
+    let has_ended = |row: &TransferRow| answer.state == Phase::Stable && row.adopted && row.clean;
     let down = names(answer, |row| !row.up && !has_ended(row))?;
-    let what = if answer.state == "stable" {
+    let what = if answer.state == Phase::Stable {
         "this ring is not confirmed by"
     } else {
         "the change waits for"
@@ -453,7 +419,7 @@ fn delay(answer: &RingAnswer) -> String {
     blocked(answer)
         .or_else(|| cause("this step is not confirmed by", |row| !row.adopted))
         .or_else(|| cause("data is moving to", |row| row.done < row.total))
-        .or_else(|| cleans().filter(|_| answer.state == "stable"))
+        .or_else(|| cleans().filter(|_| answer.state == Phase::Stable))
         .unwrap_or_else(|| "the members are agreeing on the next step".to_owned())
 }
 
@@ -467,7 +433,7 @@ pub(crate) async fn wait(
     let until = tokio::time::Instant::now() + limit.unwrap_or(WAIT);
     let mut told = Told::default();
     loop {
-        let answer = simple(client, "transfers").await?;
+        let answer = client.change_ring(RingRequest::Transfers).await?;
         if is_over(&answer) {
             return out.answer(TransfersView::new(&answer), || vec![state_line(&answer)]);
         }

@@ -555,7 +555,7 @@ fn explained_lines(key: &[u8], reply: &ExplainReply) -> Vec<String> {
         };
         let line = format!(
             "  {number} {:<8} {:<8} {:<8} {versions}",
-            replica.node, replica.role, replica.state,
+            replica.node, "primary", replica.state,
         );
         lines.push(line.trim_end().to_owned());
     }

@@ -7,7 +7,7 @@ use std::{
 
 use quorate_client::Client;
 use quorate_server::text::size;
-use quorate_wire::{CompactionStatus, ErrorCode, MaintenanceRequest};
+use quorate_wire::{CompactionStatus, ErrorCode, MaintenanceReply, MaintenanceRequest};
 use serde_json::{Value, json};
 
 use crate::cli::{
@@ -36,13 +36,13 @@ struct Node {
 }
 
 impl Node {
-    fn hear(&mut self, status: CompactionStatus, verb: &str) {
+    fn hear(&mut self, status: CompactionStatus, started: bool) {
         if status.silent {
             return;
         }
         // A node that has restarted has forgotten the request.
         self.goal = self.goal.filter(|goal| status.wished >= *goal);
-        if verb == "compact" {
+        if started {
             self.goal.get_or_insert(status.wished);
         }
         self.bytes_before.get_or_insert(status.disk_bytes);
@@ -109,14 +109,14 @@ impl Compact {
     ) -> Result<u8, Failure> {
         let until = Instant::now() + timeout.unwrap_or(WAIT);
         let (mut nodes, mut told) = (BTreeMap::new(), Vec::new());
-        let mut verb = "compact";
+        let mut start = true;
         loop {
-            let request = MaintenanceRequest {
-                verb: verb.to_owned(),
-                ..MaintenanceRequest::default()
+            let request = MaintenanceRequest::Compact { start };
+            let MaintenanceReply::Compact(rows) = client.maintain(request).await? else {
+                return Err(Failure::wrong_answer());
             };
             let mut is_unasked = false;
-            for status in client.maintain(request).await?.compactions {
+            for status in rows {
                 let node = nodes.entry(status.node.clone()).or_insert_with(|| Node {
                     status: status.clone(),
                     heard: Instant::now(),
@@ -124,10 +124,10 @@ impl Compact {
                     bytes_before: None,
                 });
                 let answers = !status.silent;
-                node.hear(status, verb);
+                node.hear(status, start);
                 is_unasked |= answers && node.goal.is_none();
             }
-            verb = if is_unasked { "compact" } else { "compactions" };
+            start = is_unasked;
             let json = json!({ "nodes": nodes.values().map(Node::json).collect::<Vec<_>>() });
             let has_failed = |node: &Node| node.failure().is_some();
             if nodes

@@ -2,10 +2,9 @@
 
 use quorate_client::Client;
 use quorate_server::text::size;
-use quorate_wire::{HintStatus, MaintenanceReply};
+use quorate_wire::{HintStatus, HintsReport, MaintenanceReply, MaintenanceRequest};
 use serde_json::{Value, json};
 
-use super::repair::silent;
 use crate::cli::{
     failure::Failure,
     terminal::{
@@ -25,7 +24,10 @@ pub(crate) struct Hints {
 impl Hints {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let look = async || {
-            let reply = client.repair("hints", "").await?;
+            let MaintenanceReply::Hints(reply) = client.maintain(MaintenanceRequest::Hints).await?
+            else {
+                return Err(Failure::wrong_answer());
+            };
             Ok(Look {
                 json: hints_json(&reply),
                 lines: lines(&reply),
@@ -44,22 +46,23 @@ fn seconds_left(kept: &HintStatus) -> Option<u64> {
     (kept.count * 60).checked_div(kept.per_minute)
 }
 
-fn hints_json(reply: &MaintenanceReply) -> Value {
+fn hints_json(reply: &HintsReport) -> Value {
     let row = |kept: &HintStatus| {
         json!({
             "holder": kept.holder, "owner": kept.owner, "count": kept.count,
             "bytes": kept.bytes, "oldest_seconds": kept.oldest_ms / 1_000,
             "per_minute": kept.per_minute, "seconds_left": seconds_left(kept),
-            "trouble": kept.trouble,
+            "trouble": kept.trouble.as_deref().unwrap_or_default(),
         })
     };
     let rows: Vec<Value> = reply.kept.iter().map(row).collect();
-    json!({ "total": reply.hints, "hints": rows, "reasons": reply.reasons })
+    let total: u64 = reply.kept.iter().map(|kept| kept.count).sum();
+    json!({ "total": total, "hints": rows, "reasons": reply.reasons })
 }
 
-fn lines(reply: &MaintenanceReply) -> Vec<String> {
+fn lines(reply: &HintsReport) -> Vec<String> {
     let mut lines = Vec::new();
-    if reply.kept.is_empty() && silent(reply).next().is_some() {
+    if reply.kept.is_empty() && !reply.silent.is_empty() {
         lines.push("no hints on the nodes that answered".to_owned());
     } else if reply.kept.is_empty() {
         lines.push("no hints: no write waits for its delivery".to_owned());
@@ -79,7 +82,7 @@ fn lines(reply: &MaintenanceReply) -> Vec<String> {
             size(kept.bytes),
             format!("{} s", kept.oldest_ms / 1_000),
             kept.per_minute,
-            kept.trouble,
+            kept.trouble.as_deref().unwrap_or_default(),
         );
         lines.push(line.trim_end().to_owned());
     }

@@ -10,15 +10,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use quorate_client::Client;
 use quorate_server::{
     text::{duration, size},
     view::{self, data::BucketKeyView},
 };
 use quorate_wire::{
-    Difference, ErrorCode, MaintenanceReply, MaintenanceRequest, RingRequest, ScrubStatus,
-    UnderReplicated, Verified,
+    Difference, ErrorCode, MaintenanceReply, MaintenanceRequest, ScrubStatus, UnderReplicated,
+    Verified,
 };
 use serde_json::{Value, json};
 
@@ -88,13 +87,14 @@ impl Command {
     }
 }
 
-async fn ask(client: &Client, verb: &str, after: Bytes) -> Result<MaintenanceReply, Failure> {
-    let request = MaintenanceRequest {
-        verb: verb.to_owned(),
-        after,
-        ..MaintenanceRequest::default()
+/// Asks all nodes for the progress of their scrubs. With `start`, each also begins a new one.
+async fn scrubs(client: &Client, start: bool) -> Result<Vec<ScrubStatus>, Failure> {
+    let MaintenanceReply::Scrub(rows) =
+        client.maintain(MaintenanceRequest::Scrub { start }).await?
+    else {
+        return Err(Failure::wrong_answer());
     };
-    Ok(client.maintain(request).await?)
+    Ok(rows)
 }
 
 /// Read every record of every node, and report what is wrong; exit code 1 if anything is.
@@ -199,10 +199,12 @@ impl Verify {
     async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
         let begun = Instant::now();
         let (mut sum, mut listed, mut told) = (Sum::default(), Vec::new(), begun);
-        let mut after = Bytes::new();
+        let mut after = None;
         loop {
-            let reply = ask(client, "verify", after).await?;
-            let page = reply.verified.map_or_else(Verified::default, |page| *page);
+            let request = MaintenanceRequest::Verify { after };
+            let MaintenanceReply::Verify(page) = client.maintain(request).await? else {
+                return Err(Failure::wrong_answer());
+            };
             sum.add(&page);
             for difference in page.differences {
                 if out.format() == Format::Table {
@@ -220,7 +222,7 @@ impl Verify {
                     "{percent:>3}%  {records} records, {size}, {found} differ"
                 ));
             }
-            after = next;
+            after = Some(next);
         }
         let seconds = begun.elapsed().as_secs();
         sum.under_replicated = client.status().await?.under_replicated;
@@ -291,7 +293,7 @@ impl Scrub {
         out: &mut Out,
     ) -> Result<(), Failure> {
         let until = Instant::now() + timeout.unwrap_or(WAIT_SCRUB);
-        let mut rows = ask(client, "scrub", Bytes::new()).await?.scrubs;
+        let mut rows = scrubs(client, true).await?;
         let mut goals = BTreeMap::new();
         note_goals(&mut goals, &rows);
         if !self.wait {
@@ -328,8 +330,7 @@ impl Scrub {
                 !row.silent && goals.get(&row.node).is_none_or(|goal| row.wished < *goal)
             };
             let again = rows.iter().any(lost);
-            let verb = if again { "scrub" } else { "scrubs" };
-            rows = ask(client, verb, Bytes::new()).await?.scrubs;
+            rows = scrubs(client, again).await?;
             if again {
                 note_goals(&mut goals, &rows);
             }
@@ -375,13 +376,10 @@ pub(crate) struct Drain {
 
 impl Drain {
     async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let verb = if self.undo { "undrain" } else { "drain" };
-        let request = RingRequest {
-            verb: verb.to_owned(),
-            node: self.node.clone(),
-            ..RingRequest::default()
-        };
-        client.drain(request).await?;
+        let (node, on) = (self.node.clone(), !self.undo);
+        client
+            .maintain(MaintenanceRequest::Drain { node, on })
+            .await?;
         let node = &self.node;
         out.answer(json!({ "node": node, "draining": !self.undo }), || {
             if self.undo {

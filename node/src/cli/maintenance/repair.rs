@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::Client;
 use quorate_server::view::{self, cluster::SyncView};
-use quorate_wire::{ErrorCode, MaintenanceReply, PairStatus};
+use quorate_wire::{ErrorCode, MaintenanceReply, MaintenanceRequest, PairStatus, RepairReport};
 
 use crate::cli::{
     failure::Failure,
@@ -25,15 +25,17 @@ pub(crate) struct Repair {
     wait: bool,
 }
 
-async fn ask(
-    client: &Client,
-    verb: &str,
-    bucket: Option<&str>,
-) -> Result<MaintenanceReply, Failure> {
-    Ok(client.repair(verb, bucket.unwrap_or_default()).await?)
+/// Asks which replicas agree. With `start`, the nodes also begin to compare all pairs.
+async fn ask(client: &Client, bucket: Option<&str>, start: bool) -> Result<RepairReport, Failure> {
+    let bucket = bucket.map(str::to_owned);
+    let request = MaintenanceRequest::Repair { bucket, start };
+    let MaintenanceReply::Repair(report) = client.maintain(request).await? else {
+        return Err(Failure::wrong_answer());
+    };
+    Ok(report)
 }
 
-fn lines(reply: &MaintenanceReply) -> Vec<String> {
+fn lines(reply: &RepairReport) -> Vec<String> {
     let mut lines = vec![format!(
         "{:<10} {:<10} {:>2}  {:<6} {:>12} {:>8} {:>10} {:>12}",
         "NODE", "PEER", "N", "TREES", "AGREED", "BEHIND", "MOVED", "BYTES"
@@ -53,22 +55,22 @@ fn lines(reply: &MaintenanceReply) -> Vec<String> {
             pair.behind_keys,
             pair.moved_keys,
             pair.moved_bytes,
-            pair.trouble,
+            pair.trouble.as_deref().unwrap_or_default(),
         ));
     }
     lines
 }
 
-/// The reasons that name nodes without an answer.
-pub(super) fn silent(reply: &MaintenanceReply) -> impl Iterator<Item = &String> {
+/// Returns a line for each node that did not answer.
+fn silent(reply: &RepairReport) -> impl Iterator<Item = String> {
     reply
-        .reasons
+        .silent
         .iter()
-        .filter(|reason| reason.contains("answer"))
+        .map(|node| format!("{node} does not answer"))
 }
 
 /// The pairs that have not been compared yet, and the nodes that do not answer.
-fn missing(reply: &MaintenanceReply) -> Vec<String> {
+fn missing(reply: &RepairReport) -> Vec<String> {
     let undone = reply.pairs.iter().filter(|pair| !pair.done).map(|pair| {
         let PairStatus {
             node,
@@ -76,17 +78,13 @@ fn missing(reply: &MaintenanceReply) -> Vec<String> {
             trouble,
             ..
         } = pair;
-        let trouble = if trouble.is_empty() {
-            "not compared yet"
-        } else {
-            trouble
-        };
+        let trouble = trouble.as_deref().unwrap_or("not compared yet");
         format!("{node} and {peer}: {trouble}")
     });
-    silent(reply).cloned().chain(undone).collect()
+    silent(reply).chain(undone).collect()
 }
 
-fn late(what: &str, reasons: &[String], reply: &MaintenanceReply) -> Failure {
+fn late(what: &str, reasons: &[String], reply: &RepairReport) -> Failure {
     let message = format!("{what}: {}", reasons.join("; "));
     let mut failure = Failure::new(ErrorCode::UnknownOutcome, message);
     failure.details = view::json(SyncView::new(reply));
@@ -118,7 +116,7 @@ impl Repair {
         let until = Instant::now() + timeout.unwrap_or(WAIT_REPAIR);
         let mut told = Told::default();
         let bucket = self.bucket.as_deref();
-        let mut reply = ask(client, "compare", bucket).await?;
+        let mut reply = ask(client, bucket, true).await?;
         if !self.wait {
             return out.answer(SyncView::new(&reply), || {
                 let mut lines = vec![format!("comparing {} pairs of replicas", reply.pairs.len())];
@@ -136,7 +134,7 @@ impl Repair {
             }
             told.waits_for(&missing);
             tokio::time::sleep(LOOK_EVERY).await;
-            reply = ask(client, "roots", bucket).await?;
+            reply = ask(client, bucket, false).await?;
         }
     }
 }
@@ -157,7 +155,7 @@ pub(crate) async fn wait_converged(
     let until = Instant::now() + timeout.unwrap_or(WAIT_CONVERGED);
     let mut told = Told::default();
     loop {
-        let mut reply = ask(client, "roots", None).await;
+        let mut reply = ask(client, None, false).await;
         if let Ok(reply) = &mut reply
             && reply.converged
             && let Ok(Some(node)) = rebuilding(client).await

@@ -21,7 +21,8 @@ use quorate_server::{
     },
 };
 use quorate_wire::{
-    ErrorBody, ErrorCode, MaintenanceRequest, QuarantinePage, QuarantineRow, Version,
+    ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, QuarantinePage,
+    QuarantineReason, QuarantineRow, Version,
 };
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_128;
@@ -94,7 +95,7 @@ impl Sum {
     fn add(&mut self, row: &QuarantineRow) {
         self.records += 1;
         self.bytes += row.bytes;
-        *self.why.entry(row.why.clone()).or_default() += 1;
+        *self.why.entry(why(row).to_owned()).or_default() += 1;
         let oldest = self.oldest_ms.unwrap_or(row.since_ms);
         self.oldest_ms = Some(oldest.min(row.since_ms));
     }
@@ -149,35 +150,29 @@ impl Salvage {
         }
     }
 
-    async fn page(&self, client: &Client, after: Bytes) -> Result<QuarantinePage, Failure> {
-        let request = MaintenanceRequest {
-            verb: "salvage".to_owned(),
-            node: self.node.clone(),
-            after,
-            ..MaintenanceRequest::default()
+    async fn page(&self, client: &Client, after: Option<Bytes>) -> Result<QuarantinePage, Failure> {
+        let node = self.node.clone();
+        let request = MaintenanceRequest::Quarantine { node, after };
+        let MaintenanceReply::Quarantine(page) = client.maintain(request).await? else {
+            return Err(Failure::wrong_answer());
         };
-        let reply = client.maintain(request).await?;
-        Ok(reply
-            .quarantined
-            .map_or_else(QuarantinePage::default, |page| *page))
+        Ok(page)
     }
 
     async fn drop_them(&self, client: &Client, ids: Vec<Bytes>) -> Result<u64, Failure> {
         if ids.is_empty() {
             return Ok(0);
         }
-        let request = MaintenanceRequest {
-            verb: "salvage-discard".to_owned(),
-            node: self.node.clone(),
-            ids,
-            ..MaintenanceRequest::default()
+        let node = self.node.clone();
+        let request = MaintenanceRequest::Discard { node, ids };
+        let MaintenanceReply::Discard(count) = client.maintain(request).await? else {
+            return Err(Failure::wrong_answer());
         };
-        let reply = client.maintain(request).await?;
-        Ok(reply.quarantined.map_or(0, |page| page.discarded))
+        Ok(count)
     }
 
     fn is_meant(&self, row: &QuarantineRow, key: Option<&Bytes>) -> bool {
-        let bucket = self.bucket.as_ref().is_none_or(|name| *name == row.bucket);
+        let bucket = self.bucket.as_ref().is_none_or(|name| name == bucket(row));
         bucket && key.is_none_or(|key| *key == row.key)
     }
 
@@ -188,7 +183,7 @@ impl Salvage {
         out: &mut Out,
     ) -> Result<(), Failure> {
         let (mut sum, mut listed, mut lines) = (Sum::default(), Vec::new(), Vec::new());
-        let mut after = Bytes::new();
+        let mut after = None;
         loop {
             let page = self.page(client, after).await?;
             for row in page.rows.iter().filter(|row| self.is_meant(row, key)) {
@@ -200,7 +195,7 @@ impl Salvage {
                 }
             }
             let Some(next) = page.next else { break };
-            after = next;
+            after = Some(next);
         }
         let json = json!({
             "node": self.node, "records": sum.records, "bytes": sum.bytes, "why": sum.why,
@@ -224,7 +219,7 @@ impl Salvage {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let mut done = Done::default();
-        let mut after = Bytes::new();
+        let mut after = None;
         loop {
             let page = self.page(client, after).await?;
             let mut over = Vec::new();
@@ -235,7 +230,7 @@ impl Salvage {
             }
             done.discarded += self.drop_them(client, over).await?;
             let Some(next) = page.next else { break };
-            after = next;
+            after = Some(next);
         }
         let exit = done.exit();
         out.answer(done.json(&self.node), || done.lines(&self.node))?;
@@ -250,7 +245,7 @@ impl Salvage {
         row: &QuarantineRow,
         done: &mut Done,
     ) -> Result<bool, Failure> {
-        if row.damaged || row.bucket.is_empty() {
+        if row.damaged || row.bucket.is_none() {
             let why = if row.damaged {
                 "the record cannot be read"
             } else {
@@ -296,14 +291,14 @@ async fn put(
 ) -> Result<(), ErrorBody> {
     let name = [&row.id[..], version.dot.as_bytes()].concat();
     let op_id = OpId::from_bytes(xxh3_128(&name).to_be_bytes());
-    let put = client.put(row.bucket.clone(), &row.key, value.clone());
+    let put = client.put(bucket(row), &row.key, value.clone());
     let mut put = put.op_id(op_id);
     if let Some(ttl) = ttl_ms {
         put = put.ttl(Duration::from_millis(ttl.max(1)));
     }
-    let bucket = client.bucket(&row.bucket).await;
+    let bucket = client.bucket(bucket(row)).await;
     // Where there are no siblings, an old value must not replace an existing one.
-    if bucket.map_err(|error| error.body().clone())?.mode != "siblings" {
+    if bucket.map_err(|error| error.body().clone())?.mode != Mode::Siblings {
         put = put.if_absent();
     }
     let written = put.send().await;
@@ -312,10 +307,10 @@ async fn put(
 
 /// The state of each version of a record, according to the replicas.
 async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<State>, Failure> {
-    if row.bucket.is_empty() || row.versions.is_empty() {
+    if row.bucket.is_none() || row.versions.is_empty() {
         return Ok(vec![State::Missing; row.versions.len()]);
     }
-    let explained = client.explain(row.bucket.clone(), &row.key).send().await?;
+    let explained = client.explain(bucket(row), &row.key).send().await?;
     let (mut held, mut clock) = (BTreeSet::new(), BTreeMap::new());
     for replica in &explained.replicas {
         held.extend(replica.versions.iter().map(|version| version.dot.as_str()));
@@ -346,14 +341,24 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<State>, Fail
     Ok(row.versions.iter().map(state).collect())
 }
 
+/// Returns the name of a record's bucket; empty if the bucket was dropped.
+fn bucket(row: &QuarantineRow) -> &str {
+    row.bucket.as_deref().unwrap_or_default()
+}
+
+/// Returns why a record was quarantined; empty if that cannot be read.
+fn why(row: &QuarantineRow) -> &'static str {
+    row.why.map_or("", QuarantineReason::as_str)
+}
+
 fn row_json(row: &QuarantineRow, states: &[State]) -> Value {
-    let mut json = view::json(BucketKeyView::new(&row.bucket, &row.key));
+    let mut json = view::json(BucketKeyView::new(bucket(row), &row.key));
     json["since"] = json!(rfc3339(row.since_ms));
-    json["why"] = json!(row.why);
+    json["why"] = json!(why(row));
     json["bytes"] = json!(row.bytes);
     json["damaged"] = json!(row.damaged);
-    if !row.hint_for.is_empty() {
-        json["hint_for"] = json!(row.hint_for);
+    if let Some(owner) = &row.hint_for {
+        json["hint_for"] = json!(owner);
     }
     let versions = row.versions.iter().zip(states).map(|(version, state)| {
         let mut json = view::json(VersionView::new(version));
@@ -365,13 +370,10 @@ fn row_json(row: &QuarantineRow, states: &[State]) -> Value {
 }
 
 fn row_lines(row: &QuarantineRow, states: &[State]) -> Vec<String> {
-    let bucket = match row.bucket.as_str() {
-        "" => "(dropped)",
-        name => name,
-    };
-    let mut head = format!("{bucket} {}   {}", show_key(&row.key), row.why);
-    if !row.hint_for.is_empty() {
-        head.extend([", a hint for ", &row.hint_for]);
+    let bucket = row.bucket.as_deref().unwrap_or("(dropped)");
+    let mut head = format!("{bucket} {}   {}", show_key(&row.key), why(row));
+    if let Some(owner) = &row.hint_for {
+        head.extend([", a hint for ", owner]);
     }
     if row.damaged {
         head.push_str("   cannot be read");
@@ -391,7 +393,7 @@ fn row_lines(row: &QuarantineRow, states: &[State]) -> Vec<String> {
 
 impl Done {
     fn refuse(&mut self, row: &QuarantineRow, error: &ErrorBody) {
-        let mut json = view::json(BucketKeyView::new(&row.bucket, &row.key));
+        let mut json = view::json(BucketKeyView::new(bucket(row), &row.key));
         json["code"] = json!(error.code.as_str());
         json["message"] = json!(error.message);
         self.refused.push(json);

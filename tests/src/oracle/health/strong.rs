@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, Token};
-use quorate_wire::{Request, Response};
+use quorate_wire::{Limit, Request, Response};
 
 use super::{BUDGET_MIN, Degree, SETTLED};
 use crate::{
@@ -53,7 +53,7 @@ impl World {
             .iter()
             .flatten()
             .any(|at| *at >= began);
-        let is_forgotten = error.limit.as_deref() == Some("remembered_operations")
+        let is_forgotten = error.limit == Some(Limit::RememberedOperations)
             && (is_retry || self.now > began + LATE);
         if is_refusal(error)
             && !excuse_if(

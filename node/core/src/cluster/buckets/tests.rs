@@ -1,5 +1,7 @@
 //! Settings of buckets, and how catalogues merge and are stored.
 
+use quorate_wire::{BucketInfo, BucketOptions, Mode};
+
 use super::*;
 
 const A: NodeId = NodeId::new(1);
@@ -16,14 +18,13 @@ fn the_default_bucket_exists_from_the_start_and_stays() {
 fn the_mode_is_chosen_at_creation_and_stays() {
     let mut catalogue = Catalogue::founding(5);
     assert!(!catalogue.has_lww());
-    let mode = |mode: &str| BucketOptions {
-        mode: Some(mode.to_owned()),
+    let mode = |mode| BucketOptions {
+        mode: Some(mode),
         ..BucketOptions::default()
     };
-    assert!(catalogue.create(A, "b", &mode("newest"), 5).is_err());
-    catalogue.create(A, "b", &mode("lww"), 5).unwrap();
+    catalogue.create(A, "b", &mode(Mode::Lww), 5).unwrap();
     assert!(catalogue.find("b").unwrap().is_lww() && catalogue.has_lww());
-    assert!(catalogue.set(A, "b", &mode("siblings"), 5).is_err());
+    assert!(catalogue.set(A, "b", &mode(Mode::Siblings), 5).is_err());
     assert!(!catalogue.find(DEFAULT_BUCKET).unwrap().is_lww());
 }
 

@@ -1,6 +1,7 @@
 //! Golden bytes of messages about hints. Lines may only be added.
 
 use quorate_ring::NodeUuid;
+use quorate_wire::Limit;
 
 use super::*;
 use crate::{
@@ -44,7 +45,7 @@ fn samples() -> Vec<Message> {
             clock,
         },
         HintMessage::Delivered {
-            verdict: Verdict::Overloaded("disk_full".to_owned()),
+            verdict: Verdict::Overloaded(Limit::DiskFull),
             clock: Clock::new(),
         },
         HintMessage::Ask { key },

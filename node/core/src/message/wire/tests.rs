@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use quorate_gossip::{Kind, Message as Gossip, State, Update};
 use quorate_ring::{NodeId, NodeUuid, RingEpoch};
 use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, NodeStatus, Response, WriteRequest, frame::HEADER_BYTES,
+    Condition, ErrorBody, ErrorCode, Limit, NodeStatus, Response, WriteRequest, frame::HEADER_BYTES,
 };
 
 use super::*;
@@ -93,7 +93,7 @@ fn hot() -> Vec<Message> {
     let verdicts = [
         Verdict::Durable,
         Verdict::Stored,
-        Verdict::Overloaded("store_queue_bytes".to_owned()),
+        Verdict::Overloaded(Limit::StoreQueueBytes),
         Verdict::Failed("poisoned".to_owned()),
     ];
     let states = [

@@ -1,6 +1,6 @@
 //! How the buckets change.
 
-use quorate_wire::{BucketOptions, BucketRequest, Request, Response};
+use quorate_wire::{BucketChange, BucketOptions, Response};
 
 use crate::{
     cluster::buckets::Catalogue,
@@ -17,11 +17,7 @@ fn drop_what_is_dropped(later: usize) -> &'static str {
     catalogue.create(node(2), "carts", &options, 3).unwrap();
     let created = config.defining(catalogue.to_bytes().into(), "created".to_owned());
     bench.adopt(&created);
-    let drop = bench.ask(Request::Bucket(BucketRequest {
-        verb: "drop".to_owned(),
-        name: "carts".to_owned(),
-        ..BucketRequest::default()
-    }));
+    let drop = bench.ask(BucketChange::Drop.of("carts").within(0));
     assert!(bench.reply(drop).is_none(), "nobody has voted yet");
     catalogue.drop_bucket("carts").unwrap();
     let mut newest = created.defining(catalogue.to_bytes().into(), "dropped".to_owned());
@@ -43,17 +39,16 @@ fn the_same_change_by_another_node_is_not_taken_for_ours() {
 /// The n of a new bucket in a ring of so many nodes.
 fn replicas_of_new(nodes: usize, n: Option<u8>) -> Result<u8, &'static str> {
     let mut bench = Bench::new(nodes);
-    let create = bench.ask(Request::Bucket(BucketRequest {
-        verb: "create".to_owned(),
-        name: "carts".to_owned(),
-        options: BucketOptions {
+    let create = bench.ask(
+        BucketChange::Create(BucketOptions {
             n,
             ..BucketOptions::default()
-        },
-        ..BucketRequest::default()
-    }));
+        })
+        .of("carts")
+        .within(0),
+    );
     match bench.reply(create) {
-        Some(Response::Buckets(buckets)) => Ok(buckets[0].n),
+        Some(Response::Bucket(bucket)) => Ok(bucket.n),
         Some(Response::Error(error)) => Err(error.code.as_str()),
         other => panic!("{other:?}"),
     }

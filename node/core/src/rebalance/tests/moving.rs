@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use quorate_ring::{Placement, Token};
+use quorate_wire::{Limit, RingRequest};
 
 use super::*;
 use crate::{
     message::{Verdict, ring::Item},
     node::fixture::moving,
-    runtime::context::OLD_GENERATION,
     sync::merkle::hash::Hasher,
 };
 
@@ -255,7 +255,7 @@ fn former_owner() -> (Bench, String) {
 fn a_cleanup_does_not_wait_for_a_record_of_an_old_generation() {
     let (mut bench, _) = former_owner();
     let (owner, id) = bench.copies()[0];
-    let verdict = Verdict::Overloaded(OLD_GENERATION.to_owned());
+    let verdict = Verdict::Overloaded(Limit::WriteGeneration);
     bench.answer(owner, Message::Replicated { id, verdict });
     bench.pass(3_000);
     assert!(
@@ -283,7 +283,7 @@ fn a_change_can_be_taken_back_until_reads_follow_it() {
     let mut bench = Bench::new(3);
     let config = moving(&bench.config(), &[1, 2, 3, 4]);
     bench.adopt(&config);
-    let abort = |bench: &mut Bench| bench.ring(|request| "abort".clone_into(&mut request.verb));
+    let abort = |bench: &mut Bench| bench.ring(RingRequest::Abort);
     let taken_back = abort(&mut bench);
     assert!(bench.reply(taken_back).is_none(), "it is being agreed on");
     bench.adopt(&config.switched(|_| NodeUuid::ANY));

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition, Placement};
 use quorate_wire::{
-    AgreementReport, ExplainReply, HintReport, ReplicaReport, Response, RoundReport, Version,
+    AgreementReport, CopyState, ExplainReply, HintReport, ReplicaReport, Response, RoundReport,
+    Version,
 };
 
 use crate::{
@@ -126,7 +127,7 @@ impl ExplainOp {
         let mut replicas = Vec::with_capacity(self.replicas.len());
         for node in &self.replicas {
             let found = self.reports.remove(node);
-            replicas.push(found.unwrap_or_else(|| report(cx, *node, "silent", None)));
+            replicas.push(found.unwrap_or_else(|| report(cx, *node, CopyState::Silent, None)));
         }
         let placement = cx.cluster.catalogue.placement(self.address.bucket);
         let placement = placement.unwrap_or(Placement::ALL);
@@ -154,10 +155,12 @@ impl Operation for ExplainOp {
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
         let me = cx.cluster.me;
         let report = match notice {
-            Notice::Local(Done::Read(Held::Absent)) => report(cx, me, "absent", None),
-            Notice::Local(Done::Read(Held::Unreadable)) => report(cx, me, "unreadable", None),
+            Notice::Local(Done::Read(Held::Absent)) => report(cx, me, CopyState::Absent, None),
+            Notice::Local(Done::Read(Held::Unreadable)) => {
+                report(cx, me, CopyState::Unreadable, None)
+            }
             Notice::Local(Done::Read(Held::Present(stored))) => {
-                report(cx, me, "present", Some(&stored.record))
+                report(cx, me, CopyState::Present, Some(&stored.record))
             }
             Notice::Local(_) | Notice::Read(_) | Notice::Repaired(_) | Notice::Page(_) => {
                 return self.wait();
@@ -173,11 +176,11 @@ impl Operation for ExplainOp {
             Answer::Replicated(_) | Answer::Forwarded(_) | Answer::Stale => return self.wait(),
         };
         let report = match state {
-            ReplicaState::Absent => report(cx, from, "absent", None),
-            ReplicaState::Unreadable => report(cx, from, "unreadable", None),
+            ReplicaState::Absent => report(cx, from, CopyState::Absent, None),
+            ReplicaState::Unreadable => report(cx, from, CopyState::Unreadable, None),
             ReplicaState::Present(bytes) => match format::decode(&self.address, &bytes) {
-                Ok(record) => report(cx, from, "present", Some(&record)),
-                Err(_) => report(cx, from, "unreadable", None),
+                Ok(record) => report(cx, from, CopyState::Present, Some(&record)),
+                Err(_) => report(cx, from, CopyState::Unreadable, None),
             },
         };
         self.took(cx, from, report)
@@ -191,13 +194,12 @@ impl Operation for ExplainOp {
     }
 }
 
-fn report(cx: &Cx<'_>, node: NodeId, state: &str, record: Option<&Record>) -> ReplicaReport {
+fn report(cx: &Cx<'_>, node: NodeId, state: CopyState, record: Option<&Record>) -> ReplicaReport {
     let suspect = record.is_some_and(|record| record.suspect);
     let container = record.map(|record| &record.container);
     ReplicaReport {
         node: cx.cluster.name(node),
-        role: "primary".to_owned(),
-        state: if suspect { "suspect" } else { state }.to_owned(),
+        state: if suspect { CopyState::Suspect } else { state },
         versions: shown(container),
         clock: clock(container),
         agreement: record.and_then(|record| agreement(cx, record)),

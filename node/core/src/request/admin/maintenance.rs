@@ -1,4 +1,4 @@
-//! Starts the requests of operators: which verbs there are, who may use them, and who is asked.
+//! Starts the maintenance requests of operators, and decides which role each one needs.
 //!
 //! Most of them are a [`Survey`]. Silent nodes are reported as silent.
 
@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Response, ScrubStatus,
+    ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, QuarantinePage, Response,
+    ScrubStatus, Timed,
 };
 
 use self::{compact::Compactions, hints::AllHints, pairs::RepairStatus, verify::VerifyOp};
@@ -32,77 +33,76 @@ use crate::{
     },
 };
 
-pub(crate) fn needed_role(request: &MaintenanceRequest) -> Role {
-    match request.verb.as_str() {
-        "roots" | "hints" | "scrubs" | "compactions" => Role::Read,
-        _ => Role::Admin,
+/// Returns the role that a request needs. Quarantined records may be deleted data, so only an
+/// administrator may list them.
+pub(crate) const fn needed_role(request: &MaintenanceRequest) -> Role {
+    match request {
+        MaintenanceRequest::Repair { start: false, .. }
+        | MaintenanceRequest::Scrub { start: false }
+        | MaintenanceRequest::Compact { start: false }
+        | MaintenanceRequest::Hints => Role::Read,
+        MaintenanceRequest::Repair { start: true, .. }
+        | MaintenanceRequest::Scrub { start: true }
+        | MaintenanceRequest::Compact { start: true }
+        | MaintenanceRequest::Verify { .. }
+        | MaintenanceRequest::Quarantine { .. }
+        | MaintenanceRequest::Discard { .. }
+        | MaintenanceRequest::Drain { .. } => Role::Admin,
     }
 }
 
+/// Starts the operation that answers a maintenance request.
 pub(crate) fn begin(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     origin: Origin,
-    request: MaintenanceRequest,
+    request: Timed<MaintenanceRequest>,
 ) -> Result<(), ErrorBody> {
     let key = cx.out.op_key();
     let deadline = cx.cluster.deadline(request.timeout_ms);
-    let verb = request.verb.as_str();
-    match verb {
-        "hints" => operations.run(key, AllHints::survey(cx, key, origin)),
-        "scrub" | "scrubs" => operations.run(key, Scrubs::survey(cx, key, origin, verb == "scrub")),
-        "compact" | "compactions" => {
-            operations.run(key, Compactions::survey(cx, key, origin, verb == "compact"));
+    match request.action {
+        MaintenanceRequest::Hints => operations.run(key, AllHints::survey(cx, key, origin)),
+        MaintenanceRequest::Scrub { start } => {
+            operations.run(key, Scrubs::survey(cx, key, origin, start))
         }
-        "verify" => {
-            let op = VerifyOp::start(cx, key, origin, request.after, deadline);
+        MaintenanceRequest::Compact { start } => {
+            operations.run(key, Compactions::survey(cx, key, origin, start));
+        }
+        MaintenanceRequest::Verify { after } => {
+            let op = VerifyOp::start(cx, key, origin, after.unwrap_or_default(), deadline);
             operations.run(key, op);
         }
-        "compare" | "roots" => {
-            let placement = match request.bucket.as_str() {
-                "" => None,
-                bucket => Some(cx.cluster.catalogue.find(bucket)?.info.placement()),
+        MaintenanceRequest::Repair { bucket, start } => {
+            let bucket = bucket.map(|name| cx.cluster.catalogue.find(&name));
+            let placement = bucket.transpose()?.map(|bucket| bucket.info.placement());
+            operations.run(key, RepairStatus::survey(cx, key, origin, placement, start));
+        }
+        MaintenanceRequest::Quarantine { node, after } => {
+            let node = known_node(cx, &node)?;
+            // The answer says how long each value has left to live, which depends on the time.
+            cx.cluster_time_ms()
+                .ok_or_else(crate::cluster::hybrid_clock::no_time)?;
+            let body = MaintenanceMessage::ListQuarantine {
+                first: after.unwrap_or_default(),
             };
-            let op = RepairStatus::survey(cx, key, origin, placement, verb == "compare");
-            operations.run(key, op);
+            operations.run(key, OneNode { origin }.ask(cx, key, node, body, deadline));
         }
-        "salvage" | "salvage-discard" => {
-            let node = known_node(cx, &request.node)?;
-            let body = if verb == "salvage" {
-                // The rows say how long each value has left to live.
-                cx.cluster_time_ms()
-                    .ok_or_else(crate::cluster::hybrid_clock::no_time)?;
-                MaintenanceMessage::ListQuarantine {
-                    first: request.after,
-                }
-            } else if request.ids.len() <= QUARANTINE_ITEMS_MAX {
-                MaintenanceMessage::Discard { keys: request.ids }
-            } else {
+        MaintenanceRequest::Discard { node, ids } => {
+            let node = known_node(cx, &node)?;
+            if ids.len() > QUARANTINE_ITEMS_MAX {
                 return Err(invalid(format!(
                     "at most {QUARANTINE_ITEMS_MAX} records are dropped at one time"
                 )));
-            };
-            let op = Order::survey(cx, key, origin, (node, body), (salvage::page, deadline));
-            operations.run(key, op);
+            }
+            let body = MaintenanceMessage::Discard { keys: ids };
+            operations.run(key, OneNode { origin }.ask(cx, key, node, body, deadline));
         }
-        _ => return Err(invalid(format!("maintenance knows no verb {verb:?}"))),
+        MaintenanceRequest::Drain { node, on } => {
+            let (node, body) = (known_node(cx, &node)?, MaintenanceMessage::Drain { on });
+            let deadline = cx.now.mono + cx.limits.status_wait;
+            operations.run(key, OneNode { origin }.ask(cx, key, node, body, deadline));
+        }
     }
-    Ok(())
-}
-
-/// Makes a node refuse requests of clients, or accept them again.
-pub(crate) fn drain_node(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    origin: Origin,
-    name: &str,
-    on: bool,
-) -> Result<(), ErrorBody> {
-    let order = (known_node(cx, name)?, MaintenanceMessage::Drain { on });
-    let key = cx.out.op_key();
-    let deadline = cx.now.mono + cx.limits.status_wait;
-    let op = Order::survey(cx, key, origin, order, (drained, deadline));
-    operations.run(key, op);
     Ok(())
 }
 
@@ -167,45 +167,55 @@ impl Question for Scrubs {
         });
         let mut scrubs: Vec<ScrubStatus> = rows.collect();
         scrubs.sort_by(|a, b| a.node.cmp(&b.node));
-        let reply = MaintenanceReply {
-            scrubs,
-            ..MaintenanceReply::default()
-        };
+        let reply = MaintenanceReply::Scrub(scrubs);
         cx.reply(self.origin, Response::Maintenance(reply));
     }
 }
 
-/// Turns an answer into a reply. None if the message answers something else.
-type Read = fn(&Cx<'_>, &MaintenanceMessage) -> Option<MaintenanceReply>;
-
-/// A request to one node, which has to answer it.
+/// A request that concerns only one node. It fails if that node does not answer.
 #[derive(Debug)]
-struct Order {
+struct OneNode {
     origin: Origin,
-    read: Read,
 }
 
-impl Order {
-    fn survey(
+impl OneNode {
+    fn ask(
+        self,
         cx: &mut Cx<'_>,
         key: OpKey,
-        origin: Origin,
-        (node, body): (NodeId, MaintenanceMessage),
-        (read, deadline): (Read, Instant),
+        node: NodeId,
+        body: MaintenanceMessage,
+        deadline: Instant,
     ) -> Survey<Self> {
         let id = RpcId(key.0);
         let message = Message::Maintenance { id, body };
-        let order = Self { origin, read };
-        Survey::start(cx, order, (vec![node], &message), deadline)
+        Survey::start(cx, self, (vec![node], &message), deadline)
     }
 }
 
-fn drained(_: &Cx<'_>, answer: &MaintenanceMessage) -> Option<MaintenanceReply> {
-    let is_one = matches!(answer, MaintenanceMessage::Drained { .. });
-    is_one.then(MaintenanceReply::default)
+/// Converts the node's answer into the reply to the operator. Returns `None` for other messages.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "only three messages are such answers"
+)]
+fn reply_of(cx: &Cx<'_>, answer: &MaintenanceMessage) -> Option<MaintenanceReply> {
+    match answer {
+        MaintenanceMessage::QuarantinePage { records, next } => {
+            Some(MaintenanceReply::Quarantine(QuarantinePage {
+                rows: records
+                    .iter()
+                    .filter_map(|(id, value)| salvage::row(cx, id, value))
+                    .collect(),
+                next: (!next.is_empty()).then(|| next.clone()),
+            }))
+        }
+        MaintenanceMessage::Discarded { count } => Some(MaintenanceReply::Discard(*count)),
+        MaintenanceMessage::Drained { .. } => Some(MaintenanceReply::Drain),
+        _ => None,
+    }
 }
 
-impl Question for Order {
+impl Question for OneNode {
     type Found = MaintenanceMessage;
 
     fn read(&self, message: Message) -> Option<MaintenanceMessage> {
@@ -217,7 +227,7 @@ impl Question for Order {
 
     fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, MaintenanceMessage>) {
         let answer = found.values().next();
-        let response = match answer.and_then(|answer| (self.read)(cx, answer)) {
+        let response = match answer.and_then(|answer| reply_of(cx, answer)) {
             Some(reply) => Response::Maintenance(reply),
             None => {
                 let names = cx.cluster.names(asked.iter().copied()).join(", ");

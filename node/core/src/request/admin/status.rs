@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_gossip::{Instant, State};
 use quorate_ring::{Member, NodeId, Placement, Ring};
-use quorate_wire::{NodeStatus, Response, StatusReply};
+use quorate_wire::{NodeState, NodeStatus, Response, StatusReply};
 use rand::RngExt as _;
 
 use crate::{
@@ -112,16 +112,16 @@ impl Question for AllStatus {
                 // The node has left and holds no hints, so it need not be listed.
                 continue;
             }
-            row.state = String::from(match state {
-                State::Suspect => "suspect",
-                State::Down => "down",
-                State::Up => place(cx, member.id),
-            });
-            if row.id.is_empty()
+            row.state = match state {
+                State::Suspect => NodeState::Suspect,
+                State::Down => NodeState::Down,
+                State::Up => state_of_live(cx, member.id),
+            };
+            if row.id.is_none()
                 && let Some((update, _)) = cx.cluster.gossip.row(member.id)
                 && update.uuid.get() != 0
             {
-                row.id = update.uuid.to_string();
+                row.id = Some(update.uuid.to_string());
             }
             nodes.push(row);
         }
@@ -138,7 +138,7 @@ impl Question for AllStatus {
             cluster_name: cx.cluster.name.clone(),
             cluster_id: format!("{:032x}", cx.cluster.id),
             epoch: cx.cluster.ring.epoch().get(),
-            ring_state: cx.cluster.config.phase.as_str().to_owned(),
+            ring_state: cx.cluster.config.phase,
             nodes,
             under_replicated: cx
                 .cluster
@@ -170,16 +170,16 @@ pub(crate) fn has_left(cluster: &Cluster, node: NodeId) -> bool {
     pending.is_some_and(|pending| pending.left)
 }
 
-/// The state of a node that is up, from the ring used for reads and the ring of the configuration.
-fn place(cx: &Cx<'_>, node: NodeId) -> &'static str {
+/// Returns the state of a live node, by comparing the ring that reads use with the newest ring.
+fn state_of_live(cx: &Cx<'_>, node: NodeId) -> NodeState {
     let is_in = |ring: &Ring| ring.member(node).is_some();
     match (is_in(&cx.cluster.ring), is_in(&cx.cluster.config.ring)) {
-        (true, true) => "up",
-        (true, false) => "leaving",
+        (true, true) => NodeState::Up,
+        (true, false) => NodeState::Leaving,
         // Reads no longer ask this node, but it still has data to deliver.
-        (false, false) if cx.cluster.other.as_deref().is_some_and(is_in) => "leaving",
-        (false, false) if has_left(cx.cluster, node) => "leaving",
-        (false, _) => "joining",
+        (false, false) if cx.cluster.other.as_deref().is_some_and(is_in) => NodeState::Leaving,
+        (false, false) if has_left(cx.cluster, node) => NodeState::Leaving,
+        (false, _) => NodeState::Joining,
     }
 }
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_wire::{
-    BucketRequest, GetRequest, MaintenanceRequest, Request, Response, RingRequest, WriteRequest,
+    BucketChange, GetRequest, Limit, MaintenanceRequest, Request, Response, RingRequest,
+    WriteRequest,
 };
 
 use crate::{
@@ -78,19 +79,18 @@ fn stale(bench: &mut Bench) -> usize {
 fn a_request_needs_the_role_for_what_it_does() {
     let mut bench = Bench::new(3);
     let write = Request::Put(WriteRequest::default());
-    let commit = Request::RingChange(RingRequest {
-        verb: "commit".to_owned(),
-        ..RingRequest::default()
-    });
-    let drop = Request::Bucket(BucketRequest {
-        verb: "drop".to_owned(),
-        ..BucketRequest::default()
-    });
+    let commit = RingRequest::Commit {
+        digest: String::new(),
+        force: None,
+    }
+    .within(0);
+    let drop = BucketChange::Drop.of("b").within(0);
     // Quarantined records may be deleted ones, so not every reader may see them.
-    let salvage = Request::Maintenance(MaintenanceRequest {
-        verb: "salvage".to_owned(),
-        ..MaintenanceRequest::default()
-    });
+    let salvage = MaintenanceRequest::Quarantine {
+        node: "n1".to_owned(),
+        after: None,
+    }
+    .within(0);
     for (role, request) in [
         (Role::Read, write),
         (Role::Write, commit),
@@ -176,7 +176,7 @@ fn a_refusal_names_the_limit_that_was_met() {
     let Some(Response::Error(error)) = bench.reply(second) else {
         panic!("it is one too many");
     };
-    assert_eq!(error.limit.as_deref(), Some("requests_in_flight"));
+    assert_eq!(error.limit, Some(Limit::RequestsInFlight));
     assert!(error.message.contains("nothing was applied"));
 }
 

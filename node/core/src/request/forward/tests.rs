@@ -6,7 +6,7 @@
 )]
 
 use quorate_ring::NodeId;
-use quorate_wire::{BucketOptions, ErrorBody, ErrorCode, Response, WriteReply, WriteRequest};
+use quorate_wire::{BucketOptions, ErrorBody, ErrorCode, Mode, Response, WriteReply, WriteRequest};
 
 use crate::{
     message::{Message, RpcId, ring::RingMessage},
@@ -89,7 +89,7 @@ fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
     let mut bench = Bench::new(5);
     let mut catalogue = bench.node.shared.cluster.catalogue.clone();
     let options = BucketOptions {
-        mode: Some("strong".to_owned()),
+        mode: Some(Mode::Strong),
         ..BucketOptions::default()
     };
     catalogue.create(node(2), "strong", &options, 3).unwrap();

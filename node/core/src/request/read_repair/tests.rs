@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use quorate_wire::Limit;
+
 use crate::{
     message::{Message, RpcId, Verdict},
     node::fixture::{address, node, sent, settled, shared},
@@ -148,7 +150,7 @@ fn a_refused_repair_brings_nobody_up_to_date() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
     let sent = repairs(&mut shared);
-    let refused = Verdict::Overloaded("disk_full".to_owned());
+    let refused = Verdict::Overloaded(Limit::DiskFull);
     assert!(answer(&mut shared, sent[0].0, &refused));
     assert_eq!(told(&mut shared), [(1, false)]);
 }

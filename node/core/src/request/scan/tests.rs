@@ -6,7 +6,7 @@
 )]
 
 use quorate_ring::{NodeUuid, Voter};
-use quorate_wire::{BucketRequest, KeysReply, KeysRequest, Request, Response};
+use quorate_wire::{BucketChange, BucketOptions, KeysReply, KeysRequest, Request, Response};
 
 use super::*;
 use crate::{
@@ -60,11 +60,11 @@ fn every_live_key_is_on_one_page() {
 fn an_answer_may_end_at_any_record() {
     let mut bench = Bench::new(1);
     bench.node.shared.cluster.limits.listing_records_max = 1;
-    bench.ask(Request::Bucket(BucketRequest {
-        verb: "create".to_owned(),
-        name: "other".to_owned(),
-        ..BucketRequest::default()
-    }));
+    bench.ask(
+        BucketChange::Create(BucketOptions::default())
+            .of("other")
+            .within(0),
+    );
     // Records before, between and after those of the bucket.
     for number in 0..20 {
         let put = bench.put(&format!("other-{number}"), |write| {

@@ -6,7 +6,7 @@
 )]
 
 use bytes::Bytes;
-use quorate_wire::BucketOptions;
+use quorate_wire::{BucketOptions, Limit};
 
 use crate::{
     identity::table::Opinion,
@@ -108,7 +108,7 @@ fn an_unregistered_node_wants_to_get_the_copy_again() {
     let key = bench.key(true);
     let record = bench.record(&key, "value");
     let verdict = copy(&mut bench, &key, record, None);
-    assert_eq!(verdict, Some(Verdict::Overloaded("unheard".to_owned())));
+    assert_eq!(verdict, Some(Verdict::Overloaded(Limit::Unregistered)));
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
         version,
     );
     let verdict = copy(&mut bench, &key, record, Some(bucket));
-    let refused = Verdict::Overloaded("bucket_dropped".to_owned());
+    let refused = Verdict::Overloaded(Limit::BucketDropped);
     assert_eq!(verdict, Some(refused));
 }
 

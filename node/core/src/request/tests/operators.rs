@@ -1,6 +1,9 @@
 //! Requests that look at many keys or nodes: listings, `explain`, `verify` and the state of repairs.
 
-use quorate_wire::{ExplainRequest, KeysRequest, MaintenanceReply, MaintenanceRequest, Verified};
+use quorate_wire::{
+    BucketOptions, Defect, ExplainRequest, KeysRequest, MaintenanceReply, MaintenanceRequest,
+    Verified,
+};
 
 use quorate_ring::{NodeUuid, Ring};
 
@@ -127,14 +130,9 @@ fn explain_waits_for_the_hints_of_other_members() {
     assert_eq!(reply.hints.len(), 2);
 }
 
-fn maintain(bench: &mut Bench, verb: &str, ids: usize) -> u64 {
-    bench.ask(Request::Maintenance(MaintenanceRequest {
-        verb: verb.to_owned(),
-        node: "n1".to_owned(),
-        ids: vec![Bytes::from_static(b"id"); ids],
-        timeout_ms: 8_000,
-        ..MaintenanceRequest::default()
-    }))
+fn discard(bench: &mut Bench, count: usize) -> u64 {
+    let (node, ids) = ("n1".to_owned(), vec![Bytes::from_static(b"id"); count]);
+    bench.ask(MaintenanceRequest::Discard { node, ids }.within(8_000))
 }
 
 fn maintained(bench: &Bench, request: u64) -> MaintenanceReply {
@@ -147,9 +145,9 @@ fn maintained(bench: &Bench, request: u64) -> MaintenanceReply {
 #[test]
 fn only_so_many_quarantined_records_are_dropped_at_one_time() {
     let mut bench = Bench::new(1);
-    let most = maintain(&mut bench, "salvage-discard", QUARANTINE_ITEMS_MAX);
+    let most = discard(&mut bench, QUARANTINE_ITEMS_MAX);
     maintained(&bench, most);
-    let more = maintain(&mut bench, "salvage-discard", QUARANTINE_ITEMS_MAX + 1);
+    let more = discard(&mut bench, QUARANTINE_ITEMS_MAX + 1);
     assert_eq!(bench.code(more), "invalid_argument");
 }
 
@@ -157,14 +155,22 @@ fn only_so_many_quarantined_records_are_dropped_at_one_time() {
 fn a_node_that_has_read_its_store_and_has_no_peers_has_converged() {
     let mut bench = Bench::new(1);
     bench.pass(5_000);
-    let request = maintain(&mut bench, "roots", 0);
-    assert!(maintained(&bench, request).converged);
+    let request = bench.ask(
+        MaintenanceRequest::Repair {
+            bucket: None,
+            start: false,
+        }
+        .within(8_000),
+    );
+    assert!(
+        matches!(maintained(&bench, request), MaintenanceReply::Repair(report) if report.converged)
+    );
 }
 
 /// Verifies a page on which all other nodes hold a key, and this node does not. In each look, their
 /// answers end at `end`.
 fn verify(bench: &mut Bench, key: &str, end: fn(u32) -> Bytes) -> Verified {
-    let request = maintain(bench, "verify", 0);
+    let request = bench.ask(MaintenanceRequest::Verify { after: None }.within(8_000));
     for _ in 0..3 {
         let asked = bench.take(|message| match message {
             Message::Maintenance {
@@ -190,7 +196,10 @@ fn verify(bench: &mut Bench, key: &str, end: fn(u32) -> Bytes) -> Verified {
         }
         bench.pass(600);
     }
-    *maintained(bench, request).verified.unwrap()
+    let MaintenanceReply::Verify(page) = maintained(bench, request) else {
+        panic!("the answer to another question")
+    };
+    *page
 }
 
 #[test]
@@ -204,9 +213,9 @@ fn verify_finds_missing_copies_and_misplaced_ones_unless_the_ring_changes() {
             .map(|it| it.what)
             .collect::<Vec<_>>()
     };
-    assert_eq!(found(&mut bench), ["misplaced", "missing"]);
+    assert_eq!(found(&mut bench), [Defect::Misplaced, Defect::Missing]);
     bench.adopt(&moving(&bench.config(), &[1, 2, 3, 4]));
-    assert_eq!(found(&mut bench), ["missing"]);
+    assert_eq!(found(&mut bench), [Defect::Missing]);
 }
 
 #[test]

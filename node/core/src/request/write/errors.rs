@@ -1,6 +1,6 @@
 //! What a client is told when its write fails.
 
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
 use super::{Phase, WriteOp};
 use crate::{
@@ -15,7 +15,7 @@ impl WriteOp {
     pub(super) fn late(&self, cx: &Cx<'_>) -> ErrorBody {
         let key = show_key(&self.plan.address.key);
         let troubles = self.waiting.iter().map(|(node, copy)| {
-            let why = copy.limit.as_deref().unwrap_or("silent");
+            let why = copy.limit.map_or("silent", Limit::as_str);
             format!("{}: {why}", cx.cluster.name(*node))
         });
         let troubles = troubles.collect::<Vec<_>>().join(", ");
@@ -58,11 +58,11 @@ impl WriteOp {
         let key = show_key(&self.plan.address.key);
         let (code, message) = match refusal {
             Refusal::Limit(limit) => {
-                let message = hybrid_clock::explain(limit).map_or_else(
+                let message = hybrid_clock::explain(*limit).map_or_else(
                     || format!("limit {limit} is reached; nothing was applied, try later"),
                     |why| format!("{why}; nothing was applied, try later"),
                 );
-                return ErrorBody::overloaded(limit, message);
+                return ErrorBody::overloaded(*limit, message);
             }
             Refusal::OpIdReused => (
                 ErrorCode::OpIdReused,

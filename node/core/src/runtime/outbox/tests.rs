@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use quorate_ring::Phase;
+use quorate_wire::Limit;
 
 use super::*;
 use crate::{
@@ -111,7 +112,7 @@ fn a_copy_that_is_quarantined_before_it_counted_has_failed() {
     let mut out = outbox();
     let durable = true;
     out.delay(OpKey(1), Done::Stored { durable });
-    out.refuse_unacknowledged("quarantine");
+    out.refuse_unacknowledged(Limit::Quarantining);
     let told = out.poll_notice();
     assert!(matches!(
         told,

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use quorate_wire::{
-    BucketOptions, BucketRequest, Condition, GetRequest, Request, Response, Update, WriteRequest,
+    BucketChange, BucketOptions, Condition, GetRequest, Mode, Request, Response, Update,
+    WriteRequest,
 };
 
 use crate::node::fixture::Bench;
@@ -10,19 +11,14 @@ use crate::node::fixture::Bench;
 fn with_strong_bucket() -> Bench {
     let mut bench = Bench::new(1);
     let options = BucketOptions {
-        mode: Some("strong".to_owned()),
+        mode: Some(Mode::Strong),
         n: Some(1),
         ..BucketOptions::default()
     };
-    let created = bench.ask(Request::Bucket(BucketRequest {
-        verb: "create".to_owned(),
-        name: "strong".to_owned(),
-        options,
-        timeout_ms: 5_000,
-    }));
+    let created = bench.ask(BucketChange::Create(options).of("strong").within(5_000));
     bench.pass(3_000);
     let reply = bench.reply(created);
-    assert!(matches!(reply, Some(Response::Buckets(_))), "{reply:?}");
+    assert!(matches!(reply, Some(Response::Bucket(_))), "{reply:?}");
     bench
 }
 

@@ -19,6 +19,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
+use quorate_wire::Limit;
 
 use self::{
     answer::Answer,
@@ -320,7 +321,7 @@ impl AntiEntropy {
     fn make(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, question: TreeMessage) {
         if self.answers.len() >= ANSWERS_MAX {
             cx.out.event(Event::Refused {
-                limit: "tree_answers",
+                limit: Limit::TreeAnswers,
             });
             return;
         }

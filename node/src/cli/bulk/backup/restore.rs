@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_client::Client;
 use quorate_core::cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name};
 use quorate_server::view::{self, data::BucketKeyView};
-use quorate_wire::{BucketInfo, BucketOptions, ErrorCode};
+use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, Mode};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -96,7 +96,7 @@ impl Restore {
         // wins, and gives strong keys their versions.
         let is_timed = goals
             .iter()
-            .any(|goal| goal.part.settings.mode != "siblings");
+            .any(|goal| goal.part.settings.mode != Mode::Siblings);
         let start = if self.replace || (is_timed && !self.dry_run) {
             Some(Began::ask(client, began, patience).await?)
         } else {
@@ -243,7 +243,7 @@ impl Restore {
         let is_default = goal.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
         // The old cluster went on after the backup, and gave out versions that the backup lacks.
         // The floor of the backup counts too, in case the clocks were ahead when it was set.
-        let strong = began.filter(|_| settings.mode == "strong" && !self.dry_run);
+        let strong = began.filter(|_| settings.mode == Mode::Strong && !self.dry_run);
         let above_backup = settings
             .version_floor
             .map_or(0, |old| old.saturating_add(1 << 40));
@@ -487,7 +487,7 @@ fn options(info: &BucketInfo) -> BucketOptions {
         version_floor: info.version_floor,
         ..BucketOptions::default()
     };
-    if info.mode == "strong" {
+    if info.mode == Mode::Strong {
         return common;
     }
     BucketOptions {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, Got, OpId, Put};
 use quorate_core::{cluster::buckets::SIBLINGS_MAX, runtime::limits::Limits};
-use quorate_wire::{BucketInfo, ErrorCode};
+use quorate_wire::{BucketInfo, ErrorCode, Mode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::line::{Record, Sibling};
@@ -129,7 +129,7 @@ impl Apply {
     /// Writes a record. A value that a client writes at the same time stays as a sibling. In a strong
     /// bucket, the key is looked at again. Where the last write wins, the value wins if `began` is set.
     pub(crate) async fn run(&self, record: &Record, tally: &Tally) -> Result<Outcome, Failure> {
-        if record.siblings.len() > 1 && self.bucket.mode != "siblings" {
+        if record.siblings.len() > 1 && self.bucket.mode != Mode::Siblings {
             return Err(Failure::usage(format!(
                 "there are {} siblings, and a key of bucket {} has one value",
                 record.siblings.len(),
@@ -193,7 +193,7 @@ impl Apply {
 
     /// The time to which writes are dated back where the last write wins. Conditions are not exact there.
     fn dated_ms(&self) -> Option<u64> {
-        let began = self.began.filter(|_| self.bucket.mode == "lww")?;
+        let began = self.began.filter(|_| self.bucket.mode == Mode::Lww)?;
         Some(began.ms.saturating_sub(SKEW_MAX_MS))
     }
 
@@ -229,7 +229,7 @@ impl Apply {
     }
 
     fn is_strong(&self) -> bool {
-        self.bucket.mode == "strong"
+        self.bucket.mode == Mode::Strong
     }
 
     async fn read(&self, record: &Record, tries: &mut Tries<'_>) -> Result<Got, Failure> {

@@ -1,4 +1,4 @@
-//! Asks all members to give disk space back, or how far they are with that.
+//! Asks all members to compact their stores, or for the progress of their compactions.
 
 use std::collections::BTreeMap;
 
@@ -55,10 +55,7 @@ impl Question for Compactions {
         });
         let mut compactions: Vec<CompactionStatus> = rows.collect();
         compactions.sort_by(|a, b| a.node.cmp(&b.node));
-        let reply = MaintenanceReply {
-            compactions,
-            ..MaintenanceReply::default()
-        };
+        let reply = MaintenanceReply::Compact(compactions);
         cx.reply(self.origin, Response::Maintenance(reply));
     }
 }

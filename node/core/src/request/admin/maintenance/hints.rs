@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_ring::NodeId;
-use quorate_wire::{HintStatus, MaintenanceReply, Response};
+use quorate_wire::{HintStatus, HintsReport, MaintenanceReply, Response};
 
 use crate::{
     message::{
@@ -52,11 +52,12 @@ impl Question for AllHints {
     }
 
     fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, Self::Found>) {
-        let mut reply = MaintenanceReply::default();
+        let mut reply = HintsReport::default();
         for node in asked {
             let holder = cx.cluster.name(*node);
             let Some((complete, kept)) = found.get(node) else {
                 reply.reasons.push(format!("{holder} does not answer"));
+                reply.silent.push(holder);
                 continue;
             };
             if !complete {
@@ -64,7 +65,6 @@ impl Question for AllHints {
                 reply.reasons.push(reason);
             }
             for (owner, kept) in kept {
-                reply.hints += kept.count;
                 reply.kept.push(HintStatus {
                     holder: holder.clone(),
                     owner: cx.cluster.name(*owner),
@@ -72,13 +72,16 @@ impl Question for AllHints {
                     bytes: kept.bytes,
                     oldest_ms: kept.oldest_ms,
                     per_minute: kept.per_minute,
-                    trouble: kept.trouble.clone(),
+                    trouble: Some(kept.trouble.clone()).filter(|why| !why.is_empty()),
                 });
             }
         }
         reply
             .kept
             .sort_by(|a, b| (&a.holder, &a.owner).cmp(&(&b.holder, &b.owner)));
-        cx.reply(self.origin, Response::Maintenance(reply));
+        cx.reply(
+            self.origin,
+            Response::Maintenance(MaintenanceReply::Hints(reply)),
+        );
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use quorate_ring::{NodeId, Placement};
-use quorate_wire::{MaintenanceReply, PairStatus, Response};
+use quorate_wire::{MaintenanceReply, PairStatus, RepairReport, Response};
 
 use crate::{
     message::{
@@ -90,11 +90,12 @@ impl Question for RepairStatus {
     }
 
     fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, Roots>) {
-        let mut reply = MaintenanceReply::default();
+        let mut reply = RepairReport::default();
         for node in asked {
             let name = cx.cluster.name(*node);
             let Some(roots) = found.get(node) else {
                 reply.reasons.push(format!("{name} does not answer"));
+                reply.silent.push(name);
                 continue;
             };
             reply.hints += roots.hints;
@@ -108,22 +109,28 @@ impl Question for RepairStatus {
             }
             for pair in &roots.pairs {
                 if self.placement.is_none_or(|only| only == pair.placement) {
-                    compare(cx, (*node, pair, roots.generation), &found, &mut reply);
+                    compare(cx, *node, pair, roots.generation, &found, &mut reply);
                 }
             }
         }
         reply.converged = reply.reasons.is_empty();
         reply.reasons.truncate(REASONS_MAX);
-        cx.reply(self.origin, Response::Maintenance(reply));
+        cx.reply(
+            self.origin,
+            Response::Maintenance(MaintenanceReply::Repair(reply)),
+        );
     }
 }
 
-/// Reports one pair, once: from the node that leads it.
+/// Adds `node`'s report of one pair to the reply. Both nodes report each pair; the reply gets the
+/// report of the node that starts their comparisons.
 fn compare(
     cx: &Cx<'_>,
-    (node, pair, generation): (NodeId, &PairReport, u64),
+    node: NodeId,
+    pair: &PairReport,
+    generation: u64,
     found: &BTreeMap<NodeId, Roots>,
-    reply: &mut MaintenanceReply,
+    reply: &mut RepairReport,
 ) {
     let theirs = found.get(&pair.peer);
     let mirror = theirs.and_then(|theirs| {
@@ -151,6 +158,6 @@ fn compare(
         behind_keys: pair.behind_keys,
         moved_keys: pair.moved_keys,
         moved_bytes: pair.moved_bytes,
-        trouble: pair.trouble.clone(),
+        trouble: Some(pair.trouble.clone()).filter(|why| !why.is_empty()),
     });
 }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase};
-use quorate_wire::{Difference, MaintenanceReply, Response, Verified};
+use quorate_wire::{Defect, Difference, MaintenanceReply, Response, Verified};
 
 use crate::{
     message::{
@@ -42,23 +42,13 @@ struct Page {
     blind_until: Bytes,
 }
 
-/// A problem with one node's copy of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Wrong {
-    Damaged,
-    Suspect,
-    Misplaced,
-    Missing,
-    Differs,
-}
-
 /// A node's copy of a key: the hash if the copy is readable, and whether it is suspect.
 type Copied = (NodeId, Option<u64>, bool);
 
 /// The problems with a key, and the copies of all nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Finding {
-    wrong: Vec<(NodeId, Wrong)>,
+    wrong: Vec<(NodeId, Defect)>,
     held: Vec<Copied>,
 }
 
@@ -195,7 +185,7 @@ impl VerifyOp {
         page.is_none_or(|page| !page.blind_until.is_empty() && place.store_key() < page.blind_until)
     }
 
-    fn wrong(&self, cx: &Cx<'_>, place: &RecordKey, held: &[Copied]) -> Vec<(NodeId, Wrong)> {
+    fn wrong(&self, cx: &Cx<'_>, place: &RecordKey, held: &[Copied]) -> Vec<(NodeId, Defect)> {
         let mut wrong = Vec::new();
         if cx.cluster.catalogue.placement(place.bucket).is_none() {
             return wrong;
@@ -205,11 +195,11 @@ impl VerifyOp {
         for (node, hash, suspect) in held {
             let owns = owners.contains(node) || cx.cluster.others(place).contains(node);
             if hash.is_none() {
-                wrong.push((*node, Wrong::Damaged));
+                wrong.push((*node, Defect::Damaged));
             } else if *suspect {
-                wrong.push((*node, Wrong::Suspect));
+                wrong.push((*node, Defect::Suspect));
             } else if !owns && settled {
-                wrong.push((*node, Wrong::Misplaced));
+                wrong.push((*node, Defect::Misplaced));
             }
         }
         let find = |owner: &NodeId| held.iter().find(|(node, ..)| node == owner);
@@ -224,9 +214,9 @@ impl VerifyOp {
         let right = usual(&states);
         for (owner, hash) in states {
             if hash == 0 && right != Some(0) {
-                wrong.push((owner, Wrong::Missing));
+                wrong.push((owner, Defect::Missing));
             } else if Some(hash) != right {
-                wrong.push((owner, Wrong::Differs));
+                wrong.push((owner, Defect::Differs));
             }
         }
         wrong
@@ -254,14 +244,11 @@ impl VerifyOp {
                     node: cx.cluster.name(*node),
                     bucket: name.to_owned(),
                     key: place.key.clone(),
-                    what: word(*wrong).to_owned(),
+                    what: *wrong,
                 });
             }
         }
-        let reply = MaintenanceReply {
-            verified: Some(Box::new(verified)),
-            ..MaintenanceReply::default()
-        };
+        let reply = MaintenanceReply::Verify(Box::new(verified));
         cx.reply(self.origin, Response::Maintenance(reply));
     }
 }
@@ -336,16 +323,6 @@ fn usual(states: &[(NodeId, u64)]) -> Option<u64> {
         }
     }
     best.map(|(_, hash)| hash)
-}
-
-const fn word(wrong: Wrong) -> &'static str {
-    match wrong {
-        Wrong::Damaged => "damaged",
-        Wrong::Suspect => "suspect",
-        Wrong::Misplaced => "misplaced",
-        Wrong::Missing => "missing",
-        Wrong::Differs => "differs",
-    }
 }
 
 #[cfg(test)]

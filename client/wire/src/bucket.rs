@@ -1,0 +1,145 @@
+//! Buckets: their settings, and the requests that show or change them.
+
+use serde::{Deserialize, Serialize};
+
+use super::words::words;
+
+words! {
+    /// How a bucket handles concurrent writes to one key.
+    #[derive(Default)]
+    pub enum Mode {
+        /// All concurrent values are kept, until a write with their context replaces them.
+        #[default]
+        Siblings = "siblings",
+        /// The last write wins: the value with the highest timestamp replaces the others.
+        Lww = "lww",
+        /// A majority of the replicas agrees on each write, so each key is linearizable.
+        Strong = "strong",
+    }
+}
+
+/// A request about buckets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum BucketRequest {
+    /// Lists all buckets.
+    List,
+    /// Shows one bucket, with its id.
+    Show {
+        /// Name of the bucket.
+        name: String,
+    },
+    /// Creates, changes or drops a bucket. A majority of the members must agree.
+    Change {
+        /// Name of the bucket.
+        name: String,
+        /// What happens to the bucket.
+        change: BucketChange,
+    },
+}
+
+/// A change of one bucket.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BucketChange {
+    /// Creates the bucket. Fails with `conflict` if it exists.
+    Create(BucketOptions),
+    /// Changes the given settings.
+    Set(BucketOptions),
+    /// Drops the bucket and all its keys.
+    Drop,
+}
+
+impl BucketChange {
+    /// Returns the request that makes this change to the named bucket.
+    #[must_use]
+    pub fn of(self, name: impl Into<String>) -> BucketRequest {
+        let name = name.into();
+        BucketRequest::Change { name, change: self }
+    }
+
+    /// Returns the word for this change on the command line.
+    #[must_use]
+    pub const fn verb(&self) -> &'static str {
+        match self {
+            Self::Create(_) => "create",
+            Self::Set(_) => "set",
+            Self::Drop => "drop",
+        }
+    }
+}
+
+/// Settings of a bucket. An absent one gets its default at creation, and keeps its value later.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct BucketOptions {
+    /// Replicas of each key; fixed at creation.
+    pub n: Option<u8>,
+    /// Replicas a read waits for.
+    pub r: Option<u8>,
+    /// Replicas that must have a write on disk.
+    pub w: Option<u8>,
+    /// Primaries among the replicas that a read waits for.
+    pub pr: Option<u8>,
+    /// Primaries among the replicas that a write waits for.
+    pub pw: Option<u8>,
+    /// Whether fallbacks may replace primaries that are down.
+    pub sloppy: Option<bool>,
+    /// How concurrent writes are handled; fixed at creation.
+    pub mode: Option<Mode>,
+    /// Default time to live in milliseconds; zero means forever.
+    pub ttl_ms: Option<u64>,
+    /// Largest value in bytes.
+    pub value_bytes_max: Option<u32>,
+    /// Number of siblings from which a warning event is raised.
+    pub siblings_warn: Option<u32>,
+    /// Number of siblings from which blind writes are refused.
+    pub siblings_max: Option<u32>,
+    /// Each later write to a strong key gets a version above this one. It is never lowered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version_floor: Option<u64>,
+}
+
+/// The settings of a bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketInfo {
+    /// Name.
+    pub name: String,
+    /// Replicas of each key.
+    pub n: u8,
+    /// Replicas a read waits for.
+    pub r: u8,
+    /// Replicas that must have a write on disk.
+    pub w: u8,
+    /// Primaries among the replicas that a read waits for.
+    pub pr: u8,
+    /// Primaries among the replicas that a write waits for.
+    pub pw: u8,
+    /// Whether fallbacks may replace primaries that are down.
+    pub sloppy: bool,
+    /// How concurrent writes are handled.
+    pub mode: Mode,
+    /// Default time to live in milliseconds; zero means forever.
+    pub ttl_ms: u64,
+    /// Largest value in bytes.
+    pub value_bytes_max: u32,
+    /// Number of siblings from which a warning event is raised.
+    pub siblings_warn: u32,
+    /// Number of siblings from which blind writes are refused.
+    pub siblings_max: u32,
+    /// Each write to a strong key gets a version above this one. A restore raises it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version_floor: Option<u64>,
+    /// The id of the bucket; set only in the answer to `Show`. A bucket that is dropped and
+    /// created again gets another id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<u64>,
+}
+
+impl BucketInfo {
+    /// Returns the placement that chooses the owners of the bucket's keys.
+    #[must_use]
+    pub const fn placement(&self) -> quorate_ring::Placement {
+        quorate_ring::Placement::new(self.n)
+    }
+}
