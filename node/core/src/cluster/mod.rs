@@ -24,6 +24,7 @@ use crate::{
     identity::{Identity, META_CATALOGUE_KEY, state::Lifecycle},
     message::{Message, RpcId},
     node::options::Options,
+    quorum::{Quorum, Threshold},
     runtime::{
         api::{Moment, Surroundings},
         event::Event,
@@ -42,9 +43,6 @@ pub(crate) mod hybrid_clock;
 pub(crate) mod members;
 pub(crate) mod peers;
 pub mod pending;
-
-/// A few nodes, such as the replicas of a key.
-pub(crate) type Nodes = smallvec::SmallVec<[NodeId; 4]>;
 
 /// How many nodes along a ring are considered as fallbacks.
 const FALLBACKS_MAX: usize = 16;
@@ -324,6 +322,29 @@ impl Cluster {
         ring.map_or_else(Vec::new, |ring| self.owners_in(ring, address).to_vec())
     }
 
+    /// Returns the quorum among the key's owners in the ring that reads ask.
+    pub(crate) fn quorum(&self, address: &RecordKey, threshold: Threshold) -> Quorum {
+        self.quorum_in(&self.ring, address, threshold)
+    }
+
+    /// Returns the quorum that a write needs. While a change moves the key, it spans both rings.
+    pub(crate) fn joint_quorum(&self, address: &RecordKey, threshold: Threshold) -> Quorum {
+        let first = self.quorum(address, threshold);
+        match self.second_ring(address) {
+            Some(ring) => first.joint(self.quorum_in(ring, address, threshold)),
+            None => first,
+        }
+    }
+
+    fn quorum_in(&self, ring: &Ring, address: &RecordKey, threshold: Threshold) -> Quorum {
+        let partition = ring.partitions().of(Token::new(address.token));
+        match self.catalogue.placement(address.bucket) {
+            Some(placement) => Quorum::new(threshold, ring, partition, placement),
+            // The bucket is unknown or dropped. A quorum without owners is never met.
+            None => Quorum::all_of([]),
+        }
+    }
+
     fn second_ring(&self, address: &RecordKey) -> Option<&Ring> {
         let ring = self.other.as_deref();
         ring.filter(|_| self.config.moved(Token::new(address.token)))
@@ -384,16 +405,6 @@ impl Cluster {
         RecordKey::new(token.get(), bucket.id, key.clone())
     }
 
-    /// Returns the record key and its replicas, in order of preference.
-    pub(crate) fn locate(&self, bucket: &Bucket, key: &Bytes) -> (RecordKey, Vec<NodeId>) {
-        let address = self.record_key(bucket, key);
-        let token = Token::new(address.token);
-        (
-            address,
-            self.ring.owners(token, bucket.info.placement()).to_vec(),
-        )
-    }
-
     /// The message that carries a record. `generation` is the write generation under which it was
     /// read or created.
     pub(crate) fn replicate(
@@ -418,8 +429,8 @@ impl Cluster {
         placements.last().copied().unwrap_or(Placement::new(1))
     }
 
-    /// The name of the phase of the ring change.
-    pub(crate) fn unavailable(&self, what: &str, needed: u8, replicas: &[NodeId]) -> ErrorBody {
+    /// Returns the error for a request that reaches too few owners. `what` names its quorum option.
+    pub(crate) fn unavailable(&self, what: &str, needed: usize, replicas: &[NodeId]) -> ErrorBody {
         let down = self.names(replicas.iter().copied().filter(|n| !self.reaches(*n)));
         let up = replicas.len() - down.len();
         let outcome = match what {
@@ -427,7 +438,6 @@ impl Cluster {
             _ => "; nothing was applied",
         };
         let all = replicas.len();
-        let needed = crate::quorum::needed(needed, all);
         let message = format!(
             "{} reaches {up} of {all} replicas, {what}={needed} needed (out of reach: \
              {}){outcome}. {}, or ask for fewer with --{what}",

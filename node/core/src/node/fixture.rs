@@ -135,7 +135,7 @@ pub(crate) fn shared(members: usize) -> Shared {
 pub(crate) fn address(cluster: &Cluster, key: &str) -> RecordKey {
     let bucket = cluster.catalogue.find("default").expect("it always exists");
     let key = Bytes::copy_from_slice(key.as_bytes());
-    cluster.locate(&bucket, &key).0
+    cluster.record_key(&bucket, &key)
 }
 
 /// The bytes of a key's record with these versions.

@@ -27,7 +27,7 @@ use crate::{
     request::{
         admin::status::compare_catalogues,
         begin::{admit, refusal},
-        forward_dedup::ForwardDedup,
+        forward::ForwardDedup,
         local_scan::LocalScans,
         recover::{DamageTotals, recover},
     },

@@ -31,11 +31,10 @@ use crate::{
     request::{
         admin::status::catalogue_stored,
         begin::{begin, begin_forwarded, check_role},
-        forward_dedup::ForwardDedup,
+        forward::ForwardDedup,
         local_scan::LocalScans,
         recover::DamageTotals,
-        replicas::ask_again,
-        serve,
+        serve::{self, ask_again},
     },
     runtime::{
         context::{Cx, Origin, Shared},

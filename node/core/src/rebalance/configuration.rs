@@ -23,7 +23,7 @@ use crate::{
         paxos::Acceptor,
         transfers::Rebalance,
     },
-    request::replicas::ask_again,
+    request::serve::ask_again,
     runtime::{
         context::Cx,
         event::Event,

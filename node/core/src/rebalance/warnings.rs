@@ -8,7 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ring::{NodeId, Partition, Placement, Plan, Ring, Token};
 use quorate_wire::{BucketInfo, Mode};
 
-use crate::{cluster::buckets::REPLICAS, message::ring::Progress, quorum};
+use crate::{
+    cluster::buckets::REPLICAS,
+    message::ring::Progress,
+    quorum::{Quorum, Threshold},
+};
 
 /// The facts that the warnings are based on.
 pub(super) struct PlanWarnings<'a> {
@@ -131,10 +135,14 @@ impl PlanWarnings<'_> {
         let moving: BTreeSet<Partition> = self.plan.moves.iter().map(|m| m.partition).collect();
         let lacks = |ring: &Ring, partition: Partition, bucket: &BucketInfo| {
             let token = Token::new(*new.partitions().tokens(partition).start());
-            let owners = ring.owners(token, bucket.placement());
-            let gone = |node: &&NodeId| self.down.contains(node) || self.plan.dead.contains(node);
-            let up = owners.iter().filter(|node| !gone(node)).count();
-            up < quorum::of_writes(bucket, owners.len())
+            let partition = ring.partitions().of(token);
+            let quorum = Quorum::new(
+                Threshold::of_writes(bucket),
+                ring,
+                partition,
+                bucket.placement(),
+            );
+            !quorum.can_be_met(|node| self.down.contains(&node) || self.plan.dead.contains(&node))
         };
         let mut warnings = Vec::new();
         for bucket in self.buckets {

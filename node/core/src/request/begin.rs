@@ -7,39 +7,34 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    BucketRequest, Condition, ErrorBody, ErrorCode, GetRequest, KeysRequest, Limit, Request,
-    Response, RingReply, Update, WriteRequest, request::SEEN_MAX,
+    BucketRequest, ErrorBody, ErrorCode, GetRequest, KeysRequest, Limit, Request, Response,
+    RingReply, WriteRequest,
 };
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::{
-    cluster::{
-        buckets::{Bucket, check_quorum},
-        show_key,
-    },
+    cluster::buckets::check_quorum,
     message::{Message, Principal, Role},
-    replica::Precondition,
+    quorum::Threshold,
     request::{
-        KEY_BYTES_MAX, KEYS_PAGE_MAX,
+        KEYS_PAGE_MAX,
         admin::{
             explain::ExplainOp,
             maintenance,
             status::{self, AllStatus},
         },
-        forward::{ForwardOp, Route},
-        forward_dedup::ForwardDedup,
-        read::{Quorum, ReadOp, Wanted},
-        scan::{self, ScanOp, parse_cursor},
-        timing::Timing,
-        write::{Plan, WriteOp},
+        forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
+        read::{ReadOp, ReadRules, Reader},
+        scan::{Listing, ScanOp, parse_cursor},
+        validate::{
+            Arrival, EventualWrite, ValidWrite, invalid, locate, no_quorum_options, seen, validate,
+        },
+        write::{CoordinatorRole, WriteOp},
     },
     runtime::{
         context::{Cx, Origin},
         operation::Operations,
     },
-    storage::RecordKey,
     strong,
-    versions::{Clock, Context, OpId},
 };
 
 /// The bytes that a request counts as, or the limit that refuses it.
@@ -93,10 +88,6 @@ const fn is_data(request: &Request) -> bool {
     )
 }
 
-fn invalid(message: impl Into<String>) -> ErrorBody {
-    ErrorBody::new(ErrorCode::InvalidArgument, message)
-}
-
 /// Refuses a request for which the client lacks the role.
 pub(crate) fn check_role(principal: &Principal, request: &Request) -> Result<(), ErrorBody> {
     let role = needed_role(request);
@@ -128,16 +119,6 @@ fn needed_role(request: &Request) -> Role {
     }
 }
 
-fn check_key(key: &[u8]) -> Result<(), ErrorBody> {
-    if key.is_empty() || key.len() > KEY_BYTES_MAX {
-        let length = key.len();
-        return Err(invalid(format!(
-            "a key is 1 to {KEY_BYTES_MAX} bytes long, not {length}"
-        )));
-    }
-    Ok(())
-}
-
 /// Starts the operation of a request.
 pub(crate) fn begin(
     cx: &mut Cx<'_>,
@@ -146,17 +127,29 @@ pub(crate) fn begin(
     principal: &Principal,
     request: Request,
 ) -> Result<(), ErrorBody> {
+    let mut client_write = |request: WriteRequest, arrival| {
+        let deadline = cx.cluster.deadline(request.timeout_ms);
+        let principal = principal.clone();
+        begin_write(
+            cx,
+            operations,
+            origin,
+            ClientWrite { principal, request },
+            arrival,
+            deadline,
+        )
+    };
     match request {
-        Request::Get(get) => begin_get(cx, operations, origin, get),
-        Request::Put(write) => begin_put(cx, operations, origin, principal, write),
-        Request::Delete(write) => begin_delete(cx, operations, origin, principal, write),
+        Request::Get(get) => begin_get(cx, operations, origin, &get),
+        Request::Put(write) => client_write(write, Arrival::Put),
+        Request::Delete(write) => client_write(write, Arrival::Delete),
         Request::Keys(keys) => begin_keys(cx, operations, origin, keys),
         Request::Maintenance(request) => maintenance::begin(cx, operations, origin, request),
         Request::Explain(explain) => {
-            let (_, place) = place(cx, &explain.bucket, &explain.key)?;
+            let (_, address) = locate(cx, &explain.bucket, &explain.key)?;
             let key = cx.out.op_key();
             let deadline = cx.cluster.deadline(explain.timeout_ms);
-            let op = ExplainOp::start(cx, key, origin, place, deadline);
+            let op = ExplainOp::start(cx, key, origin, address, deadline);
             operations.run(key, op);
             Ok(())
         }
@@ -189,74 +182,37 @@ pub(crate) fn ring_reply(cx: &Cx<'_>) -> RingReply {
     }
 }
 
-fn place(
-    cx: &Cx<'_>,
-    bucket: &str,
-    key: &Bytes,
-) -> Result<(Bucket, (RecordKey, Vec<NodeId>)), ErrorBody> {
-    check_key(key)?;
-    let bucket = cx.cluster.catalogue.find(bucket)?;
-    let place = cx.cluster.locate(&bucket, key);
-    Ok((bucket, place))
-}
-
 fn begin_get(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     origin: Origin,
-    get: GetRequest,
+    get: &GetRequest,
 ) -> Result<(), ErrorBody> {
-    let (bucket, place) = place(cx, &get.bucket, &get.key)?;
+    let (bucket, address) = locate(cx, &get.bucket, &get.key)?;
+    let deadline = cx.cluster.deadline(get.timeout_ms);
     if bucket.is_strong() {
-        return strong::begin::begin_get(cx, operations, origin, (bucket, place), &get);
+        if get.r.is_some() || get.pr.is_some() {
+            return Err(no_quorum_options(&bucket));
+        }
+        return strong::begin::read(cx, operations, origin, bucket, address, deadline);
     }
     let info = &bucket.info;
-    let r = get.r.unwrap_or(info.r);
-    let pr = get.pr.unwrap_or(info.pr);
+    let (r, pr) = (get.r.unwrap_or(info.r), get.pr.unwrap_or(info.pr));
     check_quorum("r", r, 1, info.n)?;
     check_quorum("pr", pr, 0, info.n)?;
-    let seen = seen(cx, &bucket, &get)?;
-    let key = cx.out.op_key();
-    let deadline = cx.cluster.deadline(get.timeout_ms);
-    let quorum = Quorum {
-        all: r,
-        primaries: pr,
+    let rules = ReadRules {
+        threshold: Threshold::count(r, pr),
         sloppy: info.sloppy,
         trusts_absence: true,
     };
-    let wanted = Wanted { quorum, seen };
-    if let Some(op) = ReadOp::client(cx, key, origin, wanted, place, deadline) {
-        operations.run(key, op);
-    }
+    let seen = seen(cx, &address, get)?;
+    let reader = Reader::Client { origin, seen };
+    let key = cx.out.op_key();
+    operations.run(
+        key,
+        ReadOp::start(cx, key, reader, address, rules, deadline)?,
+    );
     Ok(())
-}
-
-fn begin_put(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    origin: Origin,
-    principal: &Principal,
-    write: WriteRequest,
-) -> Result<(), ErrorBody> {
-    if write.value.is_none() {
-        return Err(invalid("a put needs a value"));
-    }
-    let deadline = cx.cluster.deadline(write.timeout_ms);
-    begin_write(cx, operations, origin, principal, (write, false), deadline)
-}
-
-fn begin_delete(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    origin: Origin,
-    principal: &Principal,
-    write: WriteRequest,
-) -> Result<(), ErrorBody> {
-    if write.value.is_some() {
-        return Err(invalid("a delete has no value"));
-    }
-    let deadline = cx.cluster.deadline(write.timeout_ms);
-    begin_write(cx, operations, origin, principal, (write, false), deadline)
 }
 
 /// Handles a write that a peer has forwarded, because this node is a replica or a fallback.
@@ -284,188 +240,90 @@ pub(crate) fn begin_forwarded(
     let deadline = cx.now.mono + budget.min(cx.limits.timeout_max);
     let origin = Origin::Peer { node: from, rpc };
     if let Ok(bucket) = cx.cluster.catalogue.find(&write.bucket) {
-        let token = cx.cluster.locate(&bucket, &write.key).0.token;
+        let token = cx.cluster.record_key(&bucket, &write.key).token;
         if generation < cx.replica.generation(token) {
             cx.tell_behind(from, token);
             return cx.refuse_stale(from, rpc);
         }
     }
-    if let Err(error) = begin_write(
-        cx,
-        operations,
-        origin,
-        &principal,
-        (write, is_fallback),
-        deadline,
-    ) {
+    let write = ClientWrite {
+        principal,
+        request: write,
+    };
+    let arrival = Arrival::Forwarded { is_fallback };
+    if let Err(error) = begin_write(cx, operations, origin, write, arrival, deadline) {
         cx.reply(origin, Response::Error(error));
     }
 }
 
-/// True if this node reaches another possible coordinator.
-fn reaches_another(cx: &Cx<'_>, plan: &Plan) -> bool {
-    let me = cx.cluster.me;
-    let is_up = |node: &NodeId| *node != me && cx.cluster.reaches(*node);
-    plan.replicas.iter().any(is_up)
-        || (plan.sloppy && cx.cluster.fallbacks(&plan.address).iter().any(is_up))
-}
-
+/// Validates a write, and then coordinates it or forwards it.
 fn begin_write(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     origin: Origin,
-    principal: &Principal,
-    (mut write, is_fallback): (WriteRequest, bool),
+    mut unchecked: ClientWrite,
+    arrival: Arrival,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    let (bucket, place) = place(cx, &write.bucket, &write.key)?;
-    if bucket.is_strong() {
-        let context = context(cx, &bucket, &write)?;
-        let (place, write) = ((bucket, place), (write, context));
-        return strong::begin::begin_write(
-            cx, operations, origin, principal, place, write, deadline,
-        );
-    }
-    let mut plan = plan(cx, principal, &write, (bucket, place), deadline)?;
-    if cx.cluster_time_ms().is_some() {
-        // Keep the time of the first attempt: for every coordinator, this is one operation.
-        write.issued_ms = plan.issued_ms;
-        write.expires_at_ms = plan.expires_at_ms;
-        write.retry = plan.retry;
-    }
-    let key = cx.out.op_key();
-    let is_owner = plan.replicas.contains(&cx.cluster.me);
-    if is_fallback && !is_owner {
-        plan.fallback_for = plan.absent(cx);
-    }
-    // Another node may have room on its disk, or know the time.
-    let lacks_room = cx.cluster.surroundings.disk_low && write.value.is_some();
-    let hands_on = (lacks_room || plan.lacks_time)
-        && matches!(origin, Origin::Client { .. })
-        && reaches_another(cx, &plan);
-    if (is_owner && !hands_on) || plan.fallback_for.is_some() {
-        let mut spawned = Vec::new();
-        let is_client = matches!(origin, Origin::Client { .. });
-        let request = is_client.then(|| Box::new((principal.clone(), write)));
-        if let Some(op) = WriteOp::start(cx, key, origin, (plan, request), &mut spawned) {
-            operations.run(key, op);
+    let write = match validate(cx, &unchecked.principal, &mut unchecked.request, arrival)? {
+        ValidWrite::Eventual(write) => write,
+        ValidWrite::Strong(write) => {
+            return strong::begin::write(cx, operations, origin, write, unchecked, deadline);
         }
-        operations.spawn(spawned);
-        return Ok(());
-    }
-    if let Origin::Peer { node, rpc } = origin {
-        // The two rings differ. After the refusal, the node with the older one learns the
-        // newer.
-        cx.refuse_stale(node, rpc);
-        return Ok(());
-    }
-    let route = Route {
-        address: plan.address,
-        replicas: plan.replicas,
-        sloppy: plan.sloppy,
-        is_strong: false,
     };
-    let op = ForwardOp::start(cx, key, origin, principal.clone(), (write, route), deadline);
-    if let Some(op) = op {
-        operations.run(key, op);
-    }
+    let key = cx.out.op_key();
+    let role = match (coordinator_role(cx, &write, arrival), origin) {
+        (Some(role), _) => role,
+        (None, Origin::Peer { node, rpc }) => {
+            // The two nodes have different rings. The refusal makes the older one learn the newer.
+            cx.refuse_stale(node, rpc);
+            return Ok(());
+        }
+        (None, Origin::Client { .. }) => {
+            let coordinators = Coordinators::eventual(cx, write.address, write.sloppy);
+            let op = ForwardOp::new(key, origin, unchecked, coordinators, deadline);
+            operations.run(key, op.start(cx)?);
+            return Ok(());
+        }
+    };
+    let mut op = WriteOp::new(cx, key, origin, write, role, deadline)?;
+    let first_read = op.start(cx, unchecked);
+    operations.run(key, op);
+    operations.spawn(first_read);
     Ok(())
 }
 
-fn plan(
+/// Returns the role in which this node coordinates a write, or None if another node should.
+fn coordinator_role(
     cx: &Cx<'_>,
-    principal: &Principal,
-    write: &WriteRequest,
-    (bucket, (address, replicas)): strong::Place,
-    deadline: Instant,
-) -> Result<Plan, ErrorBody> {
-    let info = &bucket.info;
-    if write.update != Update::Set || write.if_version.is_some() {
-        let name = &info.name;
-        return Err(invalid(format!(
-            "bucket {name:?} is not strong: it knows no versions, increment or append"
-        )));
-    }
-    let size = write.value.as_ref().map_or(0, Bytes::len);
-    let most = info.value_bytes_max as usize;
-    if most < size {
-        return Err(invalid(format!(
-            "a value in bucket {:?} has at most {} bytes, not {size}",
-            info.name, info.value_bytes_max
-        )));
-    }
-    let (w, pw) = (write.w.unwrap_or(info.w), write.pw.unwrap_or(info.pw));
-    check_quorum("w", w, 1, info.n)?;
-    check_quorum("pw", pw, 0, info.n)?;
-    let id: [u8; 16] = write.op_id[..]
-        .try_into()
-        .map_err(|_| invalid("an operation id is 16 bytes long"))?;
-    let context = context(cx, &bucket, write)?;
-    let precondition = match write.condition {
-        Condition::None => Precondition::None,
-        Condition::IfMatch if write.context.is_none() => {
-            return Err(invalid("if-match needs a context"));
-        }
-        Condition::IfMatch => Precondition::Match,
-        Condition::IfAbsent => Precondition::Absent,
+    write: &EventualWrite,
+    arrival: Arrival,
+) -> Option<CoordinatorRole> {
+    let (cluster, me) = (cx.cluster, cx.cluster.me);
+    let owners = cluster.owners(&write.address);
+    let fallbacks = || {
+        let fallbacks = write.sloppy.then(|| cluster.fallbacks(&write.address));
+        fallbacks.unwrap_or_default()
     };
-    let timing = Timing::of(cx, &bucket, write, u128::from_be_bytes(id));
-    Ok(Plan {
-        others: cx.cluster.others(&address),
-        address,
-        replicas,
-        op: OpId {
-            principal: xxh3_64(principal.name.as_bytes()),
-            id: u128::from_be_bytes(id),
-        },
-        request_hash: request_hash(write),
-        context,
-        value: write.value.clone(),
-        expires_at_ms: timing.expires_at_ms,
-        lacks_time: timing.lacks_time,
-        precondition,
-        retry: timing.retry,
-        issued_ms: timing.issued_ms,
-        w,
-        pw,
-        sloppy: write.sloppy.unwrap_or(info.sloppy),
-        fallback_for: None,
-        deadline,
-        bucket,
-    })
-}
-
-fn context(cx: &Cx<'_>, bucket: &Bucket, write: &WriteRequest) -> Result<Context, ErrorBody> {
-    let sealed = write.context.as_ref();
-    let opened = sealed.map(|sealed| open(cx, bucket, &write.key, sealed));
-    Ok(opened.transpose()?.unwrap_or_default())
-}
-
-/// The clock of everything that a reader has seen of its key.
-fn seen(cx: &Cx<'_>, bucket: &Bucket, get: &GetRequest) -> Result<Clock, ErrorBody> {
-    if get.seen.len() > SEEN_MAX {
-        let count = get.seen.len();
-        return Err(invalid(format!(
-            "a get brings at most {SEEN_MAX} contexts, not {count}"
-        )));
+    match arrival {
+        Arrival::Put | Arrival::Delete => {
+            // Another node may have room on its disk, or know the time.
+            let lacks_room = cluster.surroundings.disk_low && write.value.is_some();
+            let is_other = |node: &NodeId| *node != me && cluster.reaches(*node);
+            let hands_on = (lacks_room || write.timing.lacks_time)
+                && (owners.iter().any(is_other) || fallbacks().iter().any(is_other));
+            (owners.contains(&me) && !hands_on).then_some(CoordinatorRole::Owner)
+        }
+        Arrival::Forwarded { .. } if owners.contains(&me) => Some(CoordinatorRole::Owner),
+        Arrival::Forwarded { is_fallback } if is_fallback && fallbacks().contains(&me) => {
+            // If all owners seem to be up, the first one has not answered the forwarding node.
+            let down = owners.iter().find(|node| !cluster.reaches(**node));
+            down.or(owners.first())
+                .copied()
+                .map(CoordinatorRole::FallbackFor)
+        }
+        Arrival::Forwarded { .. } => None,
     }
-    let mut seen = Clock::new();
-    for sealed in &get.seen {
-        seen.join(&open(cx, bucket, &get.key, sealed)?.clock);
-    }
-    Ok(seen)
-}
-
-fn open(cx: &Cx<'_>, bucket: &Bucket, key: &Bytes, sealed: &[u8]) -> Result<Context, ErrorBody> {
-    let opened =
-        cx.cluster
-            .context_key
-            .open(cx.cluster.id, &cx.cluster.record_key(bucket, key), sealed);
-    opened.map_err(|error| {
-        let key = show_key(key);
-        let message = format!("bad context for key {key}: {error}; read the key again");
-        ErrorBody::new(ErrorCode::BadContext, message)
-    })
 }
 
 fn begin_keys(
@@ -490,27 +348,16 @@ fn begin_keys(
     };
     let key = cx.out.op_key();
     let deadline = cx.cluster.deadline(keys.timeout_ms);
-    let range = scan::Wanted {
+    let listing = Listing {
         bucket,
         r,
         prefix: keys.prefix,
         limit: keys.limit as usize,
         after,
     };
-    let op = ScanOp::start(cx, key, origin, range, deadline);
+    let op = ScanOp::start(cx, key, origin, listing, deadline);
     operations.run(key, op);
     Ok(())
-}
-
-/// Distinguishes a retry from another request with the same operation id. Never zero.
-fn request_hash(write: &WriteRequest) -> u64 {
-    let mut hash = Xxh3::new();
-    let value = write.value.as_deref();
-    hash.update(&[u8::from(value.is_some()), u8::from(write.context.is_some())]);
-    hash.update(&(value.map_or(0, <[u8]>::len) as u64).to_le_bytes());
-    hash.update(value.unwrap_or_default());
-    hash.update(write.context.as_deref().unwrap_or_default());
-    hash.digest().max(1)
 }
 
 #[cfg(test)]

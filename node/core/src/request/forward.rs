@@ -7,7 +7,10 @@
 //! sloppy, the next node along the ring coordinates as a fallback, unless all replicas have
 //! answered.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
@@ -15,7 +18,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update, WriteRequest};
 
 use crate::{
     cluster::show_key,
-    message::{Class, Message, Principal},
+    message::{Class, Message, Principal, RpcId},
     replica::OpKey,
     request::timing::LATE_MS,
     runtime::{
@@ -29,25 +32,64 @@ use crate::{
 const AFTER_STALE: Duration = Duration::from_millis(5);
 /// Each node gets at most `1 / TURNS` of the time that is left.
 const TURNS: u32 = 5;
+/// How many forwarded writes a node remembers. A duplicate that arrives later counts as new.
+const FORWARDS_MAX: usize = 4_096;
 
-/// Where a write goes.
-#[derive(Debug)]
-pub(crate) struct Route {
-    pub(crate) address: RecordKey,
-    pub(crate) replicas: Vec<NodeId>,
-    /// Fallbacks may coordinate it.
-    pub(crate) sloppy: bool,
-    /// The key is strong: the replica that has proposed last is the best one.
-    pub(crate) is_strong: bool,
+/// The sender, the id and the remaining time of a forwarded write.
+type ForwardId = (NodeId, RpcId, Duration);
+
+/// A write as its client has sent it, and that client.
+#[derive(Clone, Debug)]
+pub(crate) struct ClientWrite {
+    pub(crate) principal: Principal,
+    pub(crate) request: WriteRequest,
 }
 
+/// The nodes that may coordinate a write.
+#[derive(Debug)]
+pub(crate) struct Coordinators {
+    address: RecordKey,
+    owners: Vec<NodeId>,
+    /// True if a fallback may coordinate when no owner does.
+    sloppy: bool,
+    /// True if the key is strong. The owner that proposed last is then asked first.
+    is_strong: bool,
+}
+
+impl Coordinators {
+    /// Returns the owners of a key that is not strong, and its fallbacks if `sloppy`.
+    pub(crate) fn eventual(cx: &Cx<'_>, address: RecordKey, sloppy: bool) -> Self {
+        Self {
+            owners: cx.cluster.owners(&address),
+            address,
+            sloppy,
+            is_strong: false,
+        }
+    }
+
+    /// Returns the owners of a strong key.
+    pub(crate) fn strong(cx: &Cx<'_>, address: RecordKey) -> Self {
+        Self {
+            is_strong: true,
+            ..Self::eventual(cx, address, false)
+        }
+    }
+
+    /// Removes one owner.
+    pub(crate) fn without(mut self, node: NodeId) -> Self {
+        self.owners.retain(|owner| *owner != node);
+        self
+    }
+}
+
+/// Asks one coordinator after the other, until one of them answers the write.
 #[derive(Debug)]
 pub(crate) struct ForwardOp {
     key: OpKey,
     origin: Origin,
     principal: Principal,
     write: WriteRequest,
-    route: Route,
+    coordinators: Coordinators,
     /// The round of the next question. Each question has its own: a refusal says nothing about
     /// other questions to the same node.
     round: u8,
@@ -60,61 +102,76 @@ pub(crate) struct ForwardOp {
 }
 
 impl ForwardOp {
-    /// Forwards the write to the best replica or, if none is up, to the first fallback. If all
-    /// nodes are down, replies with an error and returns None.
-    pub(crate) fn start(
-        cx: &mut Cx<'_>,
+    /// Returns an operation that has asked no node yet.
+    pub(crate) fn new(
         key: OpKey,
         origin: Origin,
-        principal: Principal,
-        (write, route): (WriteRequest, Route),
+        write: ClientWrite,
+        coordinators: Coordinators,
         deadline: Instant,
-    ) -> Option<Self> {
-        let mut op = Self {
+    ) -> Self {
+        Self {
             key,
             origin,
-            principal,
-            write,
-            route,
+            principal: write.principal,
+            write: write.request,
+            coordinators,
             round: 0,
             tried: Vec::new(),
             refused: Vec::new(),
             again: deadline,
             deadline,
-        };
-        if op.next(cx) {
-            return Some(op);
         }
-        let is_full = cx.cluster.surroundings.disk_low && op.write.value.is_some();
-        let error = if is_full && op.route.replicas == [cx.cluster.me] {
-            let message = "the disk of the only replica is full; nothing was applied";
-            ErrorBody::overloaded(Limit::DiskFull, message)
-        } else {
-            cx.cluster.unavailable("w", 1, &op.route.replicas)
-        };
-        cx.reply(origin, Response::Error(error));
-        None
     }
 
-    fn next(&mut self, cx: &mut Cx<'_>) -> bool {
-        let Some(node) = self.choose(cx) else {
-            return false;
-        };
+    /// Sends the write to the best owner or, if none is within reach, to the first fallback. Fails if no
+    /// node can be asked.
+    pub(crate) fn start(mut self, cx: &mut Cx<'_>) -> Result<Self, ErrorBody> {
+        if self.next(cx) {
+            return Ok(self);
+        }
+        let is_full = cx.cluster.surroundings.disk_low && self.write.value.is_some();
+        if is_full && self.coordinators.owners == [cx.cluster.me] {
+            let message = "the disk of the only replica is full; nothing was applied";
+            return Err(ErrorBody::overloaded(Limit::DiskFull, message));
+        }
+        Err(cx.cluster.unavailable("w", 1, &self.coordinators.owners))
+    }
+
+    /// If this node is the best coordinator, counts it as asked, and returns the origin to which it must
+    /// reply. The caller then executes the write itself; no request is sent.
+    pub(crate) fn attempt_here(&mut self, cx: &Cx<'_>) -> Option<Origin> {
+        let node = self.choose(cx).filter(|node| *node == cx.cluster.me)?;
+        let rpc = self.note_attempt(cx, node);
+        Some(Origin::Peer { node, rpc })
+    }
+
+    /// Records an attempt at `node`, and returns the id of its answer.
+    fn note_attempt(&mut self, cx: &Cx<'_>, node: NodeId) -> RpcId {
         self.write.retry |= !self.tried.is_empty();
         let round = self.round;
         self.round = round.wrapping_add(1);
         self.tried.push((round, node));
         self.again = cx.now.mono + self.time_for(cx, node);
+        self.key.rpc(round)
+    }
+
+    /// Sends the write to the next coordinator. False if there is none.
+    fn next(&mut self, cx: &mut Cx<'_>) -> bool {
+        let Some(node) = self.choose(cx) else {
+            return false;
+        };
+        let id = self.note_attempt(cx, node);
         let message = Message::Forward {
-            id: self.key.rpc(round),
+            id,
             principal: self.principal.clone(),
             budget: self.deadline.since(cx.now.mono),
             write: self.write.clone(),
-            is_fallback: !self.route.replicas.contains(&node),
+            is_fallback: !self.coordinators.owners.contains(&node),
             generation: cx
                 .replica
                 .generations
-                .of_requests(slot_of(self.route.address.token)),
+                .of_requests(slot_of(self.coordinators.address.token)),
         };
         cx.out.send(node, Class::Data, message);
         true
@@ -125,19 +182,19 @@ impl ForwardOp {
         let has_room = !cx.cluster.surroundings.disk_low || self.write.value.is_none();
         let may =
             |node: &NodeId| !self.refused.contains(node) && (has_room || *node != cx.cluster.me);
-        let Route { replicas, .. } = &self.route;
+        let replicas = &self.coordinators.owners;
         let mut order = cx.by_speed(replicas);
-        if self.route.is_strong {
+        if self.coordinators.is_strong {
             order.sort_by_key(|node| self.rank(cx, *node));
         }
         order.retain(|node| may(node));
         // A replica that answers needs no fallback.
         let is_away = |node: &NodeId| !self.refused.contains(node);
-        if self.route.sloppy
+        if self.coordinators.sloppy
             && order.iter().all(|node| self.times(*node) > 0)
             && replicas.iter().any(is_away)
         {
-            order.extend(cx.cluster.fallbacks_in_reach(&self.route.address));
+            order.extend(cx.cluster.fallbacks_in_reach(&self.coordinators.address));
             order.retain(|node| may(node));
         }
         order.into_iter().min_by_key(|node| self.times(*node))
@@ -147,9 +204,13 @@ impl ForwardOp {
     /// other. So the last proposer comes first, as far as this node knows it; then this node itself, and
     /// then the first owner.
     fn rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, Option<usize>) {
-        let last = cx.replica.last_proposer(&self.route.address);
+        let last = cx.replica.last_proposer(&self.coordinators.address);
         let named = last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
-        let place = self.route.replicas.iter().position(|owner| *owner == node);
+        let place = self
+            .coordinators
+            .owners
+            .iter()
+            .position(|owner| *owner == node);
         (!named, node != cx.cluster.me, place)
     }
 
@@ -167,7 +228,7 @@ impl ForwardOp {
     fn time_for(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
         let mut patience = cx.patience(node) * 4 + Duration::from_millis(50);
         let share = self.deadline.since(cx.now.mono) / TURNS;
-        if self.route.is_strong {
+        if self.coordinators.is_strong {
             // It may have to wait for other proposers. And if another node is asked later than this, the
             // first one can tell that its request is late.
             let least = Duration::from_millis(LATE_MS) * 2;
@@ -177,7 +238,7 @@ impl ForwardOp {
             let turns = u32::try_from(self.tried.len()).unwrap_or(u32::MAX);
             return patience.saturating_mul(turns);
         }
-        if self.route.is_strong {
+        if self.coordinators.is_strong {
             return patience;
         }
         patience.min(share.max(cx.limits.replica_limit_min))
@@ -238,7 +299,7 @@ impl Operation for ForwardOp {
             }
         };
         let mut response = *response;
-        if self.route.is_strong
+        if self.coordinators.is_strong
             && matches!(&response, Response::Error(error) if error.code == ErrorCode::Conflict)
         {
             // Its refusal is remembered with the key, so the node that was asked last is right.
@@ -262,7 +323,7 @@ impl Operation for ForwardOp {
                 return self.wait();
             }
         }
-        if self.route.is_strong
+        if self.coordinators.is_strong
             && let Response::Error(error) = &response
             && (error.code, &error.limit) == (ErrorCode::UnknownOutcome, &None)
             && cx.now.mono < self.deadline
@@ -311,12 +372,42 @@ impl Operation for ForwardOp {
     /// The ring has changed: another node may have to coordinate.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let Ok(bucket) = cx.cluster.catalogue.find(&self.write.bucket) {
-            (_, self.route.replicas) = cx.cluster.locate(&bucket, &self.write.key);
+            self.coordinators.owners = cx
+                .cluster
+                .owners(&cx.cluster.record_key(&bucket, &self.write.key));
         }
         if self.tried.is_empty() {
             self.again = cx.now.mono;
         }
         self.wait()
+    }
+}
+
+/// Recognises a forwarded write that the network has delivered twice.
+///
+/// Without this check, the duplicate could be refused after the original was executed, for example
+/// because a limit is reached in between. The sender would then report the write as not applied. A
+/// deliberate retry is a different message, since less of its time budget is left.
+#[derive(Debug, Default)]
+pub(crate) struct ForwardDedup {
+    known: BTreeSet<ForwardId>,
+    order: VecDeque<ForwardId>,
+}
+
+impl ForwardDedup {
+    /// True if this message has not arrived before.
+    pub(crate) fn is_new(&mut self, from: NodeId, id: RpcId, budget: Duration) -> bool {
+        let forward = (from, id, budget);
+        if !self.known.insert(forward) {
+            return false;
+        }
+        self.order.push_back(forward);
+        if self.order.len() > FORWARDS_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.known.remove(&oldest);
+        }
+        true
     }
 }
 

@@ -3,21 +3,41 @@
 pub(crate) mod admin;
 pub(crate) mod begin;
 pub(crate) mod forward;
-pub(crate) mod forward_dedup;
 pub(crate) mod local_scan;
 pub(crate) mod read;
 pub(crate) mod read_repair;
 pub(crate) mod recover;
-pub(crate) mod replicas;
 pub(crate) mod scan;
 pub(crate) mod serve;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timing;
-pub(crate) mod version;
+pub(crate) mod validate;
 pub(crate) mod write;
+
+use std::fmt::Write as _;
+
+use bytes::Bytes;
+use quorate_wire::Version;
+
+use crate::versions::{Dot, Sibling};
 
 /// Maximum length of a key in bytes.
 pub const KEY_BYTES_MAX: usize = 4_096;
 /// Maximum number of keys in one page.
 pub const KEYS_PAGE_MAX: u32 = 1_000;
+
+/// Converts a sibling to the version that clients see.
+pub(crate) fn version(dot: Dot, sibling: &Sibling, with_value: bool) -> Version {
+    // A uuid, two colons, and two numbers that are rarely long.
+    let mut name = String::with_capacity(48);
+    write!(name, "{dot}").expect("a string takes everything");
+    Version {
+        dot: name,
+        value: sibling.value.clone().filter(|_| with_value),
+        tombstone: sibling.value.is_none(),
+        written_at_ms: sibling.written_at_ms,
+        op_id: Bytes::copy_from_slice(&sibling.op.id.to_be_bytes()),
+        expires_at_ms: sibling.expires_at_ms,
+    }
+}

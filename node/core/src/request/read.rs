@@ -13,44 +13,38 @@ mod answers;
 mod digest;
 mod fallback;
 mod hedge;
-mod known;
+
 mod repair;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
 
-use self::known::Known;
-use super::version::version;
+use super::version;
 use crate::{
     cluster::{hybrid_clock::no_time, show_key},
     identity::state::Lifecycle,
     message::{Class, Message, RpcId, hint::HintMessage},
-    quorum,
-    replica::{DamageId, Done, Held, Job, OpKey},
+    quorum::{Quorum, StandIns, Threshold},
+    replica::{DamageId, Done, Held, Job, OpKey, Stored},
     runtime::{
         context::{Cx, Origin},
         event::Event,
         notice::{Notice, ReadOutcome, Repaired},
         operation::{Answer, Flow, Operation, Spawned},
     },
-    storage::{RecordKey, generations::slot_of},
+    storage::{RecordKey, format::Record, generations::slot_of},
     versions::{Actor, Clock, Container},
 };
 
-/// What a client asks for.
-#[derive(Debug)]
-pub(crate) struct Wanted {
-    pub(crate) quorum: Quorum,
-    /// The versions of the key that the client has already seen.
-    pub(crate) seen: Clock,
-}
-
 /// The reason for a read.
 #[derive(Debug)]
-enum Reader {
+pub(crate) enum Reader {
     Client {
         origin: Origin,
 
@@ -64,20 +58,39 @@ enum Reader {
     Recovery,
 }
 
-/// How many nodes have to answer.
+/// Which answers a read needs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Quorum {
-    pub(crate) all: u8,
-    /// How many of them have to be replicas.
-    pub(crate) primaries: u8,
+pub(crate) struct ReadRules {
+    pub(crate) threshold: Threshold,
     /// Fallbacks may stand in for replicas that do not answer.
     pub(crate) sloppy: bool,
     /// The reader relies on it if the key has no value. Fallbacks alone cannot tell it so.
     pub(crate) trusts_absence: bool,
 }
 
+/// The record of a node that answered.
 #[derive(Debug)]
-enum Asked {
+enum FetchedCopy {
+    Nothing,
+    Full(Arc<Stored>),
+    /// The record without its large values.
+    Digest(Box<Record>),
+}
+
+impl FetchedCopy {
+    /// The versions and the clock. Values may be missing.
+    fn outline(&self) -> Option<&Container> {
+        match self {
+            Self::Nothing => None,
+            Self::Full(stored) => Some(&stored.record.container),
+            Self::Digest(record) => Some(&record.container),
+        }
+    }
+}
+
+/// The state of the request to one replica or fallback.
+#[derive(Debug)]
+enum FetchState {
     Waiting {
         sent: Instant,
         /// True if large values were asked for as well.
@@ -86,14 +99,14 @@ enum Asked {
         hedge: Option<Instant>,
     },
     Answered {
-        known: Known,
+        known: FetchedCopy,
         counts: bool,
     },
     Failed,
 }
 
-impl Asked {
-    const fn known(&self) -> Option<&Known> {
+impl FetchState {
+    const fn known(&self) -> Option<&FetchedCopy> {
         match self {
             Self::Answered { known, .. } => Some(known),
             Self::Waiting { .. } | Self::Failed => None,
@@ -102,7 +115,7 @@ impl Asked {
 }
 
 #[derive(Debug)]
-enum Phase {
+enum ReadPhase {
     Gathering,
     /// Waiting until enough replicas hold the result.
     Repairing {
@@ -118,13 +131,12 @@ pub(crate) struct ReadOp {
     key: OpKey,
     reader: Reader,
     address: RecordKey,
-    replicas: Vec<NodeId>,
-    wanted: Quorum,
-    quorum: u8,
+    rules: ReadRules,
+    quorum: Quorum,
     /// The fallbacks that were asked for their hints, and replicas that count only like them.
     fallbacks: Vec<NodeId>,
-    asked: BTreeMap<NodeId, Asked>,
-    phase: Phase,
+    asked: BTreeMap<NodeId, FetchState>,
+    phase: ReadPhase,
     /// When another node is asked, regardless of the budget for hedging.
     late: Instant,
     /// The next time to check for silent nodes; answers do not postpone it.
@@ -145,92 +157,44 @@ pub(crate) struct ReadOp {
 }
 
 impl ReadOp {
-    /// Starts a client's read. If too few nodes are within reach, replies with an error and returns None.
-    pub(crate) fn client(
-        cx: &mut Cx<'_>,
-        key: OpKey,
-        origin: Origin,
-        wanted: Wanted,
-        place: (RecordKey, Vec<NodeId>),
-        deadline: Instant,
-    ) -> Option<Self> {
-        let Wanted { quorum, seen } = wanted;
-        let reader = Reader::Client { origin, seen };
-        let op = Self::begin(cx, key, reader, place, quorum, deadline);
-        op.map_err(|replicas| {
-            let error = cx
-                .cluster
-                .unavailable("r", quorum.all.max(quorum.primaries), &replicas);
-            cx.reply(origin, Response::Error(error));
-        })
-        .ok()
-    }
-
-    /// Starts a read for another operation. If too few nodes are within reach, notifies it and returns
-    /// None.
-    pub(crate) fn inner(
-        cx: &mut Cx<'_>,
-        key: OpKey,
-        parent: OpKey,
-        place: (RecordKey, Vec<NodeId>),
-        quorum: Quorum,
-        deadline: Instant,
-    ) -> Option<Self> {
-        let reader = Reader::Inner(parent);
-        let op = Self::begin(cx, key, reader, place, quorum, deadline);
-        op.map_err(|_| {
-            let error = ErrorBody::new(
-                ErrorCode::Unavailable,
-                "too few replicas are within reach for the read that this write begins with; \
-                 nothing was applied",
-            );
-            let failed = Notice::Read(ReadOutcome::Failed(error));
-            cx.out.notify(parent, failed);
-        })
-        .ok()
-    }
-
     /// Starts to recover the local damaged record from all other replicas. None if there are no
     /// others, or not all of them are within reach.
     pub(crate) fn recovery(
         cx: &mut Cx<'_>,
         key: OpKey,
-        place: (RecordKey, Vec<NodeId>),
+        address: RecordKey,
         deadline: Instant,
     ) -> Option<Self> {
-        let all = u8::try_from(place.1.len()).unwrap_or(u8::MAX);
-        if all < 2 {
+        if cx.cluster.owners(&address).len() < 2 {
             return None;
         }
-        let quorum = Quorum {
-            all,
-            primaries: all,
+        let rules = ReadRules {
+            threshold: Threshold::All,
             sloppy: false,
             trusts_absence: true,
         };
-        Self::begin(cx, key, Reader::Recovery, place, quorum, deadline).ok()
+        Self::start(cx, key, Reader::Recovery, address, rules, deadline).ok()
     }
 
-    fn begin(
+    /// Starts a read. Fails if too few nodes are within reach.
+    pub(crate) fn start(
         cx: &mut Cx<'_>,
         key: OpKey,
         reader: Reader,
-        place: (RecordKey, Vec<NodeId>),
-        wanted: Quorum,
+        address: RecordKey,
+        rules: ReadRules,
         deadline: Instant,
-    ) -> Result<Self, Vec<NodeId>> {
-        let (address, replicas) = place;
+    ) -> Result<Self, ErrorBody> {
         let generation = cx.replica.generation(address.token);
         let mut op = Self {
             key,
             reader,
+            quorum: cx.cluster.quorum(&address, rules.threshold),
             address,
-            replicas,
-            wanted,
-            quorum: wanted.all.max(wanted.primaries),
+            rules,
             fallbacks: Vec::new(),
             asked: BTreeMap::new(),
-            phase: Phase::Gathering,
+            phase: ReadPhase::Gathering,
             late: deadline,
             wake: deadline,
             overdue: deadline,
@@ -244,39 +208,40 @@ impl ReadOp {
         op.damage = cx.replica.damage(&op.address);
         op.own_suspect = op.is_recovery();
         cx.peers.hedging.read();
-        if op.ask_first(cx) {
-            cx.try_others(&op.address, &op.replicas);
-            Ok(op)
-        } else {
-            Err(op.replicas)
+        if !op.ask_first(cx) {
+            return Err(cx
+                .cluster
+                .unavailable("r", op.quorum.needed(), op.quorum.owners()));
         }
+        op.probe_slow_replica(cx);
+        Ok(op)
     }
 
-    /// Asks as many nodes as the quorum needs; false if too few are within reach.
+    /// Asks as many nodes as the quorum needs. False if too few are within reach.
     fn ask_first(&mut self, cx: &mut Cx<'_>) -> bool {
-        let mut order = cx.by_speed(&self.replicas);
+        let reaches = |node| cx.cluster.reaches(node);
+        let lacking = self.quorum.lacking(reaches);
         self.fallbacks.clear();
-        let Quorum { all, primaries, .. } = self.wanted;
-        self.quorum = quorum::needed(all.max(primaries), self.replicas.len());
-        let lacking = usize::from(self.quorum).saturating_sub(order.len());
         if lacking > 0 {
-            if !self.wanted.sloppy || order.len() < usize::from(primaries) {
-                return false;
-            }
             let mut fallbacks = cx.cluster.fallbacks_in_reach(&self.address);
             fallbacks.truncate(lacking);
-            if fallbacks.len() < lacking {
+            if !self.rules.sloppy
+                || !self
+                    .quorum
+                    .is_met_with(reaches, StandIns::Spare(&fallbacks))
+            {
                 return false;
             }
-            order.extend_from_slice(&fallbacks);
             self.fallbacks = fallbacks;
         }
+        let mut order = self.quorum.first_enough(cx.by_speed(self.quorum.owners()));
+        order.extend_from_slice(&self.fallbacks);
         // Leave most of the time to the fallbacks, which may be silent too.
         let share = self.deadline.since(cx.now.mono) / 4;
         self.overdue = cx.now.mono + share.min(cx.limits.replica_limit_max);
         self.wake = self.overdue;
         let mut full = true;
-        for node in order.into_iter().take(usize::from(self.quorum)) {
+        for node in order {
             if node != cx.cluster.me || !self.is_recovery() {
                 self.ask(cx, node, full);
                 full = self.is_recovery();
@@ -306,7 +271,7 @@ impl ReadOp {
     fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
         let sent = cx.now.mono;
         let hedge = self.hedge_at(cx, node);
-        let waiting = Asked::Waiting { sent, full, hedge };
+        let waiting = FetchState::Waiting { sent, full, hedge };
         self.asked.insert(node, waiting);
         self.late = sent + cx.patience(node);
         self.wake = hedge
@@ -333,62 +298,68 @@ impl ReadOp {
         cx.out.send(node, Class::Data, message);
     }
 
-    fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: Known, counts: bool) -> Flow {
+    fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: FetchedCopy, counts: bool) -> Flow {
         let counts = counts || self.take_as_fallback(cx, node);
-        self.asked.insert(node, Asked::Answered { known, counts });
+        self.asked
+            .insert(node, FetchState::Answered { known, counts });
         match self.phase {
-            Phase::Gathering => self.check(cx),
-            Phase::Repairing { .. } => self.may_hold(cx, node),
+            ReadPhase::Gathering => self.check(cx),
+            ReadPhase::Repairing { .. } => self.may_hold(cx, node),
         }
     }
 
     fn failed(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
-        self.asked.insert(node, Asked::Failed);
+        self.asked.insert(node, FetchState::Failed);
         match self.phase {
-            Phase::Gathering => self.check(cx),
-            Phase::Repairing { .. } => {
+            ReadPhase::Gathering => self.check(cx),
+            ReadPhase::Repairing { .. } => {
                 self.ask_another_replica(cx);
                 self.wait()
             }
         }
     }
 
+    /// True if `node` has sent an answer that counts.
+    fn counts(&self, node: NodeId) -> bool {
+        matches!(
+            self.asked.get(&node),
+            Some(FetchState::Answered { counts: true, .. })
+        )
+    }
+
+    /// True if the answer of `node` counts as a replica's, and not only as a fallback's.
+    fn counts_as_replica(&self, node: NodeId) -> bool {
+        self.counts(node) && !self.fallbacks.contains(&node)
+    }
+
+    /// Returns the number of answers that count.
     fn counted(&self) -> usize {
-        let counts = |asked: &&Asked| matches!(asked, Asked::Answered { counts: true, .. });
-        self.asked.values().filter(counts).count()
+        self.asked.keys().filter(|node| self.counts(**node)).count()
     }
 
-    /// Number of answers from fallbacks that count.
+    /// Returns the number of answers from fallbacks that count.
     fn fallbacks_answered(&self) -> usize {
-        let counts = |(node, asked): &(&NodeId, &Asked)| {
-            matches!(asked, Asked::Answered { counts: true, .. }) && self.fallbacks.contains(node)
-        };
-        self.asked.iter().filter(counts).count()
+        self.fallbacks
+            .iter()
+            .filter(|node| self.counts(**node))
+            .count()
     }
 
-    /// Number of answers from replicas that count.
+    /// Returns the number of answers from replicas that count.
     fn replicas_answered(&self) -> usize {
         self.counted() - self.fallbacks_answered()
     }
 
     fn is_waiting(&self) -> bool {
-        let waiting = |asked: &Asked| matches!(asked, Asked::Waiting { .. });
+        let waiting = |asked: &FetchState| matches!(asked, FetchState::Waiting { .. });
         self.asked.values().any(waiting)
-    }
-
-    /// Number of answers needed. In a recovery, the local record never counts.
-    fn needed(&self) -> usize {
-        match self.reader {
-            Reader::Recovery => usize::from(self.quorum) - 1 + self.fallbacks.len(),
-            Reader::Client { .. } | Reader::Inner(_) => usize::from(self.quorum),
-        }
     }
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let lacking = self.lacking(cx);
         if lacking > 0 {
-            let is_expected = |(node, asked): &(&NodeId, &Asked)| {
-                matches!(asked, Asked::Waiting { .. }) && !self.is_away(cx, **node)
+            let is_expected = |(node, asked): &(&NodeId, &FetchState)| {
+                matches!(asked, FetchState::Waiting { .. }) && !self.is_away(cx, **node)
             };
             let expected = self.asked.iter().filter(is_expected).count();
             if expected < lacking && !self.ask_another(cx) && !self.is_waiting() {
@@ -433,8 +404,8 @@ impl ReadOp {
     fn look_further(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
         let seen = self.seen().filter(|seen| !seen.is_empty())?.clone();
         let mut found = Clock::new();
-        let known = self.asked.values().filter_map(Asked::known);
-        for outline in known.filter_map(Known::outline) {
+        let known = self.asked.values().filter_map(FetchState::known);
+        for outline in known.filter_map(FetchedCopy::outline) {
             found.join(outline.clock());
         }
         if found.dominates(&seen) {
@@ -447,7 +418,10 @@ impl ReadOp {
         let later = |(actor, n): (Actor, u64)| {
             n <= found.get(actor) || actor.epoch < found.highest(actor.uuid).0
         };
-        let all = self.replicas_answered() == self.replicas.len();
+        let all = self
+            .quorum
+            .with(Threshold::All)
+            .is_met(|node| self.counts_as_replica(node));
         if all && (found.is_empty() || seen.iter().all(later)) {
             return None;
         }
@@ -455,13 +429,12 @@ impl ReadOp {
     }
 
     fn stale(&self, cx: &mut Cx<'_>) -> Flow {
-        let silent = self.replicas.iter().copied();
-        let silent = silent.filter(|node| !self.has_answered(*node));
+        let silent = self.quorum.missing(|node| self.has_answered(node));
         let message = format!(
             "{} of {} replicas of key {} answered, and none has all that this session has seen \
              (no answer from: {}). Try again when they are back",
             self.counted(),
-            self.replicas.len(),
+            self.quorum.owners().len(),
             show_key(&self.address.key),
             cx.cluster.names(silent).join(", "),
         );
@@ -469,7 +442,7 @@ impl ReadOp {
     }
 
     fn has_answered(&self, node: NodeId) -> bool {
-        matches!(self.asked.get(&node), Some(Asked::Answered { .. }))
+        matches!(self.asked.get(&node), Some(FetchState::Answered { .. }))
     }
 
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -478,13 +451,9 @@ impl ReadOp {
         cx.repairs.stop_waiting(self.key);
         self.outdated_repairs = self.own_repairs;
         self.asked.clear();
-        self.phase = Phase::Gathering;
+        self.phase = ReadPhase::Gathering;
         self.own_suspect = self.is_recovery();
         self.damage = cx.replica.damage(&self.address);
-        if self.is_recovery() {
-            self.wanted.all = u8::try_from(self.replicas.len()).unwrap_or(u8::MAX);
-            self.wanted.primaries = self.wanted.all;
-        }
         if !self.ask_first(cx) {
             return self.short(cx);
         }
@@ -492,7 +461,7 @@ impl ReadOp {
     }
 
     fn short(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if let Phase::Repairing { refusals, .. } = &self.phase {
+        if let ReadPhase::Repairing { refusals, .. } = &self.phase {
             let error = self.not_spread(cx, refusals);
             return self.end(cx, Err(error));
         }
@@ -503,22 +472,15 @@ impl ReadOp {
         if self.fallbacks_answered() > 0 && self.knows_nothing() {
             return self.end(cx, Err(self.cannot_know(cx)));
         }
-        let good: Vec<NodeId> = self
-            .asked
-            .iter()
-            .filter(|(_, asked)| matches!(asked, Asked::Answered { counts: true, .. }))
-            .map(|(node, _)| *node)
-            .collect();
         let failed = |node: &NodeId| self.asked.contains_key(node) || !cx.cluster.reaches(*node);
-        let others = self.replicas.iter().copied();
-        let others = others.filter(|node| !good.contains(node) && failed(node));
+        let others = self.quorum.missing(|node| self.counts(node)).filter(failed);
         let message = format!(
             "{} of {} replicas of key {} answered in time, r={} needed (no usable answer from {}). \
              Try again, or ask for fewer with --r",
             self.replicas_answered(),
-            self.replicas.len(),
+            self.quorum.owners().len(),
             show_key(&self.address.key),
-            self.quorum,
+            self.quorum.needed(),
             cx.cluster.names(others).join(", "),
         );
         self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)))
@@ -588,14 +550,15 @@ impl Operation for ReadOp {
             Notice::Local(Done::Read(_)) if !cx.may_acknowledge() => self.failed(cx, cx.cluster.me),
             Notice::Local(Done::Read(held)) => {
                 let me = cx.cluster.me;
-                let alone = cx.replica.lifecycle() == Lifecycle::Isolated && self.quorum == 1;
+                let alone =
+                    cx.replica.lifecycle() == Lifecycle::Isolated && self.quorum.needed() == 1;
                 let counts = cx.replica.counts() || alone;
                 match held {
-                    Held::Absent => self.took(cx, me, Known::Nothing, counts),
+                    Held::Absent => self.took(cx, me, FetchedCopy::Nothing, counts),
                     Held::Present(stored) => {
                         let suspect = stored.record.suspect;
                         self.own_suspect |= suspect;
-                        self.took(cx, me, Known::Full(stored), !suspect && counts)
+                        self.took(cx, me, FetchedCopy::Full(stored), !suspect && counts)
                     }
                     Held::Unreadable => {
                         self.own_suspect = true;
@@ -604,8 +567,8 @@ impl Operation for ReadOp {
                 }
             }
             Notice::Local(Done::Refused(refusal)) => match self.phase {
-                Phase::Gathering => self.failed(cx, cx.cluster.me),
-                Phase::Repairing { .. } => self.not_repaired(cx, cx.cluster.me, refusal.name()),
+                ReadPhase::Gathering => self.failed(cx, cx.cluster.me),
+                ReadPhase::Repairing { .. } => self.not_repaired(cx, cx.cluster.me, refusal.name()),
             },
             Notice::Local(Done::Stored { .. }) => self.repaired_here(cx),
             Notice::Repaired(Repaired { replica, refusal }) => match refusal {
@@ -634,11 +597,11 @@ impl Operation for ReadOp {
 
     /// The ring has changed: starts again if other replicas have to be asked.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let replicas = cx.cluster.owners(&self.address);
-        if replicas == self.replicas && matches!(self.phase, Phase::Gathering) {
+        let quorum = cx.cluster.quorum(&self.address, self.rules.threshold);
+        if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
             return self.wait();
         }
-        self.replicas = replicas;
+        self.quorum = quorum;
         self.restart(cx)
     }
 

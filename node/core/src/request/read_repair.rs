@@ -26,6 +26,17 @@ use crate::{
     versions::Container,
 };
 
+/// The result of a read, which a stale replica is to merge.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RepairRecord<'a> {
+    pub(crate) address: &'a RecordKey,
+    pub(crate) merged: &'a Container,
+    /// `merged`, encoded as a record.
+    pub(crate) bytes: &'a Bytes,
+    /// The write generation under which `merged` was read.
+    pub(crate) generation: u64,
+}
+
 /// A repair of one replica in progress.
 #[derive(Debug)]
 struct Repair {
@@ -58,10 +69,17 @@ impl Repairs {
         &mut self,
         cluster: &Cluster,
         out: &mut Outbox,
-        (address, replica): (&RecordKey, NodeId),
-        (merged, bytes, mut generation): (&Container, &Bytes, u64),
-        (waiter, patience): (Option<OpKey>, Duration),
+        replica: NodeId,
+        record: RepairRecord<'_>,
+        waiter: Option<OpKey>,
+        patience: Duration,
     ) {
+        let RepairRecord {
+            address,
+            merged,
+            bytes,
+            mut generation,
+        } = record;
         let slot = (address.clone(), replica);
         if let Some(repair) = self.running.get_mut(&slot)
             && repair.container.includes(merged)
@@ -69,7 +87,7 @@ impl Repairs {
             repair.waiting.extend(waiter);
             let rpc = repair.rpc;
             if repair.again <= cluster.now.mono {
-                self.resend(cluster, out, (replica, rpc), patience);
+                self.resend(cluster, out, replica, rpc, patience);
             }
             return;
         }
@@ -153,7 +171,8 @@ impl Repairs {
         &mut self,
         cluster: &Cluster,
         out: &mut Outbox,
-        (to, rpc): (NodeId, RpcId),
+        to: NodeId,
+        rpc: RpcId,
         patience: Duration,
     ) -> bool {
         let Some(address) = self.rpcs.get(&(to, rpc)).cloned() else {

@@ -57,8 +57,8 @@ pub(crate) fn recover(
         return;
     }
     let deadline = cx.now.mono + PATIENCE;
-    let place = (address.clone(), cx.cluster.owners(address));
-    if let Some(op) = ReadOp::recovery(cx, key, place, deadline) {
+
+    if let Some(op) = ReadOp::recovery(cx, key, address.clone(), deadline) {
         operations.run_recovery(address.clone(), key, op);
     }
 }

@@ -18,7 +18,7 @@ use quorate_wire::{ErrorBody, ErrorCode, KeyItem, KeysReply, Response};
 use crate::{
     cluster::buckets::Bucket,
     message::{BucketId, Class, Message, RpcId, ScannedKey},
-    quorum,
+    quorum::{Quorum, Threshold},
     replica::OpKey,
     runtime::{
         context::{Cx, Origin},
@@ -32,17 +32,17 @@ use crate::{
 const ASKED_MAX: usize = 8;
 
 #[derive(Debug)]
-struct Answered {
+struct ScanAnswer {
     items: Vec<ScannedKey>,
     end: Option<RecordKey>,
 }
 
 /// What the answers say about one key.
 #[derive(Debug, Default)]
-struct Merged {
+struct MergedKey {
     container: Container,
-    /// The number of unreadable or suspect copies.
-    damaged: usize,
+    /// The replicas whose copy is unreadable or suspect.
+    damaged: Vec<NodeId>,
 }
 
 #[derive(Debug)]
@@ -56,10 +56,10 @@ pub(crate) struct ScanOp {
     after: Option<RecordKey>,
     first: u64,
     last: u64,
-    answers: BTreeMap<NodeId, Answered>,
+    answers: BTreeMap<NodeId, ScanAnswer>,
     asked: BTreeSet<NodeId>,
-    /// The replicas of the partitions in this step, each set once.
-    replicas: BTreeSet<Vec<NodeId>>,
+    /// The distinct quorums of the partitions in this step.
+    quorums: BTreeSet<Quorum>,
     found: Vec<KeyItem>,
     again: Instant,
     /// When the page ends, even if it is not full.
@@ -69,7 +69,7 @@ pub(crate) struct ScanOp {
 
 /// What a client wants to list.
 #[derive(Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct Listing {
     pub(crate) bucket: Bucket,
     /// The read quorum.
     pub(crate) r: u8,
@@ -79,10 +79,10 @@ pub(crate) struct Wanted {
 }
 
 /// The cursor of a page that ended here: the token in big-endian order, then the key.
-pub(crate) fn cursor(place: &RecordKey) -> Bytes {
-    let mut out = BytesMut::with_capacity(8 + place.key.len());
-    out.put_u64(place.token);
-    out.put_slice(&place.key);
+pub(crate) fn cursor(position: &RecordKey) -> Bytes {
+    let mut out = BytesMut::with_capacity(8 + position.key.len());
+    out.put_u64(position.token);
+    out.put_slice(&position.key);
     out.freeze()
 }
 
@@ -96,16 +96,16 @@ impl ScanOp {
         cx: &mut Cx<'_>,
         key: OpKey,
         origin: Origin,
-        wanted: Wanted,
+        listing: Listing,
         deadline: Instant,
     ) -> Self {
-        let Wanted {
+        let Listing {
             bucket,
             r,
             prefix,
             limit,
             after,
-        } = wanted;
+        } = listing;
         let first = after.as_ref().map_or(0, |key| key.token);
         let mut op = Self {
             key,
@@ -119,7 +119,7 @@ impl ScanOp {
             last: first,
             answers: BTreeMap::new(),
             asked: BTreeSet::new(),
-            replicas: BTreeSet::new(),
+            quorums: BTreeSet::new(),
             found: Vec::new(),
             again: deadline,
             enough: cx.now.mono + deadline.since(cx.now.mono) / 4 * 3,
@@ -129,11 +129,15 @@ impl ScanOp {
         op
     }
 
-    /// The replicas of a partition.
-    fn replicas<'a>(&self, cx: &'a Cx<'_>, partition: Partition) -> &'a [NodeId] {
-        cx.cluster
-            .ring
-            .partition_owners(partition, self.bucket.info.placement())
+    /// Returns the read quorum of a partition.
+    fn quorum(&self, cx: &Cx<'_>, partition: Partition) -> Quorum {
+        let threshold = Threshold::count(self.r, 0);
+        Quorum::new(
+            threshold,
+            &cx.cluster.ring,
+            partition,
+            self.bucket.info.placement(),
+        )
     }
 
     /// Scans the longest run of partitions from `first` on that have few replicas in all.
@@ -141,31 +145,24 @@ impl ScanOp {
         let partitions = cx.cluster.ring.partitions();
         self.answers.clear();
         self.asked.clear();
-        self.replicas.clear();
+        self.quorums.clear();
         let first = partitions.of(Token::new(self.first));
         for partition in (first.0..partitions.count()).map(Partition) {
-            let replicas = self.replicas(cx, partition);
-            let new = replicas.iter().filter(|node| !self.asked.contains(node));
-            if partition != first && ASKED_MAX < self.asked.len() + new.count() {
+            let quorum = self.quorum(cx, partition);
+            let new = quorum.missing(|node| self.asked.contains(&node)).count();
+            if partition != first && self.asked.len() + new > ASKED_MAX {
                 break;
             }
-            self.asked.extend(replicas);
-            self.replicas.insert(replicas.to_vec());
+            self.asked.extend(quorum.voters());
+            self.quorums.insert(quorum);
             self.last = *partitions.tokens(partition).end();
         }
         self.send(cx);
     }
 
-    /// True if enough replicas of every partition have answered.
-    fn is_whole(&self) -> bool {
-        self.are_enough(|node| self.answers.contains_key(node))
-    }
-
-    /// True if this holds for enough replicas of every partition.
-    fn are_enough(&self, holds: impl Fn(&NodeId) -> bool) -> bool {
-        self.replicas.iter().all(|replicas| {
-            self.needed(replicas) <= replicas.iter().filter(|node| holds(node)).count()
-        })
+    /// True if the nodes that have `agreed` meet the quorum of every partition in this step.
+    fn are_enough(&self, agreed: impl Fn(NodeId) -> bool) -> bool {
+        self.quorums.iter().all(|quorum| quorum.is_met(&agreed))
     }
 
     fn send(&mut self, cx: &mut Cx<'_>) {
@@ -200,39 +197,39 @@ impl ScanOp {
     fn merge(&mut self, cx: &mut Cx<'_>) -> Flow {
         let ends = self.answers.values();
         let end = ends.filter_map(|answered| answered.end.clone()).min();
-        let mut merged: BTreeMap<RecordKey, Merged> = BTreeMap::new();
+        let mut merged: BTreeMap<RecordKey, MergedKey> = BTreeMap::new();
         let partitions = cx.cluster.ring.partitions();
         for (node, answered) in &self.answers {
             for item in &answered.items {
-                let place = item.key.clone();
-                if end.as_ref().is_some_and(|end| *end < place) {
+                let position = item.key.clone();
+                if end.as_ref().is_some_and(|end| *end < position) {
                     break;
                 }
                 let partition = partitions.of(Token::new(item.key.token));
-                if !self.replicas(cx, partition).contains(node) {
+                if !self.quorum(cx, partition).has_voter(*node) {
                     // It has another partition of this step. This record is left from an earlier ring.
                     continue;
                 }
-                let merged = merged.entry(place).or_default();
+                let merged = merged.entry(position).or_default();
                 match format::decode(&item.key, &item.record) {
                     Ok(record) => {
                         // Values are left out, so equal dots cannot differ.
                         let _ = merged.container.sync(&record.container);
-                        merged.damaged += usize::from(record.suspect);
+                        merged.damaged.extend(record.suspect.then_some(*node));
                     }
-                    Err(_) => merged.damaged += 1,
+                    Err(_) => merged.damaged.push(*node),
                 }
             }
         }
         let mut last = end;
         let done = last.is_none();
-        for (place, merged) in merged {
+        for (position, merged) in merged {
             if self.limit <= self.found.len() {
                 let end = self.after.clone();
                 return self.end(cx, end);
             }
-            self.found.extend(self.item(cx, &place, &merged));
-            self.after = Some(place);
+            self.found.extend(self.item(cx, &position, &merged));
+            self.after = Some(position);
         }
         if self.limit <= self.found.len() {
             let end = self.after.clone();
@@ -244,9 +241,9 @@ impl ScanOp {
         if done {
             self.first = self.last + 1;
             self.after = None;
-        } else if let Some(place) = last.take() {
-            self.first = place.token;
-            self.after = Some(place);
+        } else if let Some(position) = last.take() {
+            self.first = position.token;
+            self.after = Some(position);
         }
         if self.enough <= cx.now.mono {
             // The next page begins here. Otherwise few keys in many partitions could never be listed.
@@ -260,14 +257,11 @@ impl ScanOp {
     }
 
     /// The entry of a key in the page. None if the key has no value.
-    fn item(&self, cx: &Cx<'_>, key: &RecordKey, merged: &Merged) -> Option<KeyItem> {
-        let replicas = self.replicas(cx, cx.cluster.ring.partitions().of(Token::new(key.token)));
-        let answered = replicas
-            .iter()
-            .filter(|node| self.answers.contains_key(node));
+    fn item(&self, cx: &Cx<'_>, key: &RecordKey, merged: &MergedKey) -> Option<KeyItem> {
+        let quorum = self.quorum(cx, cx.cluster.ring.partitions().of(Token::new(key.token)));
+        let is_sound = |node| self.answers.contains_key(&node) && !merged.damaged.contains(&node);
         let now_ms = cx.time_for(&merged.container);
-        let is_sure =
-            self.needed(replicas) + merged.damaged <= answered.count() && now_ms.is_some();
+        let is_sure = quorum.is_met(is_sound) && now_ms.is_some();
         let mut live = merged.container.live_values(now_ms.unwrap_or(0)).peekable();
         (live.peek().is_some() || !is_sure).then(|| KeyItem {
             key: key.key.clone(),
@@ -275,15 +269,10 @@ impl ScanOp {
         })
     }
 
-    /// The read quorum of a partition with these replicas.
-    fn needed(&self, replicas: &[NodeId]) -> usize {
-        quorum::needed(self.r, replicas.len()).into()
-    }
-
-    fn end(&mut self, cx: &mut Cx<'_>, place: Option<RecordKey>) -> Flow {
+    fn end(&mut self, cx: &mut Cx<'_>, position: Option<RecordKey>) -> Flow {
         let reply = KeysReply {
             items: std::mem::take(&mut self.found),
-            cursor: place.as_ref().map(cursor),
+            cursor: position.as_ref().map(cursor),
         };
         cx.reply(self.origin, Response::Keys(reply));
         Flow::Over
@@ -309,9 +298,9 @@ impl Operation for ScanOp {
             && self.asked.contains(&from)
             && error.is_none()
         {
-            self.answers.insert(from, Answered { items, end });
+            self.answers.insert(from, ScanAnswer { items, end });
         }
-        if self.is_whole() {
+        if self.are_enough(|node| self.answers.contains_key(&node)) {
             self.merge(cx)
         } else {
             self.wait()
@@ -319,8 +308,7 @@ impl Operation for ScanOp {
     }
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let may_answer =
-            |node: &NodeId| self.answers.contains_key(node) || cx.cluster.reaches(*node);
+        let may_answer = |node| self.answers.contains_key(&node) || cx.cluster.reaches(node);
         if self.deadline <= cx.now.mono || !self.are_enough(may_answer) {
             let silent = self
                 .asked

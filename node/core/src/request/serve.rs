@@ -150,6 +150,15 @@ pub(crate) fn answered(
     }
 }
 
+/// Repeats a repair or a request that a peer has refused because their rings differed.
+pub(crate) fn ask_again(cx: &mut Cx<'_>, operations: &mut Operations, from: NodeId, id: RpcId) {
+    let patience = cx.patience(from);
+    let resent = cx.repairs.resend(cx.cluster, cx.out, from, id, patience);
+    if !resent {
+        operations.answer(cx, from, id, Answer::Stale);
+    }
+}
+
 fn replicated(id: RpcId, verdict: Verdict) -> Message {
     Message::Replicated { id, verdict }
 }

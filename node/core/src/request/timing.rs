@@ -15,19 +15,23 @@ pub(crate) const LATE_MS: u64 = 250;
 /// How far a sender's clock may be ahead of this node's.
 const AHEAD_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
 
-/// The times of a write to a key that is not strong.
+/// How far the time in the operation id of a strong write may be ahead of this node's.
+const ID_AHEAD_MAX_MS: u64 = 20_000;
+
+/// The times of a write.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Timing {
-    /// When the write was first sent, in unix milliseconds.
-    pub(super) issued_ms: u64,
+pub(crate) struct Timing {
+    /// When the write was first sent, in unix milliseconds. Zero if a strong write does not say.
+    pub(crate) issued_ms: u64,
     /// The write may have been applied before.
-    pub(super) retry: bool,
-    pub(super) expires_at_ms: Option<u64>,
+    pub(crate) retry: bool,
+    pub(crate) expires_at_ms: Option<u64>,
     /// The write needs the cluster's time, which this node does not know.
-    pub(super) lacks_time: bool,
+    pub(crate) lacks_time: bool,
 }
 
 impl Timing {
+    /// Returns the times of a write to a key that is not strong.
     pub(super) fn of(cx: &Cx<'_>, bucket: &Bucket, write: &WriteRequest, op_id: u128) -> Self {
         let time_ms = cx.guessed_time_ms();
         let in_id = time_in_id(op_id);
@@ -65,6 +69,37 @@ impl Timing {
             retry,
             expires_at_ms,
             lacks_time: begins_ms.is_none() && (has_ttl || bucket.is_lww()),
+        }
+    }
+
+    /// Returns the times of a write to a strong key. Its ttl begins when an owner proposes it.
+    pub(super) fn of_strong(
+        cx: &Cx<'_>,
+        bucket: &Bucket,
+        write: &WriteRequest,
+        op_id: u128,
+    ) -> Self {
+        let time_ms = cx.guessed_time_ms();
+        let issued_ms = match time_in_id(op_id) {
+            // A time far in the future comes from a wrong clock, or the id is a hash.
+            in_id if in_id == 0 || in_id > time_ms + ID_AHEAD_MAX_MS => write.issued_ms,
+            in_id => in_id,
+        };
+        // The time in the id may come from a wrong clock, so it never makes a first attempt late.
+        let is_late = write.issued_ms != 0 && write.issued_ms + LATE_MS < time_ms;
+        let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
+        let has_ttl = write.value.is_some() && write.expires_at_ms.is_none() && ttl_ms != 0;
+        let expires_at_ms = if has_ttl {
+            cx.cluster_time_ms()
+                .map(|now_ms| now_ms.saturating_add(ttl_ms))
+        } else {
+            write.expires_at_ms
+        };
+        Self {
+            issued_ms,
+            retry: write.retry || is_late,
+            expires_at_ms,
+            lacks_time: has_ttl && expires_at_ms.is_none(),
         }
     }
 }

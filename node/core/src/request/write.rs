@@ -14,7 +14,6 @@
 //! If the coordinator's own record is damaged, and no quorum can replace it, another replica
 //! coordinates the write.
 
-mod errors;
 mod fallback;
 
 use std::{
@@ -26,16 +25,18 @@ use std::{
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply, WriteRequest};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
 use super::{
-    forward::{ForwardOp, Route},
-    read::{Quorum, ReadOp},
-    version::version,
+    forward::{ClientWrite, Coordinators, ForwardOp},
+    read::{ReadOp, ReadRules, Reader},
+    validate::EventualWrite,
+    version,
 };
 use crate::{
-    cluster::{Nodes, buckets::Bucket},
-    message::{Class, Principal, Verdict},
+    cluster::{hybrid_clock, show_key},
+    message::{Class, Verdict},
+    quorum::{Nodes, Quorum, Threshold},
     replica::{Done, Held, Intent, Job, Location, OpKey, Precondition, Refusal, Stored},
     runtime::{
         context::{Cx, Origin},
@@ -44,55 +45,17 @@ use crate::{
         operation::{Answer, Flow, Operation, Spawned},
         resend::Resend,
     },
-    storage::{RecordKey, generations::slot_of},
-    versions::{Container, Context, Dot, OpId, Stamp, Write as VersionWrite},
+    storage::generations::slot_of,
+    versions::{Container, Dot, Stamp, Write as VersionWrite},
 };
 
-/// A write that has passed every check.
-#[derive(Clone, Debug)]
-pub(crate) struct Plan {
-    pub(crate) bucket: Bucket,
-    pub(crate) address: RecordKey,
-    pub(crate) replicas: Vec<NodeId>,
-    /// The replicas in the other ring during a ring change; a quorum of them is needed as well.
-    pub(crate) others: Vec<NodeId>,
-    pub(crate) op: OpId,
-    pub(crate) request_hash: u64,
-    pub(crate) context: Context,
-    pub(crate) value: Option<Bytes>,
-    pub(crate) expires_at_ms: Option<u64>,
-    /// The write needs the cluster's time, which this node does not know. It cannot coordinate.
-    pub(crate) lacks_time: bool,
-    pub(crate) precondition: Precondition,
-    /// The write may have been applied before.
-    pub(crate) retry: bool,
-    /// When it was first sent, in unix milliseconds.
-    pub(crate) issued_ms: u64,
-    pub(crate) w: u8,
-    pub(crate) pw: u8,
-    /// Fallbacks may be used for replicas that are down or silent.
-    pub(crate) sloppy: bool,
-    /// Set if the coordinator is not a replica: the replica for which it is the fallback.
-    pub(crate) fallback_for: Option<NodeId>,
-    pub(crate) deadline: Instant,
-}
-
-impl Plan {
-    /// True if the last write must win although clocks differ: the write first learns the highest
-    /// timestamp of a majority. That needs strict quorums, which intersect.
-    fn learns_stamp(&self) -> bool {
-        self.bucket.is_lww() && !self.sloppy && self.bucket.info.n / 2 < self.w
-    }
-
-    /// The replica for which this node may coordinate as a fallback. Prefers a replica that is
-    /// down, and otherwise takes the first one, which did not answer. None if this node may not be
-    /// a fallback.
-    pub(crate) fn absent(&self, cx: &Cx<'_>) -> Option<NodeId> {
-        let may = self.sloppy && cx.cluster.fallbacks(&self.address).contains(&cx.cluster.me);
-        let mut owners = self.replicas.iter().copied();
-        let down = owners.clone().find(|node| !cx.cluster.reaches(*node));
-        down.or_else(|| owners.next()).filter(|_| may)
-    }
+/// The role in which a node coordinates a write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CoordinatorRole {
+    /// The node owns the key, and stores the new version in its record.
+    Owner,
+    /// The node stands in for this owner, and stores the new version as a hint for it.
+    FallbackFor(NodeId),
 }
 
 /// Minimum time for which a retry waits for a quorum before it goes on without one.
@@ -106,7 +69,7 @@ const AFTER_REFUSAL: Duration = Duration::from_millis(25);
 const AFTER_REFUSAL_MAX: Duration = Duration::from_millis(1_600);
 
 #[derive(Debug)]
-enum Phase {
+enum WritePhase {
     /// Reading from a quorum, since this instant.
     Asking(Instant),
     /// The local replica is creating the new version.
@@ -121,7 +84,7 @@ enum Phase {
 }
 
 #[derive(Debug)]
-struct Copy {
+struct PendingCopy {
     sent: Instant,
     resend: Resend,
     /// When a fallback is used instead, if this node has not answered by then.
@@ -136,10 +99,13 @@ struct Copy {
 pub(crate) struct WriteOp {
     key: OpKey,
     origin: Origin,
-    plan: Plan,
-    phase: Phase,
+    write: EventualWrite,
+    role: CoordinatorRole,
+    quorum: Quorum,
+    deadline: Instant,
+    phase: WritePhase,
     asked: bool,
-    waiting: BTreeMap<NodeId, Copy>,
+    waiting: BTreeMap<NodeId, PendingCopy>,
     stored: BTreeSet<NodeId>,
     durable: BTreeSet<NodeId>,
     /// The fallbacks that were asked, each with the replica it replaces.
@@ -149,92 +115,115 @@ pub(crate) struct WriteOp {
     /// Rises when the ring changes or a fallback is reused. Answers of earlier rounds do not count.
     round: u8,
     /// The client's request, in case that another replica has to coordinate it.
-    request: Option<Box<Request>>,
+    request: Option<Box<ClientWrite>>,
 }
 
-/// A client's write, and the client.
-pub(crate) type Request = (Principal, WriteRequest);
-
 impl WriteOp {
-    /// Starts a write on a replica of its key, or on a fallback.
-    pub(crate) fn start(
-        cx: &mut Cx<'_>,
+    /// Prepares a write on its coordinator. Fails if too few nodes are within reach.
+    pub(crate) fn new(
+        cx: &Cx<'_>,
         key: OpKey,
         origin: Origin,
-        (plan, request): (Plan, Option<Box<Request>>),
-        spawn: &mut Spawned,
-    ) -> Option<Self> {
-        if let Some(error) = fallback::out_of_reach(cx, &plan) {
-            cx.reply(origin, Response::Error(error));
-            return None;
-        }
-        let fallbacks = plan.fallback_for.map(|owner| (cx.cluster.me, owner));
-        let mut op = Self {
+        write: EventualWrite,
+        role: CoordinatorRole,
+        deadline: Instant,
+    ) -> Result<Self, ErrorBody> {
+        let quorum = cx.cluster.joint_quorum(&write.address, write.threshold());
+        fallback::check_reach(cx, &write, &quorum)?;
+        let fallbacks = match role {
+            CoordinatorRole::Owner => BTreeMap::new(),
+            CoordinatorRole::FallbackFor(owner) => BTreeMap::from([(cx.cluster.me, owner)]),
+        };
+        Ok(Self {
             key,
             origin,
-            plan,
-            phase: Phase::Minting,
+            write,
+            role,
+            quorum,
+            deadline,
+            phase: WritePhase::Minting,
             asked: false,
             waiting: BTreeMap::new(),
             stored: BTreeSet::new(),
             durable: BTreeSet::new(),
-            fallbacks: fallbacks.into_iter().collect(),
+            fallbacks,
             hinted: BTreeSet::new(),
             round: 0,
-            request,
-        };
-        if op.plan.retry || !op.may_go_on() {
-            spawn.extend(op.ask(cx));
-        } else {
-            op.mint(cx, None, 0);
-        }
-        Some(op)
+            request: None,
+        })
     }
 
-    /// Reads from so many replicas that they intersect every quorum of this write.
+    /// Creates the new version, or returns the read that must come first.
+    pub(crate) fn start(&mut self, cx: &mut Cx<'_>, request: ClientWrite) -> Spawned {
+        // A node that has forwarded the write asks the next coordinator itself.
+        if let Origin::Client { .. } = self.origin {
+            self.request = Some(Box::new(request));
+        }
+        if self.write.timing.retry || !self.may_go_on() {
+            match self.ask(cx) {
+                Some(read) => return vec![read],
+                None => {
+                    let message = "too few replicas are within reach for the read that this write begins \
+                               with; nothing was applied";
+                    let error = ErrorBody::new(ErrorCode::Unavailable, message);
+                    cx.out
+                        .notify(self.key, Notice::Read(ReadOutcome::Failed(error)));
+                }
+            }
+        } else {
+            self.mint(cx, None, 0);
+        }
+        Vec::new()
+    }
+
+    /// Starts a read that overlaps every quorum of this write. None if too few nodes are within reach.
     fn ask(&mut self, cx: &mut Cx<'_>) -> Option<(OpKey, Box<dyn Operation>)> {
         let now = cx.now.mono;
-        self.phase = Phase::Asking(now);
+        self.phase = WritePhase::Asking(now);
         self.asked = true;
-        let left = self.plan.deadline.since(now);
+        let left = self.deadline.since(now);
         let time = if self.may_go_on() {
             (left / 4).max(ASKING_MIN).min(left)
         } else {
             left
         };
-        let n = self.plan.bucket.info.n;
-        let quorum = (n - self.plan.w + 1).max(n / 2 + 1);
-        let read = cx.out.op_key();
-        let op = ReadOp::inner(
+        let rules = ReadRules {
+            threshold: Threshold::overlapping(self.write.w, self.write.bucket.info.placement()),
+            sloppy: self.write.sloppy,
+            trusts_absence: !self.may_go_on(),
+        };
+        let (read, address) = (cx.out.op_key(), self.write.address.clone());
+        let op = ReadOp::start(
             cx,
             read,
-            self.key,
-            (self.plan.address.clone(), self.plan.replicas.clone()),
-            Quorum {
-                all: quorum,
-                primaries: 0,
-                sloppy: self.plan.sloppy,
-                trusts_absence: !self.may_go_on(),
-            },
+            Reader::Inner(self.key),
+            address,
+            rules,
             now + time,
-        )?;
-        Some((read, Box::new(op)))
+        );
+        Some((read, Box::new(op.ok()?)))
     }
 
-    /// True if the version can be created without a quorum's answer.
+    /// True if the version may be created even when no quorum has answered the first read.
     fn may_go_on(&self) -> bool {
-        self.plan.precondition == Precondition::None && !self.plan.learns_stamp()
+        let write = &self.write;
+        // With strict majorities, the last write wins even if clocks differ: each write first reads the
+        // highest timestamp of a majority.
+        let learns_stamp = write.bucket.is_lww()
+            && !write.sloppy
+            && Threshold::count(write.w, 0).overlaps_itself(write.bucket.info.placement());
+        write.precondition == Precondition::None && !learns_stamp
     }
 
     fn mint(&mut self, cx: &mut Cx<'_>, base: Option<Container>, generation: u64) {
-        self.phase = Phase::Minting;
-        let lww = self.plan.bucket.is_lww();
+        self.phase = WritePhase::Minting;
+        let lww = self.write.bucket.is_lww();
         // Whether a key is absent depends on the time, if its values can expire.
-        let is_undecided = self.plan.precondition == Precondition::Absent
+        let is_undecided = self.write.precondition == Precondition::Absent
             && base
                 .as_ref()
                 .is_some_and(|base| cx.time_for(base).is_none());
-        let stamp = if self.plan.lacks_time || is_undecided {
+        let stamp = if self.write.timing.lacks_time || is_undecided {
             Err(Limit::ClocksCompared)
         } else {
             lww.then(|| cx.stamp()).transpose()
@@ -242,34 +231,34 @@ impl WriteOp {
         let stamp = match stamp {
             // All coordinators use the same stamp, so a version that replaces one copy replaces
             // all.
-            Ok(stamp) => stamp.map(|stamp| stamp.min(Stamp::at_ms(self.plan.issued_ms))),
+            Ok(stamp) => stamp.map(|stamp| stamp.min(Stamp::at_ms(self.write.timing.issued_ms))),
             Err(limit) => {
                 let refused = Done::Refused(Refusal::Limit(limit));
                 return cx.out.notify(self.key, Notice::Local(refused));
             }
         };
-        let plan = &self.plan;
-        let write = VersionWrite {
-            op: plan.op,
-            request_hash: plan.request_hash,
-            context: plan.context.clone(),
-            value: plan.value.clone(),
-            written_at_ms: plan.issued_ms,
-            expires_at_ms: plan.expires_at_ms,
+        let write = &self.write;
+        let version = VersionWrite {
+            op: write.op,
+            request_hash: write.request_hash,
+            context: write.context.clone(),
+            value: write.value.clone(),
+            written_at_ms: write.timing.issued_ms,
+            expires_at_ms: write.timing.expires_at_ms,
             stamp,
-            repeated: plan.retry,
+            repeated: write.timing.retry,
             // Without the cluster's time, no value expires and no operation id is old.
             now_ms: cx.cluster_time_ms().unwrap_or(0),
         };
         let intent = Intent {
-            write,
+            write: version,
             base,
             generation,
-            siblings_max: plan.bucket.info.siblings_max as usize,
-            siblings_bytes_max: cx.limits.siblings_bytes(plan.bucket.info.siblings_max),
+            siblings_max: write.bucket.info.siblings_max as usize,
+            siblings_bytes_max: cx.limits.siblings_bytes(write.bucket.info.siblings_max),
             last_wins: lww,
             disk_low: cx.cluster.surroundings.disk_low,
-            precondition: plan.precondition.clone(),
+            precondition: write.precondition.clone(),
         };
         let job = Job::Coordinate(Box::new(intent));
         cx.submit(self.key, self.minted_at(), job);
@@ -277,18 +266,22 @@ impl WriteOp {
 
     /// Where the local copy is stored: as a record, or as a hint if this node is a fallback.
     fn minted_at(&self) -> Location {
-        match self.plan.fallback_for {
-            None => Location::own(self.plan.address.clone()),
-            Some(owner) => Location::hint(self.plan.address.clone(), owner),
+        match self.role {
+            CoordinatorRole::Owner => Location::own(self.write.address.clone()),
+            CoordinatorRole::FallbackFor(owner) => {
+                Location::hint(self.write.address.clone(), owner)
+            }
         }
     }
 
     /// The stamp of the new version. If a newer version has already replaced it, the stamp it had.
     fn stamp_of(&self, dot: Dot, container: &Container) -> Option<Stamp> {
         let own = container.siblings().find(|(held, _)| *held == dot);
-        let issued = container.stamp().map(|_| Stamp::at_ms(self.plan.issued_ms));
+        let issued = container
+            .stamp()
+            .map(|_| Stamp::at_ms(self.write.timing.issued_ms));
         own.map_or_else(
-            || issued.max(self.plan.context.stamp.map(Stamp::next)),
+            || issued.max(self.write.context.stamp.map(Stamp::next)),
             |(_, version)| version.stamp,
         )
     }
@@ -297,7 +290,7 @@ impl WriteOp {
         let Some(read) = self.ask(cx) else {
             let error = cx
                 .cluster
-                .unavailable("w", self.plan.w, &self.plan.replicas);
+                .unavailable("w", self.quorum.needed(), self.quorum.owners());
             return self.fail(cx, error);
         };
         spawn.push(read);
@@ -307,15 +300,15 @@ impl WriteOp {
     /// Sends this node's current state to the silent replicas, if it still includes the write.
     /// Otherwise the record was collected or quarantined, and there is nothing new to send.
     fn refreshed(&mut self, cx: &mut Cx<'_>, held: &Held) -> Flow {
-        let generation = cx.replica.generation(self.plan.address.token);
-        if let (Phase::Replicating { dot, stored, sent }, Held::Present(latest)) =
+        let generation = cx.replica.generation(self.write.address.token);
+        if let (WritePhase::Replicating { dot, stored, sent }, Held::Present(latest)) =
             (&mut self.phase, held)
         {
             let (container, before) = (&latest.record.container, &stored.record.container);
             // If the write had been applied before, it has no new dot.
             let is_in = dot.map_or_else(
                 || {
-                    container.knows(self.plan.op).is_some()
+                    container.knows(self.write.op).is_some()
                         || container.clock().dominates(before.clock())
                 },
                 |dot| container.clock().covers(dot),
@@ -333,25 +326,25 @@ impl WriteOp {
 
     fn warn(&self, cx: &mut Cx<'_>, container: &Container) {
         let count = container.live_values(cx.guessed_time_ms()).count();
-        let level = self.plan.bucket.info.siblings_warn as usize;
+        let level = self.write.bucket.info.siblings_warn as usize;
         // Each write of a neglected key would fill the log.
         if count > 0 && count.is_multiple_of(level.max(1)) {
             cx.out.event(Event::ManySiblings {
-                key: self.plan.address.clone(),
+                key: self.write.address.clone(),
                 count,
             });
         }
     }
 
     fn replicate(&mut self, cx: &mut Cx<'_>) {
-        for node in self.holders() {
+        for node in self.quorum.voters().collect::<Nodes>() {
             if node == cx.cluster.me || self.stored.contains(&node) {
                 continue;
             }
             // Send to replicas that are out of reach too: that may be wrong, and the write does not
             // wait.
             self.dispatch(cx, node);
-            if self.plan.sloppy && !cx.cluster.reaches(node) {
+            if self.write.sloppy && !cx.cluster.reaches(node) {
                 self.is_away(cx, node);
             }
         }
@@ -361,13 +354,13 @@ impl WriteOp {
         let wait = cx.patience(node);
         let sent = cx.now.mono;
         // Leave enough time for a fallback.
-        let share = self.plan.deadline.since(sent) / 4;
+        let share = self.deadline.since(sent) / 4;
         let mut resend = Resend::new(wait * 2);
         resend.start(sent);
-        let copy = Copy {
+        let copy = PendingCopy {
             sent,
             resend,
-            given_up: self.plan.sloppy.then_some(sent + wait.min(share)),
+            given_up: self.write.sloppy.then_some(sent + wait.min(share)),
             after_refusal: Resend::new(AFTER_REFUSAL).at_most(AFTER_REFUSAL_MAX),
             limit: None,
         };
@@ -375,28 +368,15 @@ impl WriteOp {
         self.send(cx, node);
     }
 
-    /// Every node that has to store the write, without duplicates.
-    fn holders(&self) -> Nodes {
-        let mut holders = Nodes::from_slice(&self.plan.replicas);
-        let others = self.plan.others.iter().copied();
-        holders.extend(others.filter(|node| !self.plan.replicas.contains(node)));
-        holders
-    }
-
-    /// True if `me` owns the key in the current ring, or in the other ring of a change.
-    pub(crate) fn is_owned_by(&self, me: NodeId) -> bool {
-        self.plan.replicas.contains(&me) || self.plan.others.contains(&me)
-    }
-
     fn send(&self, cx: &mut Cx<'_>, node: NodeId) {
-        let Phase::Replicating { sent, .. } = &self.phase else {
+        let WritePhase::Replicating { sent, .. } = &self.phase else {
             return;
         };
-        let ((bytes, generation), address) = (sent, &self.plan.address);
+        let ((bytes, generation), address) = (sent, &self.write.address);
         let id = self.key.rpc(self.round);
         let message = match self.fallbacks.get(&node) {
             None => cx.cluster.replicate(address, id, bytes, *generation),
-            Some(owner) => fallback::store_hint(cx, address, id, *owner, (bytes, *generation)),
+            Some(owner) => fallback::store_hint(cx, address, id, *owner, bytes, *generation),
         };
         cx.out.send(node, Class::Data, message);
     }
@@ -410,7 +390,7 @@ impl WriteOp {
             }
             return;
         }
-        if !self.is_owned_by(node) {
+        if !self.quorum.has_voter(node) {
             // This node was a replica when it was asked, but is none now.
             return;
         }
@@ -421,18 +401,18 @@ impl WriteOp {
     }
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let Phase::Replicating { dot, stored, .. } = &self.phase else {
+        let WritePhase::Replicating { dot, stored, .. } = &self.phase else {
             return self.wait();
         };
-        let (held, primaries) = self.counted();
-        if held < usize::from(self.plan.w) || primaries < usize::from(self.plan.pw) {
+        if !self.has_reached(&self.quorum) {
             return self.wait();
         }
+        let primaries = self.quorum.primaries(|node| self.stored.contains(&node));
         let container = &stored.record.container;
         let context =
             cx.cluster
                 .context_key
-                .seal(cx.cluster.id, &self.plan.address, &container.context());
+                .seal(cx.cluster.id, &self.write.address, &container.context());
         let own = *dot;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let siblings = container.siblings().filter(|(dot, sibling)| {
@@ -446,9 +426,9 @@ impl WriteOp {
                 .collect(),
             durable_on: cx.cluster.names(self.durable.iter().copied()),
             stored_on: cx.cluster.names(self.everywhere()),
-            primaries: u8::try_from(primaries.min(self.stored.len())).unwrap_or(u8::MAX),
+            primaries: u8::try_from(primaries).unwrap_or(u8::MAX),
             hinted: u8::try_from(self.hinted.len()).unwrap_or(u8::MAX),
-            op_id: Bytes::copy_from_slice(&self.plan.op.id.to_be_bytes()),
+            op_id: Bytes::copy_from_slice(&self.write.op.id.to_be_bytes()),
             time_ms: now_ms,
             version: None,
             number: None,
@@ -460,27 +440,19 @@ impl WriteOp {
     /// True if no version was created, and none will be.
     fn withdraw(&self, cx: &mut Cx<'_>) -> bool {
         match self.phase {
-            Phase::Asking(_) => true,
-            Phase::Minting => cx.replica.withdraw(self.minted_at(), self.key),
-            Phase::Replicating { .. } => false,
+            WritePhase::Asking(_) => true,
+            WritePhase::Minting => cx.replica.withdraw(self.minted_at(), self.key),
+            WritePhase::Replicating { .. } => false,
         }
     }
 
     /// Forwards the client's write to another replica. This node has not applied it.
-    fn hand_on(&mut self, cx: &mut Cx<'_>, request: Request, spawn: &mut Spawned) -> Flow {
-        let (principal, write) = request;
-        let me = cx.cluster.me;
-        let others = self.plan.replicas.iter().filter(|node| **node != me);
-        let route = Route {
-            address: self.plan.address.clone(),
-            replicas: others.copied().collect(),
-            sloppy: self.plan.sloppy,
-            is_strong: false,
-        };
-        let (key, deadline) = (cx.out.op_key(), self.plan.deadline);
-        let op = ForwardOp::start(cx, key, self.origin, principal, (write, route), deadline);
-        if let Some(op) = op {
-            spawn.push((key, Box::new(op)));
+    fn hand_on(&self, cx: &mut Cx<'_>, write: ClientWrite, spawn: &mut Spawned) -> Flow {
+        let all = Coordinators::eventual(cx, self.write.address.clone(), self.write.sloppy);
+        let (key, others) = (cx.out.op_key(), all.without(cx.cluster.me));
+        match ForwardOp::new(key, self.origin, write, others, self.deadline).start(cx) {
+            Ok(op) => spawn.push((key, Box::new(op))),
+            Err(error) => return self.fail(cx, error),
         }
         Flow::Over
     }
@@ -493,22 +465,22 @@ impl WriteOp {
 
 impl Operation for WriteOp {
     fn wait(&self) -> Flow {
-        let next = |copy: &Copy| {
+        let next = |copy: &PendingCopy| {
             copy.given_up
                 .map_or(copy.resend.due(), |at| at.min(copy.resend.due()))
         };
         let next = self.waiting.values().map(next).min();
-        Flow::Until(next.map_or(self.plan.deadline, |next| next.min(self.plan.deadline)))
+        Flow::Until(next.map_or(self.deadline, |next| next.min(self.deadline)))
     }
 
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, spawn: &mut Spawned) -> Flow {
         match notice {
             Notice::Read(ReadOutcome::Quorum(container, generation)) => {
-                if let Phase::Asking(since) = self.phase
+                if let WritePhase::Asking(since) = self.phase
                     && cx.now.mono.since(since) > FRESH
                 {
                     // Another coordinator may apply it right now, so both must use the same stamp.
-                    self.plan.retry = true;
+                    self.write.timing.retry = true;
                     return self.ask_first(cx, spawn);
                 }
                 self.mint(cx, Some(container), generation);
@@ -517,7 +489,7 @@ impl Operation for WriteOp {
             Notice::Read(ReadOutcome::Failed(error))
                 if self.may_go_on() && error.code == ErrorCode::Unavailable =>
             {
-                let generation = cx.replica.generation(self.plan.address.token);
+                let generation = cx.replica.generation(self.write.address.token);
                 self.mint(cx, None, generation);
                 self.wait()
             }
@@ -525,9 +497,9 @@ impl Operation for WriteOp {
             Notice::Local(Done::Coordinated { dot, rule, stored }) => {
                 if let Some(dot) = dot {
                     cx.out.event(Event::Minted {
-                        key: self.plan.address.clone(),
+                        key: self.write.address.clone(),
                         dot,
-                        op: self.plan.op,
+                        op: self.write.op,
                         stamp: self.stamp_of(dot, &stored.record.container),
                         rule,
                     });
@@ -535,10 +507,10 @@ impl Operation for WriteOp {
                 self.warn(cx, &stored.record.container);
                 let sent = (
                     stored.bytes.clone(),
-                    cx.replica.generation(self.plan.address.token),
+                    cx.replica.generation(self.write.address.token),
                 );
                 // The local disk is still syncing: replicate in parallel, to save its latency.
-                self.phase = Phase::Replicating { dot, stored, sent };
+                self.phase = WritePhase::Replicating { dot, stored, sent };
                 self.replicate(cx);
                 self.wait()
             }
@@ -552,7 +524,7 @@ impl Operation for WriteOp {
             // The slot was collected while the quorum was read: its answers are too old to merge.
             Notice::Local(Done::Refused(Refusal::OldGeneration)) => self.ask_first(cx, spawn),
             Notice::Local(Done::Refused(refusal)) => {
-                if matches!(self.phase, Phase::Replicating { .. }) {
+                if matches!(self.phase, WritePhase::Replicating { .. }) {
                     // The local disk refused after the state had been sent: other replicas may
                     // still store it.
                     return self.wait();
@@ -613,7 +585,7 @@ impl Operation for WriteOp {
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
-        if self.plan.deadline <= now {
+        if self.deadline <= now {
             let error = if self.withdraw(cx) {
                 self.not_begun()
             } else {
@@ -633,7 +605,7 @@ impl Operation for WriteOp {
             if let Some(copy) = self.waiting.get_mut(&node) {
                 if copy.limit.is_none() {
                     cx.peers.silent(node, now.since(copy.sent));
-                } else if self.plan.sloppy {
+                } else if self.write.sloppy {
                     // It has refused the copy before. If it is silent now, it may be down.
                     copy.given_up = Some(now + patience);
                 }
@@ -660,10 +632,11 @@ impl Operation for WriteOp {
     /// The ring has changed: replicates to the new owners. Copies on nodes that are still owners
     /// count.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.plan.replicas = cx.cluster.owners(&self.plan.address);
-        self.plan.others = cx.cluster.others(&self.plan.address);
+        self.quorum = cx
+            .cluster
+            .joint_quorum(&self.write.address, self.write.threshold());
         // A former owner may deliver and delete its copy at any time, so its copy does not count.
-        let holders = self.holders();
+        let holders: Nodes = self.quorum.voters().collect();
         // A node that is being rebuilt may have lost records that it acknowledged.
         let has = |node: &NodeId| {
             holders.contains(node) && (*node == cx.cluster.me || !cx.cluster.config.suspends(*node))
@@ -671,7 +644,7 @@ impl Operation for WriteOp {
         self.stored.retain(has);
         self.forget_fallbacks(cx, &holders);
         self.round = self.round.wrapping_add(1);
-        if matches!(self.phase, Phase::Replicating { .. }) {
+        if matches!(self.phase, WritePhase::Replicating { .. }) {
             self.waiting.clear();
             self.replicate(cx);
         }
@@ -690,8 +663,8 @@ impl Operation for WriteOp {
     /// The write generation of a slot has risen: the state being sent may be refused, so read it
     /// again.
     fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
-        let sends = matches!(self.phase, Phase::Replicating { .. });
-        if sends && slot_of(self.plan.address.token) == slot {
+        let sends = matches!(self.phase, WritePhase::Replicating { .. });
+        if sends && slot_of(self.write.address.token) == slot {
             cx.submit(self.key, self.minted_at(), Job::ReadLatest);
         }
         self.wait()
@@ -709,6 +682,105 @@ impl Operation for WriteOp {
     }
 
     fn strays(&self, me: NodeId) -> bool {
-        !self.is_owned_by(me)
+        !self.quorum.has_voter(me)
+    }
+}
+
+/// The errors of a write.
+impl WriteOp {
+    /// The deadline passed after the version was created.
+    fn late(&self, cx: &Cx<'_>) -> ErrorBody {
+        let key = show_key(&self.write.address.key);
+        let troubles = self.waiting.iter().map(|(node, copy)| {
+            let why = copy.limit.map_or("silent", Limit::as_str);
+            format!("{}: {why}", cx.cluster.name(*node))
+        });
+        let troubles = troubles.collect::<Vec<_>>().join(", ");
+        let (count, w) = (self.stored.len() + self.hinted.len(), self.quorum.needed());
+        let lack = if count < w {
+            let all = self.quorum.owners().len();
+            format!("{count} of {all} replicas of key {key} confirmed in time, w={w} needed")
+        } else {
+            // Fallbacks do not count for pw, and a ring change needs a quorum in both rings.
+            format!("{count} nodes confirmed key {key} in time, but too few of its own replicas")
+        };
+        let message = if troubles.is_empty() {
+            format!("{lack}. The write may appear later")
+        } else {
+            format!("{lack} ({troubles}). The write may appear later")
+        };
+        let mut error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
+        error.stored_on = cx.cluster.names(self.everywhere());
+        error
+    }
+
+    /// The deadline passed before a version was created.
+    fn not_begun(&self) -> ErrorBody {
+        let key = show_key(&self.write.address.key);
+        let message = match self.phase {
+            WritePhase::Asking(_) => format!("too few replicas of key {key} answered in time"),
+            WritePhase::Minting | WritePhase::Replicating { .. } => {
+                format!("the time was up before this node came to key {key}")
+            }
+        };
+        let message = format!("{message}; nothing was applied");
+        ErrorBody::new(ErrorCode::Unavailable, message)
+    }
+
+    /// The local replica refused to create the version.
+    fn refused(&self, refusal: &Refusal) -> ErrorBody {
+        let key = show_key(&self.write.address.key);
+        let (code, message) = match refusal {
+            Refusal::Limit(limit) => {
+                let message = hybrid_clock::explain(*limit).map_or_else(
+                    || format!("limit {limit} is reached; nothing was applied, try later"),
+                    |why| format!("{why}; nothing was applied, try later"),
+                );
+                return ErrorBody::overloaded(*limit, message);
+            }
+            Refusal::OpIdReused => (
+                ErrorCode::OpIdReused,
+                format!("this operation id wrote something else to key {key}; use a new one"),
+            ),
+            Refusal::TooOld => (
+                ErrorCode::UnknownOutcome,
+                format!(
+                    "key {key} was written so often since this write was first sent that it is \
+                     not known any more whether it was applied; read the key"
+                ),
+            ),
+            Refusal::TooManySiblings(count) => (
+                ErrorCode::TooManySiblings,
+                format!(
+                    "key {key} has {count} siblings; read it and write with the context you get, \
+                     which merges them"
+                ),
+            ),
+            Refusal::SiblingsTooLarge {
+                held,
+                bytes,
+                bytes_max,
+            } => (
+                ErrorCode::TooManySiblings,
+                format!(
+                    "key {key} has siblings of {held} bytes together, and {bytes} more would be over \
+                     the limit of {bytes_max}; read it and write with the context you get, which \
+                     merges them"
+                ),
+            ),
+            Refusal::PreconditionFailed => (
+                ErrorCode::Conflict,
+                format!("the precondition does not hold for key {key}; nothing was applied"),
+            ),
+            Refusal::Unreadable | Refusal::OldGeneration => (
+                ErrorCode::Unavailable,
+                format!("the coordinator's copy of key {key} is damaged and not repaired yet"),
+            ),
+            Refusal::EqualDotsDiffer => (
+                ErrorCode::Internal,
+                format!("replicas of key {key} hold different values under one dot"),
+            ),
+        };
+        ErrorBody::new(code, message)
     }
 }

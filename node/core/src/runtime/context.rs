@@ -14,10 +14,11 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
 use crate::{
-    cluster::{Cluster, Nodes, buckets::BadCatalogue, hybrid_clock::HybridClock, peers::Peers},
+    cluster::{Cluster, buckets::BadCatalogue, hybrid_clock::HybridClock, peers::Peers},
     identity::state::Lifecycle,
     message::{Class, Message, RpcId, gc::GcMessage, ring::RingMessage},
     node::options::Options,
+    quorum::Nodes,
     replica::{Caller, Held, Job, Location, OpKey, Refusal, Replica},
     request::read_repair::Repairs,
     runtime::{

@@ -11,12 +11,13 @@ pub(crate) mod serve;
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode, GetReply};
+use quorate_wire::{ErrorBody, ErrorCode, GetReply, Update, WriteRequest};
 
 use crate::{
     cluster::{buckets::Bucket, show_key},
-    quorum::majority,
-    request::version::version,
+    message::{Principal, Role},
+    quorum::{Quorum, StandIns, Threshold},
+    request::{forward::ClientWrite, version},
     runtime::{
         context::Cx,
         event::{AgreementStep, Event},
@@ -25,31 +26,53 @@ use crate::{
     versions::{Container, Context, Stamp},
 };
 
-/// The bucket, the address and the owners of a key.
-pub(crate) type Place = (Bucket, (RecordKey, Vec<NodeId>));
-
-/// The error if this node reaches too few owners of a key to agree on anything, in either ring of a change.
-fn out_of_reach(cx: &Cx<'_>, (_, (address, owners)): &Place) -> Option<ErrorBody> {
-    let others = cx.cluster.others(address);
-    let mut sets = [owners, &others].into_iter().filter(|set| !set.is_empty());
-    sets.find_map(|owners| too_few(cx, address, owners))
+/// Returns the quorum that must accept a state: a majority of the owners in each ring.
+fn majorities(cx: &Cx<'_>, address: &RecordKey) -> Quorum {
+    cx.cluster.joint_quorum(address, Threshold::Majority)
 }
 
-fn too_few(cx: &Cx<'_>, address: &RecordKey, owners: &[NodeId]) -> Option<ErrorBody> {
-    let (up, down): (Vec<NodeId>, Vec<NodeId>) =
-        owners.iter().partition(|node| cx.cluster.reaches(**node));
-    (up.len() < majority(owners.len())).then(|| {
-        let (count, key) = (owners.len(), show_key(&address.key));
-        let message = format!(
-            "{} reaches {} of {count} replicas of key {key}, and a majority has to agree (out of \
-             reach: {}); nothing was applied. {}",
-            cx.cluster.name(cx.cluster.me),
-            up.len(),
-            cx.cluster.names(down).join(", "),
-            cx.cluster.advice(),
-        );
-        ErrorBody::new(ErrorCode::Unavailable, message)
-    })
+/// Fails if this node reaches too few owners of a key to agree on anything.
+fn check_reach(cx: &Cx<'_>, address: &RecordKey) -> Result<(), ErrorBody> {
+    let quorum = majorities(cx, address);
+    let Some(short) = quorum.shortfall(|node| cx.cluster.reaches(node), StandIns::NONE) else {
+        return Ok(());
+    };
+    let (up, down): (Vec<NodeId>, Vec<NodeId>) = short
+        .owners
+        .iter()
+        .partition(|node| cx.cluster.reaches(**node));
+    let (count, key) = (short.owners.len(), show_key(&address.key));
+    let message = format!(
+        "{} reaches {} of {count} replicas of key {key}, and a majority has to agree (out of \
+         reach: {}); nothing was applied. {}",
+        cx.cluster.name(cx.cluster.me),
+        up.len(),
+        cx.cluster.names(down).join(", "),
+        cx.cluster.advice(),
+    );
+    Err(ErrorBody::new(ErrorCode::Unavailable, message))
+}
+
+/// Returns a write of the cluster itself, which makes an owner propose the state of a key again.
+fn internal_write(
+    bucket: &Bucket,
+    address: &RecordKey,
+    update: Update,
+    if_version: Option<u64>,
+) -> ClientWrite {
+    let principal = Principal {
+        name: String::new(),
+        role: Role::Write,
+    };
+    let request = WriteRequest {
+        bucket: bucket.info.name.clone(),
+        key: address.key.clone(),
+        op_id: Bytes::from_static(&[0; 16]),
+        update,
+        if_version,
+        ..WriteRequest::default()
+    };
+    ClientWrite { principal, request }
 }
 
 fn note(cx: &mut Cx<'_>, step: AgreementStep) {
@@ -64,12 +87,7 @@ fn seal(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
 }
 
 /// The answer to a read: the state has been agreed on.
-fn got(
-    cx: &Cx<'_>,
-    key: &RecordKey,
-    state: &Container,
-    (asked, answered): (usize, usize),
-) -> GetReply {
+fn got(cx: &Cx<'_>, key: &RecordKey, state: &Container, asked: usize, answered: usize) -> GetReply {
     // The value may have expired while the owners agreed. It is gone only when they have agreed on that,
     // or a later read could show it again.
     let live = state
@@ -88,11 +106,4 @@ fn got(
         version: Some(number),
         share: None,
     }
-}
-
-/// Whether these nodes are a majority of the owners, and during a ring change also of the owners in
-/// the other ring. Each ring is counted by its own number of owners.
-fn is_quorum(sets: [&[NodeId]; 2], has: impl Fn(&NodeId) -> bool) -> bool {
-    let mut sets = sets.into_iter().filter(|set| !set.is_empty());
-    sets.all(|set| set.iter().filter(|node| has(node)).count() >= majority(set.len()))
 }

@@ -15,15 +15,16 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
-use super::{got, is_quorum, note, seal};
+use super::{got, majorities, note, seal};
 use crate::{
-    cluster::{buckets::Bucket, hybrid_clock, show_key},
+    cluster::{hybrid_clock, show_key},
     message::{
         Class, Message,
         strong::{RoundName, StrongMessage},
     },
+    quorum::Quorum,
     replica::{Agreed, Done, Job, OpKey, Proposal, Refusal, Stored, Voted},
-    request::version::version,
+    request::version,
     runtime::{
         context::{Cx, Origin},
         event::AgreementStep,
@@ -49,7 +50,7 @@ const AFTER_STALE: Duration = Duration::from_millis(5);
 
 /// A write that waits for its answer.
 #[derive(Debug)]
-pub(crate) struct Ask {
+pub(crate) struct PendingWrite {
     origin: Origin,
     command: Command,
     deadline: Instant,
@@ -57,7 +58,7 @@ pub(crate) struct Ask {
     sent: bool,
 }
 
-impl Ask {
+impl PendingWrite {
     pub(crate) const fn new(origin: Origin, command: Command, deadline: Instant) -> Self {
         Self {
             origin,
@@ -66,9 +67,7 @@ impl Ask {
             sent: false,
         }
     }
-}
 
-impl Ask {
     fn arrived_after(&mut self, known: &Arc<[u64]>) {
         if self.command.anchor == Anchor::Now {
             self.command.anchor = Anchor::After(Arc::clone(known));
@@ -77,9 +76,9 @@ impl Ask {
 }
 
 #[derive(Debug)]
-enum Phase {
+enum ProposalPhase {
     /// The local replica applies the writes.
-    Applying(Vec<Ask>),
+    Applying(Vec<PendingWrite>),
     /// Waiting for promises.
     Preparing {
         round: Round,
@@ -88,7 +87,7 @@ enum Phase {
     },
     /// Waiting until a quorum has accepted the result.
     Accepting {
-        asks: Vec<(Ask, Answer)>,
+        writes: Vec<(PendingWrite, Answer)>,
         ballot: Ballot,
         stored: Arc<Stored>,
         accepted: BTreeSet<NodeId>,
@@ -100,13 +99,11 @@ enum Phase {
 #[derive(Debug)]
 pub(crate) struct ProposeOp {
     key: OpKey,
-    bucket: Bucket,
     address: RecordKey,
-    owners: Vec<NodeId>,
-    /// The owners in the other ring of a ring change.
-    others: Vec<NodeId>,
-    waiting: Vec<Ask>,
-    phase: Phase,
+    /// The quorum that must accept a state. Promises are needed in its first ring only.
+    quorum: Quorum,
+    waiting: Vec<PendingWrite>,
+    phase: ProposalPhase,
     /// Owners that have promised a higher round than the current one.
     refused: BTreeSet<NodeId>,
     /// The marks of operations that this node knew before any waiting write arrived.
@@ -125,18 +122,15 @@ impl ProposeOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         key: OpKey,
-        bucket: Bucket,
-        (address, owners): (RecordKey, Vec<NodeId>),
-        ask: Ask,
+        address: RecordKey,
+        write: PendingWrite,
     ) -> Self {
         let mut op = Self {
             key,
-            others: cx.cluster.others(&address),
-            bucket,
+            quorum: majorities(cx, &address),
             address,
-            owners,
-            waiting: vec![ask],
-            phase: Phase::Resting,
+            waiting: vec![write],
+            phase: ProposalPhase::Resting,
             refused: BTreeSet::new(),
             known: None,
             above: None,
@@ -150,19 +144,19 @@ impl ProposeOp {
     }
 
     /// Adds a write to the next proposal.
-    pub(crate) fn join(&mut self, mut ask: Ask) {
+    pub(crate) fn join(&mut self, mut write: PendingWrite) {
         if let Some(known) = &self.known {
-            ask.arrived_after(known);
+            write.arrived_after(known);
         }
-        self.waiting.push(ask);
+        self.waiting.push(write);
     }
 
     /// Has the local replica apply all waiting writes: to the newest state that a majority of promises
     /// showed, or to its own.
     fn apply(&mut self, cx: &mut Cx<'_>, prepared: Option<(Round, Container, u64)>) {
-        let asks = std::mem::take(&mut self.waiting);
+        let writes = std::mem::take(&mut self.waiting);
         let proposal = Proposal {
-            commands: asks.iter().map(|ask| ask.command.clone()).collect(),
+            commands: writes.iter().map(|write| write.command.clone()).collect(),
             prepared,
             epoch_min: cx.cluster.config.oldest(Token::new(self.address.token)),
             above: self.above,
@@ -171,7 +165,7 @@ impl ProposeOp {
             is_time_confirmed: cx.cluster_time_ms().is_some(),
         };
         self.generation = cx.replica.generation(self.address.token);
-        self.phase = Phase::Applying(asks);
+        self.phase = ProposalPhase::Applying(writes);
         self.resend.set_due(cx.now.mono + cx.limits.timeout_max);
         cx.submit(self.key, &self.address, Job::Propose(Box::new(proposal)));
     }
@@ -182,7 +176,7 @@ impl ProposeOp {
             return self.rest(cx);
         };
         self.generation = cx.replica.generation(self.address.token);
-        self.phase = Phase::Preparing {
+        self.phase = ProposalPhase::Preparing {
             round,
             promised: BTreeSet::new(),
             newest: Container::new(),
@@ -197,31 +191,27 @@ impl ProposeOp {
     fn next_phase(&mut self, cx: &Cx<'_>) {
         self.refused.clear();
         self.round = self.round.wrapping_add(1);
-        let reached = self.all().filter(|node| cx.cluster.reaches(*node));
+        let reached = self
+            .quorum
+            .voters()
+            .filter(|node| cx.cluster.reaches(*node));
         let patience = reached.map(|node| cx.patience(node)).max();
         self.resend = Resend::new(patience.unwrap_or(cx.limits.replica_limit_max) * 2);
         self.resend.start(cx.now.mono);
     }
 
-    /// All owners, in both rings during a ring change.
-    fn all(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let others = self.others.iter();
-        let others = others.filter(|node| !self.owners.contains(node));
-        self.owners.iter().chain(others).copied()
-    }
-
     /// Asks the owners that have not answered.
     fn send(&self, cx: &mut Cx<'_>) {
         let (answered, is_promise) = match &self.phase {
-            Phase::Preparing { promised, .. } => (promised, true),
-            Phase::Accepting { accepted, .. } => (accepted, false),
-            Phase::Applying(_) | Phase::Resting => return,
+            ProposalPhase::Preparing { promised, .. } => (promised, true),
+            ProposalPhase::Accepting { accepted, .. } => (accepted, false),
+            ProposalPhase::Applying(_) | ProposalPhase::Resting => return,
         };
         let me = cx.cluster.me;
         let missing: Vec<NodeId> = self
-            .all()
-            .filter(|node| *node != me && !answered.contains(node) && !self.refused.contains(node))
-            .filter(|node| !is_promise || self.owners.contains(node))
+            .quorum
+            .missing(|node| node == me || answered.contains(&node) || self.refused.contains(&node))
+            .filter(|node| !is_promise || self.quorum.owners().contains(node))
             .collect();
         for node in missing {
             let id = self.key.rpc(self.round);
@@ -235,25 +225,25 @@ impl ProposeOp {
         let epoch = cx.cluster.ring.epoch();
         let key = self.address.clone();
         match &self.phase {
-            Phase::Preparing { round, .. } => Some(StrongMessage::Prepare {
+            ProposalPhase::Preparing { round, .. } => Some(StrongMessage::Prepare {
                 epoch,
                 key,
                 round: RoundName(*round),
             }),
-            Phase::Accepting { stored, .. } => Some(StrongMessage::Accept {
+            ProposalPhase::Accepting { stored, .. } => Some(StrongMessage::Accept {
                 epoch,
                 key,
                 record: stored.bytes.clone(),
                 generation: self.generation,
             }),
-            Phase::Applying(_) | Phase::Resting => None,
+            ProposalPhase::Applying(_) | ProposalPhase::Resting => None,
         }
     }
 
     fn voted(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &Voted) -> Flow {
         match (&mut self.phase, voted) {
             (
-                Phase::Preparing {
+                ProposalPhase::Preparing {
                     promised, newest, ..
                 },
                 Voted::Promised(stored),
@@ -262,14 +252,17 @@ impl ProposeOp {
                 newest.sync(&stored.record.container).ok();
             }
             (
-                Phase::Accepting {
+                ProposalPhase::Accepting {
                     accepted, ballot, ..
                 },
                 Voted::Accepted(theirs),
             ) if theirs.round == ballot.round && *ballot <= *theirs => {
                 accepted.insert(from);
             }
-            (Phase::Preparing { .. } | Phase::Accepting { .. }, Voted::Refused(promised)) => {
+            (
+                ProposalPhase::Preparing { .. } | ProposalPhase::Accepting { .. },
+                Voted::Refused(promised),
+            ) => {
                 self.above = self.above.max(Some(*promised));
                 self.refused.insert(from);
             }
@@ -281,44 +274,42 @@ impl ProposeOp {
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let me = cx.cluster.me;
         // After a refusal, a higher round is a better hope than an owner that is out of reach.
-        let left = |node: &NodeId| {
-            self.refused.is_empty() || (!self.refused.contains(node) && cx.cluster.reaches(*node))
+        let is_lost = |node| {
+            !self.refused.is_empty() && (self.refused.contains(&node) || !cx.cluster.reaches(node))
         };
         match &mut self.phase {
-            Phase::Preparing {
+            ProposalPhase::Preparing {
                 promised,
                 round,
                 newest,
             } => {
+                let quorum = self.quorum.first_ring();
                 // This node uses a round only if it has promised it itself.
-                if promised.contains(&me)
-                    && is_quorum([&self.owners[..], &[]], |node| promised.contains(node))
-                {
+                if promised.contains(&me) && quorum.is_met(|node| promised.contains(&node)) {
                     let prepared = (*round, std::mem::take(newest), self.generation);
                     self.apply(cx, Some(prepared));
-                } else if !left(&me) || !is_quorum([&self.owners[..], &[]], left) {
+                } else if is_lost(me) || !quorum.can_be_met(is_lost) {
                     return self.rest(cx);
                 }
             }
-            Phase::Accepting { accepted, .. } => {
-                let sets = [&self.owners[..], &self.others[..]];
-                if is_quorum(sets, |node| accepted.contains(node)) {
+            ProposalPhase::Accepting { accepted, .. } => {
+                if self.quorum.is_met(|node| accepted.contains(&node)) {
                     return self.agreed(cx);
                 }
-                if !is_quorum(sets, left) {
+                if !self.quorum.can_be_met(is_lost) {
                     return self.rest(cx);
                 }
             }
-            Phase::Applying(_) | Phase::Resting => {}
+            ProposalPhase::Applying(_) | ProposalPhase::Resting => {}
         }
         self.wait()
     }
 
     /// A quorum has accepted the state: answers its writes, and proposes the next ones.
     fn agreed(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let phase = std::mem::replace(&mut self.phase, Phase::Resting);
-        if let Phase::Accepting {
-            asks,
+        let phase = std::mem::replace(&mut self.phase, ProposalPhase::Resting);
+        if let ProposalPhase::Accepting {
+            writes,
             stored,
             accepted,
             ..
@@ -326,9 +317,9 @@ impl ProposeOp {
         {
             let state = &stored.record.container;
             self.known = Some(marks(state));
-            for (ask, answer) in asks {
-                let response = self.response(cx, &ask.command, answer, state, &accepted);
-                cx.reply(ask.origin, response);
+            for (write, answer) in writes {
+                let response = self.response(cx, &write.command, answer, state, &accepted);
+                cx.reply(write.origin, response);
             }
         }
         note(cx, AgreementStep::Agreed);
@@ -355,49 +346,55 @@ impl ProposeOp {
 
     /// Puts the writes of the current proposal back in front of the waiting ones.
     fn take_back(&mut self) {
-        let phase = std::mem::replace(&mut self.phase, Phase::Resting);
-        let mut asks = match phase {
-            Phase::Applying(asks) => asks,
-            Phase::Accepting { asks, .. } => {
-                let mut asks: Vec<Ask> = asks.into_iter().map(|(ask, _)| ask).collect();
-                for ask in &mut asks {
-                    ask.sent = true;
-                    ask.command.is_elsewhere = true;
+        let phase = std::mem::replace(&mut self.phase, ProposalPhase::Resting);
+        let mut writes = match phase {
+            ProposalPhase::Applying(writes) => writes,
+            ProposalPhase::Accepting { writes, .. } => {
+                let mut writes: Vec<PendingWrite> =
+                    writes.into_iter().map(|(write, _)| write).collect();
+                for write in &mut writes {
+                    write.sent = true;
+                    write.command.is_elsewhere = true;
                 }
-                asks
+                writes
             }
-            Phase::Preparing { .. } | Phase::Resting => return,
+            ProposalPhase::Preparing { .. } | ProposalPhase::Resting => return,
         };
-        asks.append(&mut self.waiting);
-        self.waiting = asks;
+        writes.append(&mut self.waiting);
+        self.waiting = writes;
     }
 
     /// Answers the writes whose time is over.
     fn expire(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let mut late = Vec::new();
-        late.extend(self.waiting.extract_if(.., |ask| ask.deadline <= now));
+        late.extend(self.waiting.extract_if(.., |write| write.deadline <= now));
         match &mut self.phase {
-            Phase::Applying(_) | Phase::Preparing { .. } | Phase::Resting => {}
-            Phase::Accepting { asks, .. } => {
-                let over = asks.extract_if(.., |(ask, _)| ask.deadline <= now);
-                late.extend(over.map(|(ask, _)| Ask { sent: true, ..ask }));
+            ProposalPhase::Applying(_)
+            | ProposalPhase::Preparing { .. }
+            | ProposalPhase::Resting => {}
+            ProposalPhase::Accepting { writes, .. } => {
+                let over = writes.extract_if(.., |(write, _)| write.deadline <= now);
+                late.extend(over.map(|(write, _)| PendingWrite {
+                    sent: true,
+                    ..write
+                }));
             }
         }
-        for ask in late {
-            let error = self.late(cx, ask.sent);
-            cx.reply(ask.origin, Response::Error(error));
+        for write in late {
+            let error = self.late(cx, write.sent);
+            cx.reply(write.origin, Response::Error(error));
         }
     }
 
     fn late(&self, cx: &Cx<'_>, sent: bool) -> ErrorBody {
         let key = show_key(&self.address.key);
         let answered = match &self.phase {
-            Phase::Preparing { promised, .. } => promised.clone(),
-            Phase::Accepting { accepted, .. } => accepted.clone(),
-            Phase::Applying(_) | Phase::Resting => BTreeSet::new(),
+            ProposalPhase::Preparing { promised, .. } => promised.clone(),
+            ProposalPhase::Accepting { accepted, .. } => accepted.clone(),
+            ProposalPhase::Applying(_) | ProposalPhase::Resting => BTreeSet::new(),
         };
-        let silent = self.all().filter(|node| !answered.contains(node));
+        let silent = self.quorum.missing(|node| answered.contains(&node));
         let silent = cx.cluster.names(silent).join(", ");
         if sent {
             let message = format!(
@@ -425,9 +422,9 @@ impl ProposeOp {
         let error = |code, message| Response::Error(ErrorBody::new(code, message));
         let (number, counted) = match answer {
             Answer::Read => {
-                let asked = self.all().count();
+                let asked = self.quorum.voters().count();
 
-                return Response::Got(got(cx, &self.address, state, (asked, accepted.len())));
+                return Response::Got(got(cx, &self.address, state, asked, accepted.len()));
             }
             Answer::Done(Outcome::Applied { version, number }) => (version, number),
             Answer::Done(Outcome::Refused(why)) => return refused(why, &shown),
@@ -494,12 +491,17 @@ fn refused(why: Why, key: &str) -> Response {
 
 impl Operation for ProposeOp {
     fn wait(&self) -> Flow {
-        let waiting = self.waiting.iter().map(|ask| ask.deadline);
-        let asks = match &self.phase {
-            Phase::Accepting { asks, .. } => &asks[..],
-            Phase::Applying(_) | Phase::Preparing { .. } | Phase::Resting => &[],
+        let waiting = self.waiting.iter().map(|write| write.deadline);
+        let writes = match &self.phase {
+            ProposalPhase::Accepting { writes, .. } => &writes[..],
+            ProposalPhase::Applying(_)
+            | ProposalPhase::Preparing { .. }
+            | ProposalPhase::Resting => &[],
         };
-        let deadlines = asks.iter().map(|(ask, _)| ask.deadline).chain(waiting);
+        let deadlines = writes
+            .iter()
+            .map(|(write, _)| write.deadline)
+            .chain(waiting);
         Flow::Until(deadlines.fold(self.resend.due(), Instant::min))
     }
 
@@ -549,20 +551,20 @@ impl Operation for ProposeOp {
                 answers,
                 known,
             })) => {
-                let Phase::Applying(asks) = &mut self.phase else {
+                let ProposalPhase::Applying(writes) = &mut self.phase else {
                     return self.wait();
                 };
-                let mut asks = std::mem::take(asks);
-                for ask in asks.iter_mut().chain(&mut self.waiting) {
-                    ask.arrived_after(&known);
+                let mut writes = std::mem::take(writes);
+                for write in writes.iter_mut().chain(&mut self.waiting) {
+                    write.arrived_after(&known);
                 }
                 self.known = Some(known);
-                let asks = asks.into_iter().zip(answers).collect();
+                let writes = writes.into_iter().zip(answers).collect();
                 let Some(ballot) = stored.record.container.ballot() else {
                     return self.wait();
                 };
-                self.phase = Phase::Accepting {
-                    asks,
+                self.phase = ProposalPhase::Accepting {
+                    writes,
                     ballot,
                     stored,
                     accepted: BTreeSet::new(),
@@ -573,15 +575,15 @@ impl Operation for ProposeOp {
             }
             Notice::Local(Done::Strong(Agreed::Unprepared { above, known })) => {
                 self.take_back();
-                for ask in &mut self.waiting {
-                    ask.arrived_after(&known);
+                for write in &mut self.waiting {
+                    write.arrived_after(&known);
                 }
                 self.known = Some(known);
                 self.prepare(cx, above)
             }
             Notice::Local(Done::Strong(Agreed::Voted(voted))) => {
                 let is_current = match (&voted, &self.phase) {
-                    (Voted::Promised(stored), Phase::Preparing { round, .. }) => stored
+                    (Voted::Promised(stored), ProposalPhase::Preparing { round, .. }) => stored
                         .record
                         .vote
                         .is_some_and(|vote| vote.promised == *round),
@@ -608,18 +610,18 @@ impl Operation for ProposeOp {
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.expire(cx);
         let is_idle = match &self.phase {
-            Phase::Accepting { asks, .. } => asks.is_empty(),
-            Phase::Applying(_) => false,
-            Phase::Preparing { .. } | Phase::Resting => true,
+            ProposalPhase::Accepting { writes, .. } => writes.is_empty(),
+            ProposalPhase::Applying(_) => false,
+            ProposalPhase::Preparing { .. } | ProposalPhase::Resting => true,
         };
         if is_idle && self.waiting.is_empty() {
             return Flow::Over;
         }
         if self.resend.is_due(cx.now.mono) {
-            if let Phase::Resting = self.phase {
+            if let ProposalPhase::Resting = self.phase {
                 return self.proceed(cx);
             }
-            if !self.refused.is_empty() && !matches!(self.phase, Phase::Applying(_)) {
+            if !self.refused.is_empty() && !matches!(self.phase, ProposalPhase::Applying(_)) {
                 // The owners that might still make up a quorum are silent.
                 return self.rest(cx);
             }
@@ -631,8 +633,7 @@ impl Operation for ProposeOp {
 
     /// The ring has changed, which may have ended the round.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.owners = cx.cluster.owners(&self.address);
-        self.others = cx.cluster.others(&self.address);
+        self.quorum = majorities(cx, &self.address);
         self.restart(cx)
     }
 
@@ -655,12 +656,12 @@ impl Operation for ProposeOp {
 
 impl ProposeOp {
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if matches!(self.phase, Phase::Applying(_)) {
+        if matches!(self.phase, ProposalPhase::Applying(_)) {
             // The replica has the job. Its result belongs to the current round or to none.
             return self.wait();
         }
         self.take_back();
-        if self.owners.contains(&cx.cluster.me) && cx.may_vote(&self.address) {
+        if self.quorum.owners().contains(&cx.cluster.me) && cx.may_vote(&self.address) {
             return self.proceed(cx);
         }
         self.give_back(cx, "this node has no part in the key any more")
@@ -680,9 +681,9 @@ impl ProposeOp {
 
     /// Lets the forwarding nodes ask another owner.
     fn give_back(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
-        for ask in std::mem::take(&mut self.waiting) {
+        for write in std::mem::take(&mut self.waiting) {
             let name = cx.cluster.name(cx.cluster.me);
-            let error = if ask.sent {
+            let error = if write.sent {
                 let key = show_key(&self.address.key);
                 let message = format!(
                     "{name} cannot finish the write of key {key}: {why}. It may have been applied. \
@@ -693,7 +694,7 @@ impl ProposeOp {
                 let message = format!("{name} cannot coordinate the write: {why}");
                 ErrorBody::new(ErrorCode::Unavailable, message)
             };
-            cx.reply(ask.origin, Response::Error(error));
+            cx.reply(write.origin, Response::Error(error));
         }
         Flow::Over
     }

@@ -11,18 +11,17 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode, Response, Update, WriteRequest};
+use quorate_wire::{ErrorBody, ErrorCode, Response, Update};
 
-use super::{Place, got, is_quorum, note};
+use super::{got, internal_write, majorities, note};
 use crate::{
     cluster::{buckets::Bucket, show_key},
-    message::{Class, Message, Principal, ReplicaState, Role, strong::StrongMessage},
-    quorum::majority,
+    message::{Class, Message, ReplicaState, strong::StrongMessage},
+    quorum::{Nodes, Quorum},
     replica::{Done, Held, Job, OpKey, Stored},
-    request::forward::{ForwardOp, Route},
+    request::forward::{Coordinators, ForwardOp},
     runtime::{
         context::{Cx, Origin},
         event::AgreementStep,
@@ -36,7 +35,7 @@ use crate::{
 
 /// What one owner has answered.
 #[derive(Debug)]
-struct Known {
+struct OwnerState {
     /// None if the owner has no state.
     ballot: Option<Ballot>,
     /// True if the owner has accepted the state.
@@ -52,10 +51,9 @@ pub(crate) struct StrongReadOp {
     origin: Origin,
     bucket: Bucket,
     address: RecordKey,
-    owners: Vec<NodeId>,
-    others: Vec<NodeId>,
+    quorum: Quorum,
     asked: BTreeSet<NodeId>,
-    known: BTreeMap<NodeId, Known>,
+    known: BTreeMap<NodeId, OwnerState>,
     /// The state that owners are asked to accept, and those that have.
     repairing: Option<(Arc<Stored>, BTreeSet<NodeId>)>,
     generation: u64,
@@ -66,46 +64,21 @@ pub(crate) struct StrongReadOp {
     forward: Option<ForwardOp>,
 }
 
-/// The request that makes an owner propose the state of a key again.
-pub(super) fn again(
-    bucket: &Bucket,
-    address: &RecordKey,
-    update: Update,
-    if_version: Option<u64>,
-) -> WriteRequest {
-    WriteRequest {
-        bucket: bucket.info.name.clone(),
-        key: address.key.clone(),
-        op_id: Bytes::from_static(&[0; 16]),
-        update,
-        if_version,
-        ..WriteRequest::default()
-    }
-}
-
-/// Requests of the cluster itself.
-pub(super) const fn nobody() -> Principal {
-    Principal {
-        name: String::new(),
-        role: Role::Write,
-    }
-}
-
 impl StrongReadOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         key: OpKey,
         origin: Origin,
-        (bucket, (address, owners)): Place,
+        bucket: Bucket,
+        address: RecordKey,
         deadline: Instant,
     ) -> Self {
         let mut op = Self {
             key,
             origin,
-            others: cx.cluster.others(&address),
+            quorum: majorities(cx, &address),
             bucket,
             address,
-            owners,
             asked: BTreeSet::new(),
             known: BTreeMap::new(),
             repairing: None,
@@ -126,13 +99,14 @@ impl StrongReadOp {
         self.asked.clear();
         self.known.clear();
         self.repairing = None;
-        let mut first = cx.by_speed(&self.owners);
-        if self.others.is_empty() {
-            first.truncate(majority(self.owners.len()));
+        let first: Nodes = if self.quorum.is_joint() {
+            self.quorum
+                .voters()
+                .filter(|node| cx.cluster.reaches(*node))
+                .collect()
         } else {
-            first = self.all().into();
-            first.retain(|node| cx.cluster.reaches(*node));
-        }
+            self.quorum.first_enough(cx.by_speed(self.quorum.owners()))
+        };
         let usual = first.iter().map(|node| cx.peers.usual(*node, cx.limits));
         let pause = usual.max().unwrap_or(cx.limits.hedge_min);
         self.resend = Resend::new(pause).at_least(cx.limits.replica_limit_min);
@@ -140,13 +114,6 @@ impl StrongReadOp {
         for (at, node) in first.into_iter().enumerate() {
             self.ask(cx, node, at == 0);
         }
-    }
-
-    fn all(&self) -> Vec<NodeId> {
-        let mut all = self.owners.clone();
-        let others = self.others.iter();
-        all.extend(others.filter(|node| !self.owners.contains(node)));
-        all
     }
 
     fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
@@ -167,8 +134,8 @@ impl StrongReadOp {
 
     /// Asks the owners within reach that have not been asked. False if there are none.
     fn ask_all(&mut self, cx: &mut Cx<'_>) -> bool {
-        let mut rest = self.all();
-        rest.retain(|node| !self.asked.contains(node) && cx.cluster.reaches(*node));
+        let rest = self.quorum.missing(|node| self.asked.contains(&node));
+        let rest: Nodes = rest.filter(|node| cx.cluster.reaches(*node)).collect();
         for node in &rest {
             self.ask(cx, *node, false);
         }
@@ -176,7 +143,6 @@ impl StrongReadOp {
     }
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let sets = [&self.owners[..], &self.others[..]];
         let newest = self
             .known
             .values()
@@ -198,11 +164,11 @@ impl StrongReadOp {
                 known.is_some_and(|known| known.accepted && known.ballot == ballot)
                     || repaired(node)
             };
-            if is_quorum(sets, proves) {
+            if self.quorum.is_met(|node| proves(&node)) {
                 return self.agreed(cx, ballot);
             }
         }
-        let heard = is_quorum(sets, |node| self.known.contains_key(node));
+        let heard = self.quorum.is_met(|node| self.known.contains_key(&node));
         let open = self.asked.len() - self.known.len();
         if heard && open == 0 && !self.ask_all(cx) {
             return self.repair(cx, newest);
@@ -227,7 +193,7 @@ impl StrongReadOp {
     }
 
     fn agreed(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
-        let counts = (self.asked.len(), self.known.len());
+        let (asked, answered) = (self.asked.len(), self.known.len());
         let nothing = Container::new();
         let state = match self.newest(ballot) {
             _ if ballot.is_none() => &nothing,
@@ -243,7 +209,7 @@ impl StrongReadOp {
             let version = state.strong().map(|strong| strong.version);
             return self.propose(cx, Update::Expire, version);
         }
-        let reply = got(cx, &self.address, state, counts);
+        let reply = got(cx, &self.address, state, asked, answered);
         cx.reply(self.origin, Response::Got(reply));
         Flow::Over
     }
@@ -259,13 +225,12 @@ impl StrongReadOp {
                 None => self.propose(cx, Update::Read, None),
             };
         };
-        let has = |known: &Known| known.accepted && known.ballot == ballot;
+        let has = |known: &OwnerState| known.accepted && known.ballot == ballot;
         let holders = self.known.iter().filter(|(_, known)| has(known));
         let holders: BTreeSet<NodeId> = holders.map(|(node, _)| *node).collect();
-        let mut lacking = self.all();
-        lacking.retain(|node| !holders.contains(node));
+
         let id = self.key.rpc(self.round);
-        for node in lacking {
+        for node in self.quorum.missing(|node| holders.contains(&node)) {
             let key = self.address.clone();
             let body = StrongMessage::Accept {
                 epoch: cx.cluster.ring.epoch(),
@@ -283,20 +248,19 @@ impl StrongReadOp {
 
     /// Asks an owner to propose the state again, and passes on its answer.
     fn propose(&mut self, cx: &mut Cx<'_>, update: Update, version: Option<u64>) -> Flow {
-        let write = again(&self.bucket, &self.address, update, version);
-        let route = Route {
-            address: self.address.clone(),
-            replicas: self.owners.clone(),
-            sloppy: false,
-            is_strong: true,
-        };
-        // It has the key of this operation, so the answers arrive here.
-        let (key, origin) = (self.key, self.origin);
-        self.forward = ForwardOp::start(cx, key, origin, nobody(), (write, route), self.deadline);
-        self.forward.as_ref().map_or(Flow::Over, Operation::wait)
+        let write = internal_write(&self.bucket, &self.address, update, version);
+        let owners = Coordinators::strong(cx, self.address.clone());
+        // The forwarder shares the key of this operation, so its answers arrive here.
+        match ForwardOp::new(self.key, self.origin, write, owners, self.deadline).start(cx) {
+            Ok(forward) => self.forward.insert(forward).wait(),
+            Err(error) => {
+                cx.reply(self.origin, Response::Error(error));
+                Flow::Over
+            }
+        }
     }
 
-    fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: Known) -> Flow {
+    fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: OwnerState) -> Flow {
         // The answer of this node may belong to a question from before a ring change.
         if self.asked.contains(&node) {
             self.known.insert(node, known);
@@ -306,9 +270,9 @@ impl StrongReadOp {
 }
 
 /// What a record says of its owner.
-fn known(stored: Arc<Stored>, accepted: bool, digest: bool) -> Known {
+fn known(stored: Arc<Stored>, accepted: bool, digest: bool) -> OwnerState {
     let ballot = stored.record.container.ballot();
-    Known {
+    OwnerState {
         ballot,
         accepted,
         stored: Some(stored),
@@ -316,8 +280,8 @@ fn known(stored: Arc<Stored>, accepted: bool, digest: bool) -> Known {
     }
 }
 
-const fn nothing(accepted: bool) -> Known {
-    Known {
+const fn nothing(accepted: bool) -> OwnerState {
+    OwnerState {
         ballot: None,
         accepted,
         stored: None,
@@ -414,13 +378,12 @@ impl Operation for StrongReadOp {
                 return self.propose(cx, Update::Read, None);
             }
             if !self.ask_all(cx) {
-                let mut silent = self.all();
-                silent.retain(|node| !self.known.contains_key(node));
-                if is_quorum([&self.owners, &self.others], |node| !silent.contains(node)) {
+                let has_answered = |node| self.known.contains_key(&node);
+                if self.quorum.is_met(has_answered) {
                     let newest = self.known.values().map(|known| known.ballot).max();
                     return self.repair(cx, newest.flatten());
                 }
-                for node in silent {
+                for node in self.quorum.missing(has_answered).collect::<Nodes>() {
                     self.ask(cx, node, false);
                 }
             }
@@ -443,8 +406,7 @@ impl Operation for StrongReadOp {
         if let Some(forward) = &mut self.forward {
             return forward.replan(cx);
         }
-        self.owners = cx.cluster.owners(&self.address);
-        self.others = cx.cluster.others(&self.address);
+        self.quorum = majorities(cx, &self.address);
         self.ask_first(cx);
         self.wait()
     }

@@ -14,6 +14,7 @@ use crate::{
         Class, Message,
         strong::{RoundName, StrongMessage},
     },
+    quorum::Quorum,
     replica::{Caller, DamageId, Job, OpKey},
     runtime::{
         context::Cx,
@@ -32,7 +33,8 @@ pub(crate) struct RecoveryOp {
     key: OpKey,
     address: RecordKey,
     damage: DamageId,
-    others: Vec<NodeId>,
+    /// All owners except this node.
+    others: Quorum,
     round: Round,
     promised: BTreeSet<NodeId>,
     newest: Container,
@@ -56,7 +58,7 @@ impl RecoveryOp {
         let mut op = Self {
             key,
             damage,
-            others,
+            others: Quorum::all_of(others),
             round: Round::first(cx.replica.generation(address.token)),
             address,
             promised: BTreeSet::new(),
@@ -83,10 +85,7 @@ impl RecoveryOp {
 
     fn ask(&mut self, cx: &mut Cx<'_>) {
         self.resend.start(cx.now.mono);
-        for node in &self.others {
-            if self.promised.contains(node) {
-                continue;
-            }
+        for node in self.others.missing(|node| self.promised.contains(&node)) {
             let key = self.address.clone();
             let body = StrongMessage::Prepare {
                 epoch: cx.cluster.ring.epoch(),
@@ -94,8 +93,7 @@ impl RecoveryOp {
                 round: RoundName(self.round),
             };
             let id = self.key.rpc(self.rpc);
-            cx.out
-                .send(*node, Class::Data, Message::Strong { id, body });
+            cx.out.send(node, Class::Data, Message::Strong { id, body });
         }
     }
 }
@@ -126,7 +124,7 @@ impl Operation for RecoveryOp {
             | StrongMessage::Accept { .. }
             | StrongMessage::Accepted { .. } => {}
         }
-        if self.promised.len() < self.others.len() {
+        if !self.others.is_met(|node| self.promised.contains(&node)) {
             return self.wait();
         }
         let state = std::mem::take(&mut self.newest);

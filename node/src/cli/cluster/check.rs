@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use quorate_client::Client;
-use quorate_core::quorum;
+use quorate_core::quorum::{Quorum, StandIns, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
 use quorate_wire::{BucketInfo, ErrorCode, NodeStatus, StatusReply};
 use serde_json::{Value, json};
@@ -76,24 +76,22 @@ struct Left {
 
 impl Left {
     fn of(bucket: BucketInfo, after: &After<'_>) -> Self {
-        let replicas = after.ring.members().len().min(bucket.n.into());
-        let reads = quorum::of_reads(&bucket, replicas);
-        let writes = quorum::of_writes(&bucket, replicas);
-        let [w, pw] = [bucket.w, bucket.pw].map(|wanted| quorum::needed(wanted, replicas));
-        // Any other member can serve as a fallback, but does not count as a primary (`pw`).
-        let (members, _) = after.members();
+        let staying = after.ring.members().iter().map(|member| member.id);
+        let staying: Vec<NodeId> = staying.filter(|id| after.stays(*id)).collect();
         let (mut least, mut short, mut lost) = (usize::MAX, (0, 0), 0);
-        for p in 0..after.ring.partitions().count() {
-            let owners = after
-                .ring
-                .partition_owners(Partition(p), bucket.placement());
-            let left = owners.iter().filter(|id| after.stays(**id)).count();
-            let readable = owners.iter().filter(|id| after.reads(**id)).count();
+        for partition in (0..after.ring.partitions().count()).map(Partition) {
+            let threshold = Threshold::of_writes(&bucket);
+            let writes = Quorum::new(threshold, after.ring, partition, bucket.placement());
+            let reads = writes.with(Threshold::of_reads(&bucket));
+            let left = writes.primaries(|id| after.stays(id));
             least = least.min(left);
-            short.0 += u32::from(readable < reads);
-            short.1 += u32::from(left < writes);
-            let enough = left != 0 && usize::from(pw) <= left;
-            lost += u32::from(!(enough && usize::from(w) <= members));
+            short.0 += u32::from(!reads.is_met(|id| after.reads(id)));
+            short.1 += u32::from(!writes.is_met(|id| after.stays(id)));
+            // Any other member can serve as a fallback, but does not count as a primary (`pw`).
+            let mut fallbacks = staying.clone();
+            fallbacks.retain(|id| !writes.has_voter(*id));
+            let is_met = writes.is_met_with(|id| after.stays(id), StandIns::Spare(&fallbacks));
+            lost += u32::from(left == 0 || !is_met);
         }
         if !bucket.sloppy {
             lost = short.1;

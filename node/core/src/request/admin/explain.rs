@@ -13,7 +13,7 @@ use quorate_wire::{
 use crate::{
     message::{Class, Message, ReplicaState, RpcId, hint::HintMessage},
     replica::{Done, Held, Job, OpKey},
-    request::version::version,
+    request::version,
     runtime::{
         context::{Cx, Origin},
         notice::Notice,
@@ -44,10 +44,10 @@ impl ExplainOp {
         cx: &mut Cx<'_>,
         key: OpKey,
         origin: Origin,
-        place: (RecordKey, Vec<NodeId>),
+        address: RecordKey,
         deadline: Instant,
     ) -> Self {
-        let (address, replicas) = place;
+        let replicas = cx.cluster.owners(&address);
         let token = quorate_ring::Token::new(address.token);
         let partition = cx.cluster.ring.partitions().of(token);
         for node in replicas.clone() {

@@ -5,9 +5,12 @@
     reason = "a test looks for one kind of message"
 )]
 
+use std::time::Duration;
+
 use quorate_ring::NodeId;
 use quorate_wire::{BucketOptions, ErrorBody, ErrorCode, Mode, Response, WriteReply, WriteRequest};
 
+use super::{FORWARDS_MAX, ForwardDedup};
 use crate::{
     message::{Message, RpcId, ring::RingMessage},
     node::fixture::{Bench, address, node},
@@ -103,12 +106,8 @@ fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
         catalogue.find("strong").unwrap(),
     );
     let mut keys = (0..1_000).map(|number| number.to_string());
-    let is_elsewhere = |key: &String| {
-        !cluster
-            .locate(&bucket, &key.clone().into())
-            .1
-            .contains(&node(1))
-    };
+    let is_elsewhere =
+        |key: &String| !cluster.belongs_here(&cluster.record_key(&bucket, &key.clone().into()));
     let key = keys.find(is_elsewhere).unwrap();
     let put = bench.put(&key, |write| "strong".clone_into(&mut write.bucket));
     let first = forwarded(&mut bench).remove(0);
@@ -201,4 +200,25 @@ fn an_old_refusal_says_nothing_about_a_later_attempt() {
     assert!(forwarded(&mut bench).is_empty());
     refuse(&mut bench, &second, ErrorCode::Conflict);
     assert_eq!(bench.code(put), "conflict");
+}
+
+#[test]
+fn a_duplicate_is_recognised_and_a_retry_is_not_one() {
+    let mut forward_dedup = ForwardDedup::default();
+    let (node, budget) = (NodeId::of_name("n1"), Duration::from_millis(20));
+    assert!(forward_dedup.is_new(node, RpcId(1), budget));
+    assert!(!forward_dedup.is_new(node, RpcId(1), budget));
+    assert!(forward_dedup.is_new(node, RpcId(1), budget / 2));
+    assert!(forward_dedup.is_new(NodeId::of_name("n2"), RpcId(1), budget));
+}
+
+#[test]
+fn only_the_latest_forwards_are_remembered() {
+    let mut forward_dedup = ForwardDedup::default();
+    let node = NodeId::of_name("n1");
+    for id in 0..10_000 {
+        assert!(forward_dedup.is_new(node, RpcId(id), Duration::ZERO));
+    }
+    assert_eq!(forward_dedup.known.len(), FORWARDS_MAX);
+    assert_eq!(forward_dedup.order.len(), FORWARDS_MAX);
 }

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_ring::NodeId;
 
-use super::{Asked, ReadOp, known::Known};
+use super::{FetchState, FetchedCopy, ReadOp};
 use crate::{
     message::{Message, ReplicaState, hint::HintMessage},
     replica::Stored,
@@ -31,7 +31,7 @@ impl ReadOp {
         from: NodeId,
         answer: Answer,
     ) -> Flow {
-        let Some(&Asked::Waiting { full, .. }) = self.asked.get(&from) else {
+        let Some(&FetchState::Waiting { full, .. }) = self.asked.get(&from) else {
             return self.wait();
         };
         let (state, suspect, digest) = match answer {
@@ -67,17 +67,17 @@ impl ReadOp {
         }
         let counts = !suspect || self.recovers_by(cx, &state);
         match state {
-            ReplicaState::Absent => self.took(cx, from, Known::Nothing, counts),
+            ReplicaState::Absent => self.took(cx, from, FetchedCopy::Nothing, counts),
             ReplicaState::Present(bytes) => {
                 if let Some(stored) = self.has_same(&bytes) {
-                    return self.took(cx, from, Known::Full(stored), counts);
+                    return self.took(cx, from, FetchedCopy::Full(stored), counts);
                 }
                 match format::decode(&self.address, &bytes) {
                     Ok(record) => {
                         let known = if digest {
-                            Known::Digest(Box::new(record))
+                            FetchedCopy::Digest(Box::new(record))
                         } else {
-                            Known::Full(Arc::new(Stored::new(record, bytes)))
+                            FetchedCopy::Full(Arc::new(Stored::new(record, bytes)))
                         };
                         self.took(cx, from, known, counts)
                     }
@@ -138,12 +138,12 @@ impl ReadOp {
             }
         }
         if merged.clock().is_empty() {
-            return self.took(cx, from, Known::Nothing, complete);
+            return self.took(cx, from, FetchedCopy::Nothing, complete);
         }
         let record = Record::of(merged);
         let bytes = format::encode(&self.address, &record);
         let stored = Arc::new(Stored::new(record, bytes));
-        self.took(cx, from, Known::Full(stored), complete)
+        self.took(cx, from, FetchedCopy::Full(stored), complete)
     }
 
     /// The full record of another replica, if its bytes are identical.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use quorate_ring::NodeId;
 
-use super::{Asked, ReadOp, known::Known};
+use super::{FetchState, FetchedCopy, ReadOp};
 use crate::{
     replica::Stored,
     runtime::context::Cx,
@@ -25,10 +25,10 @@ use crate::{
 impl ReadOp {
     /// The full records received so far.
     pub(super) fn full(&self) -> impl Iterator<Item = &Arc<Stored>> {
-        let known = self.asked.values().filter_map(Asked::known);
+        let known = self.asked.values().filter_map(FetchState::known);
         known.filter_map(|known| match known {
-            Known::Full(stored) => Some(stored),
-            Known::Nothing | Known::Digest(_) => None,
+            FetchedCopy::Full(stored) => Some(stored),
+            FetchedCopy::Nothing | FetchedCopy::Digest(_) => None,
         })
     }
 
@@ -40,10 +40,12 @@ impl ReadOp {
     pub(super) fn agreed(&self) -> Option<Arc<Stored>> {
         let first = self.full().next().filter(|_| !self.own_suspect)?;
         let mut outline = None;
-        let mut same = |known: &Known| match known {
-            Known::Nothing => false,
-            Known::Full(stored) => Arc::ptr_eq(stored, first) || stored.has_bytes(&first.bytes),
-            Known::Digest(record) => {
+        let mut same = |known: &FetchedCopy| match known {
+            FetchedCopy::Nothing => false,
+            FetchedCopy::Full(stored) => {
+                Arc::ptr_eq(stored, first) || stored.has_bytes(&first.bytes)
+            }
+            FetchedCopy::Digest(record) => {
                 let outline = outline.get_or_insert_with(|| Record {
                     container: first.record.container.without_values(),
                     suspect: first.record.suspect,
@@ -52,7 +54,7 @@ impl ReadOp {
                 **record == *outline
             }
         };
-        let mut known = self.asked.values().filter_map(Asked::known);
+        let mut known = self.asked.values().filter_map(FetchState::known);
         known.all(&mut same).then(|| Arc::clone(first))
     }
 
@@ -65,7 +67,7 @@ impl ReadOp {
         }
         let mut missing = Vec::new();
         for (node, asked) in &self.asked {
-            if let Some(Known::Digest(record)) = asked.known() {
+            if let Some(FetchedCopy::Digest(record)) = asked.known() {
                 match merged.with_digest(&record.container)? {
                     Some(more) => merged = more,
                     None => missing.push((*node, record.container.clock())),

@@ -9,46 +9,44 @@
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode};
 
-use super::{Asked, ReadOp, known::Known};
-use crate::{cluster::show_key, runtime::context::Cx, versions::Container};
+use super::{FetchState, FetchedCopy, ReadOp};
+use crate::{cluster::show_key, quorum::Quorum, runtime::context::Cx, versions::Container};
 
 impl ReadOp {
     /// True if no answer that counts is to be expected from a node.
     pub(super) fn is_away(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         match self.asked.get(&node) {
-            Some(Asked::Answered { counts, .. }) => !counts,
-            Some(Asked::Failed) => false,
-            Some(Asked::Waiting { .. }) if self.overdue <= cx.now.mono => true,
-            Some(Asked::Waiting { .. }) | None => !cx.cluster.reaches(node),
+            Some(FetchState::Answered { counts, .. }) => !counts,
+            Some(FetchState::Failed) => false,
+            Some(FetchState::Waiting { .. }) if self.overdue <= cx.now.mono => true,
+            Some(FetchState::Waiting { .. }) | None => !cx.cluster.reaches(node),
         }
     }
 
     /// How many answers of fallbacks may count: one for each replica that is away, as far as the
     /// other replicas cannot make up the quorum.
     fn stand_ins(&self, cx: &Cx<'_>) -> usize {
-        if !self.wanted.sloppy {
+        if !self.rules.sloppy {
             return 0;
         }
-        let (mut away, mut usable) = (0, 0);
-        for node in &self.replicas {
-            match self.asked.get(node) {
-                Some(Asked::Failed) => {}
-                // A replica that counts only like a fallback stands in for itself.
-                _ if self.fallbacks.contains(node) || self.is_away(cx, *node) => away += 1,
-                _ => usable += 1,
-            }
-        }
-        let of_replicas = usize::from(self.wanted.primaries).max(usable);
-        usize::from(self.quorum)
-            .saturating_sub(of_replicas)
-            .min(away)
+        // A replica that counts only like a fallback stands in for itself.
+        let is_away = |node| self.fallbacks.contains(&node) || self.is_away(cx, node);
+        let has_failed = |node| matches!(self.asked.get(&node), Some(FetchState::Failed));
+        let away = self
+            .quorum
+            .voters()
+            .filter(|node| !has_failed(*node) && is_away(*node));
+        let room = self
+            .quorum
+            .room_for_stand_ins(|node| !has_failed(node) && !is_away(node));
+        room.min(away.count())
     }
 
     /// Handles a replica whose answer does not count. On the small side of a cut, it counts like a
     /// fallback's: a replica that restarts there is not registered until the cut ends. True if so.
     pub(super) fn take_as_fallback(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
         let is_taken =
-            self.wanted.sloppy && !self.fallbacks.contains(&node) && !cx.cluster.reaches_majority();
+            self.rules.sloppy && !self.fallbacks.contains(&node) && !cx.cluster.reaches_majority();
         if is_taken {
             self.fallbacks.push(node);
         }
@@ -57,25 +55,31 @@ impl ReadOp {
 
     /// How many more answers the read needs.
     pub(super) fn lacking(&self, cx: &Cx<'_>) -> usize {
-        if self.fallbacks.is_empty() || self.is_recovery() {
-            return self.needed().saturating_sub(self.counted());
+        if self.is_recovery() {
+            let everybody = self.quorum.voters().chain(self.fallbacks.iter().copied());
+            return Quorum::all_of(everybody)
+                .lacking(|node| node == cx.cluster.me || self.counts(node));
         }
-        let fallbacks = self.fallbacks_answered().min(self.stand_ins(cx));
-        let counted = self.replicas_answered() + fallbacks;
-        let lacking = self.needed().saturating_sub(counted);
-        lacking.max(usize::from(self.knows_nothing()))
+        let lacking = self.quorum.lacking(|node| self.counts_as_replica(node));
+        if self.fallbacks.is_empty() {
+            return lacking;
+        }
+        let stand_ins = self.fallbacks_answered().min(self.stand_ins(cx));
+        lacking
+            .saturating_sub(stand_ins)
+            .max(usize::from(self.knows_nothing()))
     }
 
     /// True if the read can only succeed with a value, because no replica has answered.
     pub(super) fn needs_a_value(&self) -> bool {
-        self.wanted.trusts_absence && self.replicas_answered() == 0
+        self.rules.trusts_absence && self.replicas_answered() == 0
     }
 
     /// True if the read needs a value, and no node has sent one.
     pub(super) fn knows_nothing(&self) -> bool {
         let has_value = |outline: &Container| outline.live_values(0).next().is_some();
-        let known = self.asked.values().filter_map(Asked::known);
-        self.needs_a_value() && !known.filter_map(Known::outline).any(has_value)
+        let known = self.asked.values().filter_map(FetchState::known);
+        self.needs_a_value() && !known.filter_map(FetchedCopy::outline).any(has_value)
     }
 
     /// The next fallback to ask, if its answer can help.
@@ -83,7 +87,7 @@ impl ReadOp {
         let wanted = match self.stand_ins(cx) {
             0 => 0,
             // Writes have used one fallback for each replica, and any of these may have a value.
-            _ if self.knows_nothing() => self.replicas.len(),
+            _ if self.knows_nothing() => self.quorum.owners().len(),
             stand_ins => stand_ins,
         };
         if self.fallbacks_answered() >= wanted {
@@ -101,7 +105,9 @@ impl ReadOp {
              still possible",
             show_key(&self.address.key),
             cx.cluster.name(cx.cluster.me),
-            cx.cluster.names(self.replicas.iter().copied()).join(", "),
+            cx.cluster
+                .names(self.quorum.owners().iter().copied())
+                .join(", "),
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }

@@ -12,10 +12,14 @@
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use super::{Asked, Phase, ReadOp};
-use crate::runtime::{
-    context::Cx,
-    operation::{Flow, Operation as _},
+use super::{FetchState, ReadOp, ReadPhase};
+use crate::{
+    message::{Class, Message, RpcId},
+    quorum::Nodes,
+    runtime::{
+        context::Cx,
+        operation::{Flow, Operation as _},
+    },
 };
 
 impl ReadOp {
@@ -23,11 +27,31 @@ impl ReadOp {
         Flow::Until(self.wake.min(self.deadline))
     }
 
+    /// Sends a read to a replica that gets no other reads, to measure its latency again. The answer
+    /// is not used for this read.
+    pub(super) fn probe_slow_replica(&self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        let is_up = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);
+        let up: Nodes = self.quorum.voters().filter(is_up).collect();
+        let Some(node) = cx.peers.due(&up, now) else {
+            return;
+        };
+        let rpc = RpcId(cx.out.op_key().0);
+        cx.peers.tries(node, rpc, now);
+        let message = Message::Fetch {
+            id: rpc,
+            epoch: cx.cluster.ring.epoch(),
+            key: self.address.clone(),
+            full_max: Some(0),
+        };
+        cx.out.send(node, Class::Data, message);
+    }
+
     /// The next time at which a silent node needs attention.
     fn next_wake(&self, now: Instant) -> Instant {
         let hedges = self.asked.values().filter_map(|asked| match asked {
-            Asked::Waiting { hedge, .. } => *hedge,
-            Asked::Answered { .. } | Asked::Failed => None,
+            FetchState::Waiting { hedge, .. } => *hedge,
+            FetchState::Answered { .. } | FetchState::Failed => None,
         });
         let overdue = Some(self.overdue).filter(|at| now < *at);
         hedges.chain(overdue).fold(self.late, Instant::min)
@@ -40,7 +64,7 @@ impl ReadOp {
             return self.short(cx);
         }
         match self.phase {
-            Phase::Gathering => {
+            ReadPhase::Gathering => {
                 self.hedge(cx);
                 if self.late <= now {
                     self.is_late(cx);
@@ -49,7 +73,7 @@ impl ReadOp {
                 // A replica may be away by now, so that the answer of a fallback counts.
                 return self.check(cx);
             }
-            Phase::Repairing { .. } => {
+            ReadPhase::Repairing { .. } => {
                 if self.late <= now && !self.ask_another_replica(cx) {
                     self.repair_again(cx);
                 }
@@ -64,7 +88,7 @@ impl ReadOp {
         let now = cx.now.mono;
         let mut slow = Vec::new();
         for (node, asked) in &mut self.asked {
-            if let Asked::Waiting { hedge, .. } = asked
+            if let FetchState::Waiting { hedge, .. } = asked
                 && hedge.take_if(|at| *at <= now).is_some()
             {
                 slow.push(*node);
@@ -85,7 +109,7 @@ impl ReadOp {
     fn is_late(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         for (node, asked) in &self.asked {
-            if let Asked::Waiting { sent, .. } = asked {
+            if let FetchState::Waiting { sent, .. } = asked {
                 cx.peers.silent(*node, now.since(*sent));
             }
         }
@@ -96,7 +120,7 @@ impl ReadOp {
 
     /// The best replica that has not been asked yet. A recovery has asked all others at once.
     pub(super) fn next(&self, cx: &Cx<'_>) -> Option<NodeId> {
-        cx.by_speed(&self.replicas)
+        cx.by_speed(self.quorum.owners())
             .into_iter()
             .find(|node| !self.asked.contains_key(node))
             .filter(|_| !self.is_recovery())
@@ -118,9 +142,9 @@ impl ReadOp {
 
     /// All nodes have been asked. Asks the silent ones again, since messages may have been lost.
     pub(super) fn ask_again(&mut self, cx: &mut Cx<'_>) {
-        let waiting = |(node, asked): (&NodeId, &Asked)| match asked {
-            Asked::Waiting { full, .. } => Some((*node, *full)),
-            Asked::Answered { .. } | Asked::Failed => None,
+        let waiting = |(node, asked): (&NodeId, &FetchState)| match asked {
+            FetchState::Waiting { full, .. } => Some((*node, *full)),
+            FetchState::Answered { .. } | FetchState::Failed => None,
         };
         let silent: Vec<_> = self.asked.iter().filter_map(waiting).collect();
         let patience = silent.iter().map(|(node, _)| cx.patience(*node)).max();
@@ -137,7 +161,7 @@ impl ReadOp {
     /// from memory. So its latency is not tracked, and it gets a fixed limit: a tight one would
     /// only cause useless timeouts.
     pub(super) fn hedge_at(&self, cx: &Cx<'_>, node: NodeId) -> Option<Instant> {
-        if self.is_recovery() || !self.replicas.contains(&node) {
+        if self.is_recovery() || !self.quorum.owners().contains(&node) {
             return None;
         }
         let usual = if node == cx.cluster.me {
@@ -151,7 +175,7 @@ impl ReadOp {
     /// Records the latency of an answer. It was quick if no other replica was due to be asked
     /// before.
     pub(super) fn answered(&self, cx: &mut Cx<'_>, node: NodeId) {
-        if let Some(Asked::Waiting { sent, hedge, .. }) = self.asked.get(&node) {
+        if let Some(FetchState::Waiting { sent, hedge, .. }) = self.asked.get(&node) {
             let elapsed = cx.now.mono.since(*sent);
             cx.peers.answered(node, elapsed);
             if hedge.is_some() {

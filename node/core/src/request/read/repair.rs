@@ -12,10 +12,12 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode};
 
-use super::{Asked, Phase, ReadOp, known::Known};
+use super::{FetchState, FetchedCopy, ReadOp, ReadPhase};
 use crate::{
     cluster::show_key,
+    quorum::{Quorum, Threshold},
     replica::{Caller, Job, Merge},
+    request::read_repair::RepairRecord,
     runtime::{
         context::Cx,
         event::Event,
@@ -29,14 +31,14 @@ impl ReadOp {
     /// Repairs the replicas that answered with less than `merged`. Waits for that if a later
     /// majority read might otherwise miss the result.
     pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: Container) -> Flow {
-        let behind = |known: &Known| match known.outline() {
+        let behind = |known: &FetchedCopy| match known.outline() {
             Some(outline) => !same(outline, &merged),
             None => !merged.clock().is_empty(),
         };
         let mut holders = BTreeSet::new();
         let mut stale = Vec::new();
         for (node, asked) in &self.asked {
-            if let Asked::Answered { known, .. } = asked
+            if let FetchState::Answered { known, .. } = asked
                 && !self.fallbacks.contains(node)
             {
                 if behind(known) {
@@ -57,10 +59,9 @@ impl ReadOp {
         }
         // An answer that needs fallbacks makes no promise about later reads. It does not matter if
         // fallbacks were asked, but enough replicas answered before them.
-        let replicas = self.replicas_answered();
-        let quorum = usize::from(self.quorum);
-        let majority = self.replicas.len() < 2 * quorum && quorum <= replicas;
-        let blocking = majority && holders.len() < self.holders_needed();
+        let majority =
+            self.quorum.is_majority() && self.quorum.is_met(|node| self.counts_as_replica(node));
+        let blocking = majority && !self.holders_quorum().is_met(|node| holders.contains(&node));
         let record = Record::of(merged.clone());
         let bytes = format::encode(&self.address, &record);
         let patience = stale.iter().map(|node| cx.patience(*node)).max();
@@ -69,7 +70,7 @@ impl ReadOp {
             self.repair(cx, node, &merged, &bytes, blocking, recovery);
         }
         if blocking {
-            self.phase = Phase::Repairing {
+            self.phase = ReadPhase::Repairing {
                 merged,
                 holders,
                 refusals: BTreeMap::new(),
@@ -91,12 +92,15 @@ impl ReadOp {
         recovery: bool,
     ) {
         if node != cx.cluster.me {
-            cx.repair(
-                &self.address,
-                node,
-                (merged, bytes, self.generation),
-                blocking.then_some(self.key),
-            );
+            let record = RepairRecord {
+                address: &self.address,
+                merged,
+                bytes,
+                generation: self.generation,
+            };
+            let (waiter, patience) = (blocking.then_some(self.key), cx.patience(node));
+            cx.repairs
+                .start(cx.cluster, cx.out, node, record, waiter, patience);
             return;
         }
         let job = Job::Merge(Merge {
@@ -119,20 +123,16 @@ impl ReadOp {
         cx.submit_for(caller, &self.address, job);
     }
 
-    pub(super) fn others_answered(&self, me: NodeId) -> bool {
-        let counts = |node: &NodeId| {
-            matches!(
-                self.asked.get(node),
-                Some(Asked::Answered { counts: true, .. })
-            ) && !self.fallbacks.contains(node)
-        };
-        self.replicas.iter().filter(|node| **node != me).all(counts)
+    /// True if every replica except `me` has sent an answer that counts.
+    fn others_answered(&self, me: NodeId) -> bool {
+        let all = self.quorum.with(Threshold::All);
+        all.is_met(|node| node == me || self.counts_as_replica(node))
     }
 
-    /// The number of replicas that must hold the result, so that every later majority read asks at
-    /// least one of them. It does not depend on the size of this read's quorum.
-    pub(super) fn holders_needed(&self) -> usize {
-        self.replicas.len() - self.replicas.len() / 2
+    /// Returns the replicas that must hold the result, so that every later majority read asks at least
+    /// one of them. The size of this read's own quorum does not matter.
+    fn holders_quorum(&self) -> Quorum {
+        self.quorum.with(Threshold::Half)
     }
 
     /// A repair of the local record is stored.
@@ -146,15 +146,15 @@ impl ReadOp {
     }
 
     pub(super) fn repaired(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
-        let needed = self.holders_needed();
-        let Phase::Repairing {
+        let needed = self.holders_quorum();
+        let ReadPhase::Repairing {
             merged, holders, ..
         } = &mut self.phase
         else {
             return self.wait();
         };
         holders.insert(node);
-        if holders.len() < needed {
+        if !needed.is_met(|node| holders.contains(&node)) {
             return self.wait();
         }
         let merged = std::mem::take(merged);
@@ -163,7 +163,7 @@ impl ReadOp {
 
     /// A replica refused the repair: another one may hold the result instead.
     pub(super) fn not_repaired(&mut self, cx: &mut Cx<'_>, node: NodeId, why: String) -> Flow {
-        if let Phase::Repairing { refusals, .. } = &mut self.phase {
+        if let ReadPhase::Repairing { refusals, .. } = &mut self.phase {
             refusals.insert(node, why);
             self.ask_another_replica(cx);
         }
@@ -181,14 +181,14 @@ impl ReadOp {
 
     /// Another replica answers during a repair. If it lacks the result, it is repaired as well.
     pub(super) fn may_hold(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
-        let Phase::Repairing { merged, .. } = &self.phase else {
+        let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return self.wait();
         };
         if self.fallbacks.contains(&node) {
             return self.wait();
         }
-        let known = self.asked.get(&node).and_then(Asked::known);
-        let outline = known.and_then(Known::outline);
+        let known = self.asked.get(&node).and_then(FetchState::known);
+        let outline = known.and_then(FetchedCopy::outline);
         if outline.is_some_and(|outline| outline.clock().dominates(merged.clock())) {
             return self.repaired(cx, node);
         }
@@ -200,11 +200,11 @@ impl ReadOp {
     /// may have been lost, and a replica that refused may have room by now.
     pub(super) fn repair_again(&mut self, cx: &mut Cx<'_>) {
         self.ask_again(cx);
-        let Phase::Repairing { holders, .. } = &self.phase else {
+        let ReadPhase::Repairing { holders, .. } = &self.phase else {
             return;
         };
         let lacks = |node: &&NodeId| self.has_answered(**node) && !holders.contains(node);
-        let lacking: Vec<NodeId> = self.replicas.iter().filter(lacks).copied().collect();
+        let lacking: Vec<NodeId> = self.quorum.owners().iter().filter(lacks).copied().collect();
         let pause = lacking.iter().map(|node| cx.patience(*node) * 2).max();
         if let Some(pause) = pause {
             self.late = cx.now.mono + pause + cx.jitter(pause);
@@ -214,7 +214,7 @@ impl ReadOp {
 
     /// Sends the result to these replicas.
     fn bring(&mut self, cx: &mut Cx<'_>, nodes: &[NodeId]) {
-        let Phase::Repairing { merged, .. } = &self.phase else {
+        let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return;
         };
         let record = Record::of(merged.clone());
@@ -231,7 +231,8 @@ impl ReadOp {
             .map(|(node, why)| format!("{}: {why}", cx.cluster.name(*node)));
         let mut troubles: Vec<String> = refused.collect();
         let down = self
-            .replicas
+            .quorum
+            .owners()
             .iter()
             .filter(|node| !cx.cluster.reaches(**node));
         troubles.extend(down.map(|node| format!("{}: out of reach", cx.cluster.name(*node))));
@@ -239,8 +240,8 @@ impl ReadOp {
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Try again, or ask for fewer with --r",
             show_key(&self.address.key),
-            self.holders_needed(),
-            self.replicas.len(),
+            self.holders_quorum().needed(),
+            self.quorum.owners().len(),
             troubles.join(", "),
         );
         ErrorBody::new(ErrorCode::Unavailable, message)

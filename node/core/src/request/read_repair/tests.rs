@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use quorate_wire::Limit;
 
+use super::RepairRecord;
 use crate::{
     message::{Message, RpcId, Verdict},
     node::fixture::{address, node, sent, settled, shared},
@@ -38,14 +39,18 @@ fn repair(shared: &mut Shared, container: &Container, waiter: u64) -> RecordKey 
     let address = address(&shared.cluster, "cart");
     let record = Record::of(container.clone());
     let bytes = format::encode(&address, &record);
-    let what = (container, &bytes, 0);
+    let record = RepairRecord {
+        address: &address,
+        merged: container,
+        bytes: &bytes,
+        generation: 0,
+    };
     let waiter = Some(OpKey(waiter));
     let patience = shared.cx().patience(node(2));
     let (cluster, out) = (&shared.cluster, &mut shared.out);
-    let to = (&address, node(2));
     shared
         .repairs
-        .start(cluster, out, to, what, (waiter, patience));
+        .start(cluster, out, node(2), record, waiter, patience);
     address
 }
 
@@ -167,7 +172,8 @@ fn a_node_that_has_lost_the_key_is_not_sent_its_record_again() {
     let known = shared.repairs.resend(
         &shared.cluster,
         &mut shared.out,
-        (node(2), sent[0].0),
+        node(2),
+        sent[0].0,
         patience,
     );
     assert!(known);

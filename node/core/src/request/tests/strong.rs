@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_wire::WriteReply;
+
 use super::*;
 use crate::{
     gc::GcCandidate,
@@ -19,7 +21,9 @@ use crate::{
 fn locate(bench: &Bench, key: &str) -> (RecordKey, Vec<NodeId>) {
     let cluster = &bench.node.shared.cluster;
     let bucket = cluster.catalogue.find("strong").unwrap();
-    cluster.locate(&bucket, &Bytes::copy_from_slice(key.as_bytes()))
+    let address = cluster.record_key(&bucket, &Bytes::copy_from_slice(key.as_bytes()));
+    let owners = cluster.owners(&address);
+    (address, owners)
 }
 
 /// A node, and a strong key of which it is the first owner.
@@ -116,6 +120,35 @@ fn a_proposer_that_most_owners_refuse_begins_a_higher_round_soon() {
     }
     bench.pass(20);
     assert_eq!(questions(&mut bench).len(), 2);
+}
+
+fn strong_put(bench: &mut Bench, key: &str) -> u64 {
+    bench.put(key, |write| "strong".clone_into(&mut write.bucket))
+}
+
+#[test]
+fn a_slow_proposal_on_the_first_node_is_retried_by_another_owner() {
+    let (mut bench, key) = first_owner();
+    let put = strong_put(&mut bench, &key);
+    assert_eq!(questions(&mut bench).len(), 2, "this node proposes");
+    assert!(forwards(&mut bench).is_empty());
+    bench.pass(1_100);
+    let (to, (id, write)) = forwards(&mut bench).remove(0);
+    assert!(write.retry, "the first proposal may still win");
+    let response = Response::Written(WriteReply::default());
+    bench.answer(to, Message::Forwarded { id, response });
+    bench.written(put);
+}
+
+#[test]
+fn an_owner_that_cannot_propose_asks_another_one_at_once() {
+    let (mut bench, key) = first_owner();
+    let suspended = bench.config().suspending(&[node(1)], String::new());
+    bench.adopt(&suspended);
+    strong_put(&mut bench, &key);
+    assert_eq!(questions(&mut bench), []);
+    let (_, (_, write)) = forwards(&mut bench).remove(0);
+    assert!(!write.retry, "nothing was proposed");
 }
 
 #[test]

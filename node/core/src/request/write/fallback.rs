@@ -10,37 +10,34 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::ErrorBody;
 
-use super::{Plan, WriteOp};
+use super::WriteOp;
 use crate::{
     cluster::takes_part,
     message::{Message, RpcId, hint::HintMessage},
-    quorum,
+    quorum::{Nodes, Quorum, StandIns, Threshold},
+    request::validate::EventualWrite,
     runtime::{context::Cx, event::Event},
     storage::RecordKey,
 };
 
-/// The error if too few nodes are within reach for this write; None if there are enough.
-pub(super) fn out_of_reach(cx: &Cx<'_>, plan: &Plan) -> Option<ErrorBody> {
-    let sets = [&plan.replicas, &plan.others];
-    for set in sets.into_iter().filter(|set| !set.is_empty()) {
-        let up = set.iter().filter(|node| cx.cluster.reaches(**node)).count();
-        let [w, pw] = [plan.w, plan.pw].map(|wanted| quorum::needed(wanted, set.len()));
-        if up < usize::from(pw) {
-            return Some(cx.cluster.unavailable("pw", pw, set));
-        }
-        if usize::from(w) <= up {
-            continue;
-        }
-        let mut reached = up;
-        if plan.sloppy {
-            let fallbacks = cx.cluster.fallbacks_in_reach(&plan.address);
-            reached += fallbacks.len().min(set.len() - up);
-        }
-        if reached < usize::from(w) {
-            return Some(cx.cluster.unavailable("w", w, set));
-        }
-    }
-    None
+/// Fails if the nodes within reach cannot make up the quorum of a write.
+pub(super) fn check_reach(
+    cx: &Cx<'_>,
+    write: &EventualWrite,
+    quorum: &Quorum,
+) -> Result<(), ErrorBody> {
+    let reaches = |node| cx.cluster.reaches(node);
+    // Finding the fallbacks walks along the ring, so do it only if the owners are too few.
+    let fallbacks = if write.sloppy && !quorum.is_met(reaches) {
+        cx.cluster.fallbacks_in_reach(&write.address)
+    } else {
+        Vec::new()
+    };
+    let Some(short) = quorum.shortfall(reaches, StandIns::Spare(&fallbacks)) else {
+        return Ok(());
+    };
+    let option = if short.of_primaries { "pw" } else { "w" };
+    Err(cx.cluster.unavailable(option, short.needed, short.owners))
 }
 
 pub(super) fn store_hint(
@@ -48,7 +45,8 @@ pub(super) fn store_hint(
     address: &RecordKey,
     id: RpcId,
     owner: NodeId,
-    (record, generation): (&Bytes, u64),
+    record: &Bytes,
+    generation: u64,
 ) -> Message {
     let body = HintMessage::Store {
         epoch: cx.cluster.ring.epoch(),
@@ -70,7 +68,7 @@ impl WriteOp {
 
     /// Asks the next free fallback to store a hint for this replica.
     fn use_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
-        let fallbacks = cx.cluster.fallbacks_in_reach(&self.plan.address);
+        let fallbacks = cx.cluster.fallbacks_in_reach(&self.write.address);
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
         if let Some(holder) = fallbacks.into_iter().find(free) {
             self.ask_fallback(cx, holder, owner);
@@ -102,8 +100,8 @@ impl WriteOp {
                 silent.push(*node);
             }
         }
-        let (held, _) = self.counted();
-        if usize::from(self.plan.w) <= held {
+        // Once W is reached, only PW can be lacking, and no fallback helps with that.
+        if self.has_reached(&self.quorum.with(Threshold::count(self.write.w, 0))) {
             return;
         }
         for node in silent {
@@ -135,7 +133,7 @@ impl WriteOp {
             .map(|(node, _)| *self.fallbacks.get(node).unwrap_or(node))
             .collect();
         let lacking = self.waiting.iter().find(|(node, copy)| {
-            let is_silent = self.is_owned_by(**node) && copy.limit.is_none();
+            let is_silent = self.quorum.has_voter(**node) && copy.limit.is_none();
             is_silent && !awaited.contains(node) && !self.is_kept(**node)
         });
         let Some((&owner, _)) = lacking else {
@@ -168,31 +166,21 @@ impl WriteOp {
             .retain(|node| stored.contains(node) || hinted.contains(node));
     }
 
-    fn is_kept(&self, owner: NodeId) -> bool {
-        let mut kept = self
-            .hinted
+    /// Returns the owners for which a fallback has the hint on disk.
+    fn kept(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.hinted
             .iter()
-            .filter_map(|node| self.fallbacks.get(node));
-        kept.any(|kept| *kept == owner)
+            .filter_map(|holder| self.fallbacks.get(holder).copied())
     }
 
-    /// (replicas that have the write or a hint for it, replicas that have it themselves). During a
-    /// ring change both rings need a quorum of their own, so each number is the lower one of the
-    /// two rings. In a ring with fewer than n nodes, all replicas together count as n.
-    pub(super) fn counted(&self) -> (usize, usize) {
-        let sets = [&self.plan.replicas, &self.plan.others];
-        let (mut held, mut primaries) = (usize::MAX, usize::MAX);
-        for set in sets.into_iter().filter(|set| !set.is_empty()) {
-            let own = set.iter().filter(|node| self.stored.contains(node)).count();
-            let kept = set
-                .iter()
-                .filter(|node| !self.stored.contains(node) && self.is_kept(**node));
-            let n = usize::from(self.plan.bucket.info.n);
-            let worth = |count: usize| if count == set.len() { n } else { count };
-            held = held.min(worth(own + kept.count()));
-            primaries = primaries.min(worth(own));
-        }
-        (held, primaries)
+    fn is_kept(&self, owner: NodeId) -> bool {
+        self.kept().any(|kept| kept == owner)
+    }
+
+    /// True if the copies and hints that were acknowledged so far meet `quorum`.
+    pub(super) fn has_reached(&self, quorum: &Quorum) -> bool {
+        let kept: Nodes = self.kept().collect();
+        quorum.is_met_with(|node| self.stored.contains(&node), StandIns::For(&kept))
     }
 
     /// All nodes that have the write, or a hint with it.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_wire::QuarantineRow;
 
 use crate::{
-    request::version::version,
+    request::version,
     runtime::context::Cx,
     storage::{format, quarantine, quarantine::Quarantined},
 };

@@ -1,0 +1,325 @@
+//! Checks the arguments of requests, and turns a write into the typed write of its bucket's mode.
+//!
+//! Every write passes [`validate`] once on each node that handles it. The checks that all modes
+//! share come first. Each mode then has one function, and one variant of [`ValidWrite`].
+//!
+//! Not decided here: which node coordinates the write (`begin`), and whether its condition holds.
+
+use bytes::Bytes;
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, GetRequest, Update, WriteRequest, request::SEEN_MAX,
+};
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use super::{KEY_BYTES_MAX, timing::Timing};
+use crate::{
+    cluster::{
+        buckets::{Bucket, check_quorum},
+        show_key,
+    },
+    message::Principal,
+    quorum::Threshold,
+    replica::Precondition,
+    runtime::context::Cx,
+    storage::RecordKey,
+    versions::{Clock, Context, OpId, Stamp, strong::apply},
+};
+
+/// How a write has reached this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Arrival {
+    /// As a client's put.
+    Put,
+    /// As a client's delete.
+    Delete,
+    /// From another node, which may ask this one to coordinate as a fallback.
+    Forwarded { is_fallback: bool },
+}
+
+/// A write that has passed every check.
+#[derive(Debug)]
+pub(crate) enum ValidWrite {
+    Eventual(EventualWrite),
+    Strong(StrongWrite),
+}
+
+/// A put or delete in a bucket with siblings, or in which the last write wins.
+#[derive(Debug)]
+pub(crate) struct EventualWrite {
+    pub(crate) bucket: Bucket,
+    pub(crate) address: RecordKey,
+    pub(crate) op: OpId,
+    pub(crate) request_hash: u64,
+    pub(crate) context: Context,
+    /// None for a delete.
+    pub(crate) value: Option<Bytes>,
+    pub(crate) precondition: Precondition,
+    pub(crate) timing: Timing,
+    pub(crate) w: u8,
+    pub(crate) pw: u8,
+    /// True if fallbacks may stand in for owners that are down or silent.
+    pub(crate) sloppy: bool,
+}
+
+impl EventualWrite {
+    pub(crate) const fn threshold(&self) -> Threshold {
+        Threshold::count(self.w, self.pw)
+    }
+}
+
+/// An operation on a strong key.
+#[derive(Debug)]
+pub(crate) struct StrongWrite {
+    pub(crate) address: RecordKey,
+    pub(crate) command: apply::Command,
+    /// True if the value has a ttl, but this node does not know the cluster's time. This node can
+    /// then forward the write, but not propose it.
+    pub(crate) lacks_time: bool,
+}
+
+/// The parts of a write that are the same in every mode.
+struct CommonParts {
+    bucket: Bucket,
+    address: RecordKey,
+    op: OpId,
+    context: Context,
+}
+
+/// Checks a write. Also notes the time of its first attempt in `request`, so that every node to
+/// which it is forwarded sees the same operation.
+pub(crate) fn validate(
+    cx: &Cx<'_>,
+    principal: &Principal,
+    request: &mut WriteRequest,
+    arrival: Arrival,
+) -> Result<ValidWrite, ErrorBody> {
+    match (arrival, &request.value) {
+        (Arrival::Put, None) => return Err(invalid("a put needs a value")),
+        (Arrival::Delete, Some(_)) => return Err(invalid("a delete has no value")),
+        _ => {}
+    }
+    let (bucket, address) = locate(cx, &request.bucket, &request.key)?;
+    let id = request.op_id[..].try_into();
+    let id = id.map_err(|_| invalid("an operation id is 16 bytes long"))?;
+    let context = match &request.context {
+        Some(sealed) => open(cx, &address, sealed)?,
+        None if request.condition == Condition::IfMatch && request.if_version.is_none() => {
+            return Err(invalid("if-match needs a context"));
+        }
+        None => Context::default(),
+    };
+    let op = OpId {
+        principal: xxh3_64(principal.name.as_bytes()),
+        id: u128::from_be_bytes(id),
+    };
+    let parts = CommonParts {
+        bucket,
+        address,
+        op,
+        context,
+    };
+    if parts.bucket.is_strong() {
+        strong(cx, parts, request, arrival).map(ValidWrite::Strong)
+    } else {
+        eventual(cx, parts, request).map(ValidWrite::Eventual)
+    }
+}
+
+fn eventual(
+    cx: &Cx<'_>,
+    parts: CommonParts,
+    request: &mut WriteRequest,
+) -> Result<EventualWrite, ErrorBody> {
+    let info = &parts.bucket.info;
+    if request.update != Update::Set || request.if_version.is_some() {
+        return Err(invalid(format!(
+            "bucket {:?} is not strong: it knows no versions, increment or append",
+            info.name
+        )));
+    }
+    let size = request.value.as_ref().map_or(0, Bytes::len);
+    if size > info.value_bytes_max as usize {
+        return Err(invalid(format!(
+            "a value in bucket {:?} has at most {} bytes, not {size}",
+            info.name, info.value_bytes_max
+        )));
+    }
+    let (w, pw) = (request.w.unwrap_or(info.w), request.pw.unwrap_or(info.pw));
+    check_quorum("w", w, 1, info.n)?;
+    check_quorum("pw", pw, 0, info.n)?;
+    let timing = Timing::of(cx, &parts.bucket, request, parts.op.id);
+    // A node that only guesses the time leaves the times to the next coordinator.
+    if cx.cluster_time_ms().is_some() {
+        request.issued_ms = timing.issued_ms;
+        request.expires_at_ms = timing.expires_at_ms;
+        request.retry = timing.retry;
+    }
+    Ok(EventualWrite {
+        // The condition is only advisory here, so a retry may drop or add it.
+        request_hash: request_hash(request, Condition::None),
+        value: request.value.clone(),
+        precondition: match request.condition {
+            Condition::None => Precondition::None,
+            Condition::IfMatch => Precondition::Match,
+            Condition::IfAbsent => Precondition::Absent,
+        },
+        timing,
+        w,
+        pw,
+        sloppy: request.sloppy.unwrap_or(info.sloppy),
+        bucket: parts.bucket,
+        address: parts.address,
+        op: parts.op,
+        context: parts.context,
+    })
+}
+
+fn strong(
+    cx: &Cx<'_>,
+    parts: CommonParts,
+    request: &mut WriteRequest,
+    arrival: Arrival,
+) -> Result<StrongWrite, ErrorBody> {
+    if request.w.is_some() || request.pw.is_some() || request.sloppy.is_some() {
+        return Err(no_quorum_options(&parts.bucket));
+    }
+    let is_from_client = !matches!(arrival, Arrival::Forwarded { .. });
+    let value = request.value.clone();
+    let update = match request.update {
+        Update::Set => apply::Update::Set(value),
+        Update::Append => {
+            apply::Update::Append(value.ok_or_else(|| invalid("append needs a value"))?)
+        }
+        Update::Increment => apply::Update::Increment(amount(value.as_deref())?),
+        Update::Read | Update::Expire if is_from_client => {
+            return Err(invalid("clients read with a get"));
+        }
+        Update::Read => apply::Update::Read,
+        Update::Expire => apply::Update::Expire(request.if_version.unwrap_or_default()),
+    };
+    let condition = strong_condition(request, &parts.context)?;
+    if is_from_client && request.issued_ms == 0 && !request.retry {
+        request.issued_ms = cx.cluster_time_ms().unwrap_or(0);
+    }
+    let timing = Timing::of_strong(cx, &parts.bucket, request, parts.op.id);
+    let command = apply::Command {
+        op: parts.op,
+        request_hash: request_hash(request, request.condition),
+        keeps_expiry: request.ttl_ms.is_none() && request.update != Update::Set,
+        update,
+        condition,
+        expires_at_ms: timing.expires_at_ms,
+        // The size of an append's result is known only when the command is applied.
+        value_bytes_max: parts.bucket.info.value_bytes_max as usize,
+        is_elsewhere: timing.retry,
+        anchor: if timing.retry {
+            apply::Anchor::Nothing
+        } else {
+            apply::Anchor::Now
+        },
+        sent_ms: timing.issued_ms,
+    };
+    Ok(StrongWrite {
+        address: parts.address,
+        command,
+        lacks_time: timing.lacks_time,
+    })
+}
+
+/// Combines the three ways to state a condition: a flag, a context and a version.
+fn strong_condition(
+    request: &WriteRequest,
+    context: &Context,
+) -> Result<apply::Condition, ErrorBody> {
+    let seen = context.stamp.map(Stamp::get);
+    Ok(match (request.condition, seen, request.if_version) {
+        (Condition::None, None, None) => apply::Condition::None,
+        (Condition::IfAbsent, None, None) | (Condition::None, None, Some(0)) => {
+            apply::Condition::Absent
+        }
+        // A read of a key that was never written returns a context with version 0.
+        (Condition::None | Condition::IfMatch, Some(0), None) => apply::Condition::New,
+        (Condition::None | Condition::IfMatch, Some(version), None)
+        | (Condition::None, None, Some(version)) => apply::Condition::Version(version),
+        _ => return Err(invalid("a write has only one condition")),
+    })
+}
+
+/// Parses the decimal operand of an increment.
+fn amount(value: Option<&[u8]>) -> Result<i64, ErrorBody> {
+    let text = value.and_then(|value| std::str::from_utf8(value).ok());
+    let amount = text.and_then(|text| text.parse().ok());
+    amount.ok_or_else(|| invalid("increment needs an integer of 64 bits"))
+}
+
+/// Returns the hash that tells a retry from another request with the same operation id. Never zero.
+fn request_hash(request: &WriteRequest, condition: Condition) -> u64 {
+    let mut hash = Xxh3::new();
+    let value = request.value.as_deref();
+    hash.update(&[
+        request.update as u8,
+        condition as u8,
+        u8::from(value.is_some()),
+        u8::from(request.context.is_some()),
+    ]);
+    hash.update(&request.if_version.unwrap_or(u64::MAX).to_le_bytes());
+    hash.update(&(value.map_or(0, <[u8]>::len) as u64).to_le_bytes());
+    hash.update(value.unwrap_or_default());
+    hash.update(request.context.as_deref().unwrap_or_default());
+    hash.digest().max(1)
+}
+
+/// Checks the key of a request, and returns its bucket and its address.
+pub(crate) fn locate(
+    cx: &Cx<'_>,
+    bucket: &str,
+    key: &Bytes,
+) -> Result<(Bucket, RecordKey), ErrorBody> {
+    if key.is_empty() || key.len() > KEY_BYTES_MAX {
+        let length = key.len();
+        return Err(invalid(format!(
+            "a key is 1 to {KEY_BYTES_MAX} bytes long, not {length}"
+        )));
+    }
+    let bucket = cx.cluster.catalogue.find(bucket)?;
+    let address = cx.cluster.record_key(&bucket, key);
+    Ok((bucket, address))
+}
+
+/// Opens the contexts that a get brings, and returns the clock of all that its session has seen.
+pub(crate) fn seen(cx: &Cx<'_>, address: &RecordKey, get: &GetRequest) -> Result<Clock, ErrorBody> {
+    if get.seen.len() > SEEN_MAX {
+        let count = get.seen.len();
+        return Err(invalid(format!(
+            "a get brings at most {SEEN_MAX} contexts, not {count}"
+        )));
+    }
+    let mut seen = Clock::new();
+    for sealed in &get.seen {
+        seen.join(&open(cx, address, sealed)?.clock);
+    }
+    Ok(seen)
+}
+
+/// Opens a sealed context. Fails unless this cluster has sealed it for this key.
+fn open(cx: &Cx<'_>, address: &RecordKey, sealed: &[u8]) -> Result<Context, ErrorBody> {
+    let cluster = cx.cluster;
+    let opened = cluster.context_key.open(cluster.id, address, sealed);
+    opened.map_err(|error| {
+        let key = show_key(&address.key);
+        let message = format!("bad context for key {key}: {error}; read the key again");
+        ErrorBody::new(ErrorCode::BadContext, message)
+    })
+}
+
+/// Returns the error for a request that names a quorum in a strong bucket.
+pub(crate) fn no_quorum_options(bucket: &Bucket) -> ErrorBody {
+    invalid(format!(
+        "bucket {:?} is strong: a majority of the replicas decides, so there are no quorum options",
+        bucket.info.name
+    ))
+}
+
+pub(crate) fn invalid(message: impl Into<String>) -> ErrorBody {
+    ErrorBody::new(ErrorCode::InvalidArgument, message)
+}
