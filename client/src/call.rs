@@ -4,10 +4,9 @@
 //! For writes: once an attempt may have reached a node and its outcome is unknown, no later refusal
 //! can turn the result into *not applied*.
 //!
-//! A read that takes longer than nearly all others is sent to a second node, within the budget for
-//! hedging. If it takes much longer than usual for its node, the budget for retries pays instead.
-//! The first answer wins, and the other request is cancelled. Dropping an operation cancels its
-//! requests and releases its share of the limits.
+//! A slow replica is the coordinator's problem, which hedges. The client only leaves a coordinator that
+//! has stalled: a read that takes much longer than usual for its node is retried on another one. The
+//! first answer wins, and the other request is cancelled. Dropping an operation cancels its requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,9 +16,7 @@ use tracing::Span;
 
 use crate::{
     lane::{Lane, SendError, Waiting},
-    latency::Hedging,
     link::{InFlight, Link},
-    options::Routing,
     pool::{Pool, cost_kib},
     retry::{Backoff, Verdict},
     routing::Preference,
@@ -29,10 +26,10 @@ use quorate_wire::{ErrorBody, ErrorCode, Frame, Limit, Request, Response};
 
 /// Most attempts after errors that may affect a single node only.
 const FEW: u32 = 3;
-/// The operation's timeout is reduced by at most this for the node, so that its answer can arrive.
+/// The node's deadline is at most this much earlier than the client's, so that its answer can arrive.
 const MARGIN_MAX: Duration = Duration::from_millis(100);
 
-/// The effect of sending an operation twice.
+/// What happens if an operation is sent twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// No effect, because it only reads. While one node is slow, another may be asked.
@@ -47,14 +44,6 @@ pub(crate) enum Effect {
 pub(crate) fn unexpected(response: &Response) -> ErrorBody {
     let message = format!("the node answered with message kind {}", response.kind());
     ErrorBody::new(ErrorCode::UnknownOutcome, message)
-}
-
-/// An operation to run.
-#[derive(Debug)]
-pub(crate) struct Operation {
-    pub(crate) request: Request,
-    pub(crate) effect: Effect,
-    pub(crate) timeout: Duration,
 }
 
 /// The result of one attempt.
@@ -96,6 +85,7 @@ struct Call<'a> {
     /// True if an earlier attempt may have been applied.
     ambiguous: bool,
     tries: u32,
+    /// Errors with [`Verdict::Few`] so far.
     few: u32,
     /// The last error that a node returned.
     answer: Option<ErrorBody>,
@@ -104,9 +94,14 @@ struct Call<'a> {
 }
 
 /// Runs an operation until it succeeds, fails for good, or runs out of time.
-pub(crate) async fn run(pool: &Arc<Pool>, operation: Operation) -> Result<Response, ErrorBody> {
-    let deadline = Instant::now() + operation.timeout;
-    let cost = cost_kib(bytes_of(&operation.request));
+pub(crate) async fn run(
+    pool: &Arc<Pool>,
+    request: Request,
+    effect: Effect,
+    timeout: Duration,
+) -> Result<Response, ErrorBody> {
+    let deadline = Instant::now() + timeout;
+    let cost = cost_kib(bytes_of(&request));
     let room = match pool.operations.try_acquire_many(cost) {
         Ok(room) => Ok(Ok(room)),
         Err(_) => Box::pin(timeout_at(deadline, pool.operations.acquire_many(cost))).await,
@@ -118,8 +113,8 @@ pub(crate) async fn run(pool: &Arc<Pool>, operation: Operation) -> Result<Respon
     };
     let mut call = Call {
         pool,
-        request: operation.request,
-        effect: operation.effect,
+        request,
+        effect,
         deadline,
         tried: SmallVec::new(),
         slow: None,
@@ -196,11 +191,10 @@ impl Call<'_> {
     }
 
     fn next_link(&self) -> Option<Arc<Link>> {
-        let preference = match (self.pool.routing, self.effect) {
-            (Routing::Random, _) => Preference::Any,
-            (Routing::Replica, Effect::Read) if is_quick(&self.request) => Preference::Batched,
-            (Routing::Replica, Effect::Read) => Preference::Soonest,
-            (Routing::Replica, Effect::Idempotent | Effect::Once) => Preference::First,
+        let preference = match self.effect {
+            Effect::Read if is_quick(&self.request) => Preference::Batched,
+            Effect::Read => Preference::Soonest,
+            Effect::Idempotent | Effect::Once => Preference::First,
         };
         self.pool
             .choose(route(&self.request), preference, &self.tried)
@@ -252,7 +246,7 @@ impl Call<'_> {
         true
     }
 
-    /// The error that all attempts together mean.
+    /// Returns the error of the whole operation. Its outcome is unknown if that of any attempt was.
     fn conclude(&mut self) -> ErrorBody {
         // A node's answer says more than a failed attempt to ask another node.
         let last = self.answer.take().or_else(|| self.trouble.take());
@@ -291,7 +285,7 @@ impl Call<'_> {
         // The node should give up and answer before the client's own timeout.
         let budget = left.saturating_sub((left / 20).min(MARGIN_MAX));
         let now_ms = self.pool.clock.time_ms(started);
-        stamp(&mut self.request, budget, (self.ambiguous, now_ms));
+        stamp(&mut self.request, budget, self.ambiguous, now_ms);
         let waiting = match lane.send(&self.request) {
             Ok(waiting) => waiting,
             Err(SendError::Closed) => {
@@ -350,38 +344,16 @@ impl Call<'_> {
         if alone {
             return self.wait_until(flight, self.deadline).await;
         }
-        let (started, limit) = (flight.started, flight.link.limit());
-        let mut outcome = Try::Slow;
-        self.slow = Some(flight);
-        let quick = is_quick(&self.request);
-        let delay = self.pool.hedging(|hedging| hedging.delay());
-        // Slower than nearly all reads: ask another node, within the budget for hedging.
-        if let Some(delay) = delay.filter(|delay| quick && *delay < limit) {
-            outcome = self.wait_for_slow(started + delay).await;
-            if matches!(outcome, Try::Slow)
-                && self.next_link().is_some()
-                && self.pool.hedging(Hedging::spend)
-            {
-                return outcome;
-            }
-        }
-        // Slower than usual for this node: ask another one, within the budget for retries.
-        if matches!(outcome, Try::Slow) {
-            outcome = self.wait_for_slow(started + limit).await;
-        }
-        // Without another node or a budget, only the deadline remains.
-        if matches!(outcome, Try::Slow) && !(self.next_link().is_some() && self.may_try_again()) {
-            outcome = self.wait_for_slow(self.deadline).await;
+        let stalled_at = flight.started + flight.link.limit();
+        let outcome = self.wait_until(flight, stalled_at.min(self.deadline)).await;
+        // Without another node or a budget for retries, only the deadline remains.
+        if matches!(outcome, Try::Slow)
+            && !(self.next_link().is_some() && self.may_try_again())
+            && let Some(slow) = self.slow.take()
+        {
+            return self.wait_until(slow, self.deadline).await;
         }
         outcome
-    }
-
-    /// Waits for the slow attempt only. If there is no answer by `until`, it stays open.
-    async fn wait_for_slow(&mut self, until: Instant) -> Try {
-        match self.slow.take() {
-            Some(slow) => self.wait_until(slow, until.min(self.deadline)).await,
-            None => Try::Slow,
-        }
     }
 
     /// Waits for an attempt, and for the slow one if there is one.
@@ -411,9 +383,6 @@ impl Call<'_> {
             let now = Instant::now();
             let took = now - flight.started;
             flight.link.answered(took, now);
-            if self.effect == Effect::Read {
-                self.pool.hedging(|hedging| hedging.record(took));
-            }
         }
         match Response::decode(frame.kind, &frame.body) {
             Ok(response) => Try::Answer(response),
@@ -486,7 +455,7 @@ fn bytes_of(request: &Request) -> usize {
 }
 
 /// Sets the remaining time, whether this may be a retry, and the time of the first attempt.
-fn stamp(request: &mut Request, left: Duration, (again, now_ms): (bool, u64)) {
+fn stamp(request: &mut Request, left: Duration, again: bool, now_ms: u64) {
     let left = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
     match request {
         Request::Get(get) => get.timeout_ms = left,

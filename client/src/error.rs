@@ -1,21 +1,13 @@
-//! Errors of operations: whether a write was applied, and whether a retry makes sense.
-//!
-//! The client itself has already retried where that could help, until the deadline. For a write,
-//! check [`Outcome`]: unless it is *unknown*, the write was certainly not applied.
+//! Errors: what went wrong, whether a write was applied, and whether a retry makes sense.
 
-use crate::{profile::ProfileError, tls::TlsError};
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode, Limit};
+
+use crate::{ids::OpId, profile::ProfileError, tls::TlsError};
+
+/// The result of an operation.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// What is known about a failed write.
-///
-/// ```
-/// use quorate_client::{Outcome, WriteError, wire::{ErrorBody, ErrorCode}};
-///
-/// let error = WriteError::from(ErrorBody::new(ErrorCode::Conflict, "somebody was faster"));
-/// assert_eq!(error.outcome(), Outcome::NotApplied);
-/// let error = WriteError::from(ErrorBody::new(ErrorCode::UnknownOutcome, "no answer"));
-/// assert_eq!(error.outcome(), Outcome::Unknown);
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The write was certainly not applied.
@@ -24,278 +16,139 @@ pub enum Outcome {
     Unknown,
 }
 
-/// Whether a retry makes sense.
+/// Whether another attempt makes sense. The client itself has already retried until the timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Retry {
+    /// The same request would fail in the same way.
+    Never,
+    /// Nothing was applied, and the cause may pass.
+    AfterPause,
+    /// Repeat the write unchanged, with this [operation id](crate::Write::op_id). It is applied once.
+    SameOperation(OpId),
+    /// The change may have been applied, and repeating it could apply it twice. Read first.
+    AfterReading,
+}
+
+/// Why an operation failed. Its text says what happened, and what to do next.
 ///
 /// ```no_run
 /// # use quorate_client::*;
-/// # async fn example(client: Client) -> Result<(), WriteError> {
-/// let id = client.op_id();
+/// # async fn example(counters: Bucket) -> Result<Written> {
+/// let mut increment = counters.increment("visits", 1);
 /// loop {
-///     match client.put("default", "k", "v").op_id(id).send().await {
-///         Ok(_) => return Ok(()),
-///         Err(error) if error.retry() == Retry::Never => return Err(error),
-///         // The same operation id each time: applied once, whatever became of the first.
-///         Err(_) => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
+///     let error = match increment.clone().send().await {
+///         Ok(written) => return Ok(written),
+///         Err(error) => error,
+///     };
+///     match error.retry() {
+///         Retry::SameOperation(id) => increment = increment.op_id(id),
+///         Retry::AfterPause => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
+///         _ => return Err(error),
 ///     }
 /// }
 /// # }
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retry {
-    /// A retry would fail in the same way.
-    Never,
-    /// Retry after a pause.
-    AfterPause,
-    /// Retry with the same operation id, so that the write is applied once.
-    SameOperation,
-}
-
-/// Why a read, a listing or a query about the cluster failed.
 ///
-/// ```no_run
-/// # use quorate_client::*;
-/// # async fn example(client: Client) {
-/// match client.get("default", "k").r(3).send().await {
-///     Ok(got) => println!("{} values", got.siblings.len()),
-///     Err(ReadError::Unavailable(why)) => println!("too few replicas: {why}"),
-///     Err(ReadError::Overloaded(why)) => println!("limit {:?}", why.limit),
-///     Err(other) => println!("{other}"),
-/// }
-/// # }
-/// ```
+/// # Errors of every operation
+///
+/// - [`InvalidArgument`](ErrorCode::InvalidArgument): a key, value or option is outside its limits.
+/// - [`UnknownBucket`](ErrorCode::UnknownBucket): there is no such bucket.
+/// - [`Overloaded`](ErrorCode::Overloaded): a node or this client reached the limit that
+///   [`limit`](Self::limit) names.
+/// - [`Denied`](ErrorCode::Denied): the role in the client's certificate does not permit the operation.
+/// - [`Internal`](ErrorCode::Internal): a bug, or a failing node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ReadError {
-    /// Too few replicas answered, no node could be reached, or the time ran out.
-    #[error(transparent)]
-    Unavailable(ErrorBody),
-    /// No replica that answered in time has all versions that this session has seen.
-    #[error(transparent)]
-    Stale(ErrorBody),
-    /// A limit was reached; `limit` names it.
-    #[error(transparent)]
-    Overloaded(ErrorBody),
-    /// The request is invalid, and will always fail.
-    #[error(transparent)]
-    Invalid(ErrorBody),
-    /// The client's certificate does not permit the request.
-    #[error(transparent)]
-    Denied(ErrorBody),
-    /// A bug, or a failing node.
-    #[error(transparent)]
-    Internal(ErrorBody),
+#[error("{body}")]
+pub struct Error {
+    pub(crate) body: Box<ErrorBody>,
+    op_id: Option<OpId>,
 }
 
-impl ReadError {
-    /// Code, message and details.
+impl Error {
+    /// Returns the kind of the error. The command line and HTTP use the same codes.
     #[must_use]
-    pub const fn body(&self) -> &ErrorBody {
-        match self {
-            Self::Unavailable(body)
-            | Self::Stale(body)
-            | Self::Overloaded(body)
-            | Self::Invalid(body)
-            | Self::Denied(body)
-            | Self::Internal(body) => body,
+    pub const fn code(&self) -> ErrorCode {
+        self.body.code
+    }
+
+    /// Returns whether this attempt to write may have been applied. It says nothing about earlier calls
+    /// with the same operation id.
+    #[must_use]
+    pub fn outcome(&self) -> Outcome {
+        if self.code() == ErrorCode::UnknownOutcome {
+            Outcome::Unknown
+        } else {
+            Outcome::NotApplied
         }
     }
 
-    /// Whether a retry makes sense.
+    /// Returns whether and how to try again.
     #[must_use]
-    pub const fn retry(&self) -> Retry {
-        match self {
-            Self::Unavailable(_) | Self::Stale(_) | Self::Overloaded(_) => Retry::AfterPause,
-            Self::Invalid(_) | Self::Denied(_) | Self::Internal(_) => Retry::Never,
+    pub fn retry(&self) -> Retry {
+        let passing = [
+            ErrorCode::Unavailable,
+            ErrorCode::Overloaded,
+            ErrorCode::Stale,
+        ];
+        match (self.outcome(), self.op_id) {
+            // With a limit, the key has forgotten operations that are so old, and cannot tell.
+            (Outcome::Unknown, Some(id)) if self.body.limit.is_none() => Retry::SameOperation(id),
+            (Outcome::Unknown, _) => Retry::AfterReading,
+            (Outcome::NotApplied, _) if passing.contains(&self.code()) => Retry::AfterPause,
+            (Outcome::NotApplied, _) => Retry::Never,
         }
+    }
+
+    /// Returns the id with which the failed write can be repeated. Updates and deletes that read first
+    /// have none, since they would not send the same write again.
+    #[must_use]
+    pub const fn op_id(&self) -> Option<OpId> {
+        self.op_id
+    }
+
+    /// Returns the limit that was reached, if one was.
+    #[must_use]
+    pub const fn limit(&self) -> Option<Limit> {
+        self.body.limit
+    }
+
+    /// Returns the names of the nodes that are known to have a write whose outcome is unknown.
+    #[must_use]
+    pub fn stored_on(&self) -> &[String] {
+        &self.body.stored_on
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        ErrorBody::new(ErrorCode::InvalidArgument, message).into()
+    }
+
+    /// A read changes nothing, so its outcome is never unknown.
+    pub(crate) fn of_read(mut body: ErrorBody) -> Self {
+        if body.code == ErrorCode::UnknownOutcome {
+            body.code = ErrorCode::Unavailable;
+        }
+        body.into()
+    }
+
+    pub(crate) fn of_write(body: ErrorBody, op_id: Option<OpId>) -> Self {
+        let body = Box::new(body);
+        Self { body, op_id }
+    }
+
+    pub(crate) fn not_repeatable(self) -> Self {
+        Self::of_write(*self.body, None)
     }
 }
 
-impl From<ErrorBody> for ReadError {
+#[doc(hidden)]
+impl From<ErrorBody> for Error {
     fn from(body: ErrorBody) -> Self {
-        match body.code {
-            ErrorCode::Unavailable | ErrorCode::UnknownOutcome => Self::Unavailable(body),
-            ErrorCode::Stale => Self::Stale(body),
-            ErrorCode::Overloaded => Self::Overloaded(body),
-            ErrorCode::Denied => Self::Denied(body),
-            ErrorCode::Internal => Self::Internal(body),
-            ErrorCode::InvalidArgument
-            | ErrorCode::UnknownBucket
-            | ErrorCode::BadContext
-            | ErrorCode::NotAvailableYet
-            | ErrorCode::NotFound
-            | ErrorCode::Conflict
-            | ErrorCode::TooManySiblings
-            | ErrorCode::OpIdReused => Self::Invalid(body),
-        }
+        Self::of_write(body, None)
     }
 }
 
-/// Why a put, a delete or a change of a bucket failed.
-///
-/// ```no_run
-/// # use quorate_client::*;
-/// # async fn example(client: Client) {
-/// match client.put("default", "k", "v").if_absent().send().await {
-///     Ok(written) => println!("durable on {:?}", written.durable_on),
-///     Err(WriteError::Conflict(_)) => println!("there is one; nothing was changed"),
-///     Err(WriteError::Unknown(why)) => println!("perhaps, on {:?}", why.stored_on),
-///     Err(other) => println!("not applied: {other}"),
-/// }
-/// # }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum WriteError {
-    /// The write may have been applied, or may still be. `stored_on` names the nodes known to have
-    /// it.
-    #[error(transparent)]
-    Unknown(ErrorBody),
-    /// A precondition failed, there are too many siblings, or the operation id was used before.
-    #[error(transparent)]
-    Conflict(ErrorBody),
-    /// Too few replicas answered, or no node could be reached.
-    #[error(transparent)]
-    Unavailable(ErrorBody),
-    /// A limit was reached; `limit` names it.
-    #[error(transparent)]
-    Overloaded(ErrorBody),
-    /// The request is invalid, and will always fail.
-    #[error(transparent)]
-    Invalid(ErrorBody),
-    /// The client's certificate does not permit the request.
-    #[error(transparent)]
-    Denied(ErrorBody),
-    /// A bug, or a failing node.
-    #[error(transparent)]
-    Internal(ErrorBody),
-}
-
-impl WriteError {
-    /// Code, message and details.
-    #[must_use]
-    pub const fn body(&self) -> &ErrorBody {
-        match self {
-            Self::Unknown(body)
-            | Self::Conflict(body)
-            | Self::Unavailable(body)
-            | Self::Overloaded(body)
-            | Self::Invalid(body)
-            | Self::Denied(body)
-            | Self::Internal(body) => body,
-        }
-    }
-
-    /// Whether the write was applied.
-    #[must_use]
-    pub const fn outcome(&self) -> Outcome {
-        match self {
-            Self::Unknown(_) => Outcome::Unknown,
-            Self::Conflict(_)
-            | Self::Unavailable(_)
-            | Self::Overloaded(_)
-            | Self::Invalid(_)
-            | Self::Denied(_)
-            | Self::Internal(_) => Outcome::NotApplied,
-        }
-    }
-
-    /// Whether a retry makes sense.
-    #[must_use]
-    pub const fn retry(&self) -> Retry {
-        match self {
-            Self::Unknown(_) => Retry::SameOperation,
-            Self::Unavailable(_) | Self::Overloaded(_) => Retry::AfterPause,
-            Self::Conflict(_) | Self::Invalid(_) | Self::Denied(_) | Self::Internal(_) => {
-                Retry::Never
-            }
-        }
-    }
-}
-
-impl From<ErrorBody> for WriteError {
-    fn from(body: ErrorBody) -> Self {
-        match body.code {
-            ErrorCode::UnknownOutcome => Self::Unknown(body),
-            ErrorCode::Conflict | ErrorCode::TooManySiblings | ErrorCode::OpIdReused => {
-                Self::Conflict(body)
-            }
-            ErrorCode::Unavailable | ErrorCode::Stale => Self::Unavailable(body),
-            ErrorCode::Overloaded => Self::Overloaded(body),
-            ErrorCode::Denied => Self::Denied(body),
-            ErrorCode::Internal => Self::Internal(body),
-            ErrorCode::InvalidArgument
-            | ErrorCode::UnknownBucket
-            | ErrorCode::BadContext
-            | ErrorCode::NotAvailableYet
-            | ErrorCode::NotFound => Self::Invalid(body),
-        }
-    }
-}
-
-/// Why an update failed.
-///
-/// ```no_run
-/// # use quorate_client::*;
-/// # async fn example(client: Client) {
-/// if let Err(error) = client.update("default", "k", |_| "merged").await {
-///     println!("{error}: {:?}", error.outcome());
-/// }
-/// # }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum UpdateError {
-    /// The read failed; nothing was written.
-    #[error("cannot read before writing: {0}")]
-    Read(ReadError),
-    /// The write failed.
-    #[error(transparent)]
-    Write(WriteError),
-}
-
-impl UpdateError {
-    /// Code, message and details.
-    #[must_use]
-    pub const fn body(&self) -> &ErrorBody {
-        match self {
-            Self::Read(error) => error.body(),
-            Self::Write(error) => error.body(),
-        }
-    }
-
-    /// Whether the write was applied.
-    #[must_use]
-    pub const fn outcome(&self) -> Outcome {
-        match self {
-            Self::Read(_) => Outcome::NotApplied,
-            Self::Write(error) => error.outcome(),
-        }
-    }
-
-    /// Whether a retry makes sense. Never if the outcome is unknown: a second update would merge
-    /// with the result of the first.
-    #[must_use]
-    pub const fn retry(&self) -> Retry {
-        match self {
-            Self::Read(error) => error.retry(),
-            Self::Write(WriteError::Unknown(_)) => Retry::Never,
-            Self::Write(error) => error.retry(),
-        }
-    }
-}
-
-/// Why the client could not connect.
-///
-/// ```no_run
-/// # use quorate_client::*;
-/// # async fn example(profile: Profile) {
-/// match Client::connect(&profile).await {
-///     Ok(client) => client.close().await,
-///     Err(ConnectError::Unreachable { tried }) => println!("{}", tried.join(", ")),
-///     Err(other) => println!("{other}"),
-/// }
-/// # }
-/// ```
+/// Why the client could not connect. The operator `?` turns this into an [`Error`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
@@ -322,58 +175,20 @@ pub enum ConnectError {
     Ring(String),
 }
 
-impl ConnectError {
-    /// Code and message of this error, in the same form as for other errors.
-    #[must_use]
-    pub fn body(&self) -> ErrorBody {
-        let code = match self {
-            Self::Profile(_) | Self::Tls(_) => ErrorCode::InvalidArgument,
-            Self::Socket(_) => ErrorCode::Internal,
-            Self::Unreachable { .. } | Self::Ring(_) => ErrorCode::Unavailable,
-            Self::Denied(_) => ErrorCode::Denied,
+impl From<ConnectError> for Error {
+    fn from(error: ConnectError) -> Self {
+        let code = match error {
+            ConnectError::Profile(_) | ConnectError::Tls(_) => ErrorCode::InvalidArgument,
+            ConnectError::Socket(_) => ErrorCode::Internal,
+            ConnectError::Unreachable { .. } | ConnectError::Ring(_) => ErrorCode::Unavailable,
+            ConnectError::Denied(_) => ErrorCode::Denied,
         };
-        ErrorBody::new(code, self.to_string())
+        ErrorBody::new(code, error.to_string()).into()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const CODES: [ErrorCode; 14] = [
-        ErrorCode::InvalidArgument,
-        ErrorCode::UnknownBucket,
-        ErrorCode::BadContext,
-        ErrorCode::NotAvailableYet,
-        ErrorCode::NotFound,
-        ErrorCode::UnknownOutcome,
-        ErrorCode::Unavailable,
-        ErrorCode::Stale,
-        ErrorCode::Overloaded,
-        ErrorCode::Conflict,
-        ErrorCode::TooManySiblings,
-        ErrorCode::OpIdReused,
-        ErrorCode::Denied,
-        ErrorCode::Internal,
-    ];
-
-    #[test]
-    fn only_an_unknown_outcome_is_unknown() {
-        for code in CODES {
-            let error = WriteError::from(ErrorBody::new(code, "m"));
-            let unknown = error.outcome() == Outcome::Unknown;
-            assert_eq!(unknown, code == ErrorCode::UnknownOutcome);
-            assert_eq!(unknown, error.retry() == Retry::SameOperation);
-            assert_eq!(error.body().code, code);
-        }
-    }
-
-    #[test]
-    fn every_error_keeps_its_body() {
-        for code in CODES {
-            let error = ReadError::from(ErrorBody::new(code, "m"));
-            assert_eq!(error.body().code, code);
-            assert_eq!(error.to_string(), "m");
-        }
+impl From<ProfileError> for Error {
+    fn from(error: ProfileError) -> Self {
+        ConnectError::from(error).into()
     }
 }

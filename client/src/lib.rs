@@ -5,104 +5,112 @@
 //! use quorate_client::{Client, Profile};
 //!
 //! let client = Client::connect(&Profile::find()?).await?;
-//! client.put("default", "greeting", "hello").send().await?;
-//! let got = client.get("default", "greeting").send().await?;
-//! println!("{} value(s), first {:?}", got.siblings.len(), got.siblings[0].value);
+//! let bucket = client.bucket("default");
+//!
+//! let got = bucket.get("greeting").send().await?;
+//! println!("it was {:?}", got.value()?);
+//! bucket.put("greeting", "hello").context(&got.context).send().await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! [`Profile::find`] looks for the addresses and certificates where the command line does: in
-//! `QUORATE_PROFILE`, in `./quorate-dev`, and in the user's configuration.
+//! [`Profile::find`] looks for addresses and certificates where the command line does. A [`Bucket`]
+//! has the operations on keys, and [`Admin`](admin::Admin) those on buckets and the ring. The folder
+//! `examples` has three programs: a cart, a lock and a listing.
+//!
+//! An operation on keys is a builder: set the options that differ from the bucket's settings, then call
+//! `send`. Builders borrow nothing, so they can move into a task. Dropping a future cancels its request,
+//! but a write may have been applied by then.
 //!
 //! # Siblings
 //!
-//! Two writers that have not seen each other's value create siblings: a get returns both. To replace
-//! what a get has returned, pass its context to the next write. [`Client::update`] reads, merges and
-//! writes in one call:
+//! Two writers that have not seen each other's value create *siblings*, and a get returns both. A
+//! write replaces only the values that its [`Context`] covers. So **a put without a context adds a
+//! sibling**, unless the bucket is strong or lets the last write win. [`Got::value`] fails if there are
+//! siblings. [`Bucket::update`] and [`Bucket::update_json`] read, merge and write in one call:
 //!
 //! ```no_run
-//! # use quorate_client::*;
-//! # async fn example(client: Client) -> Result<(), UpdateError> {
-//! client.update("default", "longest", |siblings| {
-//!     let values = siblings.iter().filter_map(|sibling| sibling.value.clone());
-//!     values.max_by_key(|value| value.len()).unwrap_or_default()
-//! }).await?;
+//! # use std::collections::BTreeSet;
+//! # async fn example(carts: quorate_client::Bucket) -> quorate_client::Result<()> {
+//! let add_milk = |siblings: Vec<BTreeSet<String>>| {
+//!     let mut cart: BTreeSet<_> = siblings.into_iter().flatten().collect();
+//!     cart.insert("milk".to_owned());
+//!     cart
+//! };
+//! carts.update_json("anna", add_milk).send().await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! # Sessions
-//!
-//! A [`Session`] remembers what it has read and written. Its reads show its own writes, and never go
-//! back to an older value, whatever `r` and `w` are:
-//!
-//! ```no_run
-//! # use quorate_client::*;
-//! # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-//! let session = client.session();
-//! session.put("default", "k", "v").w(1).send().await?;
-//! session.get("default", "k").r(1).send().await?;
-//! # Ok(())
-//! # }
-//! ```
+//! A [`Session`] keeps the contexts for you. Its reads show its own writes, whatever `r` and `w` are.
 //!
 //! # Errors and retries
 //!
-//! The client retries by itself until the timeout of the operation (five seconds by default), on other
-//! nodes, after random pauses. A budget that only successes refill limits the retries. A retried write
-//! keeps its operation id, so it is applied once.
+//! The client retries on other nodes, after random pauses, until the timeout of the operation: five
+//! seconds by default. A budget that only successes refill limits the retries. A retried write keeps its
+//! operation id, so it is applied once.
 //!
-//! An error says what is known. `error.outcome()` is [`Outcome::NotApplied`] or [`Outcome::Unknown`],
-//! and `error.retry()` says whether another attempt makes sense.
+//! An [`Error`] says whether the write was applied ([`Error::outcome`]), and whether another attempt
+//! makes sense ([`Error::retry`]).
 //!
 //! # Routing
 //!
 //! The client knows the ring, and the nodes tell it when the ring changes. It sends a request to a
-//! replica of the key: of two random ones, the one that it expects to answer sooner. Gets that begin
-//! together go to the same replica where they can, up to 48 in one batch; no get waits for others. If a
-//! read takes longer than 98 % of reads do, the client asks a second replica, for at most 5 % of all
-//! requests.
+//! replica of the key, and avoids replicas that are slow or far away. If that node takes much longer
+//! than usual for a read, the client asks another one. Each request is a `tracing` span.
 //!
-//! Dropping a future cancels its request: the node drops what it has not begun. Deadlines travel with
-//! requests.
-//!
-//! # Many keys, and programs without async
-//!
-//! [`Client::put_many`] and [`Client::get_many`] send many operations at once, and each has its own
-//! outcome. [`blocking::Client`] offers the same operations to programs without async. Each request is
-//! a `tracing` span.
+//! Programs without async code use [`blocking::Client`].
 
+#![warn(clippy::missing_errors_doc)]
+
+pub mod admin;
 pub mod blocking;
+mod bucket;
 mod call;
 mod client;
 mod clock;
 mod dial;
 mod error;
+mod ids;
 mod lane;
 mod latency;
 mod link;
 mod ops;
-mod options;
 mod pending;
 mod pool;
 mod profile;
 mod retry;
 mod routing;
 mod session;
+mod sibling;
 mod table;
+#[doc(hidden)]
+#[expect(clippy::missing_errors_doc, reason = "for Quorate's own programs")]
 pub mod tls;
+#[doc(hidden)]
+#[expect(clippy::missing_errors_doc, reason = "for Quorate's own programs")]
+pub mod tools;
+#[doc(hidden)]
+#[expect(clippy::missing_errors_doc, reason = "for Quorate's own programs")]
 pub mod transport;
-mod value;
+
+pub use bytes::Bytes;
+pub use quorate_wire::{ErrorCode, Limit};
 
 pub use crate::{
-    client::{Client, RingInfo},
-    error::{ConnectError, Outcome, ReadError, Retry, UpdateError, WriteError},
+    bucket::Bucket,
+    client::{Client, ClientBuilder},
+    error::{ConnectError, Error, Outcome, Result, Retry},
+    ids::{Context, Cursor, OpId, TextError},
     ops::{
-        Delete, Explain, Get, GetMany, Got, Keys, Page, Put, PutItem, PutMany, PutOutcome, Written,
+        batch::{Batch, Operation},
+        get::{Get, Got},
+        keys::{KeyPage, Keys},
+        update::Update,
+        write::{Delete, Put, Write, Written, kind},
     },
-    options::{Options, Routing, TIMEOUT},
     profile::{Profile, ProfileError},
     session::Session,
-    value::{Context, OpId, TextError},
+    sibling::{Conflict, Sibling},
+    tls::TlsError,
 };

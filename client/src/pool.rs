@@ -29,17 +29,15 @@ use crate::{
     clock::ClusterClock,
     dial,
     error::ConnectError,
+    ids::OpId,
     lane::Lane,
-    latency::Hedging,
     link::{DialError, Link},
-    options::{Options, Routing},
     retry::Budget,
     routing::{Preference, scatter},
     table::{Dice, Route, Table},
     tls::Credentials,
     transport,
     transport::close,
-    value::OpId,
 };
 use quorate_wire::{Request, Response, RingReply, decode_body};
 
@@ -72,12 +70,10 @@ pub(crate) struct Pool {
     /// Links to the addresses of the profile. Used when no member of the ring can be reached.
     seeds: Vec<Arc<Link>>,
     pinned: Option<Arc<Link>>,
-    pub(crate) routing: Routing,
     table: ArcSwapOption<Table>,
     installing: Mutex<()>,
     pub(crate) operations: Semaphore,
     pub(crate) budget: Budget,
-    hedging: Mutex<Hedging>,
     pub(crate) clock: ClusterClock,
     op_ids: Mutex<OpIds>,
     seeds_drawn: AtomicU64,
@@ -91,7 +87,8 @@ impl Pool {
     pub(crate) async fn connect(
         credentials: Credentials,
         nodes: &[String],
-        options: &Options,
+        pin: Option<&str>,
+        patience: Duration,
     ) -> Result<Arc<Self>, ConnectError> {
         let stop = CancellationToken::new();
         let link = |address: &str| Arc::new(Link::new(None, address.to_owned()));
@@ -99,13 +96,11 @@ impl Pool {
             credentials,
             endpoint: transport::dialler()?,
             seeds: nodes.iter().map(|address| link(address)).collect(),
-            pinned: options.pin.as_deref().map(link),
-            routing: options.routing,
+            pinned: pin.map(link),
             table: ArcSwapOption::empty(),
             installing: Mutex::new(()),
             operations: Semaphore::new(OPERATIONS_KIB),
             budget: Budget::new(),
-            hedging: Mutex::new(Hedging::new()),
             clock: ClusterClock::default(),
             op_ids: Mutex::new(OpIds {
                 bytes: [0; 16 * OP_IDS],
@@ -116,7 +111,7 @@ impl Pool {
             stop: stop.clone(),
             _stop_on_drop: stop.drop_guard(),
         });
-        match timeout(options.timeout, pool.clone().bootstrap()).await {
+        match timeout(patience, pool.clone().bootstrap()).await {
             Ok(result) => result?,
             Err(_) => return Err(pool.unreachable()),
         }
@@ -260,11 +255,6 @@ impl Pool {
         };
         let chosen = table.choose(&self.seeds, route, preference, tried, dice);
         chosen.cloned()
-    }
-
-    /// Gives access to the state that decides about second requests for slow reads.
-    pub(crate) fn hedging<T>(&self, with: impl FnOnce(&mut Hedging) -> T) -> T {
-        with(&mut self.hedging.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Handles a new ring that a node has sent unasked.

@@ -19,6 +19,7 @@ use crate::tls::{Credentials, TlsError};
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct Profile {
     /// The host:port of some nodes; the client learns the others from the ring.
     pub nodes: Vec<String>,
@@ -31,15 +32,8 @@ pub struct Profile {
 }
 
 /// Why no profile could be loaded.
-///
-/// ```
-/// use std::path::Path;
-/// use quorate_client::{Profile, ProfileError};
-///
-/// let missing = Profile::load(Path::new("/nowhere/client.toml"));
-/// assert!(matches!(missing, Err(ProfileError::Read { .. })));
-/// ```
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ProfileError {
     /// The file cannot be read.
     #[error("cannot read the profile {}: {source}", path.display())]
@@ -65,7 +59,7 @@ pub enum ProfileError {
     },
     /// There is no profile in any of the usual places.
     #[error(
-        "no client profile: name one with --profile or QUORATE_PROFILE, or put it at one of {}",
+        "no client profile: name one in QUORATE_PROFILE, or put it at one of {}",
         tried.join(", ")
     )]
     NotFound {
@@ -75,8 +69,28 @@ pub enum ProfileError {
 }
 
 impl Profile {
+    /// Makes a profile without a file, from the `HOST:PORT` of some nodes and the paths of three PEM files.
+    pub fn new(
+        nodes: impl IntoIterator<Item = impl Into<String>>,
+        ca: impl Into<PathBuf>,
+        cert: impl Into<PathBuf>,
+        key: impl Into<PathBuf>,
+    ) -> Self {
+        Self {
+            nodes: nodes.into_iter().map(Into::into).collect(),
+            ca: ca.into(),
+            cert: cert.into(),
+            key: key.into(),
+        }
+    }
+
     /// Reads a profile. Paths in it are relative to its directory.
-    pub fn load(path: &Path) -> Result<Self, ProfileError> {
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read, is no profile, or names no nodes.
+    pub fn load(path: impl AsRef<Path>) -> Result<Self, ProfileError> {
+        let path = path.as_ref();
         let text = fs::read_to_string(path).map_err(|source| ProfileError::Read {
             path: path.to_owned(),
             source,
@@ -100,9 +114,13 @@ impl Profile {
 
     /// Loads the first profile found at `$QUORATE_PROFILE`, `./quorate-dev/client.toml`, or
     /// `quorate/client.toml` in the user's configuration directory.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such file, and as [`load`](Self::load).
     pub fn find() -> Result<Self, ProfileError> {
         if let Some(path) = env::var_os("QUORATE_PROFILE").filter(|path| !path.is_empty()) {
-            return Self::load(Path::new(&path));
+            return Self::load(path);
         }
         let places = usual_places();
         match places.iter().find(|path| path.exists()) {
@@ -114,6 +132,7 @@ impl Profile {
     }
 
     /// Reads the certificates that the profile refers to.
+    #[doc(hidden)]
     pub fn credentials(&self) -> Result<Credentials, TlsError> {
         Credentials::load(&self.ca, &self.cert, &self.key)
     }

@@ -52,18 +52,15 @@ pub(crate) enum Verdict {
 
 impl Verdict {
     pub(crate) const fn of(code: ErrorCode) -> Self {
-        match code {
-            ErrorCode::Unavailable | ErrorCode::Internal => Self::Few,
-            ErrorCode::Overloaded | ErrorCode::UnknownOutcome | ErrorCode::Stale => Self::Again,
-            ErrorCode::InvalidArgument
-            | ErrorCode::UnknownBucket
-            | ErrorCode::BadContext
-            | ErrorCode::NotAvailableYet
-            | ErrorCode::NotFound
-            | ErrorCode::Conflict
-            | ErrorCode::TooManySiblings
-            | ErrorCode::OpIdReused
-            | ErrorCode::Denied => Self::Final,
+        if matches!(code, ErrorCode::Unavailable | ErrorCode::Internal) {
+            Self::Few
+        } else if matches!(
+            code,
+            ErrorCode::Overloaded | ErrorCode::UnknownOutcome | ErrorCode::Stale
+        ) {
+            Self::Again
+        } else {
+            Self::Final
         }
     }
 }

@@ -59,13 +59,11 @@ pub(crate) enum Preference {
     Soonest,
     /// A candidate whose batch has room, if it is not slow. Otherwise as `Soonest`.
     Batched,
-    /// A random node, replica or not, as a client without the ring would choose.
-    Any,
 }
 
-/// A node is gray if it is slower than the fastest one by this factor,
+/// A node is gray if it is slower than the fastest one by this factor.
 const GRAY_FACTOR: u32 = 4;
-/// and by at least this time: smaller differences are noise of the network or the machine.
+/// A gray node is also slower by at least this time. Smaller differences are noise.
 const GRAY_MIN: Duration = Duration::from_millis(10);
 /// A node is far if its round trip is longer than that of the nearest by more than this.
 const FAR_MIN: Duration = Duration::from_millis(5);
@@ -74,9 +72,9 @@ const FAR_MIN: Duration = Duration::from_millis(5);
 const MUCH_FASTER: u64 = 3;
 /// Gets join a batch until it has this many requests. Larger ones would leave the other nodes idle.
 const BATCH_MAX: usize = 48;
-/// They do not join the batch of a node that is slower than the fastest one by this factor.
+/// Gets do not join the batch of a node that is slower than the fastest one by this factor.
 const BATCH_FACTOR: u32 = 2;
-/// Nor if it takes longer than this. Then the values are large or the node is busy: packets matter little.
+/// Gets do not join the batch of a node that takes longer than this. Its cost is then not in packets.
 const BATCH_LATENCY_MAX: Duration = Duration::from_millis(20);
 
 impl Candidate {
@@ -131,25 +129,19 @@ pub(crate) fn is_good(candidates: &[Candidate], at: usize) -> bool {
 /// The index of the chosen candidate; `None` only if there are no candidates. `word` is random.
 pub(crate) fn pick(candidates: &[Candidate], preference: Preference, word: u64) -> Option<usize> {
     let fastest = fastest(candidates);
-    let class = |one: &Candidate| match preference {
-        Preference::Any => u8::from(one.health == Health::Down),
-        Preference::First | Preference::Soonest | Preference::Batched => one.class(fastest),
-    };
+    let class = |one: &Candidate| one.class(fastest);
     let best = candidates.iter().map(class).min()?;
     let mut equals: SmallVec<[usize; 4]> = (0..candidates.len())
         .filter(|at| class(&candidates[*at]) == best)
         .collect();
-    if preference != Preference::Any {
-        let nearest = equals.iter().map(|at| candidates[*at].distance).min()?;
-        equals.retain(|at| candidates[*at].distance <= nearest + FAR_MIN);
-    }
+    let nearest = equals.iter().map(|at| candidates[*at].distance).min()?;
+    equals.retain(|at| candidates[*at].distance <= nearest + FAR_MIN);
     let cost = |at: &usize| candidates[*at].cost();
     match preference {
         Preference::First => match equals[..] {
             [first, second, ..] if MUCH_FASTER * cost(&second) < cost(&first) => Some(second),
             _ => equals.first().copied(),
         },
-        Preference::Any => Some(equals[draw(word, equals.len())]),
         Preference::Soonest | Preference::Batched => {
             let has_room = |at: &usize| candidates[*at].has_room_in_batch(fastest);
             if preference == Preference::Batched
@@ -372,13 +364,6 @@ mod tests {
         assert_eq!(picks(&nodes, Preference::Soonest), [0, 0, 3000]);
         assert_eq!(picks(&nodes[..2], Preference::Soonest), [0, 3000]);
         assert_eq!(pick(&[], Preference::Soonest, 7), None);
-    }
-
-    #[test]
-    fn who_knows_no_ring_asks_anybody_who_is_there() {
-        let nodes = [replica(), other(), with(replica(), Health::Down)];
-        let counts = picks(&nodes, Preference::Any);
-        assert!((1400..1600).contains(&counts[0]) && counts[2] == 0);
     }
 
     /// Simulates a queue at each of three nodes, one of which is ten times slower. Routing only

@@ -7,20 +7,21 @@
 
 mod seen;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    num::NonZeroUsize,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::{Bytes, BytesMut};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, SessionToken, WriteReply};
 
-pub(crate) use self::seen::Mark;
-use self::seen::{Place, Seen};
+use self::seen::{BucketKey, Mark, Seen};
 use crate::{
-    Client, Context,
-    error::ReadError,
-    ops::{Delete, Get, Got, Put, Written},
-    value::TextError,
+    client::Client,
+    error::Result,
+    ids::{Context, TextError},
 };
-use quorate_wire::{ErrorBody, ErrorCode, Limit, SessionToken};
 
 /// Default number of keys that a session remembers.
 const KEYS_MAX: usize = 10_000;
@@ -33,11 +34,12 @@ const KEYS_MAX: usize = 10_000;
 ///   that replaced them;
 /// - *monotonic reads*: a get returns everything that an earlier get of the session returned, or
 ///   later versions that replaced it;
-/// - *writes follow reads*: a put or delete replaces the versions that the session has seen, and no
-///   others.
+/// - *writes follow reads*: a put or delete replaces the values that the session has read or
+///   written, and no others. If a write finds a sibling that the session has not read, later puts
+///   replace nothing until the session reads the key.
 ///
 /// This is true for every r and w, even 1, and through failures and ring changes. A get that cannot
-/// guarantee it fails with [`ReadError::Stale`]. With a sloppy quorum, a write may be stored only
+/// guarantee it fails with [`Stale`](ErrorCode::Stale). With a sloppy quorum, a write may be stored only
 /// on fallbacks, as a hint. Until the hint is delivered, reads of that key fail with `Stale` too.
 /// Writes with an unknown outcome are not guaranteed to be visible. There is no order between
 /// different keys.
@@ -49,45 +51,30 @@ const KEYS_MAX: usize = 10_000;
 /// ```no_run
 /// # use quorate_client::*;
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let session = client.session();
-/// session.put("default", "greeting", "hello").w(1).send().await?;
-/// let got = session.get("default", "greeting").r(1).send().await?;
-/// assert_eq!(got.value().map(|value| &value[..]), Some(&b"hello"[..]));
+/// let bucket = client.session().bucket("default");
+/// bucket.put("greeting", "hello").w(1).send().await?;
+/// let got = bucket.get("greeting").r(1).send().await?;
+/// assert!(got.siblings.iter().any(|sibling| sibling.value == "hello"));
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone, Debug)]
 pub struct Session {
-    client: Client,
+    pub(crate) client: Client,
     seen: Arc<Mutex<Seen>>,
 }
 
 impl Client {
-    /// A new session.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(client: Client) -> Result<(), ReadError> {
-    /// let session = client.session();
-    /// session.get("default", "greeting").send().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
+    /// Returns a new session that remembers 10,000 keys.
     #[must_use]
     pub fn session(&self) -> Session {
         self.session_of(KEYS_MAX)
     }
 
-    /// A new session that remembers at most `keys_max` keys.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(client: Client) {
-    /// let one_user = client.session_of(100);
-    /// # }
-    /// ```
+    /// Returns a new session that remembers at most `keys_max` keys, and at least one.
     #[must_use]
     pub fn session_of(&self, keys_max: usize) -> Session {
+        let keys_max = NonZeroUsize::new(keys_max).unwrap_or(NonZeroUsize::MIN);
         Session {
             client: self.clone(),
             seen: Arc::new(Mutex::new(Seen::new(keys_max))),
@@ -96,104 +83,26 @@ impl Client {
 }
 
 impl Session {
-    /// Reads a key. The result contains nothing older than what this session has seen.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(session: Session) -> Result<(), ReadError> {
-    /// match session.get("default", "greeting").r(1).send().await {
-    ///     Ok(got) => println!("{:?}", got.value()),
-    ///     Err(ReadError::Stale(why)) => println!("nobody who can be reached has it: {why}"),
-    ///     Err(other) => return Err(other),
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn get(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Get<'_> {
-        self.client.get(bucket, key).within(self)
-    }
-
-    /// Writes a value, which replaces the versions that this session has seen.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(session: Session) -> Result<(), Box<dyn std::error::Error>> {
-    /// session.get("default", "greeting").send().await?;
-    /// session.put("default", "greeting", "good morning").send().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn put(
-        &self,
-        bucket: impl Into<String>,
-        key: impl AsRef<[u8]>,
-        value: impl Into<Bytes>,
-    ) -> Put<'_> {
-        self.client.put(bucket, key, value).within(self)
-    }
-
-    /// Deletes the versions of a key that this session has seen.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(session: Session) -> Result<(), WriteError> {
-    /// session.delete("default", "greeting").send().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn delete(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Delete<'_> {
-        self.client.delete(bucket, key).within(self)
-    }
-
     /// Forgets a key, so that the next read may return older versions.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # fn example(session: &Session) {
-    /// session.forget("default", "greeting");
-    /// # }
-    /// ```
     pub fn forget(&self, bucket: &str, key: impl AsRef<[u8]>) {
-        self.seen().forget(&place(bucket, key.as_ref()));
+        self.seen().forget(&bucket_key(bucket, key.as_ref()));
     }
 
-    /// Number of keys that the session remembers.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # fn example(session: &Session) {
-    /// println!("{} keys", session.len());
-    /// # }
-    /// ```
+    /// Returns the number of keys that the session remembers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.seen().len()
     }
 
-    /// Whether the session remembers no keys.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # fn example(client: &Client) {
-    /// assert!(client.session().is_empty());
-    /// # }
-    /// ```
+    /// Returns true if the session remembers no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The state of the session as text for another process, for example in a cookie. The text
+    /// Returns the state of the session as text for another process, for example in a cookie. The text
     /// contains the names of buckets and keys. Only nodes can read the contexts in it, and any
     /// client that may read the keys can use them.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # fn example(first: &Session, second: &Session) -> Result<(), TextError> {
-    /// second.take_in(&first.to_text())?;
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn to_text(&self) -> String {
         let token = SessionToken {
@@ -214,6 +123,10 @@ impl Session {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Errors
+    ///
+    /// If the text is not that of a session. This session is then unchanged.
     pub fn take_in(&self, text: &str) -> Result<(), TextError> {
         let bytes = URL_SAFE_NO_PAD.decode(text);
         let bytes = bytes.map_err(|_| TextError::Session)?;
@@ -226,44 +139,46 @@ impl Session {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The contexts that a read of this key must cover.
+    /// Returns the contexts that a read of this key must cover.
     pub(crate) fn marks(&self, bucket: &str, key: &[u8]) -> Vec<Mark> {
-        self.seen().marks(&place(bucket, key))
+        self.seen().marks(&bucket_key(bucket, key))
     }
 
-    /// Records the answer of a read that was sent with `sent`.
+    /// Records the context in the answer to a read that was sent with `sent`.
     pub(crate) fn read(
         &self,
-        (bucket, key): (&str, &[u8]),
+        bucket: &str,
+        key: &[u8],
         sent: &[Mark],
-        got: &Got,
-    ) -> Result<(), ReadError> {
-        let read = self
-            .seen()
-            .read(&place(bucket, key), sent, got.context.as_ref());
+        context: Option<&Context>,
+    ) -> Result<()> {
+        let read = self.seen().read(&bucket_key(bucket, key), sent, context);
         read.map_err(|_| {
             let message = "what this session wrote is with fallbacks, and no replica has it yet";
-            ReadError::Stale(ErrorBody::new(ErrorCode::Stale, message))
+            ErrorBody::new(ErrorCode::Stale, message).into()
         })
     }
 
+    /// Notes that the application has not seen the values of this context.
+    pub(crate) fn unread(&self, bucket: &str, key: &[u8], context: Option<&Bytes>) {
+        self.seen().unread(&bucket_key(bucket, key), context);
+    }
+
+    /// Returns false if the key has so many contexts that a read must merge them before the next write.
+    pub(crate) fn has_room(&self, bucket: &str, key: &[u8]) -> bool {
+        self.seen().has_room(&bucket_key(bucket, key))
+    }
+
     /// Registers a write, until the returned guard is dropped.
-    pub(crate) async fn begin(&self, bucket: &str, key: &[u8]) -> Result<Writing<'_>, ErrorBody> {
-        let place = place(bucket, key);
-        let mut begun = self.seen().begin_write(&place);
-        if begun.is_err() {
-            // Concurrent writes have left too many contexts. A read merges them into one.
-            let got = self.get(bucket, key).send().await;
-            got.map_err(|error| error.body().clone())?;
-            begun = self.seen().begin_write(&place);
-        }
-        let Ok(context) = begun else {
+    pub(crate) fn begin(self, bucket: &str, key: &[u8]) -> Result<Writing> {
+        let key = bucket_key(bucket, key);
+        let Ok(context) = self.seen().register_write(&key) else {
             let message = "too many writes of this key are under way in this session";
-            return Err(ErrorBody::overloaded(Limit::SessionContexts, message));
+            return Err(ErrorBody::overloaded(Limit::SessionContexts, message).into());
         };
         Ok(Writing {
             session: self,
-            place,
+            key,
             context,
         })
     }
@@ -271,30 +186,32 @@ impl Session {
 
 /// A write in progress.
 #[derive(Debug)]
-pub(crate) struct Writing<'a> {
-    session: &'a Session,
-    place: Place,
+pub(crate) struct Writing {
+    session: Session,
+    key: BucketKey,
     /// The context to send, unless the caller sets one.
     pub(crate) context: Option<Context>,
 }
 
-impl Writing<'_> {
-    /// Records the acknowledgement of a write that was sent with this context.
-    pub(crate) fn wrote(&self, sent: Option<&Context>, written: &Written) {
+impl Writing {
+    /// Records the acknowledgement of a write that was sent with the context `sent`. `unread` is true if
+    /// the key also has values of other writers.
+    pub(crate) fn wrote(&self, sent: Option<&Context>, reply: &WriteReply, unread: bool) {
         let mark = Mark {
-            context: written.context.clone(),
-            settled: written.hinted == 0,
+            context: Context::from_bytes(reply.context.clone()),
+            settled: reply.hinted == 0,
+            unread,
         };
-        self.session.seen().wrote(&self.place, sent, mark);
+        self.session.seen().wrote(&self.key, sent, mark);
     }
 }
 
-impl Drop for Writing<'_> {
+impl Drop for Writing {
     fn drop(&mut self) {
-        self.session.seen().end_write(&self.place);
+        self.session.seen().end_write(&self.key);
     }
 }
 
-fn place(bucket: &str, key: &[u8]) -> Place {
+fn bucket_key(bucket: &str, key: &[u8]) -> BucketKey {
     (bucket.to_owned(), Bytes::copy_from_slice(key))
 }

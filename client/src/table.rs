@@ -89,10 +89,10 @@ impl Table {
         tried: &[Arc<Link>],
         dice: Dice,
     ) -> Option<&'a Arc<Link>> {
-        let mut known = Known::default();
+        let mut known = Candidates::default();
         let fresh = |link: &&Arc<Link>| !tried.iter().any(|tried| Arc::ptr_eq(tried, link));
         match route {
-            Route::Key(bucket, key) if preference != Preference::Any => {
+            Route::Key(bucket, key) => {
                 let token = Token::of(self.ring.seed(), bucket, key);
                 let owners = self.ring.owners(token, PLACEMENT);
                 let replicas = owners.iter().filter_map(|id| self.links.get(id));
@@ -103,7 +103,7 @@ impl Table {
                 let others = self.links.iter().filter(|(id, _)| !owners.contains(id));
                 known.add(others.map(|(_, link)| link).filter(fresh), false, dice.now);
             }
-            Route::Key(..) | Route::Any => {
+            Route::Any => {
                 known.add(self.links().filter(fresh), true, dice.now);
             }
         }
@@ -136,12 +136,12 @@ pub(crate) struct Dice {
 
 /// The candidates so far.
 #[derive(Default)]
-struct Known<'a> {
+struct Candidates<'a> {
     links: SmallVec<[&'a Arc<Link>; REPLICAS]>,
     candidates: SmallVec<[Candidate; REPLICAS]>,
 }
 
-impl<'a> Known<'a> {
+impl<'a> Candidates<'a> {
     fn add(&mut self, links: impl Iterator<Item = &'a Arc<Link>>, replica: bool, now: Instant) {
         for link in links {
             self.links.push(link);

@@ -8,6 +8,8 @@ mod support;
 mod many;
 #[path = "client/requests.rs"]
 mod requests;
+#[path = "client/traps.rs"]
+mod traps;
 
 use std::{
     collections::BTreeSet,
@@ -19,10 +21,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{Client, ConnectError, Context, Options, Outcome, ReadError, WriteError};
+use futures_util::StreamExt as _;
+use quorate_client::{
+    Client, ConnectError, Context, Outcome, Sibling, admin::BucketSettings, tools,
+};
 use quorate_wire::{
-    BucketInfo, BucketOptions, BucketRequest, ErrorCode, KeyItem, KeysReply, Request, Response,
-    WriteReply,
+    BucketInfo, BucketRequest, ErrorCode, KeyItem, KeysReply, Request, Response, WriteReply,
 };
 use support::server::{Cluster, Handler, Reaction, Store, error};
 use tokio::time::Instant;
@@ -48,11 +52,11 @@ async fn what_is_put_is_got() {
     let cluster = Cluster::start(3, storing());
     let client = cluster.client(LONG).await;
     let none = client.get("b", "k").send().await.unwrap();
-    assert_eq!((none.value(), &none.context), (None, &None));
+    assert_eq!((none.value().unwrap(), &none.context), (None, &None));
     let written = client.put("b", "k", "v").send().await.unwrap();
     let got = client.get("b", "k").send().await.unwrap();
-    assert_eq!(got.value(), Some(&Bytes::from("v")));
-    assert_eq!(got.context, Some(written.context));
+    assert_eq!(got.value().unwrap(), Some(&Bytes::from("v")));
+    assert_eq!(got.context, Some(written.context().unwrap().clone()));
     client.close().await;
 }
 
@@ -60,12 +64,12 @@ async fn what_is_put_is_got() {
 async fn the_ring_tells_the_time_once_the_node_knows_it() {
     let cluster = Cluster::start(1, storing());
     let client = cluster.client(LONG).await;
-    client.ring().await.unwrap();
-    assert_eq!(client.time_ms(), 0);
+    tools::ring(&client).await.unwrap();
+    assert_eq!(tools::time_ms(&client), 0);
     // A time in 1970 cannot come from the clock of this machine.
     cluster.nodes[0].time_ms.store(1_000, Ordering::SeqCst);
-    client.ring().await.unwrap();
-    assert!((1_000..1_000_000).contains(&client.time_ms()));
+    tools::ring(&client).await.unwrap();
+    assert!((1_000..1_000_000).contains(&tools::time_ms(&client)));
 }
 
 #[tokio::test]
@@ -93,7 +97,7 @@ async fn hundreds_of_callers_share_one_connection_to_each_node() {
                 let value = vec![7; ((caller * 97 + round * 1013) % 5000) as usize];
                 client.put("b", key, value.clone()).send().await.unwrap();
                 let got = client.get("b", key).send().await.unwrap();
-                assert_eq!(got.value().unwrap(), &value);
+                assert_eq!(got.value().unwrap().unwrap(), &value);
             }
         });
     }
@@ -112,9 +116,9 @@ async fn a_large_value_travels_whole_and_one_too_large_is_refused_here() {
     let value = Bytes::from(vec![9; 4 << 20]);
     client.put("b", "k", value.clone()).send().await.unwrap();
     let got = client.get("b", "k").send().await.unwrap();
-    assert_eq!(got.value(), Some(&value));
+    assert_eq!(got.value().unwrap(), Some(&value));
     let larger = client.put("b", "k", vec![9; 5 << 20]).send().await;
-    assert!(matches!(larger, Err(WriteError::Invalid(_))));
+    assert!(larger.is_err_and(|error| error.code() == ErrorCode::InvalidArgument));
 }
 
 #[tokio::test]
@@ -161,7 +165,7 @@ async fn a_node_that_falls_silent_is_left_for_another() {
     for n in 0..50_u8 {
         client.put("b", [n], "w").send().await.unwrap();
         let got = client.get("b", [n]).send().await.unwrap();
-        assert_eq!(got.value(), Some(&Bytes::from("w")));
+        assert_eq!(got.value().unwrap(), Some(&Bytes::from("w")));
     }
 }
 
@@ -173,10 +177,14 @@ async fn a_write_without_an_answer_is_unknown() {
         .put("b", "k", "v")
         .timeout(Duration::from_millis(100));
     let error = put.send().await.unwrap_err();
-    assert!(matches!(error, WriteError::Unknown(_)));
+    assert!(error.code() == ErrorCode::UnknownOutcome);
     assert_eq!(error.outcome(), Outcome::Unknown);
     let get = client.get("b", "k").timeout(Duration::from_millis(100));
-    assert!(matches!(get.send().await, Err(ReadError::Unavailable(_))));
+    assert!(
+        get.send()
+            .await
+            .is_err_and(|error| error.code() == ErrorCode::Unavailable)
+    );
 }
 
 #[tokio::test]
@@ -195,7 +203,7 @@ async fn a_refused_write_is_certainly_not_applied() {
             .timeout(Duration::from_millis(300));
         let error = put.send().await.unwrap_err();
         assert_eq!(error.outcome(), Outcome::NotApplied, "{error:?}");
-        assert_eq!(error.body().code, code);
+        assert_eq!(error.code(), code);
     }
 }
 
@@ -212,8 +220,8 @@ async fn a_refusal_after_a_lost_try_leaves_the_write_unknown() {
     let client = cluster.client(LONG).await;
     let error = client.put("b", "k", "v").send().await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
-    assert_eq!(error.body().code, ErrorCode::UnknownOutcome);
-    assert!(error.body().message.contains("the test says conflict"));
+    assert_eq!(error.code(), ErrorCode::UnknownOutcome);
+    assert!(error.to_string().contains("the test says conflict"));
 }
 
 #[tokio::test]
@@ -275,14 +283,9 @@ async fn a_pinned_client_asks_one_node_only() {
             Reaction::Answer(store.answer(request))
         }),
     );
-    let options = Options {
-        timeout: LONG,
-        pin: Some(cluster.nodes[2].address.to_string()),
-        ..Options::default()
-    };
-    let client = Client::connect_with(&cluster.profile, &options)
-        .await
-        .unwrap();
+    let builder = Client::builder(&cluster.profile).timeout(LONG);
+    let pinned = builder.pin(cluster.nodes[2].address.to_string());
+    let client = pinned.connect().await.unwrap();
     for n in 0..30_u8 {
         client.put("b", [n], "v").send().await.unwrap();
         client.get("b", [n]).send().await.unwrap();
@@ -300,11 +303,11 @@ async fn an_update_that_was_overtaken_begins_again() {
         let client = client.clone();
         writers.spawn(async move {
             for _ in 0..5 {
-                let longer = |siblings: &[quorate_wire::Version]| {
-                    let old = siblings.first().and_then(|s| s.value.clone());
+                let longer = |siblings: &[Sibling]| {
+                    let old = siblings.first().map(|sibling| sibling.value.clone());
                     [&old.unwrap_or_default()[..], b"x"].concat()
                 };
-                client.update("b", "k", longer).await.unwrap();
+                client.bucket("b").update("k", longer).send().await.unwrap();
             }
         });
     }
@@ -312,7 +315,7 @@ async fn an_update_that_was_overtaken_begins_again() {
         done.unwrap();
     }
     let got = client.get("b", "k").send().await.unwrap();
-    assert_eq!(got.value().unwrap().len(), 20);
+    assert_eq!(got.value().unwrap().unwrap().len(), 20);
 }
 
 #[tokio::test]
@@ -325,7 +328,7 @@ async fn keys_are_listed_page_by_page() {
             };
             assert_eq!((&keys.bucket[..], &keys.prefix[..]), ("b", &b"p"[..]));
             let from = keys.cursor.first().copied().unwrap_or(0);
-            let until = (from + 3).min(10);
+            let until = (from + u8::try_from(keys.limit.min(3)).unwrap()).min(10);
             let key = |n: u8| KeyItem {
                 key: Bytes::copy_from_slice(&[b'p', n]),
                 digest: None,
@@ -338,7 +341,7 @@ async fn keys_are_listed_page_by_page() {
     );
     let client = cluster.client(LONG).await;
     let list = async |limit| {
-        let mut keys = client.keys("b").prefix("p").limit(limit);
+        let mut keys = client.bucket("b").keys().prefix("p").limit(limit).stream();
         let mut found = Vec::new();
         while let Some(key) = keys.next().await {
             found.push(key.unwrap()[1]);
@@ -369,10 +372,13 @@ async fn a_bucket_is_made_at_most_once() {
         }),
     );
     let client = cluster.client(LONG).await;
-    let created = client.create_bucket("b", BucketOptions::default()).await;
-    assert!(matches!(created, Err(WriteError::Unknown(_))));
+    let created = client
+        .admin()
+        .create_bucket("b", BucketSettings::new())
+        .await;
+    assert!(created.is_err_and(|error| error.code() == ErrorCode::UnknownOutcome));
     assert_eq!(made.load(Ordering::SeqCst), 1);
-    assert_eq!(client.bucket("b").await.unwrap().name, "b");
+    assert_eq!(client.admin().bucket("b").await.unwrap().name, "b");
 }
 
 #[tokio::test]
@@ -380,11 +386,10 @@ async fn a_cluster_that_is_not_there_is_unreachable() {
     let mut cluster = Cluster::start(2, storing());
     cluster.kill(0);
     cluster.kill(1);
-    let options = Options {
-        timeout: Duration::from_millis(300),
-        ..Options::default()
-    };
-    let client = Client::connect_with(&cluster.profile, &options).await;
+    let client = Client::builder(&cluster.profile)
+        .timeout(Duration::from_millis(300))
+        .connect()
+        .await;
     let Err(ConnectError::Unreachable { tried }) = client else {
         panic!("{client:?}");
     };
@@ -437,8 +442,7 @@ async fn what_a_node_answers_is_told_rather_than_that_others_cannot_be_asked() {
     let client = cluster.client(LONG).await;
     for _ in 0..10 {
         let got = client.get("b", "k").send().await;
-        let body = got.unwrap_err().body().clone();
-        assert_eq!(body.message, "the test says unavailable");
+        assert_eq!(got.unwrap_err().to_string(), "the test says unavailable");
     }
 }
 
@@ -448,12 +452,10 @@ async fn nodes_that_do_not_listen_are_no_reason_to_wait() {
     for number in 0..3 {
         cluster.kill(number);
     }
-    let options = Options {
-        timeout: LONG,
-        ..Options::default()
-    };
-    let Err(ConnectError::Unreachable { tried }) =
-        Client::connect_with(&cluster.profile, &options).await
+    let Err(ConnectError::Unreachable { tried }) = Client::builder(&cluster.profile)
+        .timeout(LONG)
+        .connect()
+        .await
     else {
         panic!("nobody is there");
     };
@@ -466,11 +468,7 @@ async fn a_client_of_another_cluster_is_denied() {
     let other = Cluster::start(1, storing());
     let mut profile = cluster.profile.clone();
     profile.nodes = other.profile.nodes.clone();
-    let options = Options {
-        timeout: LONG,
-        ..Options::default()
-    };
-    let client = Client::connect_with(&profile, &options).await;
+    let client = Client::builder(&profile).timeout(LONG).connect().await;
     assert!(matches!(client, Err(ConnectError::Denied(_))), "{client:?}");
 }
 
@@ -479,9 +477,13 @@ async fn a_context_goes_to_the_node_as_it_came() {
     let cluster = Cluster::start(3, storing());
     let client = cluster.client(LONG).await;
     let first = client.put("b", "k", "1").send().await.unwrap();
-    let text = first.context.to_text();
+    let text = first.context().unwrap().to_text();
     let context = Context::from_text(&text).unwrap();
     let put = client.put("b", "k", "2").if_match(&context);
     put.clone().send().await.unwrap();
-    assert!(matches!(put.send().await, Err(WriteError::Conflict(_))));
+    assert!(
+        put.send()
+            .await
+            .is_err_and(|error| error.code() == ErrorCode::Conflict)
+    );
 }

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use quorate_client::{Client, Context, Profile, ReadError};
-use quorate_wire::{BucketOptions, ErrorBody, ErrorCode};
+use quorate_client::{Client, Context, Profile, admin::BucketSettings, tools};
+use quorate_wire::{ErrorBody, ErrorCode};
 
 use crate::{
     driver::{Driver, ReadValues},
@@ -23,19 +23,20 @@ pub(crate) struct Quorate {
 impl Quorate {
     /// Connects, and creates the bucket if it does not exist.
     pub(crate) async fn connect(profile: &Path, run: &RunOptions) -> Result<Self, ErrorBody> {
-        let profile = Profile::load(profile)
-            .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()))?;
-        let client = Client::connect(&profile)
-            .await
-            .map_err(|error| error.body())?;
-        match client.bucket(&run.bucket).await {
-            Ok(_) => {}
-            Err(ReadError::Invalid(body)) if body.code == ErrorCode::UnknownBucket => {
-                let made = client.create_bucket(&run.bucket, BucketOptions::default());
-                made.await.map_err(|error| error.body().clone())?;
-            }
-            Err(error) => return Err(error.body().clone()),
-        }
+        let connect = async {
+            let client = Client::connect(&Profile::load(profile)?).await?;
+            match client.admin().bucket(&run.bucket).await {
+                Err(error) if error.code() == ErrorCode::UnknownBucket => {
+                    client
+                        .admin()
+                        .create_bucket(&run.bucket, BucketSettings::new())
+                        .await?
+                }
+                found => found?,
+            };
+            Ok(client)
+        };
+        let client = connect.await.map_err(tools::body)?;
         Ok(Self {
             client,
             bucket: run.bucket.clone(),
@@ -53,8 +54,8 @@ impl Driver for Quorate {
         if let Some(r) = self.r {
             get = get.r(r);
         }
-        let got = get.send().await.map_err(|error| error.body().clone())?;
-        let values = got.siblings.into_iter().filter_map(|version| version.value);
+        let got = get.send().await.map_err(tools::body)?;
+        let values = got.siblings.into_iter().map(|sibling| sibling.value);
         Ok(ReadValues {
             values: values.collect(),
             context: got.context,
@@ -67,15 +68,13 @@ impl Driver for Quorate {
         value: Bytes,
         context: Option<&Context>,
     ) -> Result<Option<Context>, ErrorBody> {
-        let mut put = self.client.put(&*self.bucket, key, value);
-        if let Some(context) = context {
-            put = put.context(context);
-        }
+        let mut put = self.client.put(&*self.bucket, key, value).context(context);
         if let Some(w) = self.w {
             put = put.w(w);
         }
-        let written = put.send().await.map_err(|error| error.body().clone())?;
-        Ok(Some(written.context))
+        let written = tools::write(put).await.map_err(tools::body)?;
+        // A record has one writer, so its siblings are that writer's own unacknowledged values.
+        Ok(Some(Context::from_bytes(written.context)))
     }
 
     async fn close(&self) {

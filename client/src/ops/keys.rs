@@ -1,164 +1,137 @@
-//! Listing keys, page by page.
+//! Listings of keys.
 
-use std::{collections::VecDeque, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use quorate_wire::{KeysReply, KeysRequest, Request, Response};
 
+use super::Target;
 use crate::{
-    Client,
     call::{Effect, unexpected},
-    error::ReadError,
+    error::{Error, Result},
+    ids::Cursor,
 };
-use quorate_wire::{KeyItem, KeysReply, KeysRequest, Request, Response};
 
-/// Keys in a page.
-const PAGE: u32 = 1000;
+/// The most keys that a node puts into a page.
+const PAGE_MAX: u32 = 1_000;
 
-impl Client {
-    /// Lists the keys of a bucket in no useful order. Pages are fetched while the listing is read.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(client: Client) -> Result<(), ReadError> {
-    /// let mut keys = client.keys("default").prefix("user/");
-    /// while let Some(key) = keys.next().await {
-    ///     println!("{:?}", key?);
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn keys(&self, bucket: impl Into<String>) -> Keys<'_> {
-        Keys::new(self, bucket.into())
-    }
-}
-
-/// A listing of keys, fetched page by page while it is read.
+/// A listing of keys, from [`Bucket::keys`](crate::Bucket::keys).
 ///
-/// ```no_run
-/// # use quorate_client::*;
-/// # async fn example(client: Client) -> Result<(), ReadError> {
-/// let mut keys = client.keys("default").prefix("user/").limit(10);
-/// while let Some(key) = keys.next().await {
-///     println!("{:?}", key?);
-/// }
-/// # Ok(())
-/// # }
-/// ```
+/// A listing is no snapshot. It shows each key at most once, and may miss keys that are written or deleted
+/// meanwhile. It never asks fallbacks.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is listed until it is read"]
-pub struct Keys<'a> {
-    client: &'a Client,
+#[must_use = "nothing is listed until `stream` or `page` is called"]
+pub struct Keys {
+    target: Target,
     request: KeysRequest,
-    timeout: Option<Duration>,
-    left: u64,
-    page: VecDeque<KeyItem>,
-    last_page: bool,
+    limit: u64,
 }
 
 /// A page of a listing.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Page {
-    /// At most 1,000 keys, in the order of their tokens.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyPage {
+    /// At most 1,000 keys. A page may be short or empty although more keys follow.
     pub keys: Vec<Bytes>,
-    /// The [digest](KeyItem::digest) of each key.
-    pub digests: Vec<Option<u64>>,
-    /// Where the next page begins; `None` at the end. It stays valid when the ring changes.
-    pub cursor: Option<Bytes>,
+    /// Where the next page begins. Only `None` means the end.
+    pub next: Option<Cursor>,
 }
 
-impl<'a> Keys<'a> {
-    fn new(client: &'a Client, bucket: String) -> Self {
+impl Keys {
+    pub(crate) fn new(target: Target) -> Self {
         let request = KeysRequest {
-            bucket,
+            bucket: target.bucket.clone(),
             ..KeysRequest::default()
         };
         Self {
-            client,
+            target,
             request,
-            timeout: None,
-            left: u64::MAX,
-            page: VecDeque::new(),
-            last_page: false,
+            limit: u64::MAX,
         }
     }
 
-    /// Only keys that begin with these bytes.
+    /// Lists only keys that begin with these bytes.
     pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
         self.request.prefix = Bytes::copy_from_slice(prefix.as_ref());
         self
     }
 
-    /// Limits the number of keys.
+    /// Lists at most so many keys, in the whole stream or in the one page.
     pub const fn limit(mut self, limit: u64) -> Self {
-        self.left = limit;
+        self.limit = limit;
         self
     }
 
-    /// How many replicas of each key must answer: 1 to n, instead of the bucket's r. With fewer, the
-    /// listing may miss acknowledged keys. Nodes before release 0.1.2 ignore this.
+    /// Continues an earlier listing of this bucket from its [`KeyPage::next`].
+    pub fn after(mut self, cursor: &Cursor) -> Self {
+        self.request.cursor = cursor.as_bytes().clone();
+        self
+    }
+
+    /// Sets how many replicas of each key must answer: 1 to n. With fewer than the bucket's r, the
+    /// listing may miss acknowledged keys.
     pub const fn r(mut self, r: u8) -> Self {
         self.request.r = Some(r);
         self
     }
 
-    /// The timeout of each page.
+    /// Sets the time for each page, instead of the client's timeout.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
+        self.target.timeout = Some(timeout);
         self
     }
 
-    /// Continues where an earlier listing of this bucket ended; see [`Page::cursor`].
-    pub fn after(mut self, cursor: impl Into<Bytes>) -> Self {
-        self.request.cursor = cursor.into();
-        self
+    /// Returns the keys as a stream, which fetches pages while it is read. The stream ends after its
+    /// first error; to resume a listing, read it by [`page`](Self::page).
+    pub fn stream(self) -> impl Stream<Item = Result<Bytes>> + Send + Unpin + 'static {
+        let pages = stream::try_unfold(Some(self), async |listing: Option<Self>| {
+            let Some(listing) = listing.filter(|listing| listing.limit > 0) else {
+                return Ok::<_, Error>(None);
+            };
+            let KeyPage { keys, next } = listing.page().await?;
+            let left = listing.limit.saturating_sub(keys.len() as u64);
+            let rest = next.map(|next| listing.after(&next).limit(left));
+            Ok(Some((stream::iter(keys).map(Ok), rest)))
+        });
+        Box::pin(pages.try_flatten().fuse())
     }
 
-    /// The next page, of at most `most` keys (1 to 1,000). It may be empty; `None` is the end.
-    /// After an error, call it again to continue.
-    pub async fn page(&mut self, most: u32) -> Option<Result<Page, ReadError>> {
-        if self.last_page || self.left == 0 {
-            return None;
-        }
-        let reply = match self.fetch(most).await {
-            Ok(reply) => reply,
-            Err(error) => return Some(Err(error)),
-        };
-        self.left -= self.left.min(reply.items.len() as u64);
-        Some(Ok(Page {
-            digests: reply.items.iter().map(|item| item.digest).collect(),
+    /// Fetches one page.
+    ///
+    /// ```no_run
+    /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// let first = bucket.keys().limit(20).page().await?;
+    /// if let Some(next) = first.next {
+    ///     let second = bucket.keys().limit(20).after(&next).page().await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Unavailable`](crate::ErrorCode::Unavailable) if too few replicas of some keys answered, and the
+    /// errors of [every operation](Error#errors-of-every-operation). A limit of 0 is invalid.
+    pub async fn page(&self) -> Result<KeyPage> {
+        let reply = self.reply().await?;
+        Ok(KeyPage {
             keys: reply.items.into_iter().map(|item| item.key).collect(),
-            cursor: reply.cursor,
-        }))
+            next: reply.cursor.map(Cursor::from_bytes),
+        })
     }
 
-    /// The next key; `None` at the end. After an error, call it again to continue.
-    pub async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
-        while self.left > 0 {
-            if let Some(item) = self.page.pop_front() {
-                self.left -= 1;
-                return Some(Ok(item.key));
-            }
-            if self.last_page {
-                return None;
-            }
-            match self.fetch(PAGE).await {
-                Ok(reply) => self.page = reply.items.into(),
-                Err(error) => return Some(Err(error)),
-            }
-        }
-        None
-    }
-
-    async fn fetch(&mut self, most: u32) -> Result<KeysReply, ReadError> {
-        self.request.limit = u32::try_from(self.left).map_or(most, |left| left.min(most));
-        let request = Request::Keys(self.request.clone());
-        let call = self.client.call(request, Effect::Read, self.timeout);
-        let response = call.await?;
+    pub(crate) async fn reply(&self) -> Result<KeysReply> {
+        let request = Request::Keys(KeysRequest {
+            limit: u32::try_from(self.limit).map_or(PAGE_MAX, |limit| limit.min(PAGE_MAX)),
+            ..self.request.clone()
+        });
+        let target = &self.target;
+        let call = target.client.call(request, Effect::Read, target.timeout);
+        let response = call.await.map_err(Error::of_read)?;
         let Response::Keys(reply) = response else {
-            return Err(unexpected(&response).into());
+            return Err(Error::of_read(unexpected(&response)));
         };
-        self.last_page = reply.cursor.is_none();
-        self.request.cursor = reply.cursor.clone().unwrap_or_default();
         Ok(reply)
     }
 }

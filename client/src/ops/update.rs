@@ -1,71 +1,85 @@
-//! `update`: reads a key, merges its siblings, and writes the result.
+//! Reads a key, merges its siblings, and writes the result.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_wire::ErrorCode;
 use tokio::time::{Instant, sleep};
 
-use super::write::Written;
-use crate::{
-    Client,
-    error::{UpdateError, WriteError},
+use super::{
+    Target,
+    get::Get,
+    write::{Put, Written},
 };
-use quorate_wire::Version;
+use crate::{
+    error::{Error, Result},
+    retry::Backoff,
+    sibling::Sibling,
+};
 
-/// First pause after a conflict with another writer; doubles each time.
-const PAUSE: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// A read, a merge and a write of one key, from [`Bucket::update`](crate::Bucket::update). The result
+/// is a new value: it has the bucket's ttl or [its own](Self::ttl), not that of the old values.
+#[derive(Clone, Debug)]
+#[must_use = "nothing is updated until it is sent"]
+pub struct Update<Merge> {
+    target: Target,
+    key: Bytes,
+    ttl: Option<Duration>,
+    merge: Merge,
+}
 
-impl Client {
-    /// Reads a key, merges its siblings with `merge`, and replaces them with the result. If the key
-    /// does not exist, `merge` gets no siblings. If another client writes at the same time,
-    /// everything is repeated until the client's timeout, so `merge` may run several times.
+impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
+    pub(crate) fn new(target: Target, key: &[u8], merge: Merge) -> Self {
+        Self {
+            target,
+            key: Bytes::copy_from_slice(key),
+            ttl: None,
+            merge,
+        }
+    }
+
+    /// Lets the new value expire, as [`Put::ttl`](crate::Write::ttl) does.
+    pub const fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets the time for all reads and writes together, instead of the client's timeout.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.target.timeout = Some(timeout);
+        self
+    }
+
+    /// Updates the key.
     ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(client: Client) -> Result<(), UpdateError> {
-    /// // A set of words, kept as lines: siblings are united, then one word is added.
-    /// client
-    ///     .update("default", "words", |siblings| {
-    ///         let values = siblings.iter().filter_map(|sibling| sibling.value.as_ref());
-    ///         let texts = values.map(|value| String::from_utf8_lossy(value).into_owned());
-    ///         let mut words: std::collections::BTreeSet<String> = texts
-    ///             .flat_map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>())
-    ///             .collect();
-    ///         words.insert("another".to_owned());
-    ///         words.into_iter().collect::<Vec<_>>().join("\n")
-    ///     })
-    ///     .await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn update<V: Into<Bytes>>(
-        &self,
-        bucket: &str,
-        key: impl AsRef<[u8]>,
-        mut merge: impl FnMut(&[Version]) -> V,
-    ) -> Result<Written, UpdateError> {
-        let key = key.as_ref();
-        let deadline = Instant::now() + self.timeout();
-        let mut pause = PAUSE;
+    /// # Errors
+    ///
+    /// Those of [a get](Get::send) and of [a put](crate::Write::send).
+    /// [`Conflict`](ErrorCode::Conflict) means that other writers came between until the timeout.
+    /// After [`UnknownOutcome`](ErrorCode::UnknownOutcome), read the key: another update might merge with
+    /// the result of this one, and so apply its change twice.
+    pub async fn send(mut self) -> Result<Written> {
+        let client = &self.target.client;
+        let deadline = Instant::now() + client.timeout(self.target.timeout);
+        let left = || deadline.saturating_duration_since(Instant::now());
+        let mut backoff = Backoff::new(client.pool.seed());
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let get = self.get(bucket, key).timeout(left);
-            let got = get.send().await.map_err(UpdateError::Read)?;
-            let value = merge(&got.siblings).into();
-            let left = deadline.saturating_duration_since(Instant::now());
-            let put = self.put(bucket, key, value).timeout(left);
-            let put = match &got.context {
-                Some(context) => put.if_match(context),
-                None => put.if_absent(),
-            };
-            match put.send().await {
-                Err(WriteError::Conflict(_)) if Instant::now() + pause < deadline => {
-                    sleep(pause).await;
-                    pause = (pause * 2).min(PAUSE_MAX);
-                }
-                result => return result.map_err(UpdateError::Write),
+            let began = Instant::now();
+            let get = Get::new(self.target.clone(), &self.key);
+            let got = get.timeout(left()).send().await?;
+            let value = (self.merge)(&got.siblings)?;
+            let mut put = Put::put(self.target.clone(), &self.key, value).if_match(&got.context);
+            if let Some(ttl) = self.ttl {
+                put = put.ttl(ttl);
             }
+            let result = put.timeout(left()).send().await;
+            let is_overtaken = matches!(&result, Err(error) if error.code() == ErrorCode::Conflict);
+            // A round that the deadline cuts short would turn a certain refusal into an unknown outcome.
+            let pause = backoff.pause();
+            if !is_overtaken || left() < pause + 2 * began.elapsed() {
+                return result.map_err(Error::not_repeatable);
+            }
+            sleep(pause).await;
         }
     }
 }

@@ -1,410 +1,360 @@
-//! Writes and deletes of a key.
+//! Puts and deletes of one key.
 
-use std::time::Duration;
+use std::{
+    marker::PhantomData,
+    time::{Duration, SystemTime},
+};
 
 use bytes::Bytes;
+use quorate_wire::{Condition, GetReply, Request, Response, Update, WriteReply, WriteRequest};
+use tokio::time::Instant;
 
+use super::{Target, get::Get, millis};
 use crate::{
-    Client, Context, OpId, Session,
     call::{Effect, unexpected},
-    error::WriteError,
+    error::{Error, Result},
+    ids::{Context, OpId},
+    sibling::{Conflict, Sibling},
 };
-use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, Request, Response, Update, Version, WriteReply, WriteRequest,
-};
 
-impl Client {
-    /// Writes a value. Without a context, it becomes a sibling of the existing values.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let got = client.get("default", "greeting").send().await?;
-    /// let mut put = client.put("default", "greeting", "good morning").w(2);
-    /// if let Some(context) = &got.context {
-    ///     put = put.context(context);
-    /// }
-    /// let written = put.send().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn put(
-        &self,
-        bucket: impl Into<String>,
-        key: impl AsRef<[u8]>,
-        value: impl Into<Bytes>,
-    ) -> Put<'_> {
-        Put::new(
-            self,
-            bucket.into(),
-            Bytes::copy_from_slice(key.as_ref()),
-            value.into(),
-        )
-    }
-
-    /// Deletes the values that a context covers. Without a context, the delete adds a tombstone,
-    /// and removes nothing from a bucket with siblings.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(context) = client.get("default", "greeting").send().await?.context {
-    ///     client.delete("default", "greeting").context(&context).send().await?;
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn delete(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Delete<'_> {
-        Delete::new(self, bucket.into(), Bytes::copy_from_slice(key.as_ref()))
-    }
-
-    /// Adds to a number in a strong bucket. The value is the number as decimal text, and a missing
-    /// key counts as 0. The answer has the sum.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(client: Client) -> Result<(), WriteError> {
-    /// let written = client.increment("counters", "visits", 1).send().await?;
-    /// println!("{:?} visits", written.number);
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn increment(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>, by: i64) -> Put<'_> {
-        let mut put = self.put(bucket, key, by.to_string());
-        put.0.request.update = Update::Increment;
-        put
-    }
-
-    /// Appends to a value in a strong bucket.
-    ///
-    /// ```no_run
-    /// # use quorate_client::*;
-    /// # async fn example(client: Client) -> Result<(), WriteError> {
-    /// client.append("logs", "today", "another line\n").send().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn append(
-        &self,
-        bucket: impl Into<String>,
-        key: impl AsRef<[u8]>,
-        value: impl Into<Bytes>,
-    ) -> Put<'_> {
-        let mut put = self.put(bucket, key, value);
-        put.0.request.update = Update::Append;
-        put
-    }
+/// The kinds of [`Write`].
+pub mod kind {
+    /// A write of a value.
+    #[derive(Clone, Debug)]
+    pub enum Value {}
+    /// A write that removes values.
+    #[derive(Clone, Debug)]
+    pub enum Tombstone {}
 }
 
+/// A write of a value, from [`Bucket::put`](crate::Bucket::put).
+pub type Put = Write<kind::Value>;
+/// A delete, from [`Bucket::delete`](crate::Bucket::delete).
+pub type Delete = Write<kind::Tombstone>;
+
 /// A write that reached its quorum.
-///
-/// ```no_run
-/// # use quorate_client::*;
-/// # async fn example(client: Client) -> Result<(), WriteError> {
-/// let written = client.put("default", "k", "v").send().await?;
-/// println!("{}: on disk on {}", written.op_id, written.durable_on.join(", "));
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Written {
-    /// Covers exactly the versions in `siblings`.
-    pub context: Context,
-    /// All versions live at the coordinator after the write.
-    pub siblings: Vec<Version>,
-    /// Names of the distinct nodes that had the write on disk before this answer.
+    /// The names of the nodes that had the write on disk before this answer.
     pub durable_on: Vec<String>,
-    /// Names of the distinct nodes that had the write, also if only in memory.
+    /// The names of the nodes that had the write, also if only in memory.
     pub stored_on: Vec<String>,
-    /// How many of `stored_on` are primaries.
-    pub primaries: u8,
-    /// How many fallbacks keep the write as a hint.
+    /// How many of `stored_on` are fallbacks, which keep the write as a hint for a replica.
     pub hinted: u8,
     /// The operation id.
     pub op_id: OpId,
     /// In strong buckets: the key's version after the write.
     pub version: Option<u64>,
-    /// The sum after an [`increment`](Client::increment).
-    pub number: Option<i64>,
+    /// After an [`increment`](crate::Bucket::increment): the new number.
+    pub sum: Option<i64>,
+    context: Context,
+    /// All values of the key, if one of them is from another write.
+    conflicting: Vec<Sibling>,
 }
 
-/// The common part of puts and deletes.
-#[derive(Clone, Debug)]
-struct Write<'a> {
-    client: &'a Client,
-    request: WriteRequest,
-    op_id: Option<OpId>,
-    /// True if the operation id is new, so that it cannot have been sent before.
-    fresh: bool,
-    timeout: Option<Duration>,
-    session: Option<&'a Session>,
-}
+impl Written {
+    /// Returns the context for the next write of this key, which saves a read.
+    ///
+    /// # Errors
+    ///
+    /// If the key also has values that this write had not seen. A write with the context would replace
+    /// them unread, so it comes only together with them.
+    pub fn context(&self) -> Result<&Context, Conflict> {
+        if self.conflicting.is_empty() {
+            return Ok(&self.context);
+        }
+        Err(Conflict {
+            siblings: self.conflicting.clone(),
+            context: Some(self.context.clone()),
+        })
+    }
 
-impl<'a> Write<'a> {
-    fn new(client: &'a Client, bucket: String, key: Bytes, value: Option<Bytes>) -> Self {
-        let request = WriteRequest {
-            bucket,
-            key,
-            value,
-            ..WriteRequest::default()
-        };
+    fn new(reply: WriteReply, op_id: OpId, value: Option<Bytes>) -> Self {
+        let mut conflicting = Vec::new();
+        if has_other_values(&reply, op_id) {
+            // Nodes do not send back the value that was just written.
+            let versions = reply.siblings.into_iter().map(|mut version| {
+                version.value = version.value.or_else(|| value.clone());
+                version
+            });
+            conflicting.extend(versions.filter_map(Sibling::of));
+        }
         Self {
-            client,
-            request,
+            durable_on: reply.durable_on,
+            stored_on: reply.stored_on,
+            hinted: reply.hinted,
+            op_id,
+            version: reply.version,
+            sum: reply.number,
+            context: Context::from_bytes(reply.context),
+            conflicting,
+        }
+    }
+}
+
+fn has_other_values(reply: &WriteReply, op_id: OpId) -> bool {
+    let mut values = reply.siblings.iter().filter(|version| !version.tombstone);
+    reply.version.is_none() && values.any(|version| version.op_id != op_id.as_bytes()[..])
+}
+
+/// A [`Put`] or a [`Delete`]. Each clone that is sent is a write of its own, unless
+/// [`op_id`](Self::op_id) is set.
+#[derive(Clone, Debug)]
+#[must_use = "nothing is written until it is sent"]
+pub struct Write<Kind> {
+    target: Target,
+    pub(crate) request: WriteRequest,
+    pub(crate) op_id: Option<OpId>,
+    /// True for a delete that reads the key if it has neither a context nor a condition.
+    reads_first: bool,
+    kind: PhantomData<Kind>,
+}
+
+impl Put {
+    pub(crate) fn put(target: Target, key: &[u8], value: Bytes) -> Self {
+        Self::new(target, key, Some(value))
+    }
+
+    pub(crate) const fn applied_as(mut self, update: Update) -> Self {
+        self.request.update = update;
+        self
+    }
+
+    /// Lets the value expire after this time, instead of the bucket's ttl. The time is rounded up to
+    /// whole milliseconds, and zero counts as one millisecond.
+    ///
+    /// Nodes refuse such a write until a majority of them has agreed on the time.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.expiry(Some(millis(ttl)), None)
+    }
+
+    /// Lets the value expire at this moment of the cluster's time, instead of after a ttl.
+    pub fn expires_at(self, moment: SystemTime) -> Self {
+        let since_epoch = moment.duration_since(SystemTime::UNIX_EPOCH);
+        self.expiry(None, Some(millis(since_epoch.unwrap_or_default())))
+    }
+
+    /// Keeps the value for ever, even if the bucket has a ttl.
+    pub const fn never_expires(self) -> Self {
+        self.expiry(Some(0), None)
+    }
+
+    const fn expiry(mut self, ttl_ms: Option<u64>, at_ms: Option<u64>) -> Self {
+        (self.request.ttl_ms, self.request.expires_at_ms) = (ttl_ms, at_ms);
+        self
+    }
+}
+
+impl Delete {
+    pub(crate) fn delete(target: Target, key: &[u8]) -> Self {
+        Self::new(target, key, None)
+    }
+
+    /// Skips the read. That saves a round trip in buckets that keep one value for each key. In a bucket
+    /// with siblings, a blind delete without a context removes nothing.
+    pub const fn blind(mut self) -> Self {
+        self.reads_first = false;
+        self
+    }
+}
+
+impl<Kind> Write<Kind> {
+    fn new(target: Target, key: &[u8], value: Option<Bytes>) -> Self {
+        Self {
+            reads_first: value.is_none(),
+            request: WriteRequest {
+                bucket: target.bucket.clone(),
+                key: Bytes::copy_from_slice(key),
+                value,
+                ..WriteRequest::default()
+            },
+            target,
             op_id: None,
-            fresh: false,
-            timeout: None,
-            session: None,
+            kind: PhantomData,
         }
     }
 
-    fn condition(&mut self, condition: Condition, context: Option<&Context>) {
-        self.request.condition = condition;
-        if let Some(context) = context {
-            self.request.context = Some(context.as_bytes().clone());
-        }
+    /// Replaces exactly the values that this context covers. It takes `&got.context` as it is: `None`
+    /// means that the read saw nothing, and replaces nothing.
+    pub fn context<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
+        self.request.context = context.into().map(|context| context.as_bytes().clone());
+        self.reads_first = false;
+        self
     }
 
-    async fn send(mut self) -> Result<Written, WriteError> {
-        let Some(session) = self.session else {
-            return self.ask().await;
+    /// Writes only if the key has exactly the values that the context covers, and replaces them. With
+    /// `None`, the key must have no value.
+    ///
+    /// In strong buckets, conditions are exact. In others, two racing writers may both succeed. A write
+    /// that is refused was certainly not applied.
+    ///
+    /// ```no_run
+    /// # use quorate_client::*;
+    /// # async fn example(bucket: Bucket) -> Result<()> {
+    /// let got = bucket.get("k").send().await?;
+    /// match bucket.put("k", "v").if_match(&got.context).send().await {
+    ///     Ok(_) => println!("nobody came between"),
+    ///     Err(error) if error.code() == ErrorCode::Conflict => println!("nothing was changed"),
+    ///     Err(error) => return Err(error),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn if_match<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
+        let Some(context) = context.into() else {
+            return self.if_absent();
         };
-        let begun = session.begin(&self.request.bucket, &self.request.key);
-        let writing = begun.await.map_err(not_begun)?;
-        if self.request.context.is_none() && self.request.condition != Condition::IfAbsent {
-            let seen = writing.context.as_ref();
-            self.request.context = seen.map(|context| context.as_bytes().clone());
+        self.request.condition = Condition::IfMatch;
+        self.context(context)
+    }
+
+    /// Writes only if the key has no value. This is exact only in strong buckets.
+    pub const fn if_absent(mut self) -> Self {
+        self.request.condition = Condition::IfAbsent;
+        self.reads_first = false;
+        self
+    }
+
+    /// Writes only if the key has this [version](crate::Got::version). Only strong buckets have versions.
+    pub const fn if_version(mut self, version: u64) -> Self {
+        self.request.if_version = Some(version);
+        self.reads_first = false;
+        self
+    }
+
+    /// Sets how many nodes must have the write on disk: 1 to the bucket's n. Strong buckets refuse this
+    /// option and the next two.
+    pub const fn w(mut self, w: u8) -> Self {
+        self.request.w = Some(w);
+        self
+    }
+
+    /// Sets how many of these nodes must be replicas instead of fallbacks: 0 to n.
+    pub const fn pw(mut self, pw: u8) -> Self {
+        self.request.pw = Some(pw);
+        self
+    }
+
+    /// Sets whether fallbacks may stand in for replicas that are out of reach.
+    pub const fn sloppy(mut self, sloppy: bool) -> Self {
+        self.request.sloppy = Some(sloppy);
+        self
+    }
+
+    /// Sets the operation id. A write that is repeated with the same id, value and context is applied
+    /// once. Take the id from [`Client::op_id`](crate::Client::op_id) or [`Error::op_id`].
+    ///
+    /// Unless the id is new, the coordinator first asks a quorum whether the write was applied.
+    pub const fn op_id(mut self, id: OpId) -> Self {
+        self.op_id = Some(id);
+        self.request.retry = true;
+        self
+    }
+
+    /// Sets the time for all attempts together, instead of the client's timeout.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.target.timeout = Some(timeout);
+        self
+    }
+
+    /// Writes, and retries until the timeout where that can help.
+    ///
+    /// # Errors
+    ///
+    /// Only after [`UnknownOutcome`](crate::ErrorCode::UnknownOutcome) may the write have been applied. All
+    /// other errors mean that it was not:
+    ///
+    /// - [`Unavailable`](crate::ErrorCode::Unavailable): too few nodes are within reach.
+    /// - [`Conflict`](crate::ErrorCode::Conflict): a condition does not hold.
+    /// - [`TooManySiblings`](crate::ErrorCode::TooManySiblings): a write must merge the siblings first.
+    /// - [`BadContext`](crate::ErrorCode::BadContext): the context is damaged, or belongs to another key.
+    /// - [`OpIdReused`](crate::ErrorCode::OpIdReused): another write of this key had the same id.
+    /// - The errors of [every operation](Error#errors-of-every-operation).
+    pub async fn send(self) -> Result<Written> {
+        let value = self.request.value.clone();
+        let (reply, op_id) = self.reply().await?;
+        Ok(Written::new(reply, op_id, value))
+    }
+
+    pub(crate) async fn reply(mut self) -> Result<(WriteReply, OpId)> {
+        let session = self.target.session.clone();
+        let (bucket, key) = (&self.target.bucket, &self.request.key);
+        if session
+            .as_ref()
+            .is_some_and(|session| !session.has_room(bucket, key))
+        {
+            // Concurrent writes have left too many contexts. A read merges them into one.
+            Box::pin(self.read()).await?;
+        }
+        let begun = session.map(|session| session.begin(&self.target.bucket, &self.request.key));
+        let writing = begun.transpose()?;
+        if let Some(seen) = writing
+            .as_ref()
+            .and_then(|writing| writing.context.as_ref())
+            && self.request.context.is_none()
+            && self.request.condition != Condition::IfAbsent
+        {
+            self = self.context(seen);
+        }
+        if self.reads_first {
+            Box::pin(self.learn_what_to_delete()).await?;
         }
         let sent = self.request.context.clone().map(Context::from_bytes);
-        let written = self.ask().await?;
-        if written.version.is_none() {
-            writing.wrote(sent.as_ref(), &written);
+        let (reply, op_id) = self.ask().await?;
+        if let Some(writing) = writing.filter(|_| reply.version.is_none()) {
+            writing.wrote(sent.as_ref(), &reply, has_other_values(&reply, op_id));
         }
-        Ok(written)
+        Ok((reply, op_id))
     }
 
-    async fn ask(mut self) -> Result<Written, WriteError> {
-        // The caller chose this id. An earlier process may have sent it and died before the answer.
-        self.request.retry |= self.op_id.is_some() && !self.fresh;
-        let op_id = self.op_id.unwrap_or_else(|| self.client.op_id());
+    /// Reads the key, and takes the time that this needs from the write's timeout. The caller does not
+    /// see the values, so the session must not let a later write replace them.
+    async fn read(&mut self) -> Result<GetReply> {
+        let target = &mut self.target;
+        let deadline = Instant::now() + target.client.timeout(target.timeout);
+        let reply = Get::new(target.clone(), &self.request.key).reply().await;
+        target.timeout = Some(deadline.saturating_duration_since(Instant::now()));
+        if let (Some(session), Ok(reply)) = (&target.session, &reply) {
+            session.unread(&target.bucket, &self.request.key, reply.context.as_ref());
+        }
+        reply
+    }
+
+    async fn learn_what_to_delete(&mut self) -> Result<()> {
+        let read = self.read().await?;
+        if read.version.is_some() {
+            // A strong key has one value, and its delete needs no context.
+            self.reads_first = false;
+            return Ok(());
+        }
+        if self.request.retry {
+            return Err(Error::invalid(
+                "a delete with an operation id may have been applied before, and could now delete a \
+                 newer value; nothing was applied. Read the key, and give every attempt that context",
+            ));
+        }
+        self.request.context = read.context;
+        Ok(())
+    }
+
+    async fn ask(mut self) -> Result<(WriteReply, OpId)> {
+        let client = &self.target.client;
+        let op_id = self.op_id.unwrap_or_else(|| client.op_id());
         self.request.op_id = op_id.to_bytes();
+        // The caller does not know the context that a delete has read, and so cannot repeat it.
+        let is_repeatable = !self.reads_first;
         let request = if self.request.value.is_some() {
             Request::Put(self.request)
         } else {
             Request::Delete(self.request)
         };
-        let effect = Effect::Idempotent;
-        let response = self.client.call(request, effect, self.timeout).await?;
+        let call = client.call(request, Effect::Idempotent, self.target.timeout);
+        let failed = |body| Error::of_write(body, is_repeatable.then_some(op_id));
+        let response = call.await.map_err(failed)?;
         let Response::Written(reply) = response else {
-            return Err(unexpected(&response).into());
+            return Err(failed(unexpected(&response)));
         };
-        Ok(written(reply, op_id))
+        Ok((reply, op_id))
     }
 }
-
-/// The error of a write that was never sent, so its outcome is not unknown.
-fn not_begun(error: ErrorBody) -> WriteError {
-    if error.code == ErrorCode::UnknownOutcome {
-        let message = format!("{}; nothing was applied", error.message);
-        return ErrorBody::new(ErrorCode::Unavailable, message).into();
-    }
-    error.into()
-}
-
-fn written(reply: WriteReply, op_id: OpId) -> Written {
-    Written {
-        context: Context::from_bytes(reply.context),
-        siblings: reply.siblings,
-        durable_on: reply.durable_on,
-        stored_on: reply.stored_on,
-        primaries: reply.primaries,
-        hinted: reply.hinted,
-        op_id,
-        version: reply.version,
-        number: reply.number,
-    }
-}
-
-/// A put, to be sent with `send`.
-///
-/// ```no_run
-/// # use quorate_client::*;
-/// # async fn example(client: Client) -> Result<(), WriteError> {
-/// let day = std::time::Duration::from_hours(24);
-/// client.put("default", "k", "v").w(3).pw(2).sloppy(false).ttl(day).send().await?;
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Clone, Debug)]
-#[must_use = "nothing is written until it is sent"]
-pub struct Put<'a>(Write<'a>);
-
-/// A delete, to be sent with `send`.
-///
-/// ```no_run
-/// # use quorate_client::*;
-/// # async fn example(client: Client, seen: Context) -> Result<(), WriteError> {
-/// client.delete("default", "k").context(&seen).w(3).send().await?;
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Clone, Debug)]
-#[must_use = "nothing is deleted until it is sent"]
-pub struct Delete<'a>(Write<'a>);
-
-impl<'a> Put<'a> {
-    fn new(client: &'a Client, bucket: String, key: Bytes, value: Bytes) -> Self {
-        Self(Write::new(client, bucket, key, Some(value)))
-    }
-
-    /// The time after which the value expires; zero means never.
-    pub fn ttl(mut self, ttl: Duration) -> Self {
-        let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        self.0.request.ttl_ms = Some(ttl);
-        self
-    }
-
-    /// When the value expires, in Unix milliseconds by the cluster's time, instead of a
-    /// [`ttl`](Self::ttl).
-    pub const fn expires_at_ms(mut self, at: u64) -> Self {
-        self.0.request.expires_at_ms = Some(at);
-        self
-    }
-}
-
-impl<'a> Delete<'a> {
-    fn new(client: &'a Client, bucket: String, key: Bytes) -> Self {
-        Self(Write::new(client, bucket, key, None))
-    }
-}
-
-/// The options that puts and deletes share.
-macro_rules! write_options {
-    ($builder:ident, $verb:literal) => {
-        impl<'a> $builder<'a> {
-            pub(crate) const fn within(mut self, session: &'a Session) -> Self {
-                self.0.session = Some(session);
-                self
-            }
-
-            /// Replaces exactly the versions that this context covers.
-            pub fn context(mut self, context: &Context) -> Self {
-                self.0.request.context = Some(context.as_bytes().clone());
-                self
-            }
-
-            /// Writes only if the live versions are exactly those that the context covers, and
-            /// replaces them. If the write is refused, it was certainly not applied. In strong
-            /// buckets this is exact. In others it is advisory: two racing writers may both
-            /// succeed, and their values become siblings.
-            ///
-            /// ```no_run
-            /// # use quorate_client::*;
-            /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-            /// let got = client.get("default", "k").send().await?;
-            /// let Some(context) = got.context else { return Ok(()) };
-            #[doc = concat!("let write = client.", $verb, ".if_match(&context);")]
-            /// match write.send().await {
-            ///     Ok(_) => println!("nobody came between"),
-            ///     Err(WriteError::Conflict(_)) => println!("somebody did; nothing was changed"),
-            ///     Err(other) => return Err(other.into()),
-            /// }
-            /// # Ok(())
-            /// # }
-            /// ```
-            pub fn if_match(mut self, context: &Context) -> Self {
-                self.0.condition(Condition::IfMatch, Some(context));
-                self
-            }
-
-            /// Writes only if no live value exists. Exact only in strong buckets, as
-            /// [`if_match`](Self::if_match).
-            ///
-            /// ```no_run
-            /// # use quorate_client::*;
-            /// # async fn example(client: Client) -> Result<(), WriteError> {
-            #[doc = concat!("client.", $verb, ".if_absent().send().await?;")]
-            /// # Ok(())
-            /// # }
-            /// ```
-            pub fn if_absent(mut self) -> Self {
-                self.0.condition(Condition::IfAbsent, None);
-                self
-            }
-
-            /// Writes only if the key has this version; 0 means that it does not exist. Only for
-            /// strong buckets.
-            ///
-            /// ```no_run
-            /// # use quorate_client::*;
-            /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-            /// let version = client.get("locks", "k").send().await?.version.unwrap_or(0);
-            #[doc = concat!("client.", $verb, ".if_version(version).send().await?;")]
-            /// # Ok(())
-            /// # }
-            /// ```
-            pub const fn if_version(mut self, version: u64) -> Self {
-                self.0.request.if_version = Some(version);
-                self
-            }
-
-            /// Distinct nodes that must have the write on disk.
-            pub const fn w(mut self, w: u8) -> Self {
-                self.0.request.w = Some(w);
-                self
-            }
-
-            /// How many of these nodes must be primaries.
-            pub const fn pw(mut self, pw: u8) -> Self {
-                self.0.request.pw = Some(pw);
-                self
-            }
-
-            /// Whether fallbacks may replace primaries that are down.
-            pub const fn sloppy(mut self, sloppy: bool) -> Self {
-                self.0.request.sloppy = Some(sloppy);
-                self
-            }
-
-            /// The operation id: a write that is repeated with the same id is applied once. By
-            /// default, all attempts of this call share a random id. An id that is set here may
-            /// have been sent before, so the coordinator first asks a quorum whether the write was
-            /// applied. That quorum must be up.
-            pub const fn op_id(mut self, id: OpId) -> Self {
-                self.0.op_id = Some(id);
-                self.0.fresh = false;
-                self
-            }
-
-            /// As [`op_id`](Self::op_id), for an id from [`Client::op_id`] that was never sent, so
-            /// that no quorum has to be asked. To repeat the write, use [`op_id`](Self::op_id).
-            pub const fn new_op_id(mut self, id: OpId) -> Self {
-                self.0.op_id = Some(id);
-                self.0.fresh = true;
-                self
-            }
-
-            /// Dates the write back to this time, in unix milliseconds. Where the last write wins, it then
-            /// replaces what its context covers, and loses against every other write since that time.
-            /// Other buckets may refuse a write that is dated back.
-            pub const fn issued_at_ms(mut self, at_ms: u64) -> Self {
-                self.0.request.issued_ms = at_ms;
-                self
-            }
-
-            /// The timeout.
-            pub const fn timeout(mut self, timeout: Duration) -> Self {
-                self.0.timeout = Some(timeout);
-                self
-            }
-
-            /// Writes, with retries where they help, until the timeout.
-            pub async fn send(self) -> Result<Written, WriteError> {
-                self.0.send().await
-            }
-        }
-    };
-}
-
-write_options!(Put, "put(\"default\", \"k\", \"v\")");
-write_options!(Delete, "delete(\"default\", \"k\")");

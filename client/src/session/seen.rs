@@ -4,15 +4,16 @@
 //! replaces them. The context of a write replaces the one that the write was sent with. If there
 //! are too many keys, the least recently used ones are forgotten.
 
-use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 
 use bytes::Bytes;
+use lru::LruCache;
 
 use crate::Context;
 use quorate_wire::{SeenKey, request::SEEN_MAX};
 
 /// A bucket and a key.
-pub(crate) type Place = (String, Bytes);
+pub(crate) type BucketKey = (String, Bytes);
 
 /// A context that later reads must cover.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,14 +21,16 @@ pub(crate) struct Mark {
     pub(crate) context: Context,
     /// True if replicas have these versions; false if perhaps only fallbacks do.
     pub(crate) settled: bool,
+    /// True if the context covers values that the application has not seen. No write may replace them.
+    pub(crate) unread: bool,
 }
 
+/// What a session knows of one key.
 #[derive(Debug, Default)]
 struct Floor {
     marks: Vec<Mark>,
     /// Writes in progress; each will add a context.
     writing: usize,
-    used: u64,
 }
 
 /// The error of a read that misses versions which the session has seen.
@@ -41,20 +44,15 @@ pub(crate) struct Full;
 /// All keys and contexts of a session.
 #[derive(Debug)]
 pub(crate) struct Seen {
-    floors: BTreeMap<Place, Floor>,
-    order: BTreeMap<u64, Place>,
-    keys_max: usize,
-    uses: u64,
+    floors: LruCache<BucketKey, Floor>,
 }
 
 impl Seen {
-    pub(crate) fn new(keys_max: usize) -> Self {
-        Self {
-            floors: BTreeMap::new(),
-            order: BTreeMap::new(),
-            keys_max: keys_max.max(1),
-            uses: 0,
-        }
+    pub(crate) fn new(keys_max: NonZeroUsize) -> Self {
+        // `LruCache::new` would allocate for all keys at once, and most sessions see few.
+        let mut floors = LruCache::unbounded();
+        floors.resize(keys_max);
+        Self { floors }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -62,18 +60,15 @@ impl Seen {
     }
 
     /// The contexts that the next read of a key must cover.
-    pub(crate) fn marks(&mut self, place: &Place) -> Vec<Mark> {
-        if self.floors.contains_key(place) {
-            self.touch(place).marks.clone()
-        } else {
-            Vec::new()
-        }
+    pub(crate) fn marks(&mut self, name: &BucketKey) -> Vec<Mark> {
+        let floor = self.floors.get(name);
+        floor.map(|floor| floor.marks.clone()).unwrap_or_default()
     }
 
     /// Records the answer of a read that was sent with `sent`.
     pub(crate) fn read(
         &mut self,
-        place: &Place,
+        name: &BucketKey,
         sent: &[Mark],
         context: Option<&Context>,
     ) -> Result<(), Less> {
@@ -83,59 +78,77 @@ impl Seen {
             }
             // All replicas agree that the key is unknown: it was deleted, and its tombstone
             // collected.
-            self.replace(place, sent, None);
+            self.replace(name, sent, None);
             return Ok(());
         };
         let mark = Mark {
             context: context.clone(),
             settled: true,
+            unread: false,
         };
-        self.replace(place, sent, Some(mark));
+        self.replace(name, sent, Some(mark));
         Ok(())
     }
 
+    /// Notes that the application has not seen the values of this context.
+    pub(crate) fn unread(&mut self, name: &BucketKey, context: Option<&Bytes>) {
+        let marks = self
+            .floors
+            .get_mut(name)
+            .into_iter()
+            .flat_map(|floor| &mut floor.marks);
+        for mark in marks {
+            mark.unread |= Some(mark.context.as_bytes()) == context;
+        }
+    }
+
+    /// Returns true if a read could cover the context of one more write.
+    pub(crate) fn has_room(&self, name: &BucketKey) -> bool {
+        let floor = self.floors.peek(name);
+        floor.is_none_or(|floor| floor.marks.len() + floor.writing < SEEN_MAX)
+    }
+
     /// Registers a write, and returns the context to send with it, if any.
-    pub(crate) fn begin_write(&mut self, place: &Place) -> Result<Option<Context>, Full> {
-        let floor = self.touch(place);
-        if SEEN_MAX <= floor.marks.len() + floor.writing {
+    pub(crate) fn register_write(&mut self, name: &BucketKey) -> Result<Option<Context>, Full> {
+        if !self.has_room(name) {
             return Err(Full);
         }
+        let floor = self.touch(name);
         floor.writing += 1;
-        Ok(floor.marks.last().map(|mark| mark.context.clone()))
+        let read = floor.marks.iter().rfind(|mark| !mark.unread);
+        Ok(read.map(|mark| mark.context.clone()))
     }
 
     /// Ends a registered write, whatever its outcome.
-    pub(crate) fn end_write(&mut self, place: &Place) {
-        if let Some(floor) = self.floors.get_mut(place) {
+    pub(crate) fn end_write(&mut self, name: &BucketKey) {
+        if let Some(floor) = self.floors.get_mut(name) {
             floor.writing = floor.writing.saturating_sub(1);
             if floor.marks.is_empty() && floor.writing == 0 {
-                self.forget(place);
+                self.forget(name);
             }
         }
     }
 
     /// Records the acknowledgement of a write: the new context replaces the one that was sent.
-    pub(crate) fn wrote(&mut self, place: &Place, sent: Option<&Context>, mark: Mark) {
-        let old = self.floors.get(place).map(|floor| &floor.marks[..]);
+    pub(crate) fn wrote(&mut self, name: &BucketKey, sent: Option<&Context>, mark: Mark) {
+        let old = self.floors.get(name).map(|floor| &floor.marks[..]);
         let old = old.unwrap_or_default().iter();
         let replaced: Vec<Mark> = old
             .filter(|mark| Some(&mark.context) == sent)
             .cloned()
             .collect();
-        self.replace(place, &replaced, Some(mark));
+        self.replace(name, &replaced, Some(mark));
     }
 
-    pub(crate) fn forget(&mut self, place: &Place) {
-        if let Some(floor) = self.floors.remove(place) {
-            self.order.remove(&floor.used);
-        }
+    pub(crate) fn forget(&mut self, name: &BucketKey) {
+        self.floors.pop(name);
     }
 
-    fn replace(&mut self, place: &Place, old: &[Mark], new: Option<Mark>) {
-        if new.is_none() && !self.floors.contains_key(place) {
+    fn replace(&mut self, name: &BucketKey, old: &[Mark], new: Option<Mark>) {
+        if new.is_none() && !self.floors.contains(name) {
             return;
         }
-        let floor = self.touch(place);
+        let floor = self.touch(name);
         floor.marks.retain(|mark| !old.contains(mark));
         if let Some(new) = new
             && !floor.marks.contains(&new)
@@ -143,37 +156,25 @@ impl Seen {
             floor.marks.push(new);
         }
         if floor.marks.is_empty() && floor.writing == 0 {
-            self.forget(place);
+            self.forget(name);
         }
     }
 
     /// The entry of a key, now marked as the most recently used.
-    fn touch(&mut self, place: &Place) -> &mut Floor {
-        self.uses += 1;
-        if let Some(floor) = self.floors.get(place) {
-            self.order.remove(&floor.used);
-        } else if self.keys_max <= self.floors.len()
-            && let Some((_, oldest)) = self.order.pop_first()
-        {
-            self.floors.remove(&oldest);
-        }
-        self.order.insert(self.uses, place.clone());
-        let floor = self.floors.entry(place.clone()).or_default();
-        floor.used = self.uses;
-        floor
+    fn touch(&mut self, name: &BucketKey) -> &mut Floor {
+        self.floors.get_or_insert_mut(name.clone(), Floor::default)
     }
 
     /// All entries, the most recently used key at the end.
     pub(crate) fn to_keys(&self) -> Vec<SeenKey> {
-        let floors = self.order.values().filter_map(|place| {
-            let floor = self.floors.get(place)?;
-            (!floor.marks.is_empty()).then_some((place, floor))
-        });
+        let floors = self.floors.iter().rev();
         floors
+            .filter(|(_, floor)| !floor.marks.is_empty())
             .map(|((bucket, key), floor)| SeenKey {
                 bucket: bucket.clone(),
                 key: key.clone(),
                 settled: floor.marks.iter().all(|mark| mark.settled),
+                unread: floor.marks.iter().any(|mark| mark.unread),
                 contexts: floor
                     .marks
                     .iter()
@@ -186,13 +187,14 @@ impl Seen {
     /// Adds the entries of another session.
     pub(crate) fn add(&mut self, keys: Vec<SeenKey>) {
         for seen in keys {
-            let place = (seen.bucket, seen.key);
+            let name = (seen.bucket, seen.key);
             for context in seen.contexts {
                 let mark = Mark {
                     context: Context::from_bytes(context),
                     settled: seen.settled,
+                    unread: seen.unread,
                 };
-                self.replace(&place, &[], Some(mark));
+                self.replace(&name, &[], Some(mark));
             }
         }
     }
@@ -202,7 +204,7 @@ impl Seen {
 mod tests {
     use super::*;
 
-    fn place(key: &'static str) -> Place {
+    fn name(key: &'static str) -> BucketKey {
         ("b".to_owned(), Bytes::from_static(key.as_bytes()))
     }
 
@@ -214,18 +216,19 @@ mod tests {
         Mark {
             context: context(text),
             settled: true,
+            unread: false,
         }
     }
 
     #[test]
     fn a_read_has_to_cover_what_was_read_and_written_before() {
-        let mut seen = Seen::new(10);
-        let k = place("k");
+        let mut seen = Seen::new(10.try_into().unwrap());
+        let k = name("k");
         assert!(seen.marks(&k).is_empty());
         seen.read(&k, &[], Some(&context("1"))).unwrap();
         assert_eq!(seen.marks(&k), [mark("1")]);
         // A write replaces the context that it was sent with, and no other.
-        assert_eq!(seen.begin_write(&k), Ok(Some(context("1"))));
+        assert_eq!(seen.register_write(&k), Ok(Some(context("1"))));
         seen.wrote(&k, Some(&context("1")), mark("2"));
         seen.end_write(&k);
         assert_eq!(seen.marks(&k), [mark("2")]);
@@ -240,8 +243,8 @@ mod tests {
 
     #[test]
     fn nothing_on_any_replica_is_believed_unless_only_fallbacks_had_it() {
-        let mut seen = Seen::new(10);
-        let k = place("k");
+        let mut seen = Seen::new(10.try_into().unwrap());
+        let k = name("k");
         seen.wrote(&k, None, mark("1"));
         let sent = seen.marks(&k);
         assert_eq!(seen.read(&k, &sent, None), Ok(()));
@@ -249,6 +252,7 @@ mod tests {
         let hinted = Mark {
             context: context("2"),
             settled: false,
+            unread: false,
         };
         seen.wrote(&k, None, hinted);
         let sent = seen.marks(&k);
@@ -260,41 +264,41 @@ mod tests {
 
     #[test]
     fn the_key_that_was_not_used_for_longest_is_forgotten() {
-        let mut seen = Seen::new(2);
+        let mut seen = Seen::new(2.try_into().unwrap());
         for key in ["a", "b"] {
-            seen.wrote(&place(key), None, mark("1"));
+            seen.wrote(&name(key), None, mark("1"));
         }
-        assert_eq!(seen.marks(&place("a")), [mark("1")]);
-        seen.wrote(&place("c"), None, mark("1"));
-        assert!(seen.marks(&place("b")).is_empty());
-        assert_eq!(seen.marks(&place("a")), [mark("1")]);
-        assert_eq!((seen.len(), seen.order.len()), (2, 2));
+        assert_eq!(seen.marks(&name("a")), [mark("1")]);
+        seen.wrote(&name("c"), None, mark("1"));
+        assert!(seen.marks(&name("b")).is_empty());
+        assert_eq!(seen.marks(&name("a")), [mark("1")]);
+        assert_eq!(seen.len(), 2);
     }
 
     #[test]
     fn no_more_writes_of_a_key_begin_than_a_read_can_cover() {
-        let mut seen = Seen::new(10);
-        let k = place("k");
+        let mut seen = Seen::new(10.try_into().unwrap());
+        let k = name("k");
         for _ in 0..SEEN_MAX {
-            assert_eq!(seen.begin_write(&k), Ok(None));
+            assert_eq!(seen.register_write(&k), Ok(None));
         }
-        assert_eq!(seen.begin_write(&k), Err(Full));
+        assert_eq!(seen.register_write(&k), Err(Full));
         for _ in 0..SEEN_MAX {
             seen.end_write(&k);
         }
-        assert_eq!((seen.len(), seen.order.len()), (0, 0));
+        assert_eq!(seen.len(), 0);
     }
 
     #[test]
     fn what_was_seen_can_be_handed_on() {
-        let mut seen = Seen::new(10);
+        let mut seen = Seen::new(10.try_into().unwrap());
         for (key, text) in [("a", "1"), ("b", "2"), ("a", "3")] {
-            seen.wrote(&place(key), None, mark(text));
+            seen.wrote(&name(key), None, mark(text));
         }
-        let mut other = Seen::new(10);
+        let mut other = Seen::new(10.try_into().unwrap());
         other.add(seen.to_keys());
         for key in ["a", "b", "c"] {
-            assert_eq!(other.marks(&place(key)), seen.marks(&place(key)));
+            assert_eq!(other.marks(&name(key)), seen.marks(&name(key)));
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{Options, Outcome, PutItem, ReadError, Retry, WriteError, blocking};
+use quorate_client::{Batch, Client, Outcome, Retry, blocking};
 use quorate_wire::{ErrorCode, GetReply, Request, Response, WriteReply};
 
 use super::{
@@ -43,33 +43,44 @@ async fn each_of_many_has_an_outcome_of_its_own() {
         }),
     );
     let client = cluster.client(LONG).await;
-    let named = PutItem {
-        op_id: Some(client.op_id()),
-        ..PutItem::from(("named", "v"))
-    };
-    let items = ["a", "conflict", "silence", "b"].map(|key| PutItem::from((key, "v")));
-    let items = items.into_iter().chain([named.clone()]);
-    let many = client.put_many("b", items).concurrency(2);
-    let many = many.timeout(Duration::from_millis(200)).send().await;
-    let outcomes: Vec<_> = many.iter().map(|one| one.result.is_ok()).collect();
+    let (bucket, named) = (client.bucket("b"), client.op_id());
+    let puts = ["a", "conflict", "silence", "b"].map(|key| bucket.put(key, "v"));
+    let [a, conflict, silence, b] = puts;
+    let silence = silence.timeout(Duration::from_millis(200));
+    let puts = [
+        a,
+        conflict,
+        silence,
+        b,
+        bucket.put("named", "v").op_id(named),
+    ];
+    let many = Batch::from_iter(puts).concurrency(2).send().await;
+    let outcomes: Vec<_> = many.iter().map(Result::is_ok).collect();
     assert_eq!(outcomes, [true, false, false, true, true]);
-    let error = |at: usize| many[at].result.clone().unwrap_err();
-    assert!(matches!(error(1), WriteError::Conflict(_)));
+    let error = |at: usize| many[at].clone().unwrap_err();
+    assert!(error(1).code() == ErrorCode::Conflict);
     assert_eq!(error(2).outcome(), Outcome::Unknown);
-    assert_eq!(error(2).retry(), Retry::SameOperation);
-    assert_eq!(many[2].item.key, "silence");
-    let mut ids: Vec<_> = many.iter().filter_map(|one| one.item.op_id).collect();
+    let ids = many.iter().map(|result| match result {
+        Ok(written) => written.op_id,
+        Err(error) => error.op_id().unwrap(),
+    });
+    let mut ids: Vec<_> = ids.collect();
+    assert_eq!(error(2).retry(), Retry::SameOperation(ids[2]));
     let op = |id: quorate_client::OpId| Bytes::copy_from_slice(id.as_bytes());
     {
         let seen = seen.lock().unwrap();
         // Only an id that the caller has chosen may have been used before.
-        assert!(seen.contains(&(op(named.op_id.unwrap()), true)));
+        assert!(seen.contains(&(op(named), true)));
         assert!(seen.contains(&(op(ids[0]), false)));
     }
     ids.sort_unstable();
     ids.dedup();
     assert_eq!(ids.len(), 5);
-    let got = client.get_many("b", ["x", "absent", "y"]).send().await;
+    let got = client
+        .bucket("b")
+        .get_many(["x", "absent", "y"])
+        .send()
+        .await;
     let found: Vec<_> = got.iter().map(Result::is_ok).collect();
     assert_eq!(found, [true, false, true]);
 }
@@ -79,14 +90,19 @@ async fn a_thousand_keys_are_written_and_read_in_order() {
     let cluster = Cluster::start(3, storing());
     let client = cluster.client(LONG).await;
     let items = (0..1000_u32).map(|n| (n.to_be_bytes(), n.to_string()));
-    let written = client.put_many("b", items).send().await;
-    assert!(written.iter().all(|one| one.result.is_ok()));
+    let written = client.bucket("b").put_many(items).send().await;
+    assert!(written.iter().all(Result::is_ok));
     let keys = (0..1000_u32).map(u32::to_be_bytes);
-    let got = client.get_many("b", keys).concurrency(300).send().await;
+    let got = client
+        .bucket("b")
+        .get_many(keys)
+        .concurrency(300)
+        .send()
+        .await;
     for (n, got) in got.into_iter().enumerate() {
-        assert_eq!(got.unwrap().value().unwrap(), &n.to_string());
+        assert_eq!(got.unwrap().value().unwrap().unwrap(), &n.to_string());
     }
-    assert!(client.get_many("b", [""; 0]).send().await.is_empty());
+    assert!(client.bucket("b").get_many([""; 0]).send().await.is_empty());
 }
 
 #[tokio::test]
@@ -124,9 +140,9 @@ async fn a_session_brings_along_what_it_has_seen() {
     );
     let client = cluster.client(LONG).await;
     let session = client.session();
-    let get = async || session.get("b", "k").send().await;
+    let get = async || session.bucket("b").get("k").send().await;
     get().await.unwrap();
-    session.put("b", "k", "v").send().await.unwrap();
+    session.bucket("b").put("k", "v").send().await.unwrap();
     get().await.unwrap();
     // The first attempt is refused as stale, the second is answered.
     get().await.unwrap();
@@ -135,7 +151,7 @@ async fn a_session_brings_along_what_it_has_seen() {
     get().await.unwrap();
     assert!(session.is_empty());
     let other = client.session();
-    session.put("b", "k", "v").send().await.ok();
+    session.bucket("b").put("k", "v").send().await.ok();
     other.take_in(&session.to_text()).unwrap();
     assert!(other.take_in("AAAA").is_err() && other.take_in("!").is_err());
     let brought = brought.lock().unwrap();
@@ -169,39 +185,38 @@ async fn a_session_that_nobody_can_satisfy_says_so() {
     let client = cluster.client(LONG).await;
     let session = client.session();
     for key in ["hinted", "lost"] {
-        session.put("b", key, "v").send().await.unwrap();
-        let get = session.get("b", key).timeout(Duration::from_millis(200));
+        session.bucket("b").put(key, "v").send().await.unwrap();
+        let get = session
+            .bucket("b")
+            .get(key)
+            .timeout(Duration::from_millis(200));
         let error = get.send().await.unwrap_err();
-        assert!(matches!(error, ReadError::Stale(_)), "{error:?}");
+        assert!(error.code() == ErrorCode::Stale, "{error:?}");
         assert_eq!(error.retry(), Retry::AfterPause);
     }
     session.forget("b", "hinted");
-    session.get("b", "hinted").send().await.unwrap();
+    session.bucket("b").get("hinted").send().await.unwrap();
 }
 
 #[test]
-fn who_does_not_know_of_async_waits() {
+fn a_blocking_client_serves_several_threads() {
     let cluster = Cluster::start(3, storing());
-    let options = Options {
-        timeout: LONG,
-        ..Options::default()
-    };
-    let client = blocking::Client::connect_with(&cluster.profile, &options).unwrap();
-    client.put("b", "k", "v").unwrap();
-    assert_eq!(client.get("b", "k").unwrap().value().unwrap(), "v");
-    let put = client.asynchronous().put("b", "k", "w").if_absent();
-    assert!(matches!(
-        client.wait(put.send()),
-        Err(WriteError::Conflict(_))
-    ));
-    client.update("b", "k", |_| "merged").unwrap();
-    client.put_many("b", [("x", "1"), ("y", "2")]);
-    let got = client.get_many("b", ["k", "x"]);
-    assert_eq!(got[0].as_ref().unwrap().value().unwrap(), "merged");
+    let builder = Client::builder(&cluster.profile).timeout(LONG);
+    let client = blocking::Client::connect_with(builder).unwrap();
+    let bucket = client.bucket("b");
+    client
+        .wait(bucket.put_json("k", &[1, 2]).unwrap().send())
+        .unwrap();
+    let refused = client.wait(bucket.put("k", "w").if_absent().send());
+    assert_eq!(refused.unwrap_err().code(), ErrorCode::Conflict);
+    let longer = |old: Vec<Vec<u8>>| [old.concat(), vec![3]].concat();
+    client.wait(bucket.update_json("k", longer).send()).unwrap();
     std::thread::scope(|scope| {
         for _ in 0..4 {
-            let client = client.clone();
-            scope.spawn(move || assert_eq!(client.get("b", "y").unwrap().value().unwrap(), "2"));
+            scope.spawn(|| {
+                let got = client.wait(bucket.get("k").send()).unwrap();
+                assert_eq!(got.json().unwrap(), Some([1, 2, 3]));
+            });
         }
     });
     client.close();

@@ -1,4 +1,4 @@
-//! Routing, cancellation and hedging of requests.
+//! Routing, cancellation and retries of requests.
 
 use std::{
     sync::{
@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{Client, Options, Outcome, Routing, WriteError};
+use quorate_client::{ErrorCode, Outcome, tools};
 use quorate_ring::{Placement, Token};
 use quorate_wire::{KeysReply, Request, Response};
 use tokio::time::Instant;
@@ -55,7 +55,7 @@ async fn a_request_that_is_dropped_is_taken_back() {
 
 #[tokio::test]
 async fn an_answered_request_is_not_taken_back() {
-    // With more nodes, a get that happens to be slow is hedged, and the loser is cancelled.
+    // With more nodes, a get that happens to stall is sent twice, and the loser is cancelled.
     let cluster = Cluster::start(1, storing());
     let client = cluster.client(LONG).await;
     for n in 0..50_u8 {
@@ -80,7 +80,7 @@ async fn a_ring_that_a_node_tells_is_followed_at_once() {
     let client = cluster.client(LONG).await;
     client.put("b", "k", "v").send().await.unwrap();
     // One of the three nodes leaves, and sends the new ring itself.
-    let ring = client.ring().await.unwrap().ring;
+    let ring = tools::ring(&client).await.unwrap().ring;
     let token = Token::of(ring.seed(), "b", b"k");
     let gone = ring.owners(token, Placement::new(1))[0];
     let name = &ring.member(gone).unwrap().name;
@@ -134,7 +134,7 @@ async fn a_slow_node_is_gray_and_the_others_answer() {
 }
 
 #[tokio::test]
-async fn reads_that_take_longer_than_most_are_asked_twice_within_the_budget() {
+async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
     let count = Arc::new(AtomicUsize::new(0));
     let (counter, store) = (count.clone(), Store::default());
     let cluster = Cluster::start(
@@ -176,33 +176,17 @@ async fn a_slow_listing_goes_to_one_node_only() {
     for n in 0..READS {
         client.get("b", n.to_string()).send().await.unwrap();
     }
-    assert!(client.keys("b").next().await.is_none());
-    assert_eq!(listings.load(Ordering::SeqCst), 1);
-}
-
-#[tokio::test]
-async fn a_client_that_routes_at_random_asks_everybody_alike() {
-    let counts = Arc::new([const { AtomicUsize::new(0) }; 5]);
-    let (counted, store) = (counts.clone(), Store::default());
-    let cluster = Cluster::start(
-        5,
-        handler(move |node, request| {
-            counted[node].fetch_add(1, Ordering::SeqCst);
-            Reaction::Answer(store.answer(request))
-        }),
+    assert!(
+        client
+            .bucket("b")
+            .keys()
+            .page()
+            .await
+            .unwrap()
+            .next
+            .is_none()
     );
-    let options = Options {
-        timeout: LONG,
-        routing: Routing::Random,
-        ..Options::default()
-    };
-    let client = Client::connect_with(&cluster.profile, &options).await;
-    let client = client.unwrap();
-    for _ in 0..500 {
-        client.get("b", "k").send().await.unwrap();
-    }
-    let counts = counts.each_ref().map(|count| count.load(Ordering::SeqCst));
-    assert!(counts.iter().all(|count| *count > 50), "{counts:?}");
+    assert_eq!(listings.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
@@ -223,7 +207,7 @@ async fn one_node_that_takes_nothing_in_does_not_hold_up_the_others() {
     while let Some(done) = tasks.join_next().await {
         match done.unwrap().unwrap_err() {
             // The write was sent.
-            error @ WriteError::Unknown(_) => {
+            error if error.code() == ErrorCode::UnknownOutcome => {
                 assert_eq!(error.outcome(), Outcome::Unknown);
                 unknown += 1;
             }

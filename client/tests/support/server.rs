@@ -13,7 +13,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use quinn::{Connection, ConnectionError, Endpoint};
 use quorate_client::{
-    Client, Options, Profile, tls,
+    Client, Profile, tls,
     tls::{Identity, Role},
     transport,
     transport::EndpointKeys,
@@ -112,11 +112,11 @@ impl Cluster {
     }
 
     pub async fn client(&self, timeout: Duration) -> Client {
-        let options = Options {
-            timeout,
-            ..Options::default()
-        };
-        Client::connect_with(&self.profile, &options).await.unwrap()
+        Client::builder(&self.profile)
+            .timeout(timeout)
+            .connect()
+            .await
+            .unwrap()
     }
 
     /// Number of cancelled requests on all nodes.
@@ -173,12 +173,9 @@ fn write_profile(dir: &std::path::Path, authority: &Authority, nodes: &[Node]) -
         name: "tester".to_owned(),
     };
     let (certificate, key) = authority.issue(&[identity.to_uri()], usages(Role::Admin), |_| {});
-    let profile = Profile {
-        nodes: nodes.iter().map(|node| node.address.to_string()).collect(),
-        ca: dir.join("ca.pem"),
-        cert: dir.join("client.pem"),
-        key: dir.join("client.key"),
-    };
+    let addresses = nodes.iter().map(|node| node.address.to_string());
+    let [ca, cert, key_file] = ["ca.pem", "client.pem", "client.key"].map(|name| dir.join(name));
+    let profile = Profile::new(addresses, ca, cert, key_file);
     std::fs::write(&profile.ca, authority.pem()).unwrap();
     std::fs::write(&profile.cert, certificate.pem()).unwrap();
     std::fs::write(&profile.key, key.serialize_pem()).unwrap();

@@ -9,6 +9,7 @@ use super::{limit::Limit, words::words};
 
 words! {
     /// The kind of an error, for programs.
+    #[non_exhaustive]
     pub enum ErrorCode {
         /// The request is invalid, and will always fail.
         InvalidArgument = "invalid_argument",

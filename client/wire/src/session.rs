@@ -28,6 +28,8 @@ pub struct SeenKey {
     pub contexts: Vec<Bytes>,
     /// True if replicas have these versions; false if perhaps only fallbacks do.
     pub settled: bool,
+    /// True if a context covers values that the session has not read.
+    pub unread: bool,
 }
 
 impl SessionToken {

@@ -142,11 +142,12 @@ fn what_a_session_has_seen_has_these_bytes() {
             key: bytes("k"),
             contexts: vec![bytes("c")],
             settled: true,
+            unread: false,
         }],
     };
     let bytes = frame_of(|out| token.append_to(out));
-    let golden = "0181a46b6579739184a66275636b6574a162a36b6579c4016ba8636f6e746578747391\
-                  c40163a7736574746c6564c3";
+    let golden = "0181a46b6579739185a66275636b6574a162a36b6579c4016ba8636f6e746578747391\
+                  c40163a7736574746c6564c3a6756e72656164c2";
     assert_eq!(hex(&bytes), golden);
     assert_eq!(SessionToken::decode(&bytes), Some(token));
     for cut in 0..bytes.len() {

@@ -6,7 +6,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgMatches, parser::ValueSource};
-use quorate_client::{Client, ConnectError, Options, Profile, ProfileError};
+use quorate_client::{Client, ConnectError, Error, Profile, ProfileError};
 use quorate_wire::{ErrorCode, RingRequest};
 
 use crate::cli::{
@@ -65,35 +65,34 @@ impl Target {
             None => Profile::find(),
         };
         let mut profile = profile.map_err(|error| {
-            let advice = match error {
-                ProfileError::NotFound { .. } => {
-                    let program = quoting::program();
-                    format!("; `{program} dev` starts a cluster here and writes a profile")
-                }
-                ProfileError::Read { .. }
-                | ProfileError::Malformed { .. }
-                | ProfileError::NoNodes { .. } => String::new(),
+            let advice = if matches!(error, ProfileError::NotFound { .. }) {
+                let program = quoting::program();
+                format!(
+                    ", or use --profile; `{program} dev` starts a cluster here and writes a profile"
+                )
+            } else {
+                String::new()
             };
             Failure::usage(format!("{error}{advice}"))
         })?;
         if !self.nodes.is_empty() {
             profile.nodes.clone_from(&self.nodes);
         }
-        let mut options = Options::default();
+        let mut builder = Client::builder(&profile);
         if let Some(timeout) = self.timeout {
-            options.timeout = timeout;
+            builder = builder.timeout(timeout);
         }
         if self.pin {
             if self.nodes.len() > 1 {
                 let message = format!("--pin needs one --node, not {}", self.nodes.len());
                 return Err(Failure::usage(message));
             }
-            options.pin = profile.nodes.first().cloned();
+            builder = builder.pin(&profile.nodes[0]);
         }
-        let client = Client::connect_with(&profile, &options).await;
-        client.map_err(|error| {
-            let mut failure = Failure::from(error.body());
-            if matches!(error, ConnectError::Unreachable { .. }) {
+        builder.connect().await.map_err(|error| {
+            let is_unreachable = matches!(error, ConnectError::Unreachable { .. });
+            let mut failure = Failure::from(Error::from(error));
+            if is_unreachable {
                 let advice = "are the nodes running, and are these their addresses?";
                 failure.advice = Some(advice.to_owned());
             }

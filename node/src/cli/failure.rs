@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use quorate_client::{ReadError, WriteError};
+use quorate_client::{Error, tools};
 use quorate_server::view;
 use quorate_wire::{ErrorBody, ErrorCode};
 use serde_json::{Value, json};
@@ -68,14 +68,8 @@ impl From<io::Error> for Failure {
     }
 }
 
-impl From<ReadError> for Failure {
-    fn from(error: ReadError) -> Self {
-        Self::from(error.body().clone())
-    }
-}
-
-impl From<WriteError> for Failure {
-    fn from(error: WriteError) -> Self {
-        Self::from(error.body().clone())
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        tools::body(error).into()
     }
 }

@@ -36,7 +36,7 @@ async fn stored(dev: &Dev, owners: &[u16], key: &str) -> Vec<Vec<String>> {
         let client = dev.pinned(*owner).await;
         let got = client.get("default", key).r(1).send().await;
         let got = got.expect("a replica answers from its own copy");
-        let values = got.siblings.into_iter().filter_map(|version| version.value);
+        let values = got.siblings.into_iter().map(|sibling| sibling.value);
         let text = values.map(|value| String::from_utf8_lossy(&value).into_owned());
         let mut text: Vec<String> = text.collect();
         text.sort_unstable();
@@ -101,7 +101,11 @@ fn a_key_whose_replicas_are_all_down_is_written_and_read_all_the_same() {
         dev.node("kill", *number);
     }
     let written = runtime.block_on(put(&dev, fallbacks[0], "cart", "eggs"));
-    assert_eq!((written.primaries, written.hinted), (0, 2), "{written:?}");
+    assert_eq!(
+        (written.stored_on.len(), written.hinted),
+        (2, 2),
+        "{written:?}"
+    );
     let seen = runtime.block_on(async {
         let client = dev.pinned(fallbacks[1]).await;
         // A node asks fallbacks only once gossip has declared the replicas down.

@@ -68,7 +68,11 @@ impl Writer {
         match put.send().await {
             Ok(written) => {
                 assert!(written.durable_on.len() >= 2, "{written:?}");
-                Some(written.context)
+                Some(
+                    written
+                        .context()
+                        .map_or_else(|conflict| conflict.context.unwrap(), Clone::clone),
+                )
             }
             Err(error) => {
                 let known = matches!(error.outcome(), Outcome::NotApplied | Outcome::Unknown);
@@ -84,7 +88,7 @@ impl Writer {
         for (key, (_, number)) in &self.keys {
             let got = reader.get("default", key).send().await.expect("readable");
             let values: Vec<_> = got.siblings.iter().map(|v| v.value.clone()).collect();
-            assert_eq!(values, [Some(number.to_string().into())], "{key}");
+            assert_eq!(values, [number.to_string()], "{key}");
         }
     }
 }
@@ -179,25 +183,28 @@ async fn concurrent_values_stand_side_by_side_until_somebody_merges_them() {
     let dev = Dev::start();
     let (one, two) = (dev.pinned(1).await, dev.pinned(2).await);
     let before = one.put("default", "cart", "empty").send().await.unwrap();
-    let milk = one.put("default", "cart", "milk").context(&before.context);
-    let eggs = two.put("default", "cart", "eggs").context(&before.context);
+    let milk = one
+        .put("default", "cart", "milk")
+        .context(before.context().unwrap());
+    let eggs = two
+        .put("default", "cart", "eggs")
+        .context(before.context().unwrap());
     let (milk, eggs) = tokio::join!(milk.send(), eggs.send());
     milk.unwrap();
     eggs.unwrap();
     let three = dev.pinned(3).await;
     let got = three.get("default", "cart").send().await.unwrap();
-    let mut values: Vec<_> = got
-        .siblings
-        .iter()
-        .filter_map(|v| v.value.clone())
-        .collect();
+    let mut values: Vec<_> = got.siblings.iter().map(|v| v.value.clone()).collect();
     values.sort();
     assert_eq!(values, ["eggs", "milk"]);
     let seen = got.context.expect("what exists has a context");
     let merged = three.put("default", "cart", "eggs, milk").context(&seen);
     merged.send().await.unwrap();
     let got = one.get("default", "cart").send().await.unwrap();
-    assert_eq!(got.value().map(|v| &v[..]), Some(&b"eggs, milk"[..]));
+    assert_eq!(
+        got.value().unwrap().map(|v| &v[..]),
+        Some(&b"eggs, milk"[..])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -210,7 +217,7 @@ async fn a_client_goes_on_at_once_when_its_node_was_killed_and_started_again() {
     let began = Instant::now();
     let got = client.get("default", "k").send().await.unwrap();
     eprintln!("answered {:?} after the restart", began.elapsed());
-    assert_eq!(got.value().map(|v| &v[..]), Some(&b"before"[..]));
+    assert_eq!(got.value().unwrap().map(|v| &v[..]), Some(&b"before"[..]));
 }
 
 /// Sample data like a distribution's package index: one line of JSON for each package.
@@ -266,7 +273,11 @@ async fn an_import_goes_through_while_a_node_is_killed_and_reads_back_from_every
         let package: serde_json::Value = serde_json::from_str(line).unwrap();
         let key = package["Package"].as_str().unwrap().to_owned();
         let got = all.get("packages", &key).r(3).send().await.unwrap();
-        assert_eq!(got.value().map(|v| &v[..]), Some(line.as_bytes()), "{key}");
+        assert_eq!(
+            got.value().unwrap().map(|v| &v[..]),
+            Some(line.as_bytes()),
+            "{key}"
+        );
         repaired.push((key, line));
     }
     for number in 1..=3 {
@@ -274,7 +285,7 @@ async fn an_import_goes_through_while_a_node_is_killed_and_reads_back_from_every
         for (key, line) in &repaired {
             let got = client.get("packages", key).r(1).send().await.unwrap();
             assert_eq!(
-                got.value().map(|v| &v[..]),
+                got.value().unwrap().map(|v| &v[..]),
                 Some(line.as_bytes()),
                 "{key} on n{number}"
             );
@@ -309,7 +320,7 @@ fn a_node_that_was_away_is_brought_up_to_date_although_nobody_reads() {
             let got = own.get("default", format!("k{key}")).r(1).send().await;
             let got = got.expect("its own copy");
             let values: Vec<_> = got.siblings.iter().map(|v| v.value.clone()).collect();
-            assert_eq!(values, [Some(format!("v{key}").into())], "k{key}");
+            assert_eq!(values, [format!("v{key}")], "k{key}");
         }
     });
 }

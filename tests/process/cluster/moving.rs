@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_client::Client;
+use quorate_client::{Client, tools};
 use quorate_harness::{Dev, wait_until_async};
 
 /// Changes the port in a node's own configuration. No other file and no list of members changes.
@@ -22,7 +22,7 @@ fn change_port(dev: &Dev, number: u16) -> String {
 
 async fn until_seen_at(client: &Client, name: &str, address: &str) {
     wait_until_async(&format!("{name} is up at {address}"), async || {
-        let status = client.status().await.expect("it answers");
+        let status = client.admin().status().await.expect("it answers");
         let node = status.nodes.iter().find(|node| node.name == name);
         let (at, state) = node
             .map(|node| (&*node.address, node.state.as_str()))
@@ -71,7 +71,10 @@ fn a_member_that_comes_back_at_another_port_is_found_by_nodes_and_clients() {
         let got = runtime.block_on(client.get("default", format!("after{key}")).send());
         assert_eq!(got.expect("two of three are there").siblings.len(), 1);
     }
-    let ring = runtime.block_on(client.ring()).expect("it answers").ring;
+    let ring = runtime
+        .block_on(tools::ring(&client))
+        .expect("it answers")
+        .ring;
     let n2 = ring.members().iter().find(|member| member.name == "n2");
     assert_eq!(n2.expect("a member").address, address);
     dev.node("start", 1);

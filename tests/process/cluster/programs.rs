@@ -8,14 +8,14 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Got, Options, ReadError, Routing, blocking};
-use quorate_harness::Dev;
+use quorate_client::{ErrorCode, Got, blocking};
+use quorate_harness::{Dev, example};
 
 use super::hold;
 
 /// The greatest number among the values, zero if there is none.
 fn number(got: &Got) -> u64 {
-    let values = got.siblings.iter().filter_map(|v| v.value.as_ref());
+    let values = got.siblings.iter().map(|sibling| &sibling.value);
     let numbers = values.filter_map(|value| std::str::from_utf8(value).ok()?.parse().ok());
     numbers.max().unwrap_or(0)
 }
@@ -30,24 +30,24 @@ fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
     let client = runtime.block_on(dev.client());
     let done = stop.clone();
     let task = runtime.spawn(async move {
-        let session = client.session();
+        let session = client.session().bucket("default");
         let (mut written, mut stale, mut read) = (0, 0, 0);
         let mut next = 0;
         while !done.load(Ordering::Relaxed) {
             next += 1;
-            let put = session.put("default", "k", next.to_string()).w(1);
+            let put = session.put("k", next.to_string()).w(1);
             if put.timeout(Duration::from_secs(1)).send().await.is_ok() {
                 written = next;
             }
             for _ in 0..3 {
-                let get = session.get("default", "k").r(1);
+                let get = session.get("k").r(1);
                 match get.timeout(Duration::from_millis(300)).send().await {
                     Ok(got) => {
                         assert!(written <= number(&got), "{written} was written: {got:?}");
                         written = written.max(number(&got));
                         read += 1;
                     }
-                    Err(ReadError::Stale(_)) => stale += 1,
+                    Err(error) if error.code() == ErrorCode::Stale => stale += 1,
                     Err(_) => {}
                 }
             }
@@ -65,35 +65,75 @@ fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
     assert!(read > 100, "{read}");
 }
 
-/// The library's example, in a program without async code.
 #[test]
-fn a_program_without_async_writes_and_reads_many_keys_through_any_node() {
+fn a_program_without_async_writes_reads_lists_and_deletes() {
     let dev = Dev::start();
-    for routing in [Routing::Replica, Routing::Random] {
-        let options = Options {
-            routing,
-            ..Options::default()
-        };
-        let client = blocking::Client::connect_with(&dev.profile(), &options).expect("connects");
-        let key = |n: u32| format!("{routing:?}-{n}");
-        let items = (0..300).map(|n| (key(n), n.to_string()));
-        let outcomes = client.put_many("default", items);
-        assert!(outcomes.iter().all(|outcome| outcome.result.is_ok()));
-        for (n, got) in client
-            .get_many("default", (0..300).map(key))
-            .iter()
-            .enumerate()
-        {
-            let got = got.as_ref().expect("readable");
-            assert_eq!(got.value().expect("one value"), &n.to_string());
-        }
-        client
-            .update("default", "longest", |_| "merged")
-            .expect("written");
-        let found = client.keys("default", format!("{routing:?}-1"));
-        let found: Result<Vec<_>, _> = found.collect();
-        // 1, 10 to 19, and 100 to 199.
-        assert_eq!(found.expect("listed").len(), 111);
-        client.close();
+    let client = blocking::Client::connect(&dev.profile()).expect("connects");
+    let bucket = client.bucket("default");
+    let items = (0..300).map(|n| (format!("k{n}"), n.to_string()));
+    let written = client.wait(bucket.put_many(items).send());
+    assert!(written.iter().all(Result::is_ok));
+    let got = client.wait(bucket.get_many((0..300).map(|n| format!("k{n}"))).send());
+    for (n, got) in got.into_iter().enumerate() {
+        assert_eq!(got.unwrap().json().unwrap(), Some(n));
     }
+    client.wait(bucket.delete("k1").send()).expect("deleted");
+    let found = client.iterate(bucket.keys().prefix("k1").stream());
+    // 10 to 19, and 100 to 199.
+    assert_eq!(found.map(Result::unwrap).count(), 110);
+}
+
+#[test]
+fn no_write_replaces_a_value_that_the_program_has_not_read() {
+    let dev = Dev::start();
+    let client = blocking::Client::connect(&dev.profile()).expect("connects");
+    let (plain, session) = (client.bucket("default"), client.session().bucket("default"));
+    client.wait(plain.put("k", "other").w(3).send()).unwrap();
+    let written = client.wait(session.put("k", "first").send()).unwrap();
+    let shown = written.context().unwrap_err().siblings;
+    assert!(
+        ["other", "first"]
+            .iter()
+            .all(|value| shown.iter().any(|one| one.value == value))
+    );
+    client.wait(session.put("k", "second").send()).unwrap();
+    let got = client.wait(session.get("k").send()).unwrap();
+    assert!(got.value().is_err());
+    assert!(got.siblings.iter().any(|one| one.value == "other"));
+    let merged = client.wait(session.put("k", "merged").send()).unwrap();
+    assert!(merged.context().is_ok());
+}
+
+/// Runs a program of `client/examples`, and returns the lines that it prints.
+fn run(dev: &Dev, name: &str, arguments: &[&str]) -> Vec<String> {
+    let output = dev
+        .program(example(name))
+        .args(arguments)
+        .output()
+        .expect("it starts");
+    assert!(output.status.success(), "{output:?}");
+    let text = String::from_utf8(output.stdout).expect("text");
+    text.lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn the_examples_work() {
+    let dev = Dev::start();
+    assert_eq!(
+        run(&dev, "cart", &["anna", "milk", "eggs"]),
+        ["eggs", "milk"]
+    );
+    assert_eq!(run(&dev, "cart", &["anna", "tea"]), ["eggs", "milk", "tea"]);
+    assert_eq!(run(&dev, "listing", &[]).len(), 1_500);
+    let lines = run(&dev, "lock", &[]);
+    let turns = lines.chunks(2).map(|turn| {
+        let token = turn[0].strip_suffix(" begins").expect("a turn begins");
+        assert_eq!(turn[1], format!("{token} ends"), "{lines:?}");
+        token.parse::<u64>().expect("a token")
+    });
+    let tokens: Vec<_> = turns.collect();
+    assert!(
+        tokens.len() == 3 && tokens.is_sorted_by(|a, b| a < b),
+        "{lines:?}"
+    );
 }

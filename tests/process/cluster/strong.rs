@@ -59,9 +59,9 @@ impl History {
 async fn increment(client: &Client, stop: &AtomicBool) -> Option<u64> {
     let id = client.op_id();
     while !stop.load(Ordering::Relaxed) {
-        let add = client.increment("agreed", "sum", 1).op_id(id);
+        let add = client.bucket("agreed").increment("sum", 1).op_id(id);
         if let Ok(written) = add.timeout(Duration::from_secs(1)).send().await {
-            return written.number.and_then(|sum| u64::try_from(sum).ok());
+            return written.sum.and_then(|sum| u64::try_from(sum).ok());
         }
     }
     None
@@ -76,6 +76,7 @@ async fn extend(client: &Client, word: &str) -> Option<u64> {
         };
         let held = got
             .value()
+            .unwrap()
             .map(|value| String::from_utf8_lossy(value).into_owned());
         let text = held.unwrap_or_default() + word + " ";
         let put = client.put("agreed", "words", text);
@@ -136,7 +137,7 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
             .send()
             .await
             .expect("all nodes are up");
-        String::from_utf8_lossy(got.value().expect("it was written")).into_owned()
+        String::from_utf8_lossy(got.value().unwrap().expect("it was written")).into_owned()
     };
     let sum: u64 = value("sum").await.parse().expect("a number");
     let answered = sums.answered.len() as u64;

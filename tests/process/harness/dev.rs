@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, Options, Profile};
+use quorate_client::{Client, Profile};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -243,13 +243,8 @@ impl Dev {
 
     /// Connects a client that sends all requests to one node.
     pub async fn pinned(&self, number: u16) -> Client {
-        let options = Options {
-            pin: Some(self.address(number)),
-            ..Options::default()
-        };
-        Client::connect_with(&self.profile(), &options)
-            .await
-            .unwrap()
+        let builder = Client::builder(&self.profile()).pin(self.address(number));
+        builder.connect().await.unwrap()
     }
 
     /// Returns a command that runs any program, such as an example, in the working directory.

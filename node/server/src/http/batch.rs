@@ -13,7 +13,7 @@ use axum::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use quorate_client::{Context, Got, OpId};
+use quorate_client::{Context, OpId};
 use quorate_core::message::Principal;
 use quorate_wire::{
     Condition, ErrorBody, ErrorCode, GetRequest, Limit, Update, Version, WriteRequest,
@@ -161,12 +161,11 @@ impl Results {
                         1 => StatusCode::OK,
                         _ => StatusCode::MULTIPLE_CHOICES,
                     };
-                    let got = Got::from(reply);
-                    (status, view::json(ReadView::new(bucket, key, &got)))
+                    (status, view::json(ReadView::new(bucket, key, &reply)))
                 }
             }
             quorate_wire::Response::Written(reply) => {
-                let written = WriteView::of_reply(bucket, key, &reply);
+                let written = WriteView::new(bucket, key, &reply);
                 (StatusCode::OK, view::json(written))
             }
             quorate_wire::Response::Error(error) => {

@@ -11,9 +11,9 @@ use axum::{
 };
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use quorate_client::{Context, Got, TextError};
+use quorate_client::{Context, TextError};
 use quorate_core::message::Principal;
-use quorate_wire::{ErrorBody, ErrorCode, GetRequest, KeysReply, KeysRequest, Version};
+use quorate_wire::{ErrorBody, ErrorCode, GetReply, GetRequest, KeysReply, KeysRequest, Version};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::Value;
 
@@ -78,7 +78,7 @@ pub(super) async fn get(
     set(headers, REPLICAS, &answered);
     set_siblings(headers, &got.siblings);
     set_version(headers, got.version);
-    if let Some(context) = &got.context {
+    if let Some(context) = &got.context.map(Context::from_bytes) {
         set_context(headers, context);
     }
     Ok(response)
@@ -106,7 +106,7 @@ async fn read(
     target: &Target,
     query: &GetQuery,
     seen: Vec<Bytes>,
-) -> Result<Got, Refusal> {
+) -> Result<GetReply, Refusal> {
     let request = quorate_wire::Request::Get(GetRequest {
         bucket: target.bucket.clone(),
         key: target.key()?,
@@ -119,7 +119,7 @@ async fn read(
     let quorate_wire::Response::Got(reply) = web.ask(request, principal).await? else {
         return Err(Refusal::odd());
     };
-    Ok(Got::from(reply))
+    Ok(reply)
 }
 
 /// Reads what a delete without a context would delete.
@@ -127,7 +127,7 @@ pub(super) async fn seen(
     web: &Web,
     principal: &Principal,
     target: &Target,
-) -> Result<Got, Refusal> {
+) -> Result<GetReply, Refusal> {
     let query = GetQuery {
         r: None,
         pr: None,

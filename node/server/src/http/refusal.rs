@@ -82,7 +82,7 @@ pub(super) const fn status(code: ErrorCode) -> StatusCode {
             StatusCode::CONFLICT
         }
         ErrorCode::Denied => StatusCode::FORBIDDEN,
-        ErrorCode::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+        ErrorCode::Internal | _ => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }
 

@@ -121,7 +121,7 @@ pub(super) async fn delete(
                      repeated, it could delete a newer value",
                 ));
             }
-            write.context = seen.context.map(|context| context.as_bytes().clone());
+            write.context = seen.context;
         }
     }
     send(web, principal, quorate_wire::Request::Delete, write).await
@@ -295,7 +295,7 @@ async fn send(
     let quorate_wire::Response::Written(reply) = answer.map_err(refused)? else {
         return Err(Refusal::odd());
     };
-    let json = view::json(WriteView::of_reply(&bucket, &key, &reply));
+    let json = view::json(WriteView::new(&bucket, &key, &reply));
     let mut response = axum::Json(json).into_response();
     let headers = response.headers_mut();
     set_version(headers, reply.version);

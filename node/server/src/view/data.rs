@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, ops::Not};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use quorate_client::{Context, Got, Written};
-use quorate_wire::{AgreementReport, ExplainReply, Version, WriteReply};
+use quorate_client::Context;
+use quorate_wire::{AgreementReport, ExplainReply, GetReply, Version, WriteReply};
 use serde::Serialize;
 
 use crate::text::{hex, rfc3339};
@@ -121,7 +121,7 @@ pub struct ReadView<'a> {
 }
 
 impl<'a> ReadView<'a> {
-    pub fn new(bucket: &'a str, key: &'a [u8], got: &'a Got) -> Self {
+    pub fn new(bucket: &'a str, key: &'a [u8], got: &'a GetReply) -> Self {
         Self {
             key: BucketKeyView::new(bucket, key),
             found: !got.siblings.is_empty(),
@@ -132,7 +132,10 @@ impl<'a> ReadView<'a> {
                 fallbacks: got.fallbacks,
             },
             version: got.version,
-            context: got.context.as_ref().map(Context::to_text),
+            context: got
+                .context
+                .clone()
+                .map(|bytes| Context::from_bytes(bytes).to_text()),
         }
     }
 }
@@ -157,23 +160,7 @@ pub struct WriteView<'a> {
 }
 
 impl<'a> WriteView<'a> {
-    pub fn new(bucket: &'a str, key: &'a [u8], written: &'a Written) -> Self {
-        Self {
-            key: BucketKeyView::new(bucket, key),
-            context: written.context.to_text(),
-            durable_on: &written.durable_on,
-            stored_on: &written.stored_on,
-            primaries: written.primaries,
-            hinted: written.hinted,
-            op_id: written.op_id.to_string(),
-            siblings: VersionView::all(&written.siblings),
-            version: written.version,
-            value: written.number,
-        }
-    }
-
-    /// The view of an answer that did not pass through the client library.
-    pub fn of_reply(bucket: &'a str, key: &'a [u8], reply: &'a WriteReply) -> Self {
+    pub fn new(bucket: &'a str, key: &'a [u8], reply: &'a WriteReply) -> Self {
         Self {
             key: BucketKeyView::new(bucket, key),
             context: Context::from_bytes(reply.context.clone()).to_text(),
@@ -270,7 +257,7 @@ mod tests {
             tombstone: value.is_none(),
             ..Version::default()
         };
-        let got = Got {
+        let got = GetReply {
             siblings: vec![
                 Version {
                     expires_at_ms: Some(1_000),

@@ -73,7 +73,7 @@ impl Export {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let (tally, mut odd) = (Tally::default(), Odd::default());
-        let bucket = client.bucket(&self.bucket).await?;
+        let bucket = client.admin().bucket(&self.bucket).await?;
         let mut pages = Pages::new(client, &self.bucket, self.r, patience, Bytes::new(), &tally);
         out.begin_items();
         while let Some(page) = pages.next().await? {

@@ -86,7 +86,7 @@ pub(crate) async fn stuck_on_full_disks(client: &Client, tally: &Tally, resume: 
             continue;
         };
         if moved.elapsed() >= STUCK
-            && let Ok(status) = client.status().await
+            && let Ok(status) = client.admin().status().await
             && tally.done_count() == done
             && let Some(failure) = full_disks(&status, &trouble, resume)
         {

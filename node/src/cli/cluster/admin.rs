@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_client::Client;
+use quorate_client::{Client, tools};
 use quorate_ring::{Partition, Token};
 use quorate_server::{
     text::{duration, parse_duration, parse_size, size},
@@ -171,9 +171,14 @@ impl Bucket {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let info = match self {
             Self::Create { name, settings } => {
-                let info = client.create_bucket(name, settings.into()).await?;
+                let info = client
+                    .admin()
+                    .create_bucket(name, BucketOptions::from(settings).into())
+                    .await?;
                 // The bucket exists now, so a failure to get the ring must not fail the command.
-                let nodes = client.ring().await.map(|about| about.ring.members().len());
+                let nodes = tools::ring(client)
+                    .await
+                    .map(|about| about.ring.members().len());
                 let nodes = nodes.ok().and_then(|nodes| u8::try_from(nodes).ok());
                 if let Some(nodes) = nodes.filter(|nodes| *nodes < info.n) {
                     let buckets = vec![info.name.clone()];
@@ -181,13 +186,18 @@ impl Bucket {
                 }
                 info
             }
-            Self::Set { name, settings } => client.set_bucket(name, settings.into()).await?,
+            Self::Set { name, settings } => {
+                client
+                    .admin()
+                    .set_bucket(name, BucketOptions::from(settings).into())
+                    .await?
+            }
             Self::Show { name } => BucketInfo {
                 id: None,
-                ..client.bucket(name).await?
+                ..client.admin().bucket(name).await?
             },
             Self::List => {
-                let buckets = &client.buckets().await?;
+                let buckets = &client.admin().buckets().await?;
                 return out.answer(BucketsView { buckets }, || {
                     buckets.iter().map(bucket_line).collect()
                 });
@@ -200,7 +210,7 @@ impl Bucket {
                 return Err(Failure::usage(message));
             }
             Self::Drop { name, yes: true } => {
-                client.drop_bucket(name).await?;
+                client.admin().drop_bucket(name).await?;
                 return out.answer(json!({ "name": name, "dropped": true }), || {
                     vec![format!("dropped {name}")]
                 });
@@ -221,7 +231,7 @@ pub(crate) struct Status {
 impl Status {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let look = async || {
-            let status = client.status().await?;
+            let status = client.admin().status().await?;
             Ok(Look {
                 json: view::json(StatusView::new(&status)),
                 lines: status_lines(&status),
@@ -415,11 +425,11 @@ pub(crate) struct RingShow {
 
 impl RingShow {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let info = client.ring().await?;
+        let info = tools::ring(client).await?;
         let ring = &info.ring;
         let partition = if let Some([bucket, key]) = self.key.as_deref() {
             let bucket = bucket.to_string_lossy();
-            let about = client.bucket(&bucket).await?;
+            let about = client.admin().bucket(&bucket).await?;
             let token = Token::of(ring.seed(), &bucket, key.as_bytes());
             PartitionView::of_token(ring, token, about.placement())
         } else if let Some(partition) = self.partition {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_client::Client;
+use quorate_client::{Client, tools};
 use quorate_core::quorum::{Quorum, StandIns, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
 use quorate_wire::{BucketInfo, ErrorCode, NodeStatus, StatusReply};
@@ -212,9 +212,9 @@ fn remarks(status: &StatusReply, after: &After<'_>, down: &[String]) -> Vec<Stri
 
 impl Check {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let status = client.status().await?;
-        let ring = client.ring().await?.ring;
-        let buckets = client.buckets().await?;
+        let status = client.admin().status().await?;
+        let ring = tools::ring(client).await?.ring;
+        let buckets = client.admin().buckets().await?;
         let mut gone = BTreeSet::new();
         for name in &self.down {
             if status.nodes.iter().all(|node| node.name != *name) {

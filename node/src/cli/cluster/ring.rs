@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::Client;
+use quorate_client::{Client, tools};
 use quorate_ring::Phase;
 use quorate_server::{
     text::{duration, size},
@@ -117,9 +117,7 @@ impl Stage {
     }
 
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let answer = client
-            .change_ring(RingRequest::Stage(self.change()))
-            .await?;
+        let answer = client.admin().stage(self.change()).await?;
         if let Self::Remove { node, .. } = self
             && answer.forgotten
         {
@@ -147,7 +145,7 @@ fn state_line(answer: &RingAnswer) -> String {
 
 /// `ring plan`.
 pub(crate) async fn plan(client: &Client, out: &mut Out) -> Result<(), Failure> {
-    let plan = client.plan().await?;
+    let plan = client.admin().plan().await?;
     out.answer(PlanView::new(&plan), || plan_lines(&plan))
 }
 
@@ -213,9 +211,9 @@ impl Commit {
         let request = RingRequest::Commit { digest, force };
         let began = Instant::now();
         let answer = loop {
-            match client.change_ring(request.clone()).await {
+            match tools::change_ring(client, request.clone()).await {
                 Err(error)
-                    if error.body().limit == Some(Limit::NotEmpty)
+                    if error.limit() == Some(Limit::NotEmpty)
                         && began.elapsed() < REPORTS_WITHIN =>
                 {
                     tokio::time::sleep(REPORTS_WITHIN / 50).await;
@@ -241,7 +239,7 @@ pub(crate) async fn word(
     request: RingRequest,
     out: &mut Out,
 ) -> Result<(), Failure> {
-    let answer = client.change_ring(request).await?;
+    let answer = tools::change_ring(client, request).await?;
     out.answer(state_json(&answer), || vec![state_line(&answer)])
 }
 
@@ -354,7 +352,7 @@ impl Transfers {
         let mut told = Vec::new();
         let mut pace: Option<Pace> = None;
         loop {
-            let answer = client.change_ring(RingRequest::Transfers).await?;
+            let answer = client.admin().transfers().await?;
             let mut lines = transfers_lines(&answer);
             let mut view = Watched::new(&answer);
             let left = pace.get_or_insert_with(|| Pace::of(&answer)).look(&answer);
@@ -433,7 +431,7 @@ pub(crate) async fn wait(
     let until = tokio::time::Instant::now() + limit.unwrap_or(WAIT);
     let mut told = Told::default();
     loop {
-        let answer = client.change_ring(RingRequest::Transfers).await?;
+        let answer = client.admin().transfers().await?;
         if is_over(&answer) {
             return out.answer(TransfersView::new(&answer), || vec![state_line(&answer)]);
         }

@@ -4,12 +4,15 @@ pub(super) mod last_context;
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
-use quorate_client::{Client, Context, Got, OpId, Put as Write, WriteError, Written};
+use futures_util::StreamExt as _;
+use quorate_client::{Client, Context, Error, OpId, Retry, Write, tools};
 use quorate_server::{
     text::{hex, parse_duration, rfc3339, show_value},
     view::data::{ExplainView, KeyView, ReadView, WriteView},
 };
-use quorate_wire::{AgreementReport, ErrorCode, ExplainReply, RoundReport, Version};
+use quorate_wire::{
+    AgreementReport, ErrorCode, ExplainReply, GetReply, RoundReport, Version, WriteReply,
+};
 use serde_json::json;
 
 use self::last_context::Seen;
@@ -191,44 +194,58 @@ fn context(
         .map_err(|error| Failure::new(ErrorCode::BadContext, error.to_string()))
 }
 
-macro_rules! apply_options {
-    ($write:ident, $seen:ident, $options:expr, $context:expr) => {{
-        let (options, context) = ($options, $context);
-        if let Some(text) = &options.context
-            && let Some(context) = context(text)?
-        {
-            $write = $write.context(&context);
-            $seen = Some(context);
+impl WriteOptions {
+    /// Sets these options on a put or a delete. `context` parses the text of a context. Also returns the
+    /// value of `--context`.
+    fn apply<Kind>(
+        &self,
+        mut write: Write<Kind>,
+        context: impl Fn(&str) -> Result<Option<Context>, Failure>,
+    ) -> Result<(Write<Kind>, Option<Context>), Failure> {
+        let seen = self.context.as_deref().map(&context).transpose()?.flatten();
+        write = write.context(&seen);
+        if let Some(text) = &self.if_match {
+            write = write.if_match(&context(text)?);
         }
-        if let Some(text) = &options.if_match {
-            $write = match context(text)? {
-                Some(context) => $write.if_match(&context),
-                None => $write.if_absent(),
-            };
+        if self.if_absent {
+            write = write.if_absent();
         }
-        if options.if_absent {
-            $write = $write.if_absent();
+        if let Some(version) = self.if_version {
+            write = write.if_version(version);
         }
-        if let Some(version) = options.if_version {
-            $write = $write.if_version(version);
+        if let Some(w) = self.w {
+            write = write.w(w);
         }
-        if let Some(w) = options.w {
-            $write = $write.w(w);
+        if let Some(pw) = self.pw {
+            write = write.pw(pw);
         }
-        if let Some(pw) = options.pw {
-            $write = $write.pw(pw);
+        if let Some(sloppy) = self.sloppy {
+            write = write.sloppy(sloppy);
         }
-        if let Some(sloppy) = options.sloppy {
-            $write = $write.sloppy(sloppy);
-        }
-    }};
+        Ok((write, seen))
+    }
+}
+
+/// Sends a write, with the operation id that the user has named, if any.
+async fn send<Kind>(
+    mut write: Write<Kind>,
+    op_id: Option<OpId>,
+    seen: Option<&Context>,
+) -> Result<WriteReply, Failure> {
+    if let Some(id) = op_id {
+        write = write.op_id(id);
+    }
+    tools::write(write)
+        .await
+        .map_err(|error| unwritten(error, seen))
 }
 
 /// The error of a write. If the write may have been applied, the message shows how to repeat it as
 /// the same operation. That needs the original context, because `last` may have changed by then.
-fn unwritten(error: &WriteError, id: OpId, seen: Option<&Context>) -> Failure {
-    let mut failure = Failure::from(error.body().clone());
-    if failure.code == ErrorCode::UnknownOutcome && error.body().limit.is_none() {
+fn unwritten(error: Error, seen: Option<&Context>) -> Failure {
+    let retry = error.retry();
+    let mut failure = Failure::from(error);
+    if let Retry::SameOperation(id) = retry {
         failure.details["op_id"] = json!(id.to_string());
         let context = seen.map(|seen| format!(" --context {}", seen.to_text()));
         let context = context.unwrap_or_default();
@@ -243,10 +260,10 @@ fn unwritten(error: &WriteError, id: OpId, seen: Option<&Context>) -> Failure {
 
 /// What the writer has seen. If the answer has siblings from other writers, its context covers
 /// them, but their values were not shown.
-fn seen_by_writer(written: &Written) -> Seen {
-    let ours = |version: &Version| version.op_id == written.op_id.as_bytes()[..];
+fn seen_by_writer(written: &WriteReply) -> Seen {
+    let ours = |version: &Version| version.op_id == written.op_id;
     if written.siblings.iter().all(ours) {
-        Seen::All(written.context.clone())
+        Seen::All(Context::from_bytes(written.context.clone()))
     } else {
         Seen::Part
     }
@@ -261,21 +278,18 @@ impl Put {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let key = self.source.encoding.bytes(&self.key)?;
         let value = self.source.value(self.value.as_deref())?;
-        let mut put = client.put(self.bucket.as_str(), &key, value);
-        let id = self.options.op_id.unwrap_or_else(|| client.op_id());
-        put = match self.options.op_id {
-            Some(id) => put.op_id(id),
-            None => put.new_op_id(id),
-        };
-        let mut seen = None;
-        apply_options!(put, seen, &self.options, |text| {
-            context(text, client, &self.bucket, &key)
-        });
+        let put = client.put(self.bucket.as_str(), &key, value);
+        let (mut put, seen) = self
+            .options
+            .apply(put, |text| context(text, client, &self.bucket, &key))?;
         if let Some(ttl) = self.ttl {
-            put = put.ttl(ttl);
+            put = if ttl.is_zero() {
+                put.never_expires()
+            } else {
+                put.ttl(ttl)
+            };
         }
-        let reply = put.send().await;
-        let written = reply.map_err(|error| unwritten(&error, id, seen.as_ref()))?;
+        let written = send(put, self.options.op_id, seen.as_ref()).await?;
         last_context::remember(client, &self.bucket, &key, &seen_by_writer(&written));
         out.answer(WriteView::new(&self.bucket, &key, &written), || {
             written_lines(&self.bucket, &key, &written)
@@ -286,14 +300,8 @@ impl Put {
 impl Delete {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let key = self.encoding.bytes(&self.key)?;
-        let mut delete = client.delete(self.bucket.as_str(), &key);
-        let id = self.options.op_id.unwrap_or_else(|| client.op_id());
-        delete = match self.options.op_id {
-            Some(id) => delete.op_id(id),
-            None => delete.new_op_id(id),
-        };
-        let mut seen = None;
-        apply_options!(delete, seen, &self.options, |text| {
+        let delete = client.delete(self.bucket.as_str(), &key);
+        let (mut delete, mut seen) = self.options.apply(delete, |text| {
             let context = context(text, client, &self.bucket, &key)?;
             // Without a context, the delete would remove versions that nobody has read.
             context.map(Some).ok_or_else(|| {
@@ -301,7 +309,7 @@ impl Delete {
                 let message = format!("the last answer about key {key} showed nothing to delete");
                 Failure::new(ErrorCode::NotFound, message)
             })
-        });
+        })?;
         let options = &self.options;
         let told =
             options.context.is_some() || options.if_match.is_some() || options.if_version.is_some();
@@ -319,8 +327,7 @@ impl Delete {
                 seen = Some(context);
             }
         }
-        let reply = delete.send().await;
-        let written = reply.map_err(|error| unwritten(&error, id, seen.as_ref()))?;
+        let written = send(delete, self.options.op_id, seen.as_ref()).await?;
         last_context::remember(client, &self.bucket, &key, &seen_by_writer(&written));
         out.answer(WriteView::new(&self.bucket, &key, &written), || {
             written_lines(&self.bucket, &key, &written)
@@ -331,8 +338,8 @@ impl Delete {
 impl Increment {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let key = self.encoding.bytes(&self.key)?;
-        let write = client.increment(self.bucket.as_str(), &key, self.by);
-        update(client, (&self.bucket, &key), write, self.op_id, out).await
+        let write = client.bucket(&self.bucket).increment(&key, self.by);
+        update(&self.bucket, &key, write, self.op_id, out).await
     }
 }
 
@@ -345,25 +352,19 @@ impl Append {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let key = self.source.encoding.bytes(&self.key)?;
         let value = self.source.value(self.value.as_deref())?;
-        let write = client.append(self.bucket.as_str(), &key, value);
-        update(client, (&self.bucket, &key), write, self.op_id, out).await
+        let write = client.bucket(&self.bucket).append(&key, value);
+        update(&self.bucket, &key, write, self.op_id, out).await
     }
 }
 
 async fn update(
-    client: &Client,
-    (bucket, key): (&str, &[u8]),
-    write: Write<'_>,
+    bucket: &str,
+    key: &[u8],
+    write: quorate_client::Put,
     named: Option<OpId>,
     out: &mut Out,
 ) -> Result<(), Failure> {
-    let id = named.unwrap_or_else(|| client.op_id());
-    let write = match named {
-        Some(id) => write.op_id(id),
-        None => write.new_op_id(id),
-    };
-    let written = write.send().await;
-    let written = written.map_err(|error| unwritten(&error, id, None))?;
+    let written = send(write, named, None).await?;
     out.answer(WriteView::new(bucket, key, &written), || {
         written_lines(bucket, key, &written)
     })
@@ -388,7 +389,7 @@ fn resolving(bucket: &str, key: &[u8]) -> [String; 2] {
     [get, put]
 }
 
-fn written_lines(bucket: &str, key: &[u8], written: &Written) -> Vec<String> {
+fn written_lines(bucket: &str, key: &[u8], written: &WriteReply) -> Vec<String> {
     let durable = match &written.durable_on[..] {
         [] => format!("in the memory of {}", written.stored_on.join(", ")),
         nodes => format!("durable on {}", nodes.join(", ")),
@@ -401,7 +402,7 @@ fn written_lines(bucket: &str, key: &[u8], written: &Written) -> Vec<String> {
     }
     let mut lines = vec![format!("ok  {durable}")];
     let count = written.siblings.iter().filter(|v| !v.tombstone).count();
-    let is_own = |v: &&Version| v.op_id == written.op_id.as_bytes()[..];
+    let is_own = |v: &&Version| v.op_id == written.op_id;
     let deletes = written
         .siblings
         .iter()
@@ -417,12 +418,15 @@ fn written_lines(bucket: &str, key: &[u8], written: &Written) -> Vec<String> {
         lines.push(format!("to resolve:  {get}"));
         lines.push(format!("             {put}"));
     }
-    lines.push(format!("context {}", written.context.to_text()));
+    lines.push(format!(
+        "context {}",
+        Context::from_bytes(written.context.clone()).to_text()
+    ));
     lines
 }
 
 impl Get {
-    async fn read(&self, client: &Client, key: &[u8]) -> Result<Got, Failure> {
+    async fn read(&self, client: &Client, key: &[u8]) -> Result<GetReply, Failure> {
         let mut get = client.get(self.bucket.as_str(), key);
         if let Some(r) = self.r {
             get = get.r(r);
@@ -430,10 +434,10 @@ impl Get {
         if let Some(pr) = self.pr {
             get = get.pr(pr);
         }
-        let got = get.send().await?;
+        let got = tools::get(get).await?;
         let seen = match &got.context {
             Some(_) if self.value && got.siblings.len() > 1 => Seen::Part,
-            Some(context) => Seen::All(context.clone()),
+            Some(context) => Seen::All(Context::from_bytes(context.clone())),
             None => Seen::Nothing,
         };
         last_context::remember(client, &self.bucket, key, &seen);
@@ -472,7 +476,7 @@ impl Get {
     }
 }
 
-fn got_lines(bucket: &str, key: &[u8], got: &Got) -> Vec<String> {
+fn got_lines(bucket: &str, key: &[u8], got: &GetReply) -> Vec<String> {
     let answered = match got.fallbacks {
         0 => format!("{} of {} replicas answered", got.answered, got.asked),
         some => format!(
@@ -502,7 +506,10 @@ fn got_lines(bucket: &str, key: &[u8], got: &Got) -> Vec<String> {
     let Some(context) = &got.context else {
         return lines;
     };
-    lines.push(format!("context {}", context.to_text()));
+    lines.push(format!(
+        "context {}",
+        Context::from_bytes(context.clone()).to_text()
+    ));
     if got.siblings.len() > 1 {
         lines.push(format!("to resolve:  {}", resolving(bucket, key)[1]));
     }
@@ -511,12 +518,13 @@ fn got_lines(bucket: &str, key: &[u8], got: &Got) -> Vec<String> {
 
 impl Keys {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let bucket = client.bucket(&self.bucket).await?;
-        let mut keys = client.keys(self.bucket.as_str());
+        let bucket = client.admin().bucket(&self.bucket).await?;
+        let mut keys = client.bucket(&self.bucket).keys();
         keys = keys.prefix(self.prefix.as_bytes());
         if let Some(limit) = self.limit {
             keys = keys.limit(limit);
         }
+        let mut keys = keys.stream();
         out.begin_items();
         while let Some(key) = keys.next().await {
             let key = key?;
@@ -530,7 +538,7 @@ impl Keys {
 impl Explain {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let key = self.encoding.bytes(&self.key)?;
-        let reply = client.explain(self.bucket.as_str(), &key).send().await?;
+        let reply = client.admin().explain(&self.bucket, &key).await?;
         out.answer(ExplainView::new(&self.bucket, &key, &reply), || {
             explained_lines(&key, &reply)
         })

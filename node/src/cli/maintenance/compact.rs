@@ -7,7 +7,7 @@ use std::{
 
 use quorate_client::Client;
 use quorate_server::text::size;
-use quorate_wire::{CompactionStatus, ErrorCode, MaintenanceReply, MaintenanceRequest};
+use quorate_wire::{CompactionStatus, ErrorCode};
 use serde_json::{Value, json};
 
 use crate::cli::{
@@ -111,9 +111,10 @@ impl Compact {
         let (mut nodes, mut told) = (BTreeMap::new(), Vec::new());
         let mut start = true;
         loop {
-            let request = MaintenanceRequest::Compact { start };
-            let MaintenanceReply::Compact(rows) = client.maintain(request).await? else {
-                return Err(Failure::wrong_answer());
+            let rows = if start {
+                client.admin().start_compaction().await?
+            } else {
+                client.admin().compactions().await?
             };
             let mut is_unasked = false;
             for status in rows {

@@ -2,7 +2,7 @@
 
 use quorate_client::Client;
 use quorate_server::text::size;
-use quorate_wire::{HintStatus, HintsReport, MaintenanceReply, MaintenanceRequest};
+use quorate_wire::{HintStatus, HintsReport};
 use serde_json::{Value, json};
 
 use crate::cli::{
@@ -24,10 +24,7 @@ pub(crate) struct Hints {
 impl Hints {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let look = async || {
-            let MaintenanceReply::Hints(reply) = client.maintain(MaintenanceRequest::Hints).await?
-            else {
-                return Err(Failure::wrong_answer());
-            };
+            let reply = client.admin().hints().await?;
             Ok(Look {
                 json: hints_json(&reply),
                 lines: lines(&reply),

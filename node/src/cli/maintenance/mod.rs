@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::Client;
+use quorate_client::{Client, tools};
 use quorate_server::{
     text::{duration, size},
     view::{self, data::BucketKeyView},
@@ -89,12 +89,11 @@ impl Command {
 
 /// Asks all nodes for the progress of their scrubs. With `start`, each also begins a new one.
 async fn scrubs(client: &Client, start: bool) -> Result<Vec<ScrubStatus>, Failure> {
-    let MaintenanceReply::Scrub(rows) =
-        client.maintain(MaintenanceRequest::Scrub { start }).await?
-    else {
-        return Err(Failure::wrong_answer());
-    };
-    Ok(rows)
+    Ok(if start {
+        client.admin().start_scrub().await?
+    } else {
+        client.admin().scrubs().await?
+    })
 }
 
 /// Read every record of every node, and report what is wrong; exit code 1 if anything is.
@@ -202,7 +201,7 @@ impl Verify {
         let mut after = None;
         loop {
             let request = MaintenanceRequest::Verify { after };
-            let MaintenanceReply::Verify(page) = client.maintain(request).await? else {
+            let MaintenanceReply::Verify(page) = tools::maintain(client, request).await? else {
                 return Err(Failure::wrong_answer());
             };
             sum.add(&page);
@@ -225,7 +224,7 @@ impl Verify {
             after = Some(next);
         }
         let seconds = begun.elapsed().as_secs();
-        sum.under_replicated = client.status().await?.under_replicated;
+        sum.under_replicated = client.admin().status().await?.under_replicated;
         let short = sum.under_replicated.iter().flat_map(|short| &short.buckets);
         let json = json!({
             "ok": sum.is_good(), "records": sum.records, "bytes": sum.bytes,
@@ -376,10 +375,11 @@ pub(crate) struct Drain {
 
 impl Drain {
     async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let (node, on) = (self.node.clone(), !self.undo);
-        client
-            .maintain(MaintenanceRequest::Drain { node, on })
-            .await?;
+        if self.undo {
+            client.admin().undrain(&self.node).await?;
+        } else {
+            client.admin().drain(&self.node).await?;
+        }
         let node = &self.node;
         out.answer(json!({ "node": node, "draining": !self.undo }), || {
             if self.undo {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::Client;
 use quorate_server::view::{self, cluster::SyncView};
-use quorate_wire::{ErrorCode, MaintenanceReply, MaintenanceRequest, PairStatus, RepairReport};
+use quorate_wire::{ErrorCode, PairStatus, RepairReport};
 
 use crate::cli::{
     failure::Failure,
@@ -27,12 +27,11 @@ pub(crate) struct Repair {
 
 /// Asks which replicas agree. With `start`, the nodes also begin to compare all pairs.
 async fn ask(client: &Client, bucket: Option<&str>, start: bool) -> Result<RepairReport, Failure> {
-    let bucket = bucket.map(str::to_owned);
-    let request = MaintenanceRequest::Repair { bucket, start };
-    let MaintenanceReply::Repair(report) = client.maintain(request).await? else {
-        return Err(Failure::wrong_answer());
-    };
-    Ok(report)
+    Ok(if start {
+        client.admin().start_repair(bucket).await?
+    } else {
+        client.admin().repairs(bucket).await?
+    })
 }
 
 fn lines(reply: &RepairReport) -> Vec<String> {
@@ -141,7 +140,7 @@ impl Repair {
 
 /// A node whose copies do not count yet, if there is one.
 async fn rebuilding(client: &Client) -> Result<Option<String>, Failure> {
-    let nodes = client.status().await?.nodes.into_iter();
+    let nodes = client.admin().status().await?.nodes.into_iter();
     let mut names = nodes.filter(|node| node.rebuilding).map(|node| node.name);
     Ok(names.next())
 }

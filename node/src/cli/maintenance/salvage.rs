@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{Client, OpId};
+use quorate_client::{Client, OpId, tools};
 use quorate_server::{
     text::{rfc3339, show_value, size},
     view::{
@@ -153,7 +153,7 @@ impl Salvage {
     async fn page(&self, client: &Client, after: Option<Bytes>) -> Result<QuarantinePage, Failure> {
         let node = self.node.clone();
         let request = MaintenanceRequest::Quarantine { node, after };
-        let MaintenanceReply::Quarantine(page) = client.maintain(request).await? else {
+        let MaintenanceReply::Quarantine(page) = tools::maintain(client, request).await? else {
             return Err(Failure::wrong_answer());
         };
         Ok(page)
@@ -165,7 +165,7 @@ impl Salvage {
         }
         let node = self.node.clone();
         let request = MaintenanceRequest::Discard { node, ids };
-        let MaintenanceReply::Discard(count) = client.maintain(request).await? else {
+        let MaintenanceReply::Discard(count) = tools::maintain(client, request).await? else {
             return Err(Failure::wrong_answer());
         };
         Ok(count)
@@ -296,13 +296,13 @@ async fn put(
     if let Some(ttl) = ttl_ms {
         put = put.ttl(Duration::from_millis(ttl.max(1)));
     }
-    let bucket = client.bucket(bucket(row)).await;
+    let bucket = client.admin().bucket(bucket(row)).await;
     // Where there are no siblings, an old value must not replace an existing one.
-    if bucket.map_err(|error| error.body().clone())?.mode != Mode::Siblings {
+    if bucket.map_err(tools::body)?.mode != Mode::Siblings {
         put = put.if_absent();
     }
     let written = put.send().await;
-    written.map(|_| ()).map_err(|error| error.body().clone())
+    written.map(|_| ()).map_err(tools::body)
 }
 
 /// The state of each version of a record, according to the replicas.
@@ -310,7 +310,7 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<State>, Fail
     if row.bucket.is_none() || row.versions.is_empty() {
         return Ok(vec![State::Missing; row.versions.len()]);
     }
-    let explained = client.explain(bucket(row), &row.key).send().await?;
+    let explained = client.admin().explain(bucket(row), &row.key).await?;
     let (mut held, mut clock) = (BTreeSet::new(), BTreeMap::new());
     for replica in &explained.replicas {
         held.extend(replica.versions.iter().map(|version| version.dot.as_str()));

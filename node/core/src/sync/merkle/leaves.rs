@@ -215,8 +215,10 @@ mod tests {
     use quorate_ring::NodeUuid;
 
     use super::*;
-    use crate::storage::BucketId;
-    use crate::versions::{Actor, Clock, Dot};
+    use crate::{
+        storage::BucketId,
+        versions::{Actor, Clock, Dot},
+    };
 
     fn entry(key: u8, counters: &[(u8, u64)], hash: u64) -> Entry {
         let mut clock = Clock::new();

@@ -23,7 +23,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::Client;
+use quorate_client::{Client, tools};
 use quorate_ring::Token;
 use quorate_server::text::{rfc3339, size};
 use quorate_wire::ErrorCode;
@@ -165,7 +165,7 @@ impl Backup {
 
     /// Begins a new backup.
     async fn begin(&self, client: &Client, folder: &Folder) -> Result<Manifest, Failure> {
-        let existing = client.buckets().await?;
+        let existing = client.admin().buckets().await?;
         let mut chosen: Vec<String> = existing.into_iter().map(|bucket| bucket.name).collect();
         if let Some(name) = self.bucket.iter().find(|name| !chosen.contains(name)) {
             let message = format!("there is no bucket {name}");
@@ -173,7 +173,7 @@ impl Backup {
         }
         chosen.retain(|name| self.bucket.is_empty() || self.bucket.contains(name));
         chosen.sort_unstable();
-        let seed = client.ring().await?.ring.seed();
+        let seed = tools::ring(client).await?.ring.seed();
         let id = client.op_id().to_string();
         let mut manifest = Manifest::new(id, cluster(client), seed, now());
         manifest.chosen = chosen;
@@ -303,6 +303,7 @@ impl Job {
             let name = &self.name;
             manifest.remove(&self.folder, name)?;
             if !client
+                .admin()
                 .buckets()
                 .await?
                 .iter()
@@ -331,7 +332,7 @@ impl Job {
         let bucket = match manifest.part(&name) {
             Some(part) => part.settings.clone(),
             None => {
-                let settings = client.bucket(&name).await?;
+                let settings = client.admin().bucket(&name).await?;
                 manifest.buckets.push(Part {
                     settings: settings.clone(),
                     ..Part::default()
@@ -394,7 +395,7 @@ fn now() -> String {
 
 /// A write that is only a hint is not listed until its replica is back.
 async fn warn_of_hints(client: &Client) -> Result<(), Failure> {
-    let status = client.status().await?;
+    let status = client.admin().status().await?;
     let hints: u64 = status.nodes.iter().map(|node| node.hints_held).sum();
     if hints != 0 {
         note(&format!(

@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use quorate_client::Client;
 use quorate_core::cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name};
 use quorate_server::view::{self, data::BucketKeyView};
@@ -169,7 +170,7 @@ impl Restore {
             );
             return Err(Failure::usage(message));
         }
-        let existing = client.buckets().await?;
+        let existing = client.admin().buckets().await?;
         let mut goals = Vec::new();
         for part in parts {
             let name = self.name.as_ref().unwrap_or(&part.settings.name);
@@ -209,7 +210,7 @@ impl Restore {
         if self.merge || self.replace {
             return Ok(());
         }
-        let mut keys = client.keys(name.as_str()).limit(1);
+        let mut keys = client.bucket(name.as_str()).keys().limit(1).stream();
         if let Some(key) = keys.next().await {
             key?;
             if self.dry_run {
@@ -268,7 +269,7 @@ impl Restore {
                     mode: None,
                     ..options(settings)
                 };
-                client.set_bucket(goal.name, changes).await?
+                client.admin().set_bucket(goal.name, changes.into()).await?
             }
             Some(bucket) => bucket.clone(),
         };
@@ -449,7 +450,8 @@ impl Counts {
 /// Creates a bucket with the settings of the old one.
 async fn create(client: &Client, name: &str, info: &BucketInfo) -> Result<BucketInfo, Failure> {
     client
-        .create_bucket(name, options(info))
+        .admin()
+        .create_bucket(name, options(info).into())
         .await
         .map_err(|error| {
             let mut failure = Failure::from(error);
@@ -468,13 +470,17 @@ async fn raise(
         version_floor,
         ..BucketOptions::default()
     };
-    client.set_bucket(name, changes).await.map_err(|error| {
-        let mut failure = Failure::from(error);
-        failure.message = format!(
-            "bucket {name} was not restored, because its versions cannot be raised: {failure}"
-        );
-        failure
-    })
+    client
+        .admin()
+        .set_bucket(name, changes.into())
+        .await
+        .map_err(|error| {
+            let mut failure = Failure::from(error);
+            failure.message = format!(
+                "bucket {name} was not restored, because its versions cannot be raised: {failure}"
+            );
+            failure
+        })
 }
 
 /// The settings for a new bucket. A strong one has fewer.

@@ -102,7 +102,7 @@ impl Import {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let began = Instant::now();
-        let bucket = client.bucket(&self.bucket).await?;
+        let bucket = client.admin().bucket(&self.bucket).await?;
         let (mut input, size) = self.open()?;
         if input.fill_buf()?.starts_with(b"\x1f\x8b") {
             input = Box::new(BufReader::new(MultiGzDecoder::new(input)));

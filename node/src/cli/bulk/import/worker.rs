@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{Client, Context, OpId};
+use quorate_client::{Client, Context, OpId, tools};
 use quorate_wire::{BucketInfo, ErrorCode};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use xxhash_rust::xxh3::xxh3_64;
@@ -163,7 +163,7 @@ impl Worker {
             let put = self
                 .client
                 .put(self.bucket.as_str(), &line.key, line.value.clone());
-            match put.op_id(op).if_absent().send().await {
+            match tools::write(put.op_id(op).if_absent()).await {
                 Ok(written) => {
                     let ours = written
                         .siblings
@@ -172,11 +172,13 @@ impl Worker {
                     return Ok(if ours { Written::Yes } else { Written::Before });
                 }
                 Err(error) => {
-                    let body = error.body().clone();
-                    if matches!(body.code, ErrorCode::Conflict | ErrorCode::TooManySiblings) {
+                    if matches!(
+                        error.code(),
+                        ErrorCode::Conflict | ErrorCode::TooManySiblings
+                    ) {
                         return Ok(Written::Taken);
                     }
-                    tries.again(body.into()).await?;
+                    tries.again(error.into()).await?;
                 }
             }
         }
@@ -191,23 +193,18 @@ impl Worker {
             let put = self
                 .client
                 .put(self.bucket.as_str(), &line.key, line.value.clone());
-            let put = match &seen {
-                Some(context) => put.context(context),
-                None => put,
-            };
-            match put.op_id(op).send().await {
+            match put.context(&seen).op_id(op).send().await {
                 Ok(_) => return Ok(()),
                 Err(error) => {
-                    let body = error.body().clone();
                     if matches!(
-                        body.code,
+                        error.code(),
                         ErrorCode::TooManySiblings | ErrorCode::OpIdReused
                     ) {
                         // Another write came in between, so read the key again first.
-                        tries.pause(body.into()).await?;
+                        tries.pause(error.into()).await?;
                         seen = self.read(line, &mut tries).await?;
                     } else {
-                        tries.again(body.into()).await?;
+                        tries.again(error.into()).await?;
                     }
                 }
             }
@@ -223,7 +220,7 @@ impl Worker {
                 .await
             {
                 Ok(got) => return Ok(got.context),
-                Err(error) => tries.again(error.body().clone().into()).await?,
+                Err(error) => tries.again(error.into()).await?,
             }
         }
     }

@@ -1,10 +1,10 @@
 //! Writes records into a bucket, so that each key has exactly the values of its record.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use quorate_client::{Client, Got, OpId, Put};
+use quorate_client::{Client, Context, OpId, Put, tools};
 use quorate_core::{cluster::buckets::SIBLINGS_MAX, runtime::limits::Limits};
-use quorate_wire::{BucketInfo, ErrorCode, Mode};
+use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::line::{Record, Sibling};
@@ -63,9 +63,9 @@ impl Began {
         let tally = Tally::default();
         let mut tries = Tries::new(&tally, patience.or(Some(WAIT_FOR_TIME)));
         loop {
-            if let Err(error) = client.ring().await {
+            if let Err(error) = tools::ring(client).await {
                 tries.again(error.into()).await?;
-            } else if let now_ms @ 1.. = client.time_ms() {
+            } else if let now_ms @ 1.. = tools::time_ms(client) {
                 let ms = now_ms.saturating_sub(elapsed_ms(at));
                 return Ok(Self { ms, at });
             } else {
@@ -74,7 +74,7 @@ impl Began {
                 let failure = Failure::new(ErrorCode::Unavailable, message);
                 tries.pause(failure).await?;
                 // A node that is asked for the status reads the clocks of all members.
-                let _ = client.status().await;
+                let _ = client.admin().status().await;
             }
         }
     }
@@ -109,7 +109,7 @@ pub(crate) struct Apply {
 macro_rules! send {
     ($id:expr, $tries:expr, $write:expr) => {{
         let id = $id;
-        let mut result = $write.new_op_id(id).send().await;
+        let mut result = tools::first_attempt($write, id).send().await;
         loop {
             match result {
                 Ok(_) => break Ok(()),
@@ -136,7 +136,7 @@ impl Apply {
                 self.bucket.name
             )));
         }
-        let now_ms = self.client.time_ms();
+        let now_ms = tools::time_ms(&self.client);
         let expired = |sibling: &Sibling| sibling.expires_at_ms.is_some_and(|at| at <= now_ms);
         if !record.siblings.is_empty() && record.siblings.iter().all(expired) {
             return Ok(Outcome::Expired);
@@ -179,10 +179,10 @@ impl Apply {
         }
     }
 
-    fn was_written_meanwhile(&self, got: &Got) -> bool {
+    fn was_written_meanwhile(&self, got: &GetReply) -> bool {
         self.began.is_some_and(|began| {
             // The client forgets the time after some minutes without a write.
-            let now_ms = self.client.time_ms().max(began.ms + elapsed_ms(began.at));
+            let now_ms = tools::time_ms(&self.client).max(began.ms + elapsed_ms(began.at));
             // A later time is from a wrong clock, and would protect its value from every restore.
             let meanwhile = began.ms..=now_ms + SKEW_MAX_MS;
             got.siblings
@@ -204,12 +204,12 @@ impl Apply {
             return id;
         }
         let random = xxh3_128(id.as_bytes()).to_be_bytes();
-        let mut bytes = *OpId::from_parts(self.client.time_ms(), random).as_bytes();
+        let mut bytes = *OpId::from_parts(tools::time_ms(&self.client), random).as_bytes();
         bytes[16 - MARK_BYTES..].copy_from_slice(&mark(record));
         OpId::from_bytes(bytes)
     }
 
-    fn put(&self, record: &Record, sibling: &Sibling) -> Put<'_> {
+    fn put(&self, record: &Record, sibling: &Sibling) -> Put {
         let bucket = self.bucket.name.as_str();
         let put = self.client.put(bucket, &record.key, sibling.value.clone());
         // A fallback does not know which values the replicas have.
@@ -219,12 +219,12 @@ impl Apply {
             put.sloppy(false)
         };
         let put = match self.dated_ms() {
-            Some(at) => put.issued_at_ms(at),
+            Some(at) => tools::dated(put, at),
             None => put,
         };
         match sibling.expires_at_ms {
-            Some(at) => put.expires_at_ms(at),
-            None => put.ttl(Duration::ZERO),
+            Some(at) => put.expires_at(UNIX_EPOCH + Duration::from_millis(at)),
+            None => put.never_expires(),
         }
     }
 
@@ -232,7 +232,7 @@ impl Apply {
         self.bucket.mode == Mode::Strong
     }
 
-    async fn read(&self, record: &Record, tries: &mut Tries<'_>) -> Result<Got, Failure> {
+    async fn read(&self, record: &Record, tries: &mut Tries<'_>) -> Result<GetReply, Failure> {
         loop {
             let get = self.client.get(self.bucket.name.as_str(), &record.key);
             let get = if self.is_strong() {
@@ -240,7 +240,7 @@ impl Apply {
             } else {
                 get.pr(self.bucket.r)
             };
-            match get.send().await {
+            match tools::get(get).await {
                 Ok(got) => return Ok(got),
                 Err(error) => tries.again(error.into()).await?,
             }
@@ -271,7 +271,7 @@ impl Apply {
     async fn replace(
         &self,
         record: &Record,
-        got: &Got,
+        got: &GetReply,
         tries: &mut Tries<'_>,
     ) -> Result<bool, Failure> {
         macro_rules! after {
@@ -279,8 +279,7 @@ impl Apply {
                 let write = $write;
                 match (&got.context, got.version) {
                     (_, Some(version)) => write.if_version(version),
-                    (Some(context), None) => write.context(context),
-                    (None, None) => write,
+                    (context, None) => write.context(&context.clone().map(Context::from_bytes)),
                 }
             }};
         }
@@ -345,7 +344,7 @@ fn mark(record: &Record) -> [u8; MARK_BYTES] {
 
 /// True if all values of the key are from an interrupted attempt to write the record. A client that
 /// has resolved the siblings by choosing one leaves the same values, but no mark.
-fn is_unfinished(got: &Got, record: &Record) -> bool {
+fn is_unfinished(got: &GetReply, record: &Record) -> bool {
     let mark = mark(record);
     got.siblings.iter().all(|live| live.op_id.ends_with(&mark))
 }
@@ -360,7 +359,7 @@ fn settled(result: Result<(), Failure>) -> Result<bool, Failure> {
 }
 
 /// The wanted values that the key does not have, and the number of its other values.
-fn compare<'a>(got: &Got, wanted: &'a [Sibling]) -> (Vec<&'a Sibling>, usize) {
+fn compare<'a>(got: &GetReply, wanted: &'a [Sibling]) -> (Vec<&'a Sibling>, usize) {
     let mut missing: Vec<_> = wanted.iter().collect();
     let mut others = 0;
     for live in &got.siblings {
@@ -389,7 +388,7 @@ mod tests {
             value: value.into(),
             expires_at_ms: None,
         };
-        let live = |values: &[&'static str]| Got {
+        let live = |values: &[&'static str]| GetReply {
             siblings: values
                 .iter()
                 .map(|value| Version {

@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, Got, Keys, Page, ReadError};
+use futures_util::{StreamExt as _, stream};
+use quorate_client::{Client, Cursor, Error, Keys, tools};
 use quorate_core::versions::listed_digest;
-use quorate_wire::{BucketInfo, ErrorCode};
+use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply};
 use serde::{Deserialize, Serialize};
 
 use super::line::Record;
@@ -32,8 +33,9 @@ const REST_MAX: Duration = Duration::from_secs(2);
 /// the next one is listed.
 pub(crate) struct Pages<'a> {
     reader: Reader<'a>,
-    keys: Keys<'a>,
-    next: Option<Page>,
+    /// The rest of the listing; `None` after its last page.
+    keys: Option<Keys>,
+    next: Option<KeysReply>,
     /// The number of keys in the next page. The first one is small, to learn how long values are.
     most: u32,
     earlier: Box<Earlier<'a>>,
@@ -96,13 +98,16 @@ impl<'a> Pages<'a> {
             patience: patience.unwrap_or(PATIENCE),
             tally,
         };
-        let keys = client.keys(bucket).after(cursor);
+        let keys = client
+            .bucket(bucket)
+            .keys()
+            .after(&Cursor::from_bytes(cursor));
         Self {
             reader,
-            keys: match r {
+            keys: Some(match r {
                 Some(r) => keys.r(r),
                 None => keys,
-            },
+            }),
             next: None,
             most: 16,
             earlier: Box::new(|_| None),
@@ -130,9 +135,8 @@ impl<'a> Pages<'a> {
                 None => return Ok(None),
             },
         };
-        let listed = page.keys.iter().zip(&page.digests);
-        let unchanged = listed.map(|(key, digest)| {
-            (self.earlier)(key).filter(|outline| Some(outline.digest) == *digest)
+        let unchanged = page.items.iter().map(|item| {
+            (self.earlier)(&item.key).filter(|outline| Some(outline.digest) == item.digest)
         });
         let mut unchanged: Vec<_> = unchanged.collect();
         // Always read the first key of a page: only answers to reads say how busy the nodes are.
@@ -164,9 +168,21 @@ impl<'a> Reader<'a> {
         Tries::new(self.tally, Some(self.patience))
     }
 
-    async fn read(self, page: Page, unchanged: Vec<Option<Outline>>) -> Result<Read, Failure> {
+    /// Reads the key with the index `at` in its page.
+    async fn get(self, at: usize, key: &[u8]) -> (usize, Result<GetReply, Error>) {
+        let mut get = self.client.get(self.bucket, key);
+        if let Some(r) = self.r {
+            get = get.r(r);
+        }
+        if self.is_paced {
+            get = tools::background(get);
+        }
+        (at, tools::get(get).await)
+    }
+
+    async fn read(self, page: KeysReply, unchanged: Vec<Option<Outline>>) -> Result<Read, Failure> {
         let mut tries = self.tries();
-        let mut results: Vec<Option<Result<Got, ReadError>>> = vec![None; page.keys.len()];
+        let mut results: Vec<Option<Result<GetReply, Error>>> = vec![None; page.items.len()];
         loop {
             let open = results.iter().enumerate();
             let open: Vec<usize> = open
@@ -176,15 +192,10 @@ impl<'a> Reader<'a> {
             if open.is_empty() {
                 break;
             }
-            let mut reads = self
-                .client
-                .get_many(self.bucket, open.iter().map(|at| &page.keys[*at]))
-                .background(self.is_paced);
-            if let Some(r) = self.r {
-                reads = reads.r(r);
-            }
+            let reads = stream::iter(open).map(|at| self.get(at, &page.items[at].key));
+            let answers: Vec<_> = reads.buffer_unordered(READS).collect().await;
             let mut failed = Vec::new();
-            for (at, result) in open.into_iter().zip(reads.concurrency(READS).send().await) {
+            for (at, result) in answers {
                 match result {
                     Err(error) if is_passing(&error) => failed.push((at, error)),
                     result => results[at] = Some(result),
@@ -194,7 +205,10 @@ impl<'a> Reader<'a> {
                 && let Err(failure) = tries.again(error.clone().into()).await
             {
                 // Keys whose copies the listing has found damaged must not hold up all others.
-                if failed.iter().any(|(at, _)| page.digests[*at].is_some()) {
+                if failed
+                    .iter()
+                    .any(|(at, _)| page.items[*at].digest.is_some())
+                {
                     return Err(failure);
                 }
                 for (at, error) in failed {
@@ -212,7 +226,9 @@ impl<'a> Reader<'a> {
             cursor: page.cursor,
             ..Read::default()
         };
-        for ((key, result), unchanged) in page.keys.into_iter().zip(results).zip(unchanged) {
+        for ((KeyItem { key, .. }, result), unchanged) in
+            page.items.into_iter().zip(results).zip(unchanged)
+        {
             let Some(result) = result else {
                 read.outlines
                     .extend(unchanged.map(|outline| (key, outline)));
@@ -233,7 +249,7 @@ impl<'a> Reader<'a> {
                     read.outlines.push((key, outline));
                     read.records.push(record);
                 }
-                Err(error) if is_passing(&error) || error.body().code == ErrorCode::Internal => {
+                Err(error) if is_passing(&error) || error.code() == ErrorCode::Internal => {
                     read.damaged.push((key, error.into()));
                 }
                 Err(error) => return Err(error.into()),
@@ -246,7 +262,7 @@ impl<'a> Reader<'a> {
 
 /// Fails with `unknown_bucket` if the bucket was dropped, even if another one has its name now.
 pub(crate) async fn still_exists(client: &Client, bucket: &BucketInfo) -> Result<(), Failure> {
-    let ids = client.bucket(&bucket.name).await?.id.zip(bucket.id);
+    let ids = client.admin().bucket(&bucket.name).await?.id.zip(bucket.id);
     if ids.is_none_or(|(now, then)| now == then) {
         return Ok(());
     }
@@ -258,19 +274,25 @@ pub(crate) async fn still_exists(client: &Client, bucket: &BucketInfo) -> Result
 }
 
 async fn list(
-    keys: &mut Keys<'_>,
+    keys: &mut Option<Keys>,
     most: u32,
     mut tries: Tries<'_>,
-) -> Result<Option<Page>, Failure> {
+) -> Result<Option<KeysReply>, Failure> {
+    let Some(rest) = keys.clone().map(|rest| rest.limit(most.into())) else {
+        return Ok(None);
+    };
     loop {
-        match keys.page(most).await {
-            None => return Ok(None),
-            Some(Ok(page)) => return Ok(Some(page)),
-            Some(Err(error)) => tries.again(error.into()).await?,
+        match tools::page(&rest).await {
+            Ok(page) => {
+                let cursor = page.cursor.clone().map(Cursor::from_bytes);
+                *keys = cursor.map(|cursor| rest.after(&cursor));
+                return Ok(Some(page));
+            }
+            Err(error) => tries.again(error.into()).await?,
         }
     }
 }
 
-fn is_passing(error: &ReadError) -> bool {
-    matches!(error, ReadError::Unavailable(_) | ReadError::Overloaded(_))
+fn is_passing(error: &Error) -> bool {
+    matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Overloaded)
 }

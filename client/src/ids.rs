@@ -1,4 +1,4 @@
-//! Contexts and operation ids, which callers keep between operations.
+//! Contexts, cursors and operation ids, which callers keep between operations.
 //!
 //! Clients cannot read a context. It says which versions of a key its holder has seen, and only
 //! nodes can decode it.
@@ -8,14 +8,14 @@ use std::{fmt, str::FromStr};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 
-/// The versions that a read has seen. Pass it to the next write of the key, and the write replaces
-/// exactly those versions.
+/// The values of one key that a read has seen. A write of that key with this context replaces exactly
+/// those values. A context stays valid in other processes and through other nodes.
 ///
 /// ```no_run
 /// # use quorate_client::*;
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let written = client.put("default", "k", "first").send().await?;
-/// client.put("default", "k", "second").context(&written.context).send().await?;
+/// let got = client.get("default", "k").send().await?;
+/// client.put("default", "k", "new").context(&got.context).send().await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -23,13 +23,13 @@ use bytes::Bytes;
 pub struct Context(Bytes);
 
 impl Context {
-    /// Wraps the bytes of an answer.
+    /// Wraps the bytes from [`as_bytes`](Self::as_bytes).
     #[must_use]
     pub const fn from_bytes(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
-    /// The bytes to send.
+    /// Returns the context as bytes.
     #[must_use]
     pub const fn as_bytes(&self) -> &Bytes {
         &self.0
@@ -49,6 +49,10 @@ impl Context {
     }
 
     /// Parses the text of [`to_text`](Self::to_text).
+    ///
+    /// # Errors
+    ///
+    /// If the text is not base64url. Only a node can tell whether the bytes are a context.
     pub fn from_text(text: &str) -> Result<Self, TextError> {
         match URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')) {
             Ok(bytes) => Ok(Self(bytes.into())),
@@ -60,6 +64,41 @@ impl Context {
 impl fmt::Debug for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Context({} bytes)", self.0.len())
+    }
+}
+
+/// A position in a listing. It holds no state on a node, and stays valid when the ring changes. As text,
+/// it fits into a URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cursor(Bytes);
+
+impl Cursor {
+    /// Wraps the bytes from [`as_bytes`](Self::as_bytes).
+    #[must_use]
+    pub const fn from_bytes(bytes: Bytes) -> Self {
+        Self(bytes)
+    }
+
+    /// Returns the cursor as bytes.
+    #[must_use]
+    pub const fn as_bytes(&self) -> &Bytes {
+        &self.0
+    }
+
+    /// Returns the cursor as text without blanks or quotes.
+    #[must_use]
+    pub fn to_text(&self) -> String {
+        URL_SAFE_NO_PAD.encode(&self.0)
+    }
+
+    /// Parses the text of [`to_text`](Self::to_text).
+    ///
+    /// # Errors
+    ///
+    /// If the text is not base64url.
+    pub fn from_text(text: &str) -> Result<Self, TextError> {
+        let bytes = URL_SAFE_NO_PAD.decode(text);
+        Ok(Self(bytes.map_err(|_| TextError::Cursor)?.into()))
     }
 }
 
@@ -90,12 +129,12 @@ impl OpId {
         if time_ms == 0 {
             return Self(random);
         }
-        let id = u128::from_be_bytes(random) >> 48;
-        let id = id & !(0xf << 76 | 0b11 << 62) | 7 << 76 | 0b10 << 62;
-        Self((id | u128::from(time_ms) << 80).to_be_bytes())
+        let random = std::array::from_fn(|at| random[at]);
+        let id = uuid::Builder::from_unix_timestamp_millis(time_ms, &random);
+        Self(id.into_uuid().into_bytes())
     }
 
-    /// The bytes.
+    /// Returns the 16 bytes.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0
@@ -123,13 +162,8 @@ impl FromStr for OpId {
 
     /// Parses 32 hex digits, also with the dashes of a UUID.
     fn from_str(text: &str) -> Result<Self, TextError> {
-        let text = text.replace('-', "");
-        if text.len() != 32 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(TextError::OpId);
-        }
-        u128::from_str_radix(&text, 16)
-            .map(|id| Self(id.to_be_bytes()))
-            .map_err(|_| TextError::OpId)
+        let id = uuid::Uuid::try_parse(text).map_err(|_| TextError::OpId)?;
+        Ok(Self(id.into_bytes()))
     }
 }
 
@@ -142,7 +176,11 @@ impl FromStr for OpId {
 /// assert_eq!("7".parse::<OpId>(), Err(TextError::OpId));
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TextError {
+    /// Not a cursor.
+    #[error("a cursor is text as an earlier page gave it (base64url)")]
+    Cursor,
     /// Not a context.
     #[error("a context is text as an earlier answer gave it (base64url)")]
     Context,

@@ -1,0 +1,31 @@
+//! Writes many keys in a batch, and lists them as a stream.
+//!
+//! Start a cluster with `quorate dev`, then: `cargo run --example listing`
+
+#![allow(clippy::print_stdout, reason = "an example shows its result")]
+
+use futures_util::TryStreamExt;
+use quorate_client::{Batch, Client, ErrorCode, Profile, Result};
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let client = Client::connect(&Profile::find()?).await?;
+    let bucket = client.bucket("default");
+
+    // The condition keeps a second run from adding siblings.
+    let puts = (0..1_500).map(|n| bucket.put(format!("user/{n}"), "new").if_absent());
+    for result in puts.collect::<Batch<_>>().send().await {
+        match result {
+            Err(error) if error.code() != ErrorCode::Conflict => return Err(error),
+            _ => {}
+        }
+    }
+
+    // The stream fetches a page at a time, so it needs little memory for any number of keys.
+    let mut keys = bucket.keys().prefix("user/").stream();
+    while let Some(key) = keys.try_next().await? {
+        println!("{}", String::from_utf8_lossy(&key));
+    }
+    client.close().await;
+    Ok(())
+}

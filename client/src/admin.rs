@@ -1,0 +1,378 @@
+//! Administration: buckets, the state of the cluster, ring changes and maintenance.
+//!
+//! ```no_run
+//! # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
+//! use quorate_client::admin::{BucketSettings, Mode, StagedChange};
+//!
+//! let admin = client.admin();
+//! admin.create_bucket("locks", BucketSettings::new().mode(Mode::Strong)).await?;
+//!
+//! let nodes = vec!["n4".to_owned(), "n5".to_owned()];
+//! admin.stage(StagedChange::Join { nodes, zone: None, weight: None }).await?;
+//! let plan = admin.plan().await?;
+//! println!("{} replicas move; {:?}", plan.moves.len(), plan.warnings);
+//! admin.commit(&plan.digest).await?;
+//! # Ok(())
+//! # }
+//! ```
+
+use std::time::Duration;
+
+use bytes::Bytes;
+pub use quorate_ring::Phase;
+use quorate_wire::{
+    BucketChange, BucketOptions, BucketRequest, ExplainRequest, MaintenanceReply,
+    MaintenanceRequest, Request, Response, RingRequest,
+};
+pub use quorate_wire::{
+    BucketInfo, CompactionStatus, CopyState, ExplainReply, HintStatus, HintsReport, Mode,
+    NodeState, NodeStatus, PairStatus, PlanMove, PlanNode, PlanReply, RepairReport, ReplicaReport,
+    RingAnswer, ScrubStatus, StagedChange, StatusReply, TransferRow, UnderReplicated,
+};
+
+use crate::{
+    call::{Effect, unexpected},
+    client::Client,
+    error::{Error, Result},
+    ops::millis,
+};
+
+/// The operations of an operator, from [`Client::admin`].
+///
+/// Queries need the role `read`; whatever changes the cluster or starts work needs `admin`. Each call has
+/// the client's timeout.
+///
+/// # Errors of every operation
+///
+/// Those of [all operations](Error#errors-of-every-operation), and
+/// [`Unavailable`](crate::ErrorCode::Unavailable) if no node answers. A change of buckets or of the ring
+/// also needs a majority of the members. After [`UnknownOutcome`](crate::ErrorCode::UnknownOutcome),
+/// query the state before you repeat the change.
+#[derive(Clone, Debug)]
+pub struct Admin(Client);
+
+impl Client {
+    /// Returns the operations on buckets and on the cluster.
+    #[must_use]
+    pub fn admin(&self) -> Admin {
+        Admin(self.clone())
+    }
+}
+
+/// Sends a request, and returns what the pattern takes from its answer.
+macro_rules! ask {
+    ($admin:expr, $request:expr, $effect:expr, $answer:pat => $result:expr) => {{
+        let failed = if $effect == Effect::Read {
+            Error::of_read
+        } else {
+            Error::from
+        };
+        let response = $admin
+            .0
+            .call($request, $effect, None)
+            .await
+            .map_err(failed)?;
+        let $answer = response else {
+            return Err(failed(unexpected(&response)));
+        };
+        Ok($result)
+    }};
+}
+
+/// Sends a maintenance request, and returns its report.
+macro_rules! maintain {
+    ($admin:expr, $kind:ident $($fields:tt)?) => {
+        ask!(
+            $admin,
+            MaintenanceRequest::$kind $($fields)?.within(0),
+            Effect::Read,
+            Response::Maintenance(MaintenanceReply::$kind(report)) => report
+        )
+    };
+}
+
+#[expect(
+    clippy::missing_errors_doc,
+    reason = "the type lists the common errors"
+)]
+impl Admin {
+    /// Creates a bucket, and returns all its settings. Every live node knows it when this returns.
+    ///
+    /// # Errors
+    ///
+    /// [`Conflict`](crate::ErrorCode::Conflict) if the bucket exists.
+    pub async fn create_bucket(&self, name: &str, settings: BucketSettings) -> Result<BucketInfo> {
+        let request = BucketChange::Create(settings.0).of(name);
+        ask!(self, request.within(0), Effect::Once, Response::Bucket(bucket) => bucket)
+    }
+
+    /// Changes the given settings of a bucket, and returns all of them.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) for another n or mode.
+    pub async fn set_bucket(&self, name: &str, settings: BucketSettings) -> Result<BucketInfo> {
+        let request = BucketChange::Set(settings.0).of(name);
+        ask!(self, request.within(0), Effect::Idempotent, Response::Bucket(bucket) => bucket)
+    }
+
+    /// Drops a bucket and all its keys, for good. The bucket `default` cannot be dropped.
+    pub async fn drop_bucket(&self, name: &str) -> Result<()> {
+        let request = BucketChange::Drop.of(name);
+        ask!(self, request.within(0), Effect::Once, Response::Bucket(_) => ())
+    }
+
+    /// Returns the settings of a bucket.
+    pub async fn bucket(&self, name: &str) -> Result<BucketInfo> {
+        let request = BucketRequest::Show {
+            name: name.to_owned(),
+        };
+        ask!(self, request.within(0), Effect::Read, Response::Bucket(bucket) => bucket)
+    }
+
+    /// Returns the settings of all buckets, ordered by name.
+    pub async fn buckets(&self) -> Result<Vec<BucketInfo>> {
+        ask!(self, BucketRequest::List.within(0), Effect::Read, Response::Buckets(all) => all)
+    }
+
+    /// Returns the state of the cluster, as one node knows it. Nodes that are down are no error.
+    ///
+    /// ```no_run
+    /// # async fn example(admin: quorate_client::admin::Admin) -> quorate_client::Result<()> {
+    /// for node in admin.status().await?.nodes {
+    ///     println!("{} is {}", node.name, node.state);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn status(&self) -> Result<StatusReply> {
+        ask!(self, Request::Status, Effect::Read, Response::Status(status) => status)
+    }
+
+    /// Returns where a key lives, and which versions each replica and fallback holds.
+    pub async fn explain(&self, bucket: &str, key: impl AsRef<[u8]>) -> Result<ExplainReply> {
+        let request = Request::Explain(ExplainRequest {
+            bucket: bucket.to_owned(),
+            key: Bytes::copy_from_slice(key.as_ref()),
+            timeout_ms: 0,
+        });
+        ask!(self, request, Effect::Read, Response::Explained(explanation) => explanation)
+    }
+
+    /// Adds a change to the staged ones. No data moves before [`commit`](Self::commit).
+    pub async fn stage(&self, change: StagedChange) -> Result<RingAnswer> {
+        self.change_ring(RingRequest::Stage(change)).await
+    }
+
+    /// Discards all staged changes.
+    pub async fn unstage(&self) -> Result<RingAnswer> {
+        self.change_ring(RingRequest::Unstage).await
+    }
+
+    /// Returns what the staged changes would move.
+    pub async fn plan(&self) -> Result<PlanReply> {
+        ask!(self, RingRequest::Plan.within(0), Effect::Read, Response::Plan(plan) => *plan)
+    }
+
+    /// Starts the plan with this digest. The data moves afterwards; see [`transfers`](Self::transfers).
+    ///
+    /// # Errors
+    ///
+    /// [`Conflict`](crate::ErrorCode::Conflict) if the plan has changed since.
+    pub async fn commit(&self, digest: &str) -> Result<RingAnswer> {
+        let (digest, force) = (digest.to_owned(), None);
+        self.change_ring(RingRequest::Commit { digest, force })
+            .await
+    }
+
+    /// Returns to the old ring. This is possible until reads have switched to the new one.
+    pub async fn abort(&self) -> Result<RingAnswer> {
+        self.change_ring(RingRequest::Abort).await
+    }
+
+    /// Returns the step of the current ring change, and the progress of each member.
+    pub async fn transfers(&self) -> Result<RingAnswer> {
+        self.change_ring(RingRequest::Transfers).await
+    }
+
+    pub(crate) async fn change_ring(&self, request: RingRequest) -> Result<RingAnswer> {
+        let effect = if request.is_query() {
+            Effect::Read
+        } else {
+            Effect::Once
+        };
+        ask!(self, request.within(0), effect, Response::RingChange(ring) => *ring)
+    }
+
+    /// Makes a node refuse clients, so that it can be stopped without failing a request.
+    pub async fn drain(&self, node: &str) -> Result<()> {
+        self.set_draining(node, true).await
+    }
+
+    /// Makes a drained node serve clients again.
+    pub async fn undrain(&self, node: &str) -> Result<()> {
+        self.set_draining(node, false).await
+    }
+
+    async fn set_draining(&self, node: &str, on: bool) -> Result<()> {
+        let request = MaintenanceRequest::Drain {
+            node: node.to_owned(),
+            on,
+        };
+        ask!(self, request.within(0), Effect::Idempotent, Response::Maintenance(_) => ())
+    }
+
+    /// Starts a comparison of all pairs of replicas, for one bucket or for all. It does not wait.
+    ///
+    /// ```no_run
+    /// # async fn example(admin: quorate_client::admin::Admin) -> quorate_client::Result<()> {
+    /// admin.start_repair(None).await?;
+    /// while !admin.repairs(None).await?.converged {
+    ///     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn start_repair(&self, bucket: Option<&str>) -> Result<RepairReport> {
+        let bucket = bucket.map(str::to_owned);
+        maintain!(
+            self,
+            Repair {
+                bucket,
+                start: true
+            }
+        )
+    }
+
+    /// Returns which pairs of replicas agree, for one bucket or for all.
+    pub async fn repairs(&self, bucket: Option<&str>) -> Result<RepairReport> {
+        let bucket = bucket.map(str::to_owned);
+        maintain!(
+            self,
+            Repair {
+                bucket,
+                start: false
+            }
+        )
+    }
+
+    /// Makes every node check all its stored records. It does not wait.
+    pub async fn start_scrub(&self) -> Result<Vec<ScrubStatus>> {
+        maintain!(self, Scrub { start: true })
+    }
+
+    /// Returns the progress of each node's scrub.
+    pub async fn scrubs(&self) -> Result<Vec<ScrubStatus>> {
+        maintain!(self, Scrub { start: false })
+    }
+
+    /// Makes every node give unused disk space back. It does not wait.
+    pub async fn start_compaction(&self) -> Result<Vec<CompactionStatus>> {
+        maintain!(self, Compact { start: true })
+    }
+
+    /// Returns the progress of each node's compaction.
+    pub async fn compactions(&self) -> Result<Vec<CompactionStatus>> {
+        maintain!(self, Compact { start: false })
+    }
+
+    /// Returns which nodes keep hints, and for whom.
+    pub async fn hints(&self) -> Result<HintsReport> {
+        maintain!(self, Hints)
+    }
+}
+
+/// Settings of a bucket. One that is not set gets its default in a new bucket, and stays as it is in an
+/// existing one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[must_use]
+pub struct BucketSettings(BucketOptions);
+
+impl BucketSettings {
+    /// Returns settings of which none is set.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Sets how concurrent writes are handled; the default keeps them as siblings. Fixed at creation.
+    pub const fn mode(mut self, mode: Mode) -> Self {
+        self.0.mode = Some(mode);
+        self
+    }
+
+    /// Sets the number of replicas of each key; the default is 3. Fixed at creation.
+    pub const fn n(mut self, n: u8) -> Self {
+        self.0.n = Some(n);
+        self
+    }
+
+    /// Sets how many nodes a read waits for; the default is a majority of n. With r + w > n, a read sees
+    /// the writes that replicas have acknowledged. Lower numbers are faster, and survive more failures.
+    pub const fn r(mut self, r: u8) -> Self {
+        self.0.r = Some(r);
+        self
+    }
+
+    /// Sets how many nodes must have a write on disk; the default is a majority of n.
+    pub const fn w(mut self, w: u8) -> Self {
+        self.0.w = Some(w);
+        self
+    }
+
+    /// Sets how many answers to a read must come from replicas instead of fallbacks; the default is 0.
+    pub const fn pr(mut self, pr: u8) -> Self {
+        self.0.pr = Some(pr);
+        self
+    }
+
+    /// Sets how many replicas, as opposed to fallbacks, must have a write; the default is 0.
+    pub const fn pw(mut self, pw: u8) -> Self {
+        self.0.pw = Some(pw);
+        self
+    }
+
+    /// Sets whether fallbacks may stand in for replicas, as they do by default. That keeps both sides of a
+    /// cut network serving, and lets a read miss the other side's writes.
+    pub const fn sloppy(mut self, sloppy: bool) -> Self {
+        self.0.sloppy = Some(sloppy);
+        self
+    }
+
+    /// Lets values expire after this time, unless their write has its own ttl. The time is rounded up to
+    /// whole milliseconds, and zero counts as one millisecond.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.0.ttl_ms = Some(millis(ttl));
+        self
+    }
+
+    /// Keeps values for ever, unless their write has a ttl. This is the default.
+    pub const fn never_expires(mut self) -> Self {
+        self.0.ttl_ms = Some(0);
+        self
+    }
+
+    /// Sets the size of the largest value in bytes; the default is 1 MiB.
+    pub const fn value_bytes_max(mut self, bytes: u32) -> Self {
+        self.0.value_bytes_max = Some(bytes);
+        self
+    }
+
+    /// Sets the number of siblings from which nodes log a warning; the default is 25.
+    pub const fn siblings_warn(mut self, siblings: u32) -> Self {
+        self.0.siblings_warn = Some(siblings);
+        self
+    }
+
+    /// Sets the number of siblings from which writes without a context are refused; the default is 100.
+    pub const fn siblings_max(mut self, siblings: u32) -> Self {
+        self.0.siblings_max = Some(siblings);
+        self
+    }
+}
+
+#[doc(hidden)]
+impl From<BucketOptions> for BucketSettings {
+    fn from(options: BucketOptions) -> Self {
+        Self(options)
+    }
+}

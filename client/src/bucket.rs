@@ -1,0 +1,284 @@
+//! The handle of a bucket, from which every operation on keys starts.
+
+use bytes::Bytes;
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::{
+    client::Client,
+    error::{Error, Result},
+    ops::{
+        Target,
+        batch::Batch,
+        get::Get,
+        keys::Keys,
+        update::Update,
+        write::{Delete, Put},
+    },
+    session::Session,
+    sibling::Sibling,
+};
+
+/// A bucket: keys that share their settings, such as quorums and the handling of concurrent writes.
+///
+/// A key is 1 to 4,096 bytes. A value has at most the bucket's `value_bytes_max`, 1 MiB by default.
+/// Handles are cheap to make and to clone.
+#[derive(Clone, Debug)]
+pub struct Bucket(Target);
+
+impl Client {
+    /// Returns the handle of a bucket. This sends nothing: if there is no such bucket, its operations
+    /// fail with [`UnknownBucket`](crate::ErrorCode::UnknownBucket).
+    #[must_use]
+    pub fn bucket(&self, name: impl Into<String>) -> Bucket {
+        Bucket(Target::new(self.clone(), name.into(), None))
+    }
+
+    /// Short for [`Bucket::get`].
+    pub fn get(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Get {
+        Get::new(self.bucket(bucket).0, key.as_ref())
+    }
+
+    /// Short for [`Bucket::put`].
+    pub fn put(
+        &self,
+        bucket: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+    ) -> Put {
+        Put::put(self.bucket(bucket).0, key.as_ref(), value.into())
+    }
+
+    /// Short for [`Bucket::delete`].
+    pub fn delete(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Delete {
+        Delete::delete(self.bucket(bucket).0, key.as_ref())
+    }
+}
+
+impl Session {
+    /// Returns a handle whose gets, writes and updates belong to this session. Listings do not.
+    #[must_use]
+    pub fn bucket(&self, name: impl Into<String>) -> Bucket {
+        Bucket(Target::new(
+            self.client.clone(),
+            name.into(),
+            Some(self.clone()),
+        ))
+    }
+}
+
+impl Bucket {
+    /// Returns the name of the bucket.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.0.bucket
+    }
+
+    /// Reads a key: all its siblings, and a context for the next write. A missing key is no error.
+    ///
+    /// ```no_run
+    /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// match bucket.get("greeting").r(2).send().await?.value() {
+    ///     Ok(Some(value)) => println!("{value:?}"),
+    ///     Ok(None) => println!("no such key"),
+    ///     Err(conflict) => println!("{} values to merge", conflict.siblings.len()),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Get {
+        Get::new(self.0.clone(), key.as_ref())
+    }
+
+    /// Writes a value. In a bucket with siblings, the value replaces only what its
+    /// [`context`](crate::Write::context) covers; without a context it becomes one more sibling.
+    ///
+    /// ```no_run
+    /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// let got = bucket.get("greeting").send().await?;
+    /// bucket.put("greeting", "good morning").context(&got.context).w(2).send().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put {
+        Put::put(self.0.clone(), key.as_ref(), value.into())
+    }
+
+    /// Writes a value as JSON, as [`put`](Self::put) does. [`Got::json`](crate::Got::json) reads it.
+    ///
+    /// ```no_run
+    /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// bucket.put_json("primes", &[2, 3, 5])?.if_absent().send().await?;
+    /// let primes: Option<Vec<u32>> = bucket.get("primes").send().await?.json()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if JSON cannot express the value, such as a
+    /// map whose keys are lists.
+    pub fn put_json<T: Serialize + ?Sized>(&self, key: impl AsRef<[u8]>, value: &T) -> Result<Put> {
+        Ok(self.put(key, to_json(value)?))
+    }
+
+    /// Deletes a key. With a context or a condition, it deletes what these describe. Otherwise it reads
+    /// the key first, and deletes what it has read. A value that is written meanwhile stays, unless the
+    /// bucket keeps one value for each key. Deleting a missing key is no error.
+    ///
+    /// ```no_run
+    /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// bucket.delete("greeting").send().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn delete(&self, key: impl AsRef<[u8]>) -> Delete {
+        Delete::delete(self.0.clone(), key.as_ref())
+    }
+
+    /// Adds to a number in a strong bucket. The value is a 64-bit signed integer as decimal text, and a
+    /// missing key counts as 0. An increment that would overflow is refused.
+    ///
+    /// ```no_run
+    /// # async fn example(counters: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// let written = counters.increment("visits", 1).send().await?;
+    /// println!("{:?} visits", written.sum);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Put {
+        self.put(key, by.to_string())
+            .applied_as(quorate_wire::Update::Increment)
+    }
+
+    /// Appends to a value in a strong bucket. A missing key counts as empty. The result must fit the
+    /// bucket's limit for values.
+    ///
+    /// ```no_run
+    /// # async fn example(logs: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// logs.append("today", "another line\n").send().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn append(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put {
+        self.put(key, value)
+            .applied_as(quorate_wire::Update::Append)
+    }
+
+    /// Reads a key, and replaces its siblings with the result of `merge`. If the key does not exist,
+    /// `merge` gets no siblings. If another writer comes between, the update begins again, so `merge`
+    /// may run several times.
+    ///
+    /// Only a strong bucket notices every other writer. With siblings, two updates may both succeed,
+    /// and the next `merge` gets both results. Where the last write wins, one of them may be lost.
+    ///
+    /// ```no_run
+    /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// let longest = bucket.update("name", |siblings| {
+    ///     let values = siblings.iter().map(|sibling| sibling.value.clone());
+    ///     values.max_by_key(|value| value.len()).unwrap_or_default()
+    /// });
+    /// longest.send().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn update<K, F, V>(
+        &self,
+        key: K,
+        mut merge: F,
+    ) -> Update<impl FnMut(&[Sibling]) -> Result<Bytes> + use<K, F, V>>
+    where
+        K: AsRef<[u8]>,
+        F: FnMut(&[Sibling]) -> V,
+        V: Into<Bytes>,
+    {
+        let merge = move |siblings: &[Sibling]| Ok(merge(siblings).into());
+        Update::new(self.0.clone(), key.as_ref(), merge)
+    }
+
+    /// As [`update`](Self::update), for JSON values. If a sibling is not a `T`, the update fails and
+    /// writes nothing.
+    ///
+    /// ```no_run
+    /// # async fn example(scores: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// let best = |earlier: Vec<u32>| earlier.into_iter().fold(17, u32::max);
+    /// scores.update_json("anna", best).send().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn update_json<K, F, T>(
+        &self,
+        key: K,
+        mut merge: F,
+    ) -> Update<impl FnMut(&[Sibling]) -> Result<Bytes> + use<K, F, T>>
+    where
+        K: AsRef<[u8]>,
+        F: FnMut(Vec<T>) -> T,
+        T: Serialize + DeserializeOwned,
+    {
+        let merge = move |siblings: &[Sibling]| {
+            let values = siblings.iter().map(Sibling::json).collect::<Result<_>>()?;
+            to_json(&merge(values))
+        };
+        Update::new(self.0.clone(), key.as_ref(), merge)
+    }
+
+    /// Lists the keys of the bucket, in the order of their hashes. A listing reads the whole bucket, also
+    /// with a prefix.
+    ///
+    /// ```no_run
+    /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// use futures_util::TryStreamExt;
+    ///
+    /// let mut keys = bucket.keys().prefix("user/").stream();
+    /// while let Some(key) = keys.try_next().await? {
+    ///     println!("{key:?}");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn keys(&self) -> Keys {
+        Keys::new(self.0.clone())
+    }
+
+    /// Reads many keys, each with its own result. For other options, collect gets into a [`Batch`].
+    ///
+    /// ```no_run
+    /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// for got in bucket.get_many(["anna", "ben"]).send().await {
+    ///     println!("{:?}", got?.value()?);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn get_many(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Batch<Get> {
+        keys.into_iter().map(|key| self.get(key)).collect()
+    }
+
+    /// Writes many keys without contexts, each with its own result. For other options, collect puts into
+    /// a [`Batch`].
+    ///
+    /// ```no_run
+    /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// for written in bucket.put_many([("anna", "1"), ("ben", "2")]).send().await {
+    ///     written?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn put_many(
+        &self,
+        items: impl IntoIterator<Item = (impl AsRef<[u8]>, impl Into<Bytes>)>,
+    ) -> Batch<Put> {
+        let puts = items.into_iter().map(|(key, value)| self.put(key, value));
+        puts.collect()
+    }
+}
+
+fn to_json<T: Serialize + ?Sized>(value: &T) -> Result<Bytes> {
+    let json = serde_json::to_vec(value).map_err(|error| {
+        Error::invalid(format!(
+            "the value cannot be written as JSON: {error}; nothing was applied"
+        ))
+    })?;
+    Ok(json.into())
+}

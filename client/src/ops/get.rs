@@ -1,0 +1,157 @@
+//! Reads of one key.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_wire::{ErrorCode, GetReply, GetRequest, Request, Response};
+use serde::de::DeserializeOwned;
+
+use super::Target;
+use crate::{
+    call::{Effect, unexpected},
+    error::{Error, Result},
+    ids::Context,
+    sibling::{Conflict, Sibling},
+};
+
+/// The result of a get.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Got {
+    /// The live values: several if they were written concurrently, none if the key does not exist.
+    pub siblings: Vec<Sibling>,
+    /// The context for the next write of this key. A deleted key may have one too.
+    pub context: Option<Context>,
+    /// In strong buckets: a number that rises with each write of the key, and so can serve as a fencing
+    /// token. It is 0 for a key that was never written. `None` in other buckets.
+    pub version: Option<u64>,
+    /// How many nodes answered.
+    pub answered: u8,
+    /// How many of these nodes are fallbacks, which stand in for replicas that are out of reach. If there
+    /// are any, the read may have missed acknowledged writes.
+    pub fallbacks: u8,
+}
+
+impl Got {
+    /// Returns the value, or `None` if the key does not exist.
+    ///
+    /// # Errors
+    ///
+    /// If the key has siblings.
+    pub fn value(&self) -> Result<Option<&Bytes>, Conflict> {
+        Ok(self.only()?.map(|sibling| &sibling.value))
+    }
+
+    /// Decodes the value from JSON, or returns `None` if the key does not exist.
+    ///
+    /// # Errors
+    ///
+    /// [`Conflict`](ErrorCode::Conflict) if the key has siblings, and
+    /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the value is not the JSON of a `T`.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<Option<T>> {
+        self.only()?.map(Sibling::json).transpose()
+    }
+
+    fn only(&self) -> Result<Option<&Sibling>, Conflict> {
+        if self.siblings.len() > 1 {
+            return Err(Conflict {
+                siblings: self.siblings.clone(),
+                context: self.context.clone(),
+            });
+        }
+        Ok(self.siblings.first())
+    }
+}
+
+/// A read of one key, from [`Bucket::get`](crate::Bucket::get).
+#[derive(Clone, Debug)]
+#[must_use = "nothing is read until it is sent"]
+pub struct Get {
+    target: Target,
+    pub(crate) request: GetRequest,
+}
+
+impl Get {
+    pub(crate) fn new(target: Target, key: &[u8]) -> Self {
+        let request = GetRequest {
+            bucket: target.bucket.clone(),
+            key: Bytes::copy_from_slice(key),
+            ..GetRequest::default()
+        };
+        Self { target, request }
+    }
+
+    /// Sets how many nodes must answer: 1 to the bucket's n. Strong buckets refuse this option.
+    pub const fn r(mut self, r: u8) -> Self {
+        self.request.r = Some(r);
+        self
+    }
+
+    /// Sets how many of the answers must come from replicas instead of fallbacks: 0 to n. Strong buckets
+    /// refuse this option.
+    pub const fn pr(mut self, pr: u8) -> Self {
+        self.request.pr = Some(pr);
+        self
+    }
+
+    /// Sets the time for all attempts together, instead of the client's timeout.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.target.timeout = Some(timeout);
+        self
+    }
+
+    /// Reads the key.
+    ///
+    /// # Errors
+    ///
+    /// - [`Unavailable`](ErrorCode::Unavailable): too few nodes answered in time, or only fallbacks
+    ///   answered and none of them has the key.
+    /// - [`Stale`](ErrorCode::Stale): no replica within reach has what the session has seen.
+    /// - The errors of [every operation](Error#errors-of-every-operation).
+    pub async fn send(self) -> Result<Got> {
+        let reply = self.reply().await?;
+        Ok(Got {
+            siblings: reply.siblings.into_iter().filter_map(Sibling::of).collect(),
+            context: reply.context.map(Context::from_bytes),
+            version: reply.version,
+            answered: reply.answered,
+            fallbacks: reply.fallbacks,
+        })
+    }
+
+    pub(crate) async fn reply(self) -> Result<GetReply> {
+        let (target, mut request) = (&self.target, self.request);
+        let Some(session) = &target.session else {
+            return ask(target, request).await;
+        };
+        let (bucket, key) = (&target.bucket, request.key.clone());
+        let sent = session.marks(bucket, &key);
+        let seen = sent.iter().map(|mark| mark.context.as_bytes().clone());
+        request.seen = seen.collect();
+        let reply = match ask(target, request.clone()).await {
+            Err(error) if !sent.is_empty() && error.code() == ErrorCode::BadContext => {
+                // The bucket was dropped and created again, so the old versions no longer exist.
+                session.forget(bucket, &key);
+                request.seen = Vec::new();
+                ask(target, request).await?
+            }
+            answer => answer?,
+        };
+        // Reads of a strong key never go back, so the session has nothing to remember.
+        if reply.version.is_none() {
+            let context = reply.context.clone().map(Context::from_bytes);
+            session.read(bucket, &key, &sent, context.as_ref())?;
+        }
+        Ok(reply)
+    }
+}
+
+async fn ask(target: &Target, request: GetRequest) -> Result<GetReply> {
+    let (client, request) = (&target.client, Request::Get(request));
+    let response = client.call(request, Effect::Read, target.timeout).await;
+    let response = response.map_err(Error::of_read)?;
+    let Response::Got(reply) = response else {
+        return Err(Error::of_read(unexpected(&response)));
+    };
+    Ok(reply)
+}

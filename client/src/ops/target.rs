@@ -1,0 +1,31 @@
+//! What all builders have in common.
+
+use std::time::Duration;
+
+use crate::{client::Client, session::Session};
+
+/// The client, bucket and session of an operation, and its timeout.
+#[derive(Clone, Debug)]
+pub(crate) struct Target {
+    pub(crate) client: Client,
+    pub(crate) bucket: String,
+    pub(crate) session: Option<Session>,
+    pub(crate) timeout: Option<Duration>,
+}
+
+impl Target {
+    pub(crate) const fn new(client: Client, bucket: String, session: Option<Session>) -> Self {
+        Self {
+            client,
+            bucket,
+            session,
+            timeout: None,
+        }
+    }
+}
+
+/// Converts a lifetime to milliseconds. The result is at least 1, because nodes take 0 for "for ever".
+pub(crate) fn millis(lifetime: Duration) -> u64 {
+    let millis = lifetime.as_nanos().div_ceil(1_000_000);
+    u64::try_from(millis).unwrap_or(u64::MAX).max(1)
+}

@@ -1,0 +1,76 @@
+//! The values of a key, and the error for several of them.
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use quorate_wire::{ErrorBody, ErrorCode, Version};
+use serde::de::DeserializeOwned;
+
+use crate::{
+    error::{Error, Result},
+    ids::{Context, OpId},
+};
+
+/// One live value of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Sibling {
+    /// The bytes that were written.
+    pub value: Bytes,
+    /// When the value was written, to the millisecond, by its coordinator's clock. Clocks differ, so the
+    /// later time need not be the later write.
+    pub written_at: SystemTime,
+    /// When the value expires, by the cluster's time; `None` if it does not.
+    pub expires_at: Option<SystemTime>,
+    /// The id of the write.
+    pub op_id: OpId,
+}
+
+impl Sibling {
+    /// Converts a version; `None` for a tombstone.
+    pub(crate) fn of(version: Version) -> Option<Self> {
+        let time = |ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms);
+        (!version.tombstone).then(|| Self {
+            value: version.value.unwrap_or_default(),
+            written_at: time(version.written_at_ms),
+            expires_at: version.expires_at_ms.map(time),
+            op_id: OpId::from_bytes(version.op_id[..].try_into().unwrap_or_default()),
+        })
+    }
+
+    /// Decodes the value from JSON.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the value is not the JSON of a `T`.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        serde_json::from_slice(&self.value).map_err(|error| {
+            let name = std::any::type_name::<T>();
+            Error::invalid(format!(
+                "the stored value is not the JSON of a {name}: {error}"
+            ))
+        })
+    }
+}
+
+/// A key has several values, because their writers had not seen each other. Merge them, and write the
+/// result with `context`. The operator `?` turns this into an [`Error`] with the code
+/// [`Conflict`](ErrorCode::Conflict).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the key has values that were written concurrently; merge its siblings, for example with \
+     Bucket::update"
+)]
+#[non_exhaustive]
+pub struct Conflict {
+    /// The values, in no meaningful order.
+    pub siblings: Vec<Sibling>,
+    /// The context that covers all of them.
+    pub context: Option<Context>,
+}
+
+impl From<Conflict> for Error {
+    fn from(conflict: Conflict) -> Self {
+        ErrorBody::new(ErrorCode::Conflict, conflict.to_string()).into()
+    }
+}

@@ -1,0 +1,102 @@
+//! What Quorate's own programs need beyond an application: the nodes' replies as they are, and the options
+//! of backups and imports. Nothing here is stable.
+
+use quorate_ring::{Phase, Ring};
+use quorate_wire::{
+    ErrorBody, ErrorCode, GetReply, KeysReply, MaintenanceReply, MaintenanceRequest, Request,
+    Response, RingAnswer, RingRequest, WriteReply,
+};
+use tokio::time::Instant;
+
+use crate::{
+    call::{Effect, unexpected},
+    client::Client,
+    error::{Error, Result},
+    ids::OpId,
+    ops::{get::Get, keys::Keys, write::Write},
+};
+
+/// Sends a get.
+pub async fn get(get: Get) -> Result<GetReply> {
+    get.reply().await
+}
+
+/// Sends a put or a delete.
+pub async fn write<Kind>(write: Write<Kind>) -> Result<WriteReply> {
+    Ok(write.reply().await?.0)
+}
+
+/// Fetches one page of a listing.
+pub async fn page(keys: &Keys) -> Result<KeysReply> {
+    keys.reply().await
+}
+
+/// Sends any maintenance request but `Drain`.
+pub async fn maintain(client: &Client, request: MaintenanceRequest) -> Result<MaintenanceReply> {
+    let response = client.call(request.within(0), Effect::Read, None).await?;
+    let Response::Maintenance(reply) = response else {
+        return Err(unexpected(&response).into());
+    };
+    Ok(reply)
+}
+
+/// Sends any ring request but `Plan`.
+pub async fn change_ring(client: &Client, request: RingRequest) -> Result<RingAnswer> {
+    client.admin().change_ring(request).await
+}
+
+/// Returns the error as a node would send it.
+#[must_use]
+pub fn body(error: Error) -> ErrorBody {
+    *error.body
+}
+
+/// Marks a get as background work. Its reply then says which share of the time the node can spare.
+pub const fn background(mut get: Get) -> Get {
+    get.request.background = true;
+    get
+}
+
+/// Sets an operation id that was certainly never sent, so that the coordinator asks no quorum about it.
+pub const fn first_attempt<Kind>(mut write: Write<Kind>, id: OpId) -> Write<Kind> {
+    write.op_id = Some(id);
+    write.request.retry = false;
+    write
+}
+
+/// Dates a write back to this time, in Unix milliseconds. Where the last write wins, it then replaces what
+/// its context covers, and loses against every other write since that time. Other buckets may refuse it.
+pub const fn dated<Kind>(mut write: Write<Kind>, at_ms: u64) -> Write<Kind> {
+    write.request.issued_ms = at_ms;
+    write
+}
+
+/// Returns the cluster's time in Unix milliseconds, or zero if no node has told it in the last minutes.
+/// Replies to writes and to [`ring`] tell it.
+#[must_use]
+pub fn time_ms(client: &Client) -> u64 {
+    client.pool.clock.time_ms(Instant::now())
+}
+
+/// The ring, as one node knows it.
+#[derive(Clone, Debug)]
+pub struct RingInfo {
+    /// Members and preference lists.
+    pub ring: Ring,
+    /// Whether the ring is changing.
+    pub state: Phase,
+}
+
+/// Fetches the ring.
+pub async fn ring(client: &Client) -> Result<RingInfo> {
+    let response = client.call(Request::Ring, Effect::Read, None).await?;
+    let Response::Ring(reply) = response else {
+        return Err(unexpected(&response).into());
+    };
+    let ring = Ring::from_bytes(&reply.ring)
+        .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?;
+    client.pool.install(ring.clone());
+    client.pool.clock.heard(reply.time_ms, Instant::now());
+    let state = reply.state;
+    Ok(RingInfo { ring, state })
+}

@@ -1,0 +1,159 @@
+//! Calls that look harmless, and could lose or hide data.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use quorate_client::{Bucket, ErrorCode, Retry};
+use quorate_wire::{GetReply, Request, Response, Version, WriteRequest};
+
+use super::{
+    LONG, handler,
+    support::server::{Cluster, Reaction, error},
+    written,
+};
+
+/// A node on which every key has the siblings `1` and `2`, and that knows no listing. Writes of the key
+/// `silent` get no answer.
+struct TwoSiblings {
+    bucket: Bucket,
+    writes: Arc<Mutex<Vec<WriteRequest>>>,
+    _cluster: Cluster,
+}
+
+impl TwoSiblings {
+    async fn start() -> Self {
+        let writes = Arc::new(Mutex::new(Vec::new()));
+        let seen = writes.clone();
+        let version = |value: &'static str| Version {
+            value: Some(value.into()),
+            ..Version::default()
+        };
+        let react = handler(move |_, request| match request {
+            Request::Get(_) => Reaction::Answer(Response::Got(GetReply {
+                siblings: vec![version("1"), version("2")],
+                context: Some("both".into()),
+                ..GetReply::default()
+            })),
+            Request::Put(write) | Request::Delete(write) if write.key == "silent" => {
+                Reaction::Silence
+            }
+            Request::Put(write) | Request::Delete(write) => {
+                seen.lock().unwrap().push(write.clone());
+                written()
+            }
+            _ => Reaction::Answer(error(ErrorCode::UnknownBucket)),
+        });
+        let cluster = Cluster::start(1, react);
+        Self {
+            bucket: cluster.client(LONG).await.bucket("b"),
+            writes,
+            _cluster: cluster,
+        }
+    }
+
+    fn last(&self) -> Option<WriteRequest> {
+        self.writes.lock().unwrap().pop()
+    }
+}
+
+#[tokio::test]
+async fn only_never_expires_keeps_a_value_for_ever() {
+    let node = TwoSiblings::start().await;
+    let put = node.bucket.put("k", "v");
+    for (micros, ms) in [(0, 1), (1, 1), (999, 1), (1_000, 1), (1_001, 2)] {
+        put.clone()
+            .ttl(Duration::from_micros(micros))
+            .send()
+            .await
+            .unwrap();
+        assert_eq!(node.last().unwrap().ttl_ms, Some(ms));
+    }
+    let long_ago = SystemTime::UNIX_EPOCH - LONG;
+    put.clone()
+        .ttl(LONG)
+        .expires_at(long_ago)
+        .send()
+        .await
+        .unwrap();
+    let sent = node.last().unwrap();
+    assert_eq!((sent.ttl_ms, sent.expires_at_ms), (None, Some(1)));
+    put.never_expires().send().await.unwrap();
+    assert_eq!(node.last().unwrap().ttl_ms, Some(0));
+}
+
+#[tokio::test]
+async fn siblings_do_not_look_like_a_missing_key() {
+    let node = TwoSiblings::start().await;
+    let got = node.bucket.get("k").send().await.unwrap();
+    let conflict = got.value().unwrap_err();
+    assert_eq!(
+        (conflict.siblings.len(), &conflict.context),
+        (2, &got.context)
+    );
+    assert_eq!(got.json::<u8>().unwrap_err().code(), ErrorCode::Conflict);
+}
+
+#[tokio::test]
+async fn a_delete_without_a_context_deletes_what_is_there() {
+    let node = TwoSiblings::start().await;
+    let delete = node.bucket.delete("k");
+    let id = delete.clone().send().await.unwrap().op_id;
+    assert_eq!(node.last().unwrap().context, Some(Bytes::from("both")));
+    delete.clone().blind().send().await.unwrap();
+    assert_eq!(node.last().unwrap().context, None);
+    // A repetition would read again, and delete values that the first attempt had not seen.
+    let again = delete.op_id(id).send().await.unwrap_err();
+    assert_eq!(
+        (again.code(), node.last()),
+        (ErrorCode::InvalidArgument, None)
+    );
+}
+
+#[tokio::test]
+async fn an_update_of_a_value_of_another_type_writes_nothing() {
+    let node = TwoSiblings::start().await;
+    let update = node
+        .bucket
+        .update_json("k", |texts: Vec<String>| texts.concat());
+    let code = update.send().await.unwrap_err().code();
+    assert_eq!((code, node.last()), (ErrorCode::InvalidArgument, None));
+}
+
+#[tokio::test]
+async fn only_a_write_that_can_be_repeated_names_its_id() {
+    let node = TwoSiblings::start().await;
+    let (bucket, short) = (&node.bucket, Duration::from_secs(2));
+    let (put, delete, update) = tokio::join!(
+        bucket.put("silent", "v").timeout(short).send(),
+        bucket.delete("silent").timeout(short).send(),
+        bucket.update("silent", |_| "v").timeout(short).send(),
+    );
+    assert!(matches!(put.unwrap_err().retry(), Retry::SameOperation(_)));
+    assert_eq!(delete.unwrap_err().retry(), Retry::AfterReading);
+    assert_eq!(update.unwrap_err().retry(), Retry::AfterReading);
+}
+
+#[tokio::test]
+async fn a_listing_ends_after_its_error() {
+    let node = TwoSiblings::start().await;
+    let listed: Vec<_> = node.bucket.keys().stream().collect().await;
+    assert!(matches!(listed[..], [Err(_)]));
+}
+
+#[tokio::test]
+async fn operations_move_into_tasks_and_take_any_timeout() {
+    let node = TwoSiblings::start().await;
+    let (bucket, endless) = (&node.bucket, Duration::MAX);
+    let get = tokio::spawn(bucket.get("k").timeout(endless).send());
+    let update = tokio::spawn(bucket.update("k", |_| "v").timeout(endless).send());
+    let delete = tokio::spawn(bucket.delete("k").timeout(endless).send());
+    let batch = tokio::spawn(bucket.put_many([("k", "v")]).send());
+    get.await.unwrap().unwrap();
+    update.await.unwrap().unwrap();
+    delete.await.unwrap().unwrap();
+    assert!(batch.await.unwrap()[0].is_ok());
+}
