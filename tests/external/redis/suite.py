@@ -11,16 +11,16 @@ import sys
 from table import refusal, row
 
 UNITS = [f"type/{name}" for name in ("string", "incr", "hash", "set", "zset", "list")]
-# First those that list keys: a listing also reads the tombstones of earlier tests.
+# The units that list keys come first: a listing also reads the tombstones of earlier tests.
 UNITS = ["keyspace", "expire", "scan", "protocol", "quit"] + UNITS
 OPTIONS = ["--host", "127.0.0.1", "--singledb", "--ignore-encoding", "--ignore-digest", "--durable"]
-# Tests that are not begun, by their names: a refusal in their middle would confuse the next ones.
+# Tests that are left out, by name. A refused command in the middle of one would disturb the next tests.
 SKIPPED = {
     "several keys": "STORE|SMOVE|MSETNX with|RENAME|MOVE|RPOPLPUSH|ZRANGE BY(LEX|SCORE REV LIMIT)$",
     "missing command": "LCS|[LZ]MPOP|DUMP|dump|[Bb]lock|B[LR]POP|BZ|SORT|SWAPDB|WAIT|EVAL|ZINTER",
     "slow": "issue #4906",
 }
-# Thousands of writes, one after the other; or a verdict that depends on the speed of the machine.
+# Tests that --brief leaves out: they make thousands of writes, or depend on the machine's speed.
 LENGTHY = "fuzzing|[Ss]tress|expired volatile|order consistency|Mass|histogram|desync|precision|sub-second|actively|lazy"
 
 
