@@ -9,7 +9,8 @@ use quorate_harness::{Dev, bash};
 const README: &str = include_str!("../../README.md");
 const HTTP: &str = include_str!("../../node/docs/http.md");
 
-/// The curl commands of the first block that has some, each with the variables that it needs.
+/// Returns the curl commands of the first block that has any, each preceded by the variables of
+/// that block.
 fn curls(document: &str) -> Vec<String> {
     let blocks = document.split("```sh\n").skip(1);
     let mut blocks = blocks.map(|block| block.split("```").next().unwrap());

@@ -20,7 +20,7 @@ const RELEASES: &str = include_str!("../../node/docs/releases.md");
 /// The configuration file of a packaged node.
 const CONFIG: &str = "/etc/quorate/node.toml";
 
-/// The directives of the unit; of repeated ones, the last.
+/// Returns the directives of the systemd unit. If one is repeated, the last counts.
 fn unit() -> BTreeMap<&'static str, &'static str> {
     let lines = UNIT.lines().filter(|line| !line.starts_with('#'));
     lines.filter_map(|line| line.split_once('=')).collect()

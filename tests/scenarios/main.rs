@@ -17,7 +17,7 @@
 //! | strong keys while members join, leave, and are lost | `strong` |
 //! | 8, 30 | no story: oracles W4 and W5 in every run, planted bug `merge_by_overwrite` |
 //! | 20, 22, 49 | real files: the store's conformance suite, golden files |
-//! | 40, 47 | real processes: `node/tests` |
+//! | 40, 47 | real processes: `tests/process` |
 //! | 4, 10, 14 to 17 | `hints` |
 //! | 9 | no story: oracle W7 in every run, planted bug `hint_deleted_on_send` |
 //! | 11, 13, 36 to 38 | `ring`; 37 also `buckets` |

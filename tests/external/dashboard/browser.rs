@@ -148,9 +148,12 @@ impl Browser {
     /// Waits until an expression is true. An expression that throws counts as false.
     pub(crate) fn until(&mut self, script: &str) {
         let careful = format!("(() => {{ try {{ return Boolean({script}) }} catch {{ }} }})()");
-        wait_until(script, || match self.eval(&careful) {
-            Value::Bool(true) => Ok(()),
-            _ => Err(self.eval("document.body.innerText")),
+        wait_until(script, || {
+            if self.eval(&careful) == true {
+                Ok(())
+            } else {
+                Err(self.eval("document.body.innerText"))
+            }
         });
     }
 
@@ -182,7 +185,7 @@ impl Browser {
         }
     }
 
-    /// The accessibility tree, as pairs of role and name.
+    /// Returns the accessibility tree, as pairs of role and name.
     pub(crate) fn roles(&mut self) -> Vec<(String, String)> {
         let tree = self.call("Accessibility.getFullAXTree", json!({}));
         let text = |node: &Value, field: &str| {
@@ -196,8 +199,8 @@ impl Browser {
             .collect()
     }
 
-    /// Exceptions in the page, and requests that its content policy refused. Errors of a node that
-    /// does not answer are not included.
+    /// Returns the page's exceptions, and the requests that its content policy refused. Network
+    /// errors are left out, because tests kill nodes.
     pub(crate) fn faults(&self) -> Vec<String> {
         let wrong = self.events.iter().filter(|event| {
             let entry = &event["params"]["entry"];

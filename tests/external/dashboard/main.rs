@@ -9,7 +9,7 @@ use browser::Browser;
 
 const MANY: &str = "document.querySelectorAll";
 
-/// The address of a node's page.
+/// Returns the URL of a node's dashboard.
 fn page(dev: &Dev, number: u16) -> String {
     format!("http://{}/", dev.ports.http(number))
 }

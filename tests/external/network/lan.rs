@@ -112,7 +112,8 @@ impl Lan {
         plugged.expect("the cable fits");
     }
 
-    /// The command line in the namespace of node `number`. It sends requests to that node only.
+    /// Returns a command that runs in the namespace of node `number`, and sends requests to that
+    /// node only.
     pub(crate) fn quorate(&self, number: usize, args: &[&str]) -> Command {
         let mut command = self.within(number);
         command
@@ -134,7 +135,7 @@ impl Lan {
         json
     }
 
-    /// A `quorate shell` that sends requests to node `number` only.
+    /// Starts a `quorate shell` that sends requests to node `number` only.
     pub(crate) fn shell(&self, number: usize) -> Dialogue {
         Dialogue::start(&mut self.quorate(number, &["shell"]))
     }
@@ -164,7 +165,7 @@ impl Lan {
         self.dir.path().join(format!("node{number}/node.log"))
     }
 
-    /// The binary, in the namespace of node `number`.
+    /// Returns a `quorate` command that runs in the namespace of node `number`.
     fn within(&self, number: usize) -> Command {
         let mut command = Command::new("ip");
         command

@@ -64,8 +64,8 @@ fn write_on(lan: &Lan, nodes: &[usize], side: &str, before: &BTreeMap<String, St
     hinted
 }
 
-/// W6 and W10: both sides accept all writes. Afterwards, every node shows what either side has
-/// acknowledged, and nothing that was replaced.
+/// Both sides accept all writes. Afterwards, every node shows what either side has acknowledged,
+/// and nothing that was replaced.
 #[test]
 fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards() {
     let lan = Lan::of(5);
@@ -136,7 +136,7 @@ fn serve(lan: &Lan, (node, reached): (usize, &[usize]), old: &Old, cut: &str) ->
     written
 }
 
-/// Lets these nodes serve at the same time. Each comes with the nodes that it reaches.
+/// Runs `serve` on three nodes at once. Each node is given with the nodes that it can reach.
 fn serve_all(lan: &Lan, nodes: [(usize, &[usize]); 3], old: &Old, cut: &str) -> Vec<String> {
     std::thread::scope(|scope| {
         let clients = nodes.map(|node| scope.spawn(move || serve(lan, node, old, cut)));
@@ -145,9 +145,9 @@ fn serve_all(lan: &Lan, nodes: [(usize, &[usize]); 3], old: &Old, cut: &str) -> 
     })
 }
 
-/// In a partial cut, one node reaches both sides, so gossip takes all for up. In it and in a whole cut,
-/// a node reads every key of which it reaches a replica, calls no key missing that exists, and takes
-/// writes. None of them is lost.
+/// In a partial cut, one node reaches both sides, so gossip reports all nodes as up. In a partial
+/// and in a full cut, a node must read every key of which it reaches a replica, never report an
+/// existing key as missing, and accept writes. No write may be lost.
 #[test]
 fn both_sides_of_a_cut_network_read_and_write() {
     let lan = Lan::of(5);
@@ -197,7 +197,7 @@ fn both_sides_of_a_cut_network_read_and_write() {
     }
 }
 
-/// The weight of a node in the ring, as node `by` reports it.
+/// Returns the weight of a node in the ring, as node `by` reports it.
 fn weight(lan: &Lan, by: usize, name: &str) -> Option<u64> {
     let status = lan.ok(by, &["cluster", "status"]);
     let mut rows = status["nodes"].as_array().into_iter().flatten();
@@ -210,9 +210,8 @@ fn digest(lan: &Lan, by: usize) -> String {
     digest.to_owned()
 }
 
-/// W8, row 37: the minority agrees on nothing and reports that, whether or not it already knows
-/// that it is the minority. Its operator learns that another change was first, as soon as the sides
-/// are connected.
+/// The minority cannot commit a change, and says so, whether or not it already knows that it is the
+/// minority. After the network heals, its operator learns that the change of the majority has won.
 #[test]
 fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_is_told() {
     let lan = Lan::of(5);
@@ -220,7 +219,7 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
     let lost = digest(&lan, 1);
     lan.split(&FAR);
 
-    // At once, before any node knows that the others are unreachable.
+    // Commit at once, before any node knows that the other side is unreachable.
     let commit = ["ring", "commit", &lost, "--timeout", "110s"];
     let waiting = lan
         .quorate(1, &commit)

@@ -1,4 +1,4 @@
-//! Commands do not claim more than they have done, and their advice leads to the goal.
+//! Checks that commands report only what they have done, and that their advice works.
 
 use std::{
     io::{Read as _, Write as _},
@@ -7,12 +7,12 @@ use std::{
 
 use quorate_harness::{Dev, wait_until};
 
-/// The text that a command prints for people.
+/// Returns the text output of a command.
 fn said(dev: &Dev, args: &[&str]) -> String {
     String::from_utf8(dev.plain(args).output().unwrap().stdout).unwrap()
 }
 
-/// Kills a node, and waits until n1 knows it.
+/// Kills a node, and waits until n1 sees it as down.
 fn lose(dev: &Dev, number: u16) {
     dev.node("kill", number);
     wait_until("n1 sees the node as down", || {
@@ -21,7 +21,7 @@ fn lose(dev: &Dev, number: u16) {
     });
 }
 
-/// Runs a command through n1, which is the node that `lose` has waited for.
+/// Returns the text output of a command through n1, the node that `lose` has waited for.
 fn through_n1(dev: &Dev, args: &[&str]) -> String {
     said(dev, &[args, &["--pin", "--node", &dev.address(1)]].concat())
 }

@@ -1,11 +1,11 @@
-//! Backups, as somebody meets them who needs one.
+//! `quorate backup` and `restore`, including damaged and interrupted backups.
 
 use std::{fs, io::Write as _, path::Path, process::Stdio, thread::sleep, time::Duration};
 
 use quorate_harness::{Dev, ended, wait_until};
 use serde_json::json;
 
-/// The lines of an export, sorted.
+/// Returns the sorted lines of an export.
 fn export(dev: &Dev, bucket: &str) -> Vec<String> {
     let exported = dev.output(&["export", bucket]);
     assert!(exported.status.success());
@@ -15,7 +15,8 @@ fn export(dev: &Dev, bucket: &str) -> Vec<String> {
     lines
 }
 
-/// Changes more bytes than a block has around its data.
+/// Damages the middle of a file. Thirty bytes are more than the framing between two blocks, so the
+/// damage always hits data.
 fn damage(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
     let middle = bytes.len() / 2;
@@ -70,7 +71,7 @@ fn a_backup_holds_everything_and_comes_back() {
         assert_eq!(verified[field], tuesday[field], "{field}");
     }
 
-    // It comes back under another name, byte by byte.
+    // A restore under another name reproduces the bucket byte for byte.
     let copy = ["restore", "tuesday", "--bucket", "default", "--as", "copy"];
     dev.ok(&copy);
     let expected = export(&dev, "default");
@@ -79,7 +80,7 @@ fn a_backup_holds_everything_and_comes_back() {
     assert!(String::from_utf8_lossy(&lossy.stderr).contains("keys that expire: 1"));
     assert!(export(&dev, "copy") == expected);
 
-    // Nothing is changed in buckets with keys, unless somebody says how.
+    // A restore changes a non-empty bucket only with `--merge` or `--replace`.
     dev.ok(&["put", "default", "k4", "newer"]);
     dev.ok(&["delete", "default", "k5"]);
     dev.ok(&["delete", "counters", "visits"]);
@@ -105,12 +106,12 @@ fn a_backup_holds_everything_and_comes_back() {
     assert!(export(&dev, "default") == expected);
     assert_eq!(dev.ok(&["get", "counters", "visits"]).values(), ["7"]);
 
-    // A strong bucket that does not exist yet.
+    // A restore creates a strong bucket that does not exist yet.
     let counters = ["restore", "monday", "--bucket", "counters", "--as", "again"];
     dev.ok(&counters);
     assert_eq!(dev.ok(&["get", "again", "visits"]).values(), ["7"]);
 
-    // Siblings cannot go where a key has one value.
+    // Siblings cannot be restored into a last-write-wins bucket.
     let other = [
         "restore", "monday", "--bucket", "default", "--as", "last", "--merge",
     ];
@@ -248,7 +249,7 @@ fn a_merge_completes_its_own_siblings_and_keeps_a_resolved_conflict() {
     );
     assert_eq!(dev.ok(&["get", "default", "cart"]).values(), ["milk"]);
 
-    // The limit interrupts the restore of the key.
+    // The bucket's limit of two siblings interrupts the restore of the key after two of its three.
     dev.ok(&[
         "bucket",
         "create",
@@ -276,7 +277,7 @@ fn a_bucket_that_is_dropped_during_a_backup_is_not_mixed_with_its_successor() {
     dev.ok(&["bucket", "create", "day", "--mode", "lww"]);
     dev.ok(&["put", "day", "old", "v"]);
     for name in ["gone", "named", "anew", "cut", "flipped"] {
-        // As if it had been interrupted after its first file.
+        // Make the backup look as if it had been interrupted after its first file.
         dev.ok(&["backup", name, "--bucket", "day"]);
         let mut manifest = dev.ok(&["backup", "show", name]).json;
         manifest["buckets"][0]["next"] = json!({"cursor": "", "key": ""});
@@ -339,7 +340,7 @@ fn damage_is_named_and_the_rest_is_restored() {
     assert_eq!(most.len(), 1_000 - damaged);
     assert!(most.iter().all(|line| expected.binary_search(line).is_ok()));
 
-    // Without the names of the keys, at least their number is known.
+    // If the list of keys is damaged too, `verify` still reports how many keys are lost.
     damage(&file("default.1.keys.gz"));
     let verified = dev.run(&["backup", "verify", "b"]);
     assert_eq!(verified.exit, 1);
@@ -389,7 +390,7 @@ fn an_interrupted_backup_is_continued() {
             value.to_str().unwrap(),
         ]);
     }
-    // Two at once would write the same files.
+    // A second backup to the same directory is refused, because it would write the same files.
     let mut first = dev.command(&["backup", "b"]);
     let mut first = first.stdout(Stdio::null()).spawn().unwrap();
     let written = dev.dir.path().join("b/default.1.keys.gz");
@@ -405,7 +406,7 @@ fn an_interrupted_backup_is_continued() {
     }
     assert_eq!(dev.ok(&["backup", "verify", "b"]).json["keys"], 40);
 
-    // A smaller cluster with fewer partitions takes it as well.
+    // The backup can be restored into a smaller cluster with fewer partitions.
     let small = Dev::of(1);
     small.change_ring(&["resize", "128"]);
     let ring = small.ok(&["ring", "show"]).json;
@@ -468,7 +469,8 @@ fn siblings_of_more_than_8_mib_are_restored_whole_or_not_at_all() {
         let put = ["put", "wide", "k", "--file", "-"];
         assert!(dev.feed(&put, &vec![byte; 1 << 20]).status.success());
     }
-    // Concurrent writes, too, leave such a key in a bucket with the usual limits.
+    // The key now exceeds the default limits of a bucket. Concurrent writes can cause the same
+    // state.
     dev.ok(&["bucket", "set", "wide", "--siblings-max=100"]);
     dev.ok(&["backup", "b", "--bucket", "wide"]);
     let restore = ["restore", "b", "--as", "copy", "--replace"];

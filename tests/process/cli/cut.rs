@@ -59,7 +59,7 @@ fn a_node_that_other_machines_can_reach_cannot_be_cut() {
     let refused = dev.refused(2, "invalid_argument", &serve);
     assert!(refused.json.to_string().contains("dev_cut_file"));
 
-    // Without the setting the node would ignore a cut, so none is claimed.
+    // A node without `dev_cut_file` would ignore a cut, so `dev cut` must refuse to make one.
     let file = dev.path("node1/node.toml");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replace("dev_cut_file", "# dev_cut_file")).unwrap();

@@ -1,4 +1,4 @@
-//! Disks of real nodes: space comes back, and a damaged block needs no operator.
+//! The disks of real nodes: compaction frees space, and a node repairs a damaged block by itself.
 
 use std::{
     fmt::Write as _,
@@ -35,7 +35,7 @@ fn fill(dev: &Dev, bucket: &str) {
     dev.ok(&["cluster", "wait-converged"]);
 }
 
-/// The files of a node's tables with their sizes, the largest last.
+/// Returns the sizes and paths of a node's table files, the largest last.
 fn tables(dev: &Dev, number: u16) -> Vec<(u64, PathBuf)> {
     let folder = dev.path(&format!("node{number}/data/engine/keyspaces/1/tables"));
     let files = fs::read_dir(folder).unwrap().map(Result::unwrap);
@@ -75,7 +75,7 @@ fn compact_gives_back_dropped_and_expired_data_and_names_a_node_that_is_down() {
     dev.ok(&["bucket", "drop", "dropped", "--yes"]);
     dev.ok(&["bucket", "create", "brief", "--ttl", "1s"]);
     fill(&dev, "brief");
-    // Values are removed some time after their end, when no trusted clock can still show them.
+    // A node removes expired values only after a margin for clock skew, so compaction is repeated.
     wait_until("the space is back", || {
         dev.ok(&["compact"]);
         (1..=3).all(|number| bytes(&dev, number) < 300_000)
@@ -95,7 +95,7 @@ fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up() {
     fill(&dev, "default");
     dev.ok(&["compact"]);
     dev.node("stop", 3);
-    // Both lose the same records, so only the third node has them.
+    // n1 and n2 lose the same records, so only n3 still has them.
     for number in 1..=2 {
         damage(&dev, number);
     }

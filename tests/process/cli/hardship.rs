@@ -1,4 +1,4 @@
-//! Problems around a node: its log, limits, volumes, address and certificates.
+//! Problems in the environment of a node: its log, file limits, volumes, address and certificates.
 
 use std::{
     fs::{self, OpenOptions},
@@ -8,7 +8,7 @@ use std::{
 use quorate_harness::{Dev, ended, quorate, run_in, signal, wait_until};
 use serde_json::Value;
 
-/// Runs a node of a dev cluster as a process with this log output.
+/// Starts a node of a dev cluster as a child of the test, with its log sent to `log`.
 fn serve(dev: &Dev, number: u16, log: Stdio) -> Child {
     let config = format!("quorate-dev/node{number}/node.toml");
     let mut serve = dev.command(&["serve", "--config", &config]);
@@ -28,7 +28,7 @@ fn a_log_that_cannot_be_written_costs_log_lines_only() {
         serve(&dev, 2, Stdio::piped()),
         serve(&dev, 3, Stdio::piped()),
     ];
-    // One node's log has no reader any more; another one's reader exists, but does not read.
+    // The pipe of n2's log is closed. The pipe of n3's log stays open, but nobody reads it.
     drop(nodes[1].stderr.take());
     for number in 1..=3 {
         // The node is running already, so this only waits until it is ready.
@@ -115,7 +115,7 @@ fn a_node_without_its_data_remembers_whom_to_ask() {
         text.contains(&*dev.address(3))
     });
     dev.node("stop", 2);
-    // As the configuration of a node that has founded or joined the cluster by an option.
+    // Remove the list of members, as in a node that was started with `--bootstrap` or `--join`.
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, text.split("[[members]]").next().unwrap()).unwrap();
     fs::remove_dir_all(dev.path("node2/data")).unwrap();

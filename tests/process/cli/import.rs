@@ -1,4 +1,4 @@
-//! What `import` says that it has imported is there afterwards, and nothing else.
+//! Checks that `import` stores exactly the records that it reports, and refuses other file formats.
 
 use quorate_harness::{Dev, Ended, ended};
 

@@ -63,14 +63,14 @@ fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill
     }
 }
 
-/// Nodes that the test starts itself; they end with the test.
-struct Nodes {
+/// Nodes that the test starts with `quorate serve`. Dropping this kills them.
+struct ManualCluster {
     dir: TempDir,
     ports: Ports,
     running: Vec<Child>,
 }
 
-impl Nodes {
+impl ManualCluster {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let ports = Ports::reserve();
@@ -159,7 +159,7 @@ impl Nodes {
     }
 }
 
-impl Drop for Nodes {
+impl Drop for ManualCluster {
     fn drop(&mut self) {
         for child in &mut self.running {
             // The process may have ended already.
@@ -171,7 +171,7 @@ impl Drop for Nodes {
 
 #[test]
 fn a_cluster_is_founded_by_one_node_and_grows_by_those_that_join() {
-    let mut nodes = Nodes::new();
+    let mut nodes = ManualCluster::new();
     let nothing = ended(&nodes.serve(1, &[]).output().unwrap());
     assert_eq!((nothing.exit, nothing.code()), (2, "invalid_argument"));
     nodes.start(
@@ -186,7 +186,7 @@ fn a_cluster_is_founded_by_one_node_and_grows_by_those_that_join() {
     );
     nodes.wait(&[("m1", "up")]);
 
-    // Quorums count the one node, and the operator is told what that means.
+    // Quorums shrink to the single node, and the status reports the buckets as under-replicated.
     let alone = nodes.client(&["put", "default", "k", "v"]);
     assert_eq!(alone.json["durable_on"], json!(["m1"]), "{}", alone.json);
     let early = nodes.client(&["bucket", "create", "early", "--mode", "strong"]);
@@ -235,7 +235,7 @@ fn kill(mut child: Child) {
 
 #[test]
 fn who_has_another_name_address_or_cluster_does_not_get_in() {
-    let mut nodes = Nodes::new();
+    let mut nodes = ManualCluster::new();
     nodes.start(1, &["--bootstrap"]);
     nodes.wait(&[("m1", "up")]);
     let first = nodes.ports.quic(1).to_string();
@@ -271,7 +271,7 @@ fn who_has_another_name_address_or_cluster_does_not_get_in() {
     let at = nodes.dir.path();
     assert_eq!(run_in(at, &["tls", "ca", "--out", "ca2"]).exit, 0);
     fs::remove_dir_all(at.join("m2")).unwrap();
-    Nodes::furnish(at, &nodes.ports, 2, "ca2");
+    ManualCluster::furnish(at, &nodes.ports, 2, "ca2");
     let stranger = ended(&nodes.serve(2, &["--join", &first]).output().unwrap());
     assert_eq!(stranger.exit, 1);
     let message = stranger.json["error"]["message"].as_str().unwrap();
@@ -292,7 +292,7 @@ fn whether_nodes_may_stop_is_asked_before_they_are() {
     let two = dev.refused(6, "conflict", &["cluster", "check", "--down", "n2,n3"]);
     assert_eq!(two.json["error"]["buckets"][0]["writes"], false);
     dev.refused(2, "invalid_argument", &["cluster", "check", "--down", "n9"]);
-    // A dead node counts at once, before gossip has noticed it.
+    // The check counts a killed node as down at once, before gossip has noticed it.
     dev.node("kill", 1);
     let late = dev.refused(6, "conflict", &["cluster", "check", "--down", "n2"]);
     let message = late.json["error"]["message"].as_str().unwrap();

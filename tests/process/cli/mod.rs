@@ -93,7 +93,7 @@ fn bytes_of_every_kind_come_back_as_they_were() {
     assert_eq!(String::from_utf8(keys).unwrap().lines().count(), 2);
 }
 
-/// The text output of a command with these bytes as its last arguments.
+/// Runs a command with these bytes as its last arguments, and returns its text output.
 fn typed(dev: &Dev, args: &[&str], bytes: &[&[u8]]) -> String {
     let mut command = dev.plain(args);
     command.args(bytes.iter().map(|bytes| OsStr::from_bytes(bytes)));
@@ -125,7 +125,7 @@ fn a_key_that_is_no_text_is_written_listed_read_and_deleted() {
     ];
     assert_eq!(listed, shown);
 
-    // Keys as the output shows them, and as a shell quotes them.
+    // The shell accepts keys as the listing prints them, and in the quoting of a POSIX shell.
     let lines = "get default $'caf\\xe9'\ndel default $'two\\nlines'\nrm default -- -dash\n\
                  delete default \"it's\"\ndelete default --hex 6100\n";
     let mut lines = lines.as_bytes().to_vec();
@@ -200,7 +200,8 @@ fn one_operation_id_is_applied_once_and_preconditions_hold() {
     let next = dev.ok(&["put", "default", "brief", "c"]);
     let shown = next.json["siblings"].as_array().map(Vec::len);
     assert_eq!(shown, Some(1), "what has expired is not shown to writers");
-    // A retry would read again, and could delete a newer value.
+    // A delete without a context reads first, so a retry could delete a newer value. It takes no
+    // operation id.
     dev.refused(
         2,
         "invalid_argument",
@@ -293,7 +294,8 @@ fn with_two_of_three_nodes_down_nothing_is_pretended() {
     ));
     let get = dev.run(&["--timeout", "2s", "get", "default", "k"]);
     assert_eq!((get.exit, get.code()), (5, "unavailable"));
-    // The remaining node names the missing quorum. *Nothing was applied* makes no sense for a read.
+    // The error names the missing quorum. It must not say "nothing was applied", since this is a
+    // read.
     let message = get.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("r=2 needed"), "{message}");
     assert!(!message.contains("applied"), "{message}");

@@ -1,4 +1,4 @@
-//! Processes: they end on signals, leave nothing behind, and survive the end of others.
+//! The life cycle of Quorate's processes: signals, closed pipes, clean-up, and the death of a node.
 
 use std::{
     fs,
@@ -115,7 +115,7 @@ fn a_cluster_whose_output_nobody_reads_does_not_stay() {
 }
 
 #[test]
-fn a_node_started_by_hand_is_the_same_node_and_drains_at_sigterm() {
+fn a_node_started_by_hand_is_the_same_node_and_stops_gracefully_at_sigterm() {
     let dev = Dev::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     dev.node("stop", 1);
@@ -200,7 +200,7 @@ fn a_shell_notices_that_its_node_was_killed_and_came_back() {
     let waited = began.elapsed();
     assert_eq!(shell.end(), Some(0));
 
-    // The same with a connection that was idle while the node restarted.
+    // The shell must also reconnect if its connection was idle while the node restarted.
     let mut shell = Dialogue::start(&mut dev.command(&pinned));
     assert_eq!(shell.ask("get default k")["exit"], 0);
     dev.node("kill", 1);

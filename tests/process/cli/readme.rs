@@ -49,7 +49,7 @@ fn looks_like(text: &str, shown: &str) -> bool {
     open || rest.is_empty()
 }
 
-/// The commands of a section, with their expected output.
+/// Returns the commands of a section, with their expected output.
 fn story(document: &'static str, title: &str) -> Vec<Step<'static>> {
     let section = document.split(&format!("\n## {title}\n")).nth(1).unwrap();
     let section = section.split("\n## ").next().unwrap();
@@ -60,7 +60,7 @@ fn story(document: &'static str, title: &str) -> Vec<Step<'static>> {
     steps
 }
 
-/// A value in the output of one command that later commands need.
+/// Returns the word after `before` in the output of a command.
 fn take<'a>(said: &'a str, before: &str) -> Option<&'a str> {
     let line = said.lines().find_map(|line| line.split(before).nth(1))?;
     line.split_whitespace().next()

@@ -42,7 +42,7 @@ fn bad_input_is_refused_and_harms_nothing() {
     dev.refused(2, "invalid_argument", &["ring", "stage", "join", "n4"]);
     dev.refused(2, "invalid_argument", &["drain", "n9"]);
 
-    // The context of another key, one with a changed character, and text that is no context.
+    // Three bad contexts: that of another key, one with a changed character, and arbitrary text.
     let context = kept.context();
     let changed = if context.ends_with('A') { "B" } else { "A" };
     let changed = format!("{}{changed}", &context[..context.len() - 1]);
@@ -150,8 +150,8 @@ fn a_node_refuses_what_is_not_its_own() {
         );
         assert!(message.contains(why), "{why:?}: {message}");
     };
-    // First the running node uses everything, then only the port is in use, then only the
-    // directory.
+    // Three conflicts in turn: the node already runs, its port is taken, and its data directory
+    // belongs to another cluster.
     refused(&[], "another process uses the data directory");
     dev.node("stop", 1);
     refused(&["--listen", &other.address(1)], &other.address(1));

@@ -5,10 +5,17 @@ use std::path::PathBuf;
 use quorate_harness::{Dev, copy_dir, wait_until};
 use serde_json::Value;
 
-/// The value, once `r` replicas answer. For a moment after a node was rebuilt, its answers may not
-/// count yet.
+/// Reads a key with `r` replicas. Retries, because the answers of a node that was just rebuilt may
+/// not count yet.
 pub(super) fn value(dev: &Dev, key: &str, r: &str) -> Option<String> {
-    let answer = dev.insist(&["get", "default", key, "--r", r]);
+    let answer = wait_until(&format!("{r} replicas answer for {key}"), || {
+        let answer = dev.run(&["get", "default", key, "--r", r]).json;
+        if answer["error"].is_null() {
+            Ok(answer)
+        } else {
+            Err(answer)
+        }
+    });
     answer["siblings"][0]["value"].as_str().map(str::to_owned)
 }
 
@@ -16,7 +23,7 @@ pub(super) fn put(dev: &Dev, key: &str, value: &str) -> Value {
     dev.ok(&["put", "default", key, value]).json
 }
 
-/// The row of a node in `cluster status`.
+/// Returns the row of a node in `cluster status`.
 pub(super) fn row(dev: &Dev, name: &str) -> Value {
     let status = dev.run(&["cluster", "status"]).json;
     let rows = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -58,13 +65,13 @@ fn a_node_whose_data_was_wiped_is_rebuilt_and_misses_nothing_meanwhile() {
     }
     wait_until_rebuilt(&dev, "n2", &before);
     dev.ok(&["cluster", "wait-converged"]);
-    // The node counts again: any two nodes are enough.
+    // n2 counts for read quorums again: with n3 down, every read needs it.
     dev.node("kill", 3);
     for number in 0..50 {
         let key = format!("k{number}");
         assert_eq!(value(&dev, &key, "2").as_deref(), Some("before"), "{key}");
     }
-    // It also votes again: with one node down, the majority needs it.
+    // n2 also votes on ring changes again: with n3 down, the majority needs it.
     dev.ok(&["ring", "stage", "weight", "n1", "2"]);
     dev.commit().result().unwrap();
     dev.node("start", 3);

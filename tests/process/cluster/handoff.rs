@@ -1,10 +1,10 @@
-//! Fallbacks that keep hints for killed nodes, and deliver them.
+//! Hinted handoff: fallback nodes keep hints for killed replicas, and deliver them later.
 
 use quorate_client::Written;
 use quorate_harness::{Dev, wait_until, wait_until_async};
 use serde_json::Value;
 
-/// The numbers of the nodes that own a key.
+/// Returns the numbers of the nodes that own a key.
 fn owners(dev: &Dev, key: &str) -> Vec<u16> {
     let shown = dev.ok(&["ring", "show", "--key", "default", key]).json;
     let names = shown["replicas"].as_array().expect("replicas").iter();
@@ -29,7 +29,7 @@ async fn put(dev: &Dev, through: u16, key: &str, value: &str) -> Written {
     .await
 }
 
-/// The values in each owner's own store.
+/// Returns the values of a key in each owner's own store.
 async fn stored(dev: &Dev, owners: &[u16], key: &str) -> Vec<Vec<String>> {
     let mut all = Vec::new();
     for owner in owners {
@@ -49,8 +49,8 @@ fn other_than(owners: &[u16]) -> Vec<u16> {
     (1..=5).filter(|number| !owners.contains(number)).collect()
 }
 
-/// W6, rows 14, 16 and 17: two of three replicas are killed, and a write counts with the help of
-/// hints. Then the fallbacks are killed too. All replicas receive the write without any further
+/// Two of three replicas are killed, and a write reaches its quorum through hints. Then the
+/// fallbacks are killed and restarted. All replicas must receive the write without any further
 /// request.
 #[test]
 fn hints_survive_the_killing_of_who_keeps_them_and_are_handed_over_without_traffic() {
@@ -88,8 +88,8 @@ fn hints_survive_the_killing_of_who_keeps_them_and_are_handed_over_without_traff
     );
 }
 
-/// When all replicas are down, a fallback coordinates. Its version becomes a sibling of those that
-/// it could not know.
+/// When all replicas are down, a fallback coordinates the write. Its version becomes a sibling of
+/// the versions on the replicas.
 #[test]
 fn a_key_whose_replicas_are_all_down_is_written_and_read_all_the_same() {
     let dev = Dev::of(5);

@@ -1,4 +1,5 @@
-//! Writes that reach a paused node late, after another node has executed them.
+//! A paused node receives forwarded writes late, after another node has executed them. It must not
+//! apply them again.
 
 use std::time::{Duration, Instant};
 
@@ -7,8 +8,8 @@ use quorate_harness::Dev;
 
 const KEYS: u64 = 12;
 
-/// Puts a value through `gateway`, reads it, and deletes it. Returns false if one of these fails,
-/// which proves nothing.
+/// Puts a value through `gateway`, reads it, and deletes it. Returns false if a step fails; the
+/// test then ignores the key.
 async fn put_and_delete(gateway: &Client, bucket: &str, key: &str) -> bool {
     if gateway.put(bucket, key, "old").send().await.is_err() {
         return false;

@@ -1,8 +1,6 @@
-//! Tests with real processes, real QUIC and `kill -9`, which the simulator cannot cover.
+//! Clients of the library work while nodes are killed, paused, moved and restored.
 //!
-//! Each test starts its own cluster through the command line. Its clients remember what was
-//! acknowledged, and check P1: at the end, an acknowledged write is there, or one whose author had
-//! seen it.
+//! Most tests check durability: at the end, each key holds its last acknowledged write.
 
 mod directories;
 mod handoff;
@@ -29,7 +27,7 @@ use quorate_client::{Client, Context, OpId, Outcome};
 use quorate_harness::{Dev, wait_until, wait_until_async};
 
 /// A client that writes its own keys in turn. Each write replaces the one before.
-struct Writer {
+struct CheckedWriter {
     name: usize,
     client: Client,
     /// Per key: the last context, and the number of the last acknowledged value.
@@ -38,7 +36,7 @@ struct Writer {
 
 const KEYS: u64 = 20;
 
-impl Writer {
+impl CheckedWriter {
     /// Writes until `stop` is set. A write that is not acknowledged is retried with the same
     /// operation id.
     async fn run(mut self, stop: Arc<AtomicBool>, acknowledged: Arc<AtomicU64>) -> Self {
@@ -82,8 +80,8 @@ impl Writer {
         }
     }
 
-    /// Every key has exactly the last acknowledged value, because each write had seen the one
-    /// before.
+    /// Checks that each key holds only its last acknowledged value. Siblings would be an error,
+    /// because each write carried the context of the one before.
     async fn check(&self, reader: &Client) {
         for (key, (_, number)) in &self.keys {
             let got = reader.get("default", key).send().await.expect("readable");
@@ -93,11 +91,11 @@ impl Writer {
     }
 }
 
-async fn writers(dev: &Dev, count: usize) -> Vec<Writer> {
+async fn writers(dev: &Dev, count: usize) -> Vec<CheckedWriter> {
     let mut writers = Vec::new();
     for name in 0..count {
         let (client, keys) = (dev.client().await, BTreeMap::new());
-        writers.push(Writer { name, client, keys });
+        writers.push(CheckedWriter { name, client, keys });
     }
     writers
 }
@@ -108,7 +106,8 @@ fn under_fire(faults: impl FnOnce(&Dev) + Send) {
     writing(&dev, |_| faults(&dev));
 }
 
-/// The same in an existing cluster. `faults` gets a function that waits for so many further writes.
+/// Like `under_fire`, in an existing cluster. `faults` gets a function that waits for a given
+/// number of further acknowledged writes.
 fn writing(dev: &Dev, faults: impl FnOnce(&dyn Fn(u64))) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let stop = Arc::new(AtomicBool::new(false));
@@ -220,7 +219,7 @@ async fn a_client_goes_on_at_once_when_its_node_was_killed_and_started_again() {
     assert_eq!(got.value().unwrap().map(|v| &v[..]), Some(&b"before"[..]));
 }
 
-/// Sample data like a distribution's package index: one line of JSON for each package.
+/// Returns sample data that resembles a package index: one line of JSON for each package.
 fn package_index(count: usize) -> String {
     let line = |n: usize| {
         let depends: Vec<_> = (0..n % 7)

@@ -1,4 +1,4 @@
-//! A node dies while the ring is changed through it.
+//! The node that coordinates a change of the ring is killed.
 
 use std::{process::Stdio, thread, time::Duration};
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::writing;
 
-/// The answer of a command through this node; none if it fails.
+/// Runs a command through a node. Returns its answer, or `None` if it fails.
 fn asked(dev: &Dev, node: u16, args: &[&str]) -> Option<Value> {
     let options = ["--node", &dev.address(node), "--timeout", "5s"];
     dev.run(&[&options, args].concat()).result().ok()
@@ -30,9 +30,9 @@ fn ring(dev: &Dev, node: u16) -> Option<(u64, String)> {
     Some((ring["epoch"].as_u64()?, ring["state"].as_str()?.to_owned()))
 }
 
-/// Row 38: the node that commits a change is killed before, during and after the agreement. If the
-/// change was agreed on, the others continue it as far as possible without that node, or abort it
-/// on request. When the node returns, all agree.
+/// The node that commits a change is killed before, during and after the members agree on it. If
+/// they have agreed, the others continue the change as far as they can, or abort it on request.
+/// When the node returns, all nodes must have the same ring.
 #[test]
 fn a_change_outlives_the_node_that_was_asked_for_it() {
     let dev = Dev::of(4);
@@ -41,8 +41,8 @@ fn a_change_outlives_the_node_that_was_asked_for_it() {
         let mut ends = Vec::new();
         for (round, wait_ms) in [0, 3, 10, 30, 100, 300].into_iter().enumerate() {
             let weight = if round % 2 == 0 { "3" } else { "1" };
-            // On a busy machine, a member may confirm too late. And the last change may be agreed on
-            // only now: nothing can be staged while it moves.
+            // Staging and planning get ten tries. They fail if a member answers too late, or if the
+            // change of the last round has only now been agreed on and is still moving data.
             let mut plans = (0..10).filter_map(|_| {
                 let before = agreed(&dev, &[1, 2, 3, 4]);
                 asked(&dev, 1, &["ring", "stage", "weight", "n4", weight])?;

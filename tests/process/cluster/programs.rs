@@ -13,7 +13,7 @@ use quorate_harness::{Dev, example};
 
 use super::hold;
 
-/// The greatest number among the values, zero if there is none.
+/// Returns the greatest number among the values, or zero if there is none.
 fn number(got: &Got) -> u64 {
     let values = got.siblings.iter().map(|sibling| &sibling.value);
     let numbers = values.filter_map(|value| std::str::from_utf8(value).ok()?.parse().ok());

@@ -1,5 +1,5 @@
-//! Redis clients while nodes are killed, paused and started again: every command that was answered has
-//! taken effect once.
+//! Redis clients work while nodes are killed, paused and restarted. Every command that was answered
+//! must have taken effect exactly once.
 
 use std::{
     collections::BTreeMap,
@@ -16,13 +16,13 @@ use std::{
 use quorate_harness::{Dev, wait_until};
 
 const CLIENTS: u16 = 6;
-/// Longer than a node's own limit, so that its answer counts.
+/// Longer than the node's own timeout for a command, so that the node's error arrives first.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
-struct Connection(BufReader<TcpStream>);
+struct RedisConnection(BufReader<TcpStream>);
 
-impl Connection {
-    /// None if the node does not answer.
+impl RedisConnection {
+    /// Connects and authenticates. Returns `None` if the node does not answer.
     fn open(address: SocketAddr, token: &str) -> Option<Self> {
         let stream = TcpStream::connect(address).ok()?;
         stream.set_read_timeout(Some(READ_TIMEOUT)).ok()?;
@@ -42,7 +42,7 @@ impl Connection {
         line.strip_suffix("\r\n").map(str::to_owned)
     }
 
-    /// The elements of an array of strings.
+    /// Sends a command that answers with an array of strings, and returns the strings.
     fn array(&mut self, command: &str) -> Vec<String> {
         let head = self.line(command).expect("all nodes are up");
         let count = head[1..].parse().expect("an array");
@@ -55,23 +55,24 @@ impl Connection {
 }
 
 #[derive(Default)]
-struct Told {
-    /// The sums that increments were answered with.
+struct RedisHistory {
+    /// The results of the increments that were answered.
     sums: Vec<u64>,
     unknown_sums: u64,
-    /// Elements that were pushed to the list, and whether that is certain.
+    /// Each element that was sent to the list, and whether its push was acknowledged.
     pushed: Vec<(String, bool)>,
 }
 
-/// Increments and pushes until it is told to stop, through one node after the other.
-fn work(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicBool) -> Told {
-    let mut told = Told::default();
+/// Increments a counter and pushes to a list until `stop` is set. After an unknown outcome, the
+/// client moves to the next node.
+fn work(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicBool) -> RedisHistory {
+    let mut told = RedisHistory::default();
     let mut connection = None;
     let mut turn = usize::from(client);
     while !stop.load(Ordering::Relaxed) {
         let Some(open) = &mut connection else {
             turn += 1;
-            connection = Connection::open(addresses[turn % addresses.len()], token);
+            connection = RedisConnection::open(addresses[turn % addresses.len()], token);
             continue;
         };
         let element = format!("{client}.{}", told.pushed.len());
@@ -92,7 +93,7 @@ fn work(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicBool) -
         {
             told.pushed.push((element, true));
         } else {
-            // Even if it was certainly not pushed: its name is used only once.
+            // Record a refused element too: the length of `pushed` makes the next name unique.
             let certain = !is_unknown(&pushed);
             told.pushed.push((element, false));
             if !certain {
@@ -127,12 +128,12 @@ fn what_redis_clients_are_told_has_happened_once() {
         dev.node(end, node);
     }
     stop.store(true, Ordering::Relaxed);
-    let told: Vec<Told> = threads
+    let told: Vec<RedisHistory> = threads
         .into_iter()
         .map(|t| t.join().expect("it ends"))
         .collect();
 
-    let mut connection = Connection::open(addresses[0], &token).expect("all nodes are up");
+    let mut connection = RedisConnection::open(addresses[0], &token).expect("all nodes are up");
     connection.line("GET visits");
     let sum: u64 = connection.next_line().unwrap().parse().expect("a number");
     let mut sums: Vec<u64> = told.iter().flat_map(|told| told.sums.clone()).collect();
@@ -170,7 +171,8 @@ fn half_a_command_cannot_fill_the_memory_of_a_node() {
     let value = [&b"$1000000\r\n"[..], &vec![b'x'; 1_000_000], b"\r\n"].concat();
     let set = [&b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n"[..], &value].concat();
     for (begin, more) in [("*1000000\r\n$4\r\nMGET", &value), ("MULTI", &set)] {
-        let mut connection = Connection::open(dev.ports.redis(1), &token).expect("the node is up");
+        let mut connection =
+            RedisConnection::open(dev.ports.redis(1), &token).expect("the node is up");
         let stream = connection.0.get_mut();
         let mut result = write!(stream, "{begin}\r\n");
         for _ in 0..WORDS {
@@ -178,7 +180,7 @@ fn half_a_command_cannot_fill_the_memory_of_a_node() {
         }
         result.expect_err("the node has closed the connection");
     }
-    let mut other = Connection::open(dev.ports.redis(1), &token).expect("it serves others");
+    let mut other = RedisConnection::open(dev.ports.redis(1), &token).expect("it serves others");
     assert_eq!(other.line("PING").as_deref(), Some("+PONG"));
 }
 
@@ -187,7 +189,7 @@ fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
     const CLIENTS: usize = 8;
     let dev = Dev::of(1);
     let token = dev.token();
-    let mut other = Connection::open(dev.ports.redis(1), &token).expect("the node is up");
+    let mut other = RedisConnection::open(dev.ports.redis(1), &token).expect("the node is up");
     let value = "x".repeat(1_000_000);
     let set = other.line(&format!(
         "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000000\r\n{value}"
@@ -196,7 +198,7 @@ fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
     let before = dev.memory(1);
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
-        let mut client = Connection::open(dev.ports.redis(1), &token).expect("the node is up");
+        let mut client = RedisConnection::open(dev.ports.redis(1), &token).expect("the node is up");
         write!(client.0.get_mut(), "{}", "GET k\r\n".repeat(200)).expect("it reads on");
         clients.push(client);
     }
@@ -214,7 +216,8 @@ fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
 #[test]
 fn a_command_that_computes_for_minutes_stops_nobody_else() {
     let dev = Dev::of(1);
-    let open = || Connection::open(dev.ports.redis(1), &dev.token()).expect("the node answers");
+    let open =
+        || RedisConnection::open(dev.ports.redis(1), &dev.token()).expect("the node answers");
     let (mut slow, long) = (open(), "a".repeat(4_000_000));
     let added = slow.line(&format!(
         "*3\r\n$4\r\nSADD\r\n$1\r\ns\r\n$4000000\r\n{long}"

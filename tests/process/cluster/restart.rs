@@ -13,13 +13,13 @@ use super::hold;
 const CLIENTS: usize = 8;
 
 #[derive(Debug, Default)]
-struct Tally {
+struct LoadCounts {
     done: AtomicU64,
     failed: std::sync::Mutex<Vec<String>>,
     stop: AtomicBool,
 }
 
-impl Tally {
+impl LoadCounts {
     fn note(&self, what: Result<(), String>) {
         match what {
             Ok(()) => drop(self.done.fetch_add(1, Ordering::Relaxed)),
@@ -35,7 +35,7 @@ impl Tally {
     }
 }
 
-async fn load(client: Client, name: usize, tally: Arc<Tally>) {
+async fn load(client: Client, name: usize, tally: Arc<LoadCounts>) {
     let mut number = 0_u64;
     while !tally.stop.load(Ordering::Relaxed) {
         number += 1;
@@ -52,7 +52,7 @@ async fn load(client: Client, name: usize, tally: Arc<Tally>) {
 fn in_turn(work: impl Fn(&Dev, u16)) {
     let dev = Dev::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let tally = Arc::new(Tally::default());
+    let tally = Arc::new(LoadCounts::default());
     let tasks: Vec<_> = (0..CLIENTS)
         .map(|name| {
             let client = runtime.block_on(dev.client());

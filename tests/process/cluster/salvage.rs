@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::directories::{data, id, put, row, value, wait_until_rebuilt};
 
-/// The quarantined values of a key on n2, each with its state.
+/// Returns the quarantined values of a key on n2, each with its state.
 fn quarantined(dev: &Dev, key: &str) -> Vec<(String, String)> {
     let answer = dev.run(&["salvage", "n2", "default", key]).json;
     let listed = answer["listed"].as_array().cloned().unwrap_or_default();
@@ -93,7 +93,7 @@ fn what_nobody_else_knows_is_restored_with_everything() {
     dev.node("kill", 2);
     let saved = dev.path("saved");
     copy_dir(&data(&dev, 2), &saved);
-    // Otherwise the others would receive the key from n2.
+    // Wipe n2 before the others start, or they would receive the key from it.
     fs::remove_dir_all(data(&dev, 2)).expect("it was there");
     for node in [1, 3, 2] {
         dev.node("start", node);

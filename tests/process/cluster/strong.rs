@@ -1,5 +1,5 @@
-//! Strong keys while nodes are killed, paused and started again. What the clients were told must fit
-//! one order of all operations on a key.
+//! Clients use strong keys while nodes are killed, paused and restarted. Their answers must be
+//! linearizable.
 
 use std::{
     collections::BTreeSet,
@@ -15,24 +15,24 @@ use quorate_harness::Dev;
 
 const CLIENTS: usize = 6;
 
-/// An acknowledged operation, with the position that its answer gave it.
+/// An acknowledged operation. `position` is the counter value or the version in its answer.
 #[derive(Debug)]
-struct Answered {
+struct AckedOperation {
     begun: Instant,
     ended: Instant,
     position: u64,
 }
 
 #[derive(Debug, Default)]
-struct History {
-    answered: Vec<Answered>,
+struct StrongHistory {
+    answered: Vec<AckedOperation>,
     unknown: u64,
 }
 
-impl History {
+impl StrongHistory {
     fn add(&mut self, begun: Instant, position: Option<u64>) {
         match position {
-            Some(position) => self.answered.push(Answered {
+            Some(position) => self.answered.push(AckedOperation {
                 begun,
                 ended: Instant::now(),
                 position,
@@ -41,8 +41,7 @@ impl History {
         }
     }
 
-    /// No two operations have one position, and an operation that began after the end of another
-    /// one comes later.
+    /// Checks that all positions differ, and that their order agrees with real time.
     fn check(&mut self) {
         self.answered.sort_by_key(|one| one.position);
         let positions: BTreeSet<u64> = self.answered.iter().map(|one| one.position).collect();
@@ -55,7 +54,8 @@ impl History {
     }
 }
 
-/// Adds 1, with the same operation id until the outcome is certain. None if it stays unknown.
+/// Increments the counter, and retries under the same operation id. Returns the new sum, or `None`
+/// if the test stops first.
 async fn increment(client: &Client, stop: &AtomicBool) -> Option<u64> {
     let id = client.op_id();
     while !stop.load(Ordering::Relaxed) {
@@ -67,8 +67,8 @@ async fn increment(client: &Client, stop: &AtomicBool) -> Option<u64> {
     None
 }
 
-/// Appends a word with a conditional write, until nobody comes between. None if the outcome is
-/// unknown.
+/// Appends a word by compare-and-set, and retries after conflicts. Returns the new version, or
+/// `None` if the outcome is unknown.
 async fn extend(client: &Client, word: &str) -> Option<u64> {
     loop {
         let Ok(got) = client.get("agreed", "words").send().await else {
@@ -97,7 +97,8 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
     for number in 0..CLIENTS {
         let (client, stop) = (dev.client().await, Arc::clone(&stop));
         tasks.push(tokio::spawn(async move {
-            let (mut sums, mut words, mut own) = (History::default(), History::default(), vec![]);
+            let (mut sums, mut words, mut own) =
+                (StrongHistory::default(), StrongHistory::default(), vec![]);
             while !stop.load(Ordering::Relaxed) {
                 let begun = Instant::now();
                 sums.add(begun, increment(&client, &stop).await);
@@ -120,7 +121,8 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
         dev.node(end, node);
     }
     stop.store(true, Ordering::Relaxed);
-    let (mut sums, mut words, mut own) = (History::default(), History::default(), vec![]);
+    let (mut sums, mut words, mut own) =
+        (StrongHistory::default(), StrongHistory::default(), vec![]);
     for task in tasks {
         let ended = task.await.expect("the client does not panic");
         sums.answered.extend(ended.0.answered);

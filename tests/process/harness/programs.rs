@@ -43,8 +43,8 @@ fn find(name: &str) -> &'static Path {
 /// Builds the programs with the profile of the running test, and returns their paths.
 fn build() -> Vec<PathBuf> {
     // The running test is TARGET/PROFILE/deps/NAME.
-    let test = env::current_exe().unwrap();
-    let directory = test.ancestors().nth(2).unwrap();
+    let executable = env::current_exe().unwrap();
+    let directory = executable.ancestors().nth(2).unwrap();
     let profile = match directory.file_name().unwrap().to_str().unwrap() {
         "debug" => "dev",
         other => other,

@@ -10,20 +10,20 @@ use quorate_harness::{Dev, PATIENCE};
 use serde_json::Value;
 
 /// The HTTP interface of one node, and the client's token.
-pub(crate) struct Web {
+pub(crate) struct HttpClient {
     address: String,
     pub(crate) token: String,
 }
 
 /// An HTTP response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     headers: BTreeMap<String, String>,
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(String::as_str)
     }
@@ -32,14 +32,14 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("no json: {self:?}"))
     }
 
-    /// The error code in the body.
+    /// Returns the error code in the body.
     pub(crate) fn code(&self) -> String {
         self.json()["error"]["code"].as_str().unwrap().to_owned()
     }
 }
 
-impl Web {
-    /// Uses the token that `dev` has written.
+impl HttpClient {
+    /// Returns a client of this node, with the admin token.
     pub(crate) fn of(dev: &Dev, number: u16) -> Self {
         Self {
             address: dev.ports.http(number).to_string(),
@@ -58,23 +58,23 @@ impl Web {
         self.with_token("")
     }
 
-    pub(crate) fn get(&self, path: &str, headers: &[(&str, &str)]) -> Answer {
+    pub(crate) fn get(&self, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
         self.ask("GET", path, headers, b"")
     }
 
-    pub(crate) fn put(&self, path: &str, body: &[u8], headers: &[(&str, &str)]) -> Answer {
+    pub(crate) fn put(&self, path: &str, body: &[u8], headers: &[(&str, &str)]) -> HttpResponse {
         self.ask("PUT", path, headers, body)
     }
 
-    pub(crate) fn post(&self, path: &str, body: &[u8]) -> Answer {
+    pub(crate) fn post(&self, path: &str, body: &[u8]) -> HttpResponse {
         self.ask("POST", path, &[], body)
     }
 
-    pub(crate) fn delete(&self, path: &str, headers: &[(&str, &str)]) -> Answer {
+    pub(crate) fn delete(&self, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
         self.ask("DELETE", path, headers, b"")
     }
 
-    fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+    fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> HttpResponse {
         let mut bytes = self
             .head(method, path, headers, Some(body.len()))
             .into_bytes();
@@ -111,7 +111,7 @@ impl Web {
     }
 
     /// Sends these bytes unchanged. The node may close the connection before it has read them all.
-    pub(crate) fn raw(&self, bytes: &[u8]) -> Answer {
+    pub(crate) fn raw(&self, bytes: &[u8]) -> HttpResponse {
         let stream = self.connect();
         let mut sending = stream.try_clone().unwrap();
         let bytes = bytes.to_vec();
@@ -134,7 +134,7 @@ impl Web {
     }
 
     /// Opens the stream of server-sent events, which starts with earlier ones.
-    pub(crate) fn events(&self) -> Events {
+    pub(crate) fn events(&self) -> EventStream {
         let mut stream = self.connect();
         let head_bytes = self.head("GET", "/events", &[], None);
         stream.write_all(head_bytes.as_bytes()).unwrap();
@@ -142,10 +142,10 @@ impl Web {
         let answer = head(&mut reader);
         assert_eq!(answer.status, 200);
         assert_eq!(answer.header("content-type"), Some("text/event-stream"));
-        Events(reader)
+        EventStream(reader)
     }
 
-    /// All samples of `/metrics`, by name with labels.
+    /// Returns all samples of `/metrics`, keyed by name and labels.
     pub(crate) fn metrics(&self) -> BTreeMap<String, f64> {
         let answer = self.get("/metrics", &[]);
         let text = String::from_utf8(answer.body).unwrap();
@@ -160,15 +160,15 @@ impl Web {
 }
 
 /// An open stream of events.
-pub(crate) struct Events(BufReader<TcpStream>);
+pub(crate) struct EventStream(BufReader<TcpStream>);
 
-impl Events {
+impl EventStream {
     /// Waits for the first event that matches.
     pub(crate) fn until(&mut self, is_it: impl Fn(&Value) -> bool) -> Value {
         loop {
             let mut line = String::new();
             assert_ne!(self.0.read_line(&mut line).unwrap(), 0, "the stream ended");
-            // Other lines contain the lengths of chunks.
+            // Lines without `data:` are the framing of HTTP chunks.
             if let Some(data) = line.strip_prefix("data: ") {
                 let event: Value = serde_json::from_str(data).unwrap();
                 if is_it(&event) {
@@ -179,7 +179,7 @@ impl Events {
     }
 }
 
-fn head(reader: &mut BufReader<TcpStream>) -> Answer {
+fn head(reader: &mut BufReader<TcpStream>) -> HttpResponse {
     let mut line = || {
         let mut line = String::new();
         reader.read_line(&mut line).unwrap();
@@ -199,7 +199,7 @@ fn head(reader: &mut BufReader<TcpStream>) -> Answer {
         };
         headers.insert(name.to_ascii_lowercase(), value.to_owned());
     }
-    Answer {
+    HttpResponse {
         status,
         headers,
         body: Vec::new(),

@@ -4,13 +4,13 @@ use std::{io::Write as _, net::TcpStream};
 
 use quorate_harness::{Dev, wait_until};
 
-use super::ask::Web;
+use super::ask::HttpClient;
 
-/// Most connections for data requests.
+/// The limit of a node on connections with data requests.
 const CONNECTIONS_MAX: usize = 256;
 
-/// A put whose body starts but never ends.
-fn unfinished(web: &Web, number: usize, length: &str) -> TcpStream {
+/// Starts a put whose body never ends. An empty `length` selects chunked encoding.
+fn unfinished(web: &HttpClient, number: usize, length: &str) -> TcpStream {
     let path = format!("/kv/default/u{number}");
     let head = web.head("PUT", &path, &[("Transfer-Encoding", "chunked")], None);
     let head = match length {
@@ -28,7 +28,7 @@ fn unfinished(web: &Web, number: usize, length: &str) -> TcpStream {
 #[test]
 fn idle_connections_hold_up_nobody() {
     let dev = Dev::start();
-    let web = Web::of(&dev, 1);
+    let web = HttpClient::of(&dev, 1);
     let idle: Vec<TcpStream> = (0..2 * CONNECTIONS_MAX).map(|_| web.connect()).collect();
     for path in ["/health/live", "/health/ready", "/metrics"] {
         assert_eq!(web.get(path, &[]).status, 200, "{path}");
@@ -39,7 +39,7 @@ fn idle_connections_hold_up_nobody() {
 #[test]
 fn unfinished_uploads_hold_up_nobody() {
     let dev = Dev::start();
-    let web = Web::of(&dev, 1);
+    let web = HttpClient::of(&dev, 1);
     let many = |count: usize, length: &str| -> Vec<TcpStream> {
         (0..count)
             .map(|number| unfinished(&web, number, length))
@@ -65,7 +65,7 @@ fn unfinished_uploads_hold_up_nobody() {
 #[test]
 fn a_write_whose_client_left_before_it_was_read_is_not_executed() {
     let dev = Dev::start();
-    let (web, other) = (Web::of(&dev, 1), Web::of(&dev, 2));
+    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
     let kept = other.put("/kv/default/kept", b"v", &[]);
     let seen = kept.header("x-quorate-context").unwrap();
     dev.node("pause", 1);
@@ -107,7 +107,7 @@ fn a_write_whose_client_left_before_it_was_read_is_not_executed() {
 #[test]
 fn a_read_whose_client_leaves_is_cancelled_and_no_failure() {
     let dev = Dev::start();
-    let web = Web::of(&dev, 1);
+    let web = HttpClient::of(&dev, 1);
     for number in [2, 3] {
         dev.node("pause", number);
     }

@@ -3,12 +3,12 @@
 mod ask;
 mod busy;
 
-use ask::{Answer, Web};
+use ask::{HttpClient, HttpResponse};
 use quorate_harness::{Dev, signal, wait_until};
 use serde_json::{Value, json};
 
-/// The values in the answer to a read, in order.
-fn values(answer: &Answer) -> Vec<String> {
+/// Returns the values in the answer to a read, sorted.
+fn values(answer: &HttpResponse) -> Vec<String> {
     let json = answer.json();
     let siblings = json["siblings"].as_array().unwrap().clone();
     let value = |sibling: &Value| sibling["value"].as_str().unwrap().to_owned();
@@ -20,7 +20,7 @@ fn values(answer: &Answer) -> Vec<String> {
 #[test]
 fn data_goes_round_with_siblings_and_contexts() {
     let dev = Dev::start();
-    let (web, other) = (Web::of(&dev, 1), Web::of(&dev, 2));
+    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
     let put = web.put("/kv/default/a%2Fb%20%ff", b"one\0\xff", &[]);
     assert_eq!(put.status, 200, "{put:?}");
     let json = put.json();
@@ -100,7 +100,7 @@ fn data_goes_round_with_siblings_and_contexts() {
 #[test]
 fn a_key_that_is_not_text_is_listed_read_and_deleted() {
     let dev = Dev::start();
-    let web = Web::of(&dev, 1);
+    let web = HttpClient::of(&dev, 1);
     for key in ["%ff%fe", "%ff+", "%c3%bf"] {
         let put = web.put(&format!("/kv/default/{key}"), b"v", &[]);
         assert_eq!(put.status, 200, "{put:?}");
@@ -122,7 +122,7 @@ fn a_key_that_is_not_text_is_listed_read_and_deleted() {
 #[test]
 fn clients_get_the_form_they_want_and_hear_of_siblings() {
     let dev = Dev::start();
-    let web = Web::of(&dev, 1);
+    let web = HttpClient::of(&dev, 1);
     let first = web.put("/kv/default/k", b"{}", &[]);
     assert_eq!(first.header("x-quorate-siblings"), Some("1"));
     let common = [("Accept", "application/json, text/plain, */*")];
@@ -149,11 +149,11 @@ fn clients_get_the_form_they_want_and_hear_of_siblings() {
 #[test]
 fn a_named_operation_is_applied_once() {
     let dev = Dev::start();
-    let web = Web::of(&dev, 1);
+    let web = HttpClient::of(&dev, 1);
     let id = "000102030405060708090a0b0c0d0e0f";
     let named = [("X-Quorate-Op-Id", id)];
     let first = web.put("/kv/default/k", b"v", &named);
-    let second = Web::of(&dev, 3).put("/kv/default/k", b"v", &named);
+    let second = HttpClient::of(&dev, 3).put("/kv/default/k", b"v", &named);
     assert_eq!((first.status, second.status), (200, 200));
     assert_eq!(first.header("x-quorate-op-id"), Some(id));
     assert_eq!(web.get("/kv/default/k", &[]).status, 200, "one value");
@@ -173,7 +173,7 @@ fn tokens_say_who_may_do_what() {
         let ca = ["tls", "token", "--ca", "quorate-dev/ca"];
         let made = dev.ok(&[&ca[..], args].concat());
         let token = made.json["token"].as_str().unwrap().to_owned();
-        Web::of(&dev, 2).with_token(&token)
+        HttpClient::of(&dev, 2).with_token(&token)
     };
     let (read, write) = (with(&["--role", "read"]), with(&["--role", "write"]));
     assert_eq!(write.put("/kv/default/k", b"v", &[]).status, 200);
@@ -185,7 +185,7 @@ fn tokens_say_who_may_do_what() {
         assert_eq!((refused.status, refused.code()), (403, "denied".to_owned()));
     }
     let expired = with(&["--role", "admin", "--name", "late", "--expires", "0s"]);
-    let web = Web::of(&dev, 2);
+    let web = HttpClient::of(&dev, 2);
     let forged = web.token.replace("quorate1.A", "quorate1.B");
     for stranger in [
         expired,
@@ -220,7 +220,7 @@ fn tokens_say_who_may_do_what() {
 #[test]
 fn another_name_for_this_host_gets_health_and_metrics_alone() {
     let dev = Dev::start();
-    let web = Web::of(&dev, 1);
+    let web = HttpClient::of(&dev, 1);
     for (path, wanted) in [
         ("/", 403),
         ("/dashboard/app.js", 403),
@@ -248,7 +248,7 @@ fn another_name_for_this_host_gets_health_and_metrics_alone() {
 #[test]
 fn what_cannot_work_is_told_so() {
     let dev = Dev::start();
-    let web = Web::of(&dev, 1);
+    let web = HttpClient::of(&dev, 1);
     let long = format!("/kv/default/{}", "k".repeat(4_097));
     let forged = [("X-Quorate-Context", "AAECAwQF")];
     let torn = [("X-Quorate-Context", "!")];
@@ -314,7 +314,7 @@ fn what_cannot_work_is_told_so() {
 #[test]
 fn a_kill_is_seen_in_events_status_health_and_metrics() {
     let dev = Dev::start();
-    let web = Web::of(&dev, 1);
+    let web = HttpClient::of(&dev, 1);
     web.put("/kv/default/k", b"v", &[]);
     let mut events = web.events();
     dev.node("kill", 3);
@@ -358,7 +358,7 @@ fn a_kill_is_seen_in_events_status_health_and_metrics() {
     let samples = web.metrics();
     assert!(1.0 <= samples["quorate_members{state=\"down\"}"]);
     assert!(samples["process_resident_memory_bytes"] > 1_000_000.0);
-    // The first configuration, or perhaps the second one, which names the data directories.
+    // The epoch is 1, or 2 once the ring names the data directories.
     assert!(1.0 <= samples["quorate_ring_version"]);
     let puts = "quorate_requests_total{op=\"put\",outcome=";
     assert!(1.0 <= samples[&format!("{puts}\"ok\"}}")]);
@@ -370,7 +370,7 @@ fn a_kill_is_seen_in_events_status_health_and_metrics() {
 #[test]
 fn the_dashboard_comes_from_the_binary_and_runs_nothing_else() {
     let dev = Dev::start();
-    let web = Web::of(&dev, 1).without_token();
+    let web = HttpClient::of(&dev, 1).without_token();
     let page = web.get("/", &[]);
     assert_eq!(page.status, 200);
     let policy = page.header("content-security-policy").unwrap();
@@ -386,7 +386,7 @@ fn the_dashboard_comes_from_the_binary_and_runs_nothing_else() {
 #[test]
 fn each_operation_of_a_batch_has_its_own_outcome() {
     let dev = Dev::start();
-    let web = Web::of(&dev, 1);
+    let web = HttpClient::of(&dev, 1);
     let ask = |operations: Value| {
         let body = json!({ "operations": operations }).to_string();
         let answer = web.post("/kv/_batch", body.as_bytes());
@@ -440,7 +440,7 @@ fn a_token_is_taken_back_and_certificates_are_read_again_at_sighup() {
     let dev = Dev::start();
     let made = dev.ok(&["tls", "token", "--ca", "quorate-dev/ca", "--role", "write"]);
     let (token, id) = (&made.json["token"], made.json["id"].as_str().unwrap());
-    let web = Web::of(&dev, 1);
+    let web = HttpClient::of(&dev, 1);
     let other = web.with_token(token.as_str().unwrap());
     assert_eq!(other.put("/kv/default/k", b"v", &[]).status, 200);
 

@@ -1,7 +1,7 @@
 //! Members join and leave repeatedly under load. In one test, the moving members are also killed
 //! with `kill -9`. No acknowledged write may be lost, and a planned change may fail no request.
 //!
-//! One round each; `QUORATE_CHURN_ROUNDS=20` runs twenty.
+//! Each test runs one round. Set `QUORATE_CHURN_ROUNDS` for more.
 
 use std::{
     env,
@@ -24,7 +24,8 @@ fn rounds() -> u64 {
     given.map_or(1, |given| given.parse().expect("a number of rounds"))
 }
 
-/// A cluster with few partitions. Transfers yield to the load, so with 256 each test takes minutes.
+/// Starts a cluster with 32 partitions. Transfers yield to the load, so with the default of 256
+/// each test would take minutes.
 fn cluster() -> Dev {
     let dev = Dev::of(NODES);
     for partitions in ["128", "64", "32"] {
@@ -33,7 +34,7 @@ fn cluster() -> Dev {
     dev
 }
 
-/// Two different nodes.
+/// Picks two different nodes.
 fn pair(rng: &mut Pcg64Mcg) -> [u16; 2] {
     let first = rng.random_range(0..NODES);
     let second = (first + rng.random_range(1..NODES)) % NODES;
@@ -70,8 +71,8 @@ fn change(dev: &Dev, verb: &str, pair: [u16; 2], mut meanwhile: impl FnMut()) {
     insist(dev, "ring wait --timeout 4m");
 }
 
-/// Runs `course` under load until both have ended, and returns the figures of each run of the load.
-/// The runs follow one another and use the same records.
+/// Repeats the load until `course` has ended, and returns the report of each run. All runs use the
+/// same records.
 fn under_load(dev: &Dev, course: impl FnOnce() + Send) -> Vec<Value> {
     let load = "run --workload a --clients 16 --records 500 --rate 250 --duration 8s --verify";
     thread::scope(|scope| {

@@ -1,4 +1,4 @@
-//! Real nodes over real QUIC, as threads of this process and as other processes.
+//! The server over real QUIC: its start, its stop, and its answers to raw frames.
 
 mod unasked;
 
@@ -232,8 +232,8 @@ async fn roles_and_rings_decide_who_may_come_in() {
         Response::Error(error) => assert_eq!(error.code, ErrorCode::Denied),
         other => panic!("{other:?}"),
     }
-    // A client on the protocol of nodes, a node on that of clients, and a node that is not in the
-    // ring.
+    // Three wrong peers: a client that speaks the node protocol, a node that speaks the client
+    // protocol, and a node that is not in the ring.
     for (role, name, alpn) in [
         (Role::Admin, "tester", Alpn::Peer),
         (Role::Node, "n1", Alpn::Client),
