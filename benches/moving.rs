@@ -2,7 +2,7 @@
 //! data, and while a node that was down receives its hints.
 //!
 //! The same open-loop load runs in windows before, during and after the move, several times, so
-//! that both kinds of windows see the same machine. The result compares the medians of their 99th
+//! that quiet and busy windows see the same machine. The result compares the medians of their 99th
 //! percentiles. Latency is never asserted, since correct code would then fail on a busy machine.
 //!
 //! `cargo bench -p quorate-bench --bench moving -- join` measures a join, and `-- hints` the hints.
@@ -23,10 +23,10 @@ use quorate_harness::{Dev, words};
 use serde_json::Value;
 
 /// Length of a window in seconds.
-const WINDOW: u64 = 6;
-/// Length of a window while hints are delivered, which takes less time.
-const SHORT: u64 = 2;
-const SETTLES: Duration = Duration::from_secs(20);
+const WINDOW_SECONDS: u64 = 6;
+/// Length of a window while hints are delivered. It is shorter, because the delivery ends sooner.
+const HINT_WINDOW_SECONDS: u64 = 2;
+const COMPACTION_PAUSE: Duration = Duration::from_secs(20);
 
 fn load(cluster: &Dev, seconds: u64) -> Value {
     let load = format!(
@@ -36,12 +36,12 @@ fn load(cluster: &Dev, seconds: u64) -> Value {
     cluster.figures(&load, &[]).0
 }
 
-fn given(name: &str, usual: u64) -> u64 {
+fn number_from_env(name: &str, default: u64) -> u64 {
     let given = env::var(name).ok();
-    given.map_or(usual, |given| given.parse().expect("a number"))
+    given.map_or(default, |given| given.parse().expect("a number"))
 }
 
-/// 99th percentiles of all windows of one kind, in microseconds.
+/// The p99 latency of each window, in microseconds: of all quiet windows, or of all busy ones.
 #[derive(Default)]
 struct Windows {
     get: Vec<u64>,
@@ -50,7 +50,7 @@ struct Windows {
 
 impl Windows {
     /// Runs one more window of load, and checks its results.
-    fn look(&mut self, cluster: &Dev, seconds: u64, what: &str) {
+    fn run_window(&mut self, cluster: &Dev, seconds: u64, what: &str) {
         self.add(&load(cluster, seconds), what);
     }
 
@@ -82,7 +82,7 @@ fn ratio(a: u64, b: u64) -> f64 {
     a as f64 / b.max(1) as f64
 }
 
-fn tell(quiet: &Windows, busy: &Windows) {
+fn print_comparison(quiet: &Windows, busy: &Windows) {
     for (op, quiet, busy) in [
         ("get", &quiet.get, &busy.get),
         ("put", &quiet.put, &busy.put),
@@ -97,16 +97,16 @@ fn tell(quiet: &Windows, busy: &Windows) {
     }
 }
 
-fn change(cluster: &Dev, verb: &str) {
+fn commit_for_n4(cluster: &Dev, verb: &str) {
     cluster.ok(&words(&format!("ring stage {verb} n4")));
     cluster.commit().result().unwrap();
 }
 
 /// Runs windows in which no data moves, after the compactions of the last move have ended.
-fn rest(cluster: &Dev, quiet: &mut Windows) {
-    thread::sleep(SETTLES);
+fn run_quiet_windows(cluster: &Dev, quiet: &mut Windows) {
+    thread::sleep(COMPACTION_PAUSE);
     for _ in 0..6 {
-        quiet.look(cluster, WINDOW, "undisturbed");
+        quiet.run_window(cluster, WINDOW_SECONDS, "undisturbed");
     }
 }
 
@@ -116,11 +116,11 @@ fn is_moving(cluster: &Dev) -> bool {
 
 /// A fourth node joins a ring of three and receives `QUORATE_MOVE_MIB` (1024) mebibytes. It leaves
 /// and joins again, `QUORATE_MOVE_ROUNDS` (2) times in all.
-fn what_requests_pay_for_a_join() {
+fn measure_join() {
     const VALUE: u64 = 16 << 10;
     let cluster = Dev::of(3);
     // One node of four owns three quarters of all keys.
-    let records = given("QUORATE_MOVE_MIB", 1_024) * (1 << 20) / VALUE * 4 / 3;
+    let records = number_from_env("QUORATE_MOVE_MIB", 1_024) * (1 << 20) / VALUE * 4 / 3;
     let fill = format!(
         "run --workload get --bucket large --records {records} --value-bytes {VALUE} --clients 64 \
          --duration 1s"
@@ -128,17 +128,17 @@ fn what_requests_pay_for_a_join() {
     cluster.figures(&fill, &[]);
     cluster.ok(&words("dev add"));
     let (mut quiet, mut busy) = (Windows::default(), Windows::default());
-    Windows::default().look(&cluster, WINDOW, "warm-up");
-    for round in 0..given("QUORATE_MOVE_ROUNDS", 2) {
+    Windows::default().run_window(&cluster, WINDOW_SECONDS, "warm-up");
+    for round in 0..number_from_env("QUORATE_MOVE_ROUNDS", 2) {
         if round > 0 {
-            change(&cluster, "leave");
+            commit_for_n4(&cluster, "leave");
             cluster.ok(&words("ring wait --timeout 30m"));
         }
-        rest(&cluster, &mut quiet);
+        run_quiet_windows(&cluster, &mut quiet);
         let began = Instant::now();
-        change(&cluster, "join");
+        commit_for_n4(&cluster, "join");
         while is_moving(&cluster) {
-            let figures = load(&cluster, WINDOW);
+            let figures = load(&cluster, WINDOW_SECONDS);
             // The move may have ended during the last window.
             if is_moving(&cluster) {
                 busy.add(&figures, "joining");
@@ -149,22 +149,22 @@ fn what_requests_pay_for_a_join() {
         let rows = cluster.ok(&words("cluster status")).json["nodes"].clone();
         let disk = rows[3]["disk_bytes"].as_u64().unwrap() >> 20;
         eprintln!("n4 has joined after {took:.0} s, {disk} MiB on its disk");
-        rest(&cluster, &mut quiet);
+        run_quiet_windows(&cluster, &mut quiet);
     }
-    tell(&quiet, &busy);
+    print_comparison(&quiet, &busy);
 }
 
 /// One of five nodes is down while hints for `QUORATE_HINTS` (100000) records are written, and
 /// returns.
-fn what_requests_pay_for_hints_that_are_handed_over() {
+fn measure_hint_delivery() {
     let cluster = Dev::of(5);
-    let wanted = given("QUORATE_HINTS", 100_000);
+    let wanted = number_from_env("QUORATE_HINTS", 100_000);
     let (mut quiet, mut busy) = (Windows::default(), Windows::default());
-    Windows::default().look(&cluster, SHORT, "warm-up");
+    Windows::default().run_window(&cluster, HINT_WINDOW_SECONDS, "warm-up");
     let held = || cluster.ok(&words("hints")).json["total"].as_u64().unwrap();
-    for round in 0..given("QUORATE_MOVE_ROUNDS", 2) {
+    for round in 0..number_from_env("QUORATE_MOVE_ROUNDS", 2) {
         for _ in 0..6 {
-            quiet.look(&cluster, SHORT, "undisturbed");
+            quiet.run_window(&cluster, HINT_WINDOW_SECONDS, "undisturbed");
         }
         cluster.ok(&words("dev node kill 5"));
         thread::sleep(Duration::from_secs(10));
@@ -179,9 +179,9 @@ fn what_requests_pay_for_hints_that_are_handed_over() {
         cluster.ok(&words("dev node start 5"));
         let began = Instant::now();
         while held() > 1_000 {
-            let figures = load(&cluster, SHORT);
+            let figures = load(&cluster, HINT_WINDOW_SECONDS);
             if held() > 1_000 {
-                busy.add(&figures, "handing");
+                busy.add(&figures, "delivering");
             }
         }
         let took = began.elapsed().as_secs_f64();
@@ -189,13 +189,13 @@ fn what_requests_pay_for_hints_that_are_handed_over() {
         eprintln!("{before} hints delivered in {took:.0} s or less, {rate:.0}/s");
         cluster.ok(&words("cluster wait-converged --timeout 10m"));
     }
-    tell(&quiet, &busy);
+    print_comparison(&quiet, &busy);
 }
 
 fn main() {
     match env::args().nth(1).as_deref() {
-        Some("join") => what_requests_pay_for_a_join(),
-        Some("hints") => what_requests_pay_for_hints_that_are_handed_over(),
+        Some("join") => measure_join(),
+        Some("hints") => measure_hint_delivery(),
         _ => eprintln!("give what to measure: join or hints"),
     }
 }

@@ -73,7 +73,7 @@ fn figures(second: &Second, separator: &str) -> String {
     if second.behind > 0 {
         let _ = write!(
             text,
-            "{separator}{} operations overdue",
+            "{separator}overdue operations: {}",
             units::count(second.behind)
         );
     }

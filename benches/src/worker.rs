@@ -122,7 +122,7 @@ impl<D: Driver> LoadClient<D> {
                 OpMix::D if dice < 5 => self.insert(due).await,
                 OpMix::F if dice < 50 => self.change(due).await,
                 OpMix::A | OpMix::B | OpMix::C | OpMix::D | OpMix::F | OpMix::Get => {
-                    self.get(due).await
+                    self.get(due).await;
                 }
             }
         }
