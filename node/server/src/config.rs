@@ -112,28 +112,28 @@ pub struct NodeConfig {
     pub bootstrap: bool,
 }
 
-/// Twice the store's own reserve, so that deletes and repairs still have room.
+/// The default is twice the store's own reserve, so that deletes and repairs still have room.
 const fn disk_free_min() -> u64 {
     1 << 30
 }
 
-/// Reads a terabyte in a day and a half, and puts almost no load on a disk.
+/// The default reads a terabyte in a day and a half, and puts almost no load on a disk.
 const fn scrub_bytes_per_second() -> u64 {
     8 << 20
 }
 
-/// Long enough for two or three health checks of a load balancer, and shorter than supervisors wait
-/// before they kill a process.
+/// The default allows two or three health checks of a load balancer, and is shorter than the time
+/// after which supervisors kill a process.
 const fn drain_grace_seconds() -> u64 {
     10
 }
 
-/// Short enough to free disk space soon, long enough to investigate what was deleted.
+/// The default frees disk space soon, and still leaves time to investigate what was deleted.
 const fn tombstone_age_seconds() -> u64 {
     3_600
 }
 
-/// Enough for the writes that a node may miss in a night, and harmless for a disk.
+/// The default holds the writes that a node may miss in a night, and does not fill a disk.
 const fn hint_bytes_max() -> u64 {
     1 << 30
 }
@@ -317,7 +317,7 @@ impl NodeConfig {
         }
     }
 
-    /// Refuses the means to cut the network on a node that other machines can reach.
+    /// Refuses `dev_cut_file` on a node that other machines can reach.
     fn check_cut(&self, problems: &mut Vec<String>) {
         let listen = self.listen.parse::<SocketAddr>();
         if self.dev_cut_file.is_some() && listen.is_ok_and(|at| !at.ip().is_loopback()) {
@@ -405,9 +405,9 @@ impl NodeConfig {
         Member::new(&self.name, address, zone, self.weight.unwrap_or(1))
     }
 
-    /// The current address of a listed node: `advertise` if it is set, else the listed address. If
-    /// `listen` has the same IP address as the list, `listen` counts, because the port may have
-    /// changed.
+    /// Returns the address of this node if `members` lists it. `advertise` comes first. Then comes
+    /// `listen`, if it differs from the listed address only in its port. Otherwise the listed
+    /// address counts.
     fn address_of(&self, listed: &MemberConfig) -> String {
         let parse = |address: &str| address.parse::<SocketAddr>().ok();
         let (own, list) = (parse(&self.listen), parse(&listed.address));

@@ -1,33 +1,32 @@
-//! The connections of one command, or of all commands of a shell.
+//! Connects to the cluster, and runs a parsed command.
 //!
-//! A command in a shell may name other nodes or another profile. The session connects to each such
-//! target once, and keeps the connection.
+//! A command in a shell may name other nodes or another profile. Each such target is connected
+//! once, and its connection is kept.
 
 use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgMatches, parser::ValueSource};
 use quorate_client::{Client, ConnectError, Error, Profile, ProfileError};
-use quorate_wire::{ErrorCode, RingRequest};
+use quorate_wire::ErrorCode;
 
 use crate::cli::{
-    cluster::ring,
+    cluster::{ClusterCommand, HealthCommand},
     failure::Failure,
-    grammar::{Cli, Cluster, Command, RingCommand},
+    grammar::{Cli, Command},
     help::manual,
-    maintenance::repair,
     terminal::{output::Out, quoting},
 };
 
 /// The nodes to connect to, and the timeout.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Target {
+pub(crate) struct ConnectTarget {
     pub(crate) profile: Option<PathBuf>,
     nodes: Vec<String>,
     pin: bool,
     timeout: Option<Duration>,
 }
 
-impl From<&Cli> for Target {
+impl From<&Cli> for ConnectTarget {
     fn from(cli: &Cli) -> Self {
         Self {
             profile: cli.profile.clone(),
@@ -38,8 +37,8 @@ impl From<&Cli> for Target {
     }
 }
 
-impl Target {
-    /// This target, with the options that are set on another command line.
+impl ConnectTarget {
+    /// Returns this target, overridden by the options that one line of a shell sets explicitly.
     pub(crate) fn overridden(&self, cli: &Cli, matches: &ArgMatches) -> Self {
         let said = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         let line = Self::from(cli);
@@ -101,17 +100,17 @@ impl Target {
     }
 }
 
-/// Connections, opened when they are needed.
+/// The connections of one command or one shell. Each is opened when it is first needed.
 #[derive(Debug)]
-pub(crate) struct Session {
-    pub(crate) target: Target,
-    clients: Vec<(Target, Client)>,
+pub(crate) struct ClusterConnections {
+    pub(crate) target: ConnectTarget,
+    clients: Vec<(ConnectTarget, Client)>,
 }
 
-impl Session {
+impl ClusterConnections {
     pub(crate) fn new(cli: &Cli) -> Self {
         Self {
-            target: Target::from(cli),
+            target: ConnectTarget::from(cli),
             clients: Vec::new(),
         }
     }
@@ -124,7 +123,7 @@ impl Session {
     }
 
     /// The connection to `target`, opened if necessary.
-    async fn client(&mut self, target: &Target) -> Result<Client, Failure> {
+    async fn client(&mut self, target: &ConnectTarget) -> Result<Client, Failure> {
         if let Some((_, client)) = self.clients.iter().find(|(known, _)| known == target) {
             return Ok(client.clone());
         }
@@ -143,58 +142,29 @@ impl Session {
         self.execute_at(&target, command, out).await
     }
 
-    /// Runs a command that needs a connection, on that target.
+    /// Runs a command against `target` instead of the default target.
     pub(crate) async fn execute_at(
         &mut self,
-        target: &Target,
+        target: &ConnectTarget,
         command: &Command,
         out: &mut Out,
     ) -> Result<u8, Failure> {
         if let Some(failure) = manual::unknown(command) {
             return Err(failure);
         }
-        if matches!(
-            command,
-            Command::Serve(_)
-                | Command::Dev(_)
-                | Command::Tls(_)
-                | Command::Shell
-                | Command::Manual(_)
-        ) {
-            return Err(Failure::usage("this command does not work in a shell"));
-        }
-        let client = self.client(target).await?;
+        let timeout = target.timeout;
         let ended = match command {
-            Command::Put(put) => put.run(&client, out).await.map(|()| 0),
-            Command::Get(get) => get.run(&client, out).await,
-            Command::Delete(delete) => delete.run(&client, out).await.map(|()| 0),
-            Command::Increment(add) => add.run(&client, out).await.map(|()| 0),
-            Command::Append(append) => append.run(&client, out).await.map(|()| 0),
-            Command::Keys(keys) => keys.run(&client, out).await.map(|()| 0),
-            Command::Explain(explain) => explain.run(&client, out).await.map(|()| 0),
-            Command::Import(import) => import.run(&client, target.timeout, out).await,
-            Command::Export(export) => export.run(&client, target.timeout, out).await,
-            Command::Backup(backup) => backup.run(&client, target.timeout, out).await,
-            Command::Restore(restore) => restore.run(&client, target.timeout, out).await,
-            Command::Bucket(bucket) => bucket.run(&client, out).await.map(|()| 0),
-            Command::Status(status) | Command::Cluster(Cluster::Status(status)) => {
-                status.run(&client, out).await.map(|()| 0)
+            Command::Data(command) => command.run(&self.client(target).await?, out).await,
+            Command::Bulk(command) => command.run(&self.client(target).await?, timeout, out).await,
+            Command::Cluster(command) => {
+                command.run(&self.client(target).await?, timeout, out).await
             }
-            Command::Maintenance(command) => command.run(&client, target.timeout, out).await,
-            Command::Cluster(Cluster::Check(check)) => check.run(&client, out).await.map(|()| 0),
-            Command::Cluster(Cluster::WaitConverged) => {
-                let waited = repair::wait_converged(&client, target.timeout, out).await;
-                waited.map(|()| 0)
+            Command::Maintenance(command) => {
+                command.run(&self.client(target).await?, timeout, out).await
             }
-            Command::Ring(command) => ring(command, &client, target.timeout, out)
-                .await
-                .map(|()| 0),
-            Command::Serve(_)
-            | Command::Dev(_)
-            | Command::Tls(_)
-            | Command::Shell
-            | Command::Manual(_)
-            | Command::Other(_) => Ok(0),
+            Command::Node(_) | Command::Tool(_) | Command::Other(_) => {
+                Err(Failure::usage("this command does not work in a shell"))
+            }
         };
         ended.map_err(|failure| advised(failure, command))
     }
@@ -205,7 +175,9 @@ impl Session {
 fn advised(mut failure: Failure, command: &Command) -> Failure {
     let status = matches!(
         command,
-        Command::Status(_) | Command::Cluster(Cluster::Status(_))
+        Command::Cluster(
+            ClusterCommand::Status(_) | ClusterCommand::Cluster(HealthCommand::Status(_))
+        )
     );
     let told = failure.message.contains("are up");
     if failure.code == ErrorCode::Unavailable && !told && !status {
@@ -215,23 +187,4 @@ fn advised(mut failure: Failure, command: &Command) -> Failure {
         ));
     }
     failure
-}
-
-async fn ring(
-    command: &RingCommand,
-    client: &Client,
-    timeout: Option<Duration>,
-    out: &mut Out,
-) -> Result<(), Failure> {
-    match command {
-        RingCommand::Show(show) => show.run(client, out).await,
-        RingCommand::Stage(stage) => stage.run(client, out).await,
-        RingCommand::Plan => ring::plan(client, out).await,
-        RingCommand::Commit(commit) => commit.run(client, out).await,
-        RingCommand::Unstage => ring::word(client, RingRequest::Unstage, out).await,
-        RingCommand::Abort => ring::word(client, RingRequest::Abort, out).await,
-        RingCommand::Transfers(transfers) => transfers.run(client, out).await,
-        RingCommand::Wait => ring::wait(client, timeout, out).await,
-        RingCommand::Other(_) => Ok(()),
-    }
 }

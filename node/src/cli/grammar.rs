@@ -1,6 +1,6 @@
 //! The grammar of the command line: all commands and global options.
 //!
-//! The arguments of each command are declared beside the code that runs it.
+//! The commands of each group, and their arguments, are declared beside the code that runs them.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -8,13 +8,8 @@ use clap::{Parser, Subcommand, builder::FalseyValueParser};
 use quorate_server::text::parse_timeout;
 
 use crate::cli::{
-    bulk::{backup, export, import},
-    cluster::{admin, check, ring},
-    data,
-    help::examples::examples,
-    maintenance,
-    nodes::{dev::options::Dev, serve, tls},
-    terminal::output::Format,
+    bulk::BulkCommand, cluster::ClusterCommand, data::DataCommand, help::examples::examples,
+    maintenance::MaintenanceCommand, nodes::NodeCommand, terminal::output::OutputFormat,
 };
 
 /// Headings in help texts.
@@ -36,7 +31,7 @@ pub(crate) struct Cli {
         env = "QUORATE_OUTPUT",
         help_heading = GENERAL
     )]
-    pub(crate) output: Format,
+    pub(crate) output: OutputFormat,
     /// Client profile: addresses and certificates.
     #[arg(
         long,
@@ -90,149 +85,35 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
+/// All commands. Each variant is one group of `quorate --help`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a node.
-    #[command(after_help = examples(&["serve --config node.toml"]))]
-    Serve(serve::Serve),
-    /// Run a cluster on this machine.
-    #[command(after_help = examples(&["dev", "dev --nodes 5 --zones 3 --fresh", "dev --detach"]))]
-    Dev(Dev),
-    /// Make certificates.
-    #[command(subcommand)]
-    Tls(tls::Tls),
-    /// Write a value.
-    #[command(alias = "set")]
-    #[command(after_help = examples(&[
-        "put default cart milk",
-        "put default cart milk,eggs --context last",
-        "put default photo --file photo.jpg --w 3",
-    ]))]
-    Put(data::Put),
-    /// Read a key.
-    #[command(after_help = examples(&[
-        "get default cart",
-        "get default cart --value",
-        "get default cart --r 3",
-    ]))]
-    Get(data::Get),
-    /// Delete a key.
-    #[command(aliases = ["del", "rm"])]
-    #[command(after_help = examples(&["delete default cart", "delete default cart --blind"]))]
-    Delete(data::Delete),
-    /// Add to a number in a strong bucket.
-    #[command(alias = "incr")]
-    #[command(after_help = examples(&["increment counters visits", "increment counters stock -5"]))]
-    Increment(data::Increment),
-    /// Append to a value in a strong bucket.
-    #[command(after_help = examples(&["append counters log more"]))]
-    Append(data::Append),
-    /// List the keys of a bucket.
-    #[command(alias = "ls")]
-    #[command(after_help = examples(&["keys default", "keys default --prefix user: --limit 10"]))]
-    Keys(data::Keys),
-    /// Show where a key lives and what each replica holds.
-    #[command(after_help = examples(&["explain default cart"]))]
-    Explain(data::Explain),
-    /// Write every line of a file.
-    #[command(after_help = examples(&[
-        "import default default.jsonl",
-        "import default users.jsonl --key id",
-        "import default pairs.tsv --format tsv",
-    ]))]
-    Import(import::Import),
-    /// Print every key of a bucket with its values, as import reads them.
-    #[command(after_help = examples(&[
-        "export default > default.jsonl",
-        "export default --format tsv",
-    ]))]
-    Export(export::Export),
-    /// Copy buckets into a directory, and look at such copies.
-    #[command(after_help = examples(&[
-        "backup monday",
-        "backup tuesday --since monday",
-        "backup carts --bucket carts",
-    ]))]
-    Backup(backup::Backup),
-    /// Bring a backup into this cluster.
-    #[command(after_help = examples(&[
-        "restore monday",
-        "restore monday --bucket default --as earlier",
-        "restore monday --merge --dry-run",
-    ]))]
-    Restore(backup::Restore),
-    /// Run many commands over one connection.
-    #[command(after_help = examples(&["shell", "--node 127.0.0.1:7401 --pin shell"]))]
-    Shell,
-    /// Create, change and show buckets.
-    #[command(subcommand)]
-    Bucket(admin::Bucket),
     #[command(flatten)]
-    Maintenance(maintenance::Command),
-    /// See how the cluster is.
-    #[command(subcommand)]
-    Cluster(Cluster),
-    /// The same as `cluster status`.
-    #[command(hide = true, alias = "nodes")]
-    Status(admin::Status),
-    /// See how keys are placed.
-    #[command(subcommand)]
-    Ring(RingCommand),
+    Data(DataCommand),
     #[command(flatten)]
-    Manual(Manual),
+    Bulk(BulkCommand),
+    #[command(flatten)]
+    Cluster(ClusterCommand),
+    #[command(flatten)]
+    Maintenance(MaintenanceCommand),
+    #[command(flatten)]
+    Node(NodeCommand),
+    #[command(flatten)]
+    Tool(ToolCommand),
     /// Any unknown command.
     #[command(external_subcommand)]
     Other(Vec<String>),
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Cluster {
-    /// Every node's state.
-    #[command(after_help = examples(&["cluster status", "cluster status --watch"]))]
-    Status(admin::Status),
-    /// Wait until no hints are left and all replicas agree.
-    #[command(after_help = examples(&["cluster wait-converged --timeout 5m"]))]
-    WaitConverged,
-    /// Ask whether nodes may stop now.
-    #[command(after_help = examples(&["cluster check --down n2", "cluster check --down n2,n3"]))]
-    Check(check::Check),
+pub(crate) enum ToolCommand {
+    /// Run many commands over one connection.
+    #[command(after_help = examples(&["shell", "--node 127.0.0.1:7401 --pin shell"]))]
+    Shell,
+    #[command(flatten)]
+    Manual(Manual),
 }
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum RingCommand {
-    /// The ring, one partition, or the nodes of one key.
-    #[command(after_help = examples(&[
-        "ring show",
-        "ring show --partition 7",
-        "ring show --key default cart",
-    ]))]
-    Show(admin::RingShow),
-    /// Stage a change of the ring.
-    #[command(subcommand)]
-    Stage(ring::Stage),
-    /// Show the effects and the cost of the staged changes.
-    #[command(after_help = examples(&["ring plan"]))]
-    Plan,
-    /// Apply a plan.
-    #[command(after_help = examples(&["ring commit DIGEST", "ring commit --force CLUSTER DIGEST"]))]
-    Commit(ring::Commit),
-    /// Discard the staged changes.
-    #[command(after_help = examples(&["ring unstage"]))]
-    Unstage,
-    /// Abort a running change; possible while reads still use the old ring.
-    #[command(after_help = examples(&["ring abort"]))]
-    Abort,
-    /// Show the progress of a change.
-    #[command(after_help = examples(&["ring transfers --watch"]))]
-    Transfers(ring::Transfers),
-    /// Wait until no change is running; --timeout sets the limit.
-    #[command(after_help = examples(&["ring wait --timeout 1h"]))]
-    Wait,
-    #[command(external_subcommand)]
-    Other(Vec<String>),
-}
-
-/// Commands that print documentation.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Manual {
     /// Show an example of every command.

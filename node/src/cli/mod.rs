@@ -14,6 +14,7 @@ mod cluster;
 mod data;
 mod dispatch;
 mod failure;
+mod files;
 mod grammar;
 mod help;
 mod maintenance;
@@ -27,11 +28,13 @@ use clap::FromArgMatches as _;
 use quorate_server::telemetry;
 
 use self::{
-    dispatch::Session,
+    bulk::BulkCommand,
+    dispatch::ClusterConnections,
     failure::Failure,
-    grammar::{Cli, Command},
+    grammar::{Cli, Command, ToolCommand},
     help::manual,
-    terminal::output::{self, Format, Out, fail},
+    nodes::NodeCommand,
+    terminal::output::{self, Out, OutputFormat, fail},
 };
 
 /// Runs the command line of this process; returns the exit code.
@@ -50,8 +53,8 @@ pub fn main() -> u8 {
             telemetry::flush();
             result.unwrap_or_else(|failure| fail(&failure, format))
         }
-        Err(error) if error.use_stderr() && wanted_format(env::args_os()) == Format::Json => {
-            fail(&output::bad_arguments(&error), Format::Json)
+        Err(error) if error.use_stderr() && wanted_format(env::args_os()) == OutputFormat::Json => {
+            fail(&output::bad_arguments(&error), OutputFormat::Json)
         }
         Err(error) => {
             // Help and version go to stdout and are no error.
@@ -62,7 +65,7 @@ pub fn main() -> u8 {
 }
 
 /// The output format in the arguments, even if they cannot be parsed.
-fn wanted_format(args: impl Iterator<Item = OsString>) -> Format {
+fn wanted_format(args: impl Iterator<Item = OsString>) -> OutputFormat {
     let args = args.map(|arg| arg.to_string_lossy().into_owned());
     let args: Vec<String> = args.take_while(|arg| arg != "--").collect();
     let separate = args
@@ -76,8 +79,8 @@ fn wanted_format(args: impl Iterator<Item = OsString>) -> Format {
     });
     let environment = env::var("QUORATE_OUTPUT").unwrap_or_default();
     match separate.chain(joined).last().unwrap_or(&environment) {
-        "json" => Format::Json,
-        _ => Format::Table,
+        "json" => OutputFormat::Json,
+        _ => OutputFormat::Table,
     }
 }
 
@@ -88,20 +91,20 @@ fn run(cli: Cli) -> Result<u8, Failure> {
     let format = cli.output;
     let cli = match cli {
         Cli {
-            command: Command::Serve(serve),
+            command: Command::Node(NodeCommand::Serve(serve)),
             verbose,
             ..
         } => return serve.run(verbose),
         Cli {
-            command: Command::Tls(tls),
+            command: Command::Node(NodeCommand::Tls(tls)),
             ..
         } => return tls.run(format).map(|()| 0),
         Cli {
-            command: Command::Manual(manual),
+            command: Command::Tool(ToolCommand::Manual(manual)),
             ..
         } => return manual.run(&mut Out::stdout(format)).map(|()| 0),
         Cli {
-            command: Command::Backup(backup),
+            command: Command::Bulk(BulkCommand::Backup(backup)),
             ..
         } if backup.is_local() => return backup.look(&mut Out::stdout(format)),
         cli => cli,
@@ -113,16 +116,16 @@ fn run(cli: Cli) -> Result<u8, Failure> {
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        let mut session = Session::new(&cli);
-        if let Command::Dev(dev) = &cli.command {
-            return dev.run(session, format).await.map(|()| 0);
+        let mut connections = ClusterConnections::new(&cli);
+        if let Command::Node(NodeCommand::Dev(dev)) = &cli.command {
+            return dev.run(connections, format).await.map(|()| 0);
         }
-        if matches!(cli.command, Command::Shell) {
-            return shell::run(session, format).await.map(|()| 0);
+        if matches!(cli.command, Command::Tool(ToolCommand::Shell)) {
+            return shell::run(connections, format).await.map(|()| 0);
         }
         let mut out = Out::stdout(format);
-        let exit = session.execute(&cli.command, &mut out).await;
-        session.close().await;
+        let exit = connections.execute(&cli.command, &mut out).await;
+        connections.close().await;
         exit
     })
 }
@@ -140,11 +143,11 @@ mod tests {
     #[test]
     fn the_format_is_known_even_if_nothing_else_is() {
         let wanted = |text: &str| wanted_format(text.split(' ').map(OsString::from));
-        assert_eq!(wanted("frobnicate --output json"), Format::Json);
-        assert_eq!(wanted("ring plan --output=json"), Format::Json);
-        assert_eq!(wanted("ring plan -o json"), Format::Json);
-        assert_eq!(wanted("ring plan -ojson"), Format::Json);
-        assert_eq!(wanted("put b k -- --output=json"), Format::Table);
-        assert_eq!(wanted("--output json --output table"), Format::Table);
+        assert_eq!(wanted("frobnicate --output json"), OutputFormat::Json);
+        assert_eq!(wanted("ring plan --output=json"), OutputFormat::Json);
+        assert_eq!(wanted("ring plan -o json"), OutputFormat::Json);
+        assert_eq!(wanted("ring plan -ojson"), OutputFormat::Json);
+        assert_eq!(wanted("put b k -- --output=json"), OutputFormat::Table);
+        assert_eq!(wanted("--output json --output table"), OutputFormat::Table);
     }
 }

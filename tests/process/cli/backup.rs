@@ -26,6 +26,31 @@ fn damage(file: &Path) {
     fs::write(file, bytes).unwrap();
 }
 
+/// Backups carry data across changes of the nodes' formats, so every release must restore this one.
+/// Never write the fixture again: it stands for the backups that users have.
+#[test]
+fn a_backup_of_format_1_is_restored() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/backup-format-1/since");
+    let fixture = fixture.to_str().unwrap();
+    let dev = Dev::start();
+    assert_eq!(dev.ok(&["backup", "verify", fixture]).json["keys"], 5);
+    dev.ok(&["restore", fixture]);
+
+    // The key `gone` was deleted between the full backup and the incremental one.
+    let default = [
+        r#"{"key":"cart","siblings":[{"value":"milk"},{"value":"tea"}]}"#,
+        r#"{"key":"session","siblings":[{"value":"open","expires_at_ms":4951928422644}]}"#,
+        r#"{"key_base64":"/wA=","siblings":[{"value_base64":"AP8="}]}"#,
+    ];
+    assert_eq!(export(&dev, "default"), default);
+    let sum = dev.ok(&["increment", "counters", "visits"]).json;
+    assert_eq!(sum["value"], 9, "the key is strong, and was 8");
+    assert_eq!(dev.ok(&["get", "cache", "page"]).values(), ["html"]);
+    let cache = dev.ok(&["bucket", "show", "cache"]).json;
+    assert_eq!((&cache["mode"], &cache["r"]), (&json!("lww"), &json!(1)));
+    assert_eq!(cache["ttl_ms"], 3_153_600_000_000_u64);
+}
+
 #[test]
 fn a_backup_holds_everything_and_comes_back() {
     let dev = Dev::start();

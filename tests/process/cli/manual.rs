@@ -33,6 +33,10 @@ fn the_manual_and_the_completions_know_every_command() {
     titles.sort_unstable();
     titles.dedup();
     assert_eq!(titles.len(), all, "each title is there once: {cheat}");
+    for args in [["--help"], ["help"]] {
+        let help = said(&args);
+        assert!(help.contains("\nMaintenance:\n  repair "), "{help}");
+    }
     let help = said(&["get", "--help"]);
     assert!(
         help.contains("Examples:\n  quorate get default cart\n"),

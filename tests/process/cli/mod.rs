@@ -170,6 +170,23 @@ fn the_last_context_is_the_one_of_the_last_answer() {
 }
 
 #[test]
+fn people_see_a_context_only_if_they_ask() {
+    let dev = Dev::start();
+    let shown = |line: &str| {
+        let text = typed(&dev, &line.split(' ').collect::<Vec<_>>(), &[]);
+        let context = text.lines().find_map(|line| line.strip_prefix("context "));
+        context.map(str::to_owned)
+    };
+    for line in ["put default k one", "get default k", "delete default k"] {
+        assert_eq!(shown(line), None, "{line}");
+        assert!(shown(&format!("{line} --show-context")).is_some(), "{line}");
+    }
+    let context = shown("put default l one --show-context").unwrap();
+    dev.ok(&["put", "default", "l", "two", "--context", &context]);
+    assert_eq!(dev.ok(&["get", "default", "l"]).values(), ["two"]);
+}
+
+#[test]
 fn one_operation_id_is_applied_once_and_preconditions_hold() {
     let dev = Dev::start();
     let id = "00112233445566778899aabbccddeeff";

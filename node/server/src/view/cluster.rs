@@ -27,6 +27,7 @@ struct ClusterView<'a> {
 }
 
 impl<'a> StatusView<'a> {
+    /// Creates the view, and sums the nodes' hints and corrupt records.
     pub fn new(status: &'a StatusReply) -> Self {
         Self {
             cluster: ClusterView {
@@ -129,6 +130,7 @@ impl<'a> NodeView<'a> {
 /// The answer to `bucket list`.
 #[derive(Debug, Serialize)]
 pub struct BucketsView<'a> {
+    /// All buckets, with their settings.
     pub buckets: &'a [BucketInfo],
 }
 
@@ -142,6 +144,7 @@ pub struct SyncView<'a> {
 }
 
 impl<'a> SyncView<'a> {
+    /// Creates the view of a repair report.
     pub fn new(reply: &'a RepairReport) -> Self {
         // In JSON, a pair without trouble has an empty text instead of null.
         let shown = |pair: &PairStatus| PairStatus {

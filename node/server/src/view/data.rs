@@ -12,13 +12,16 @@ use crate::text::{hex, rfc3339};
 /// A key: the field `key` if it is UTF-8, else `key_base64`.
 #[derive(Debug, Serialize)]
 pub enum KeyView<'a> {
+    /// A key that is valid UTF-8.
     #[serde(rename = "key")]
     Text(&'a str),
+    /// Any other key, in base64.
     #[serde(rename = "key_base64")]
     Base64(String),
 }
 
 impl<'a> KeyView<'a> {
+    /// Encodes the key in base64 unless it is UTF-8.
     pub fn new(key: &'a [u8]) -> Self {
         match std::str::from_utf8(key) {
             Ok(text) => Self::Text(text),
@@ -30,13 +33,16 @@ impl<'a> KeyView<'a> {
 /// A value: the field `value` if it is UTF-8, else `value_base64`.
 #[derive(Debug, Serialize)]
 pub enum ValueView<'a> {
+    /// A value that is valid UTF-8.
     #[serde(rename = "value")]
     Text(&'a str),
+    /// Any other value, in base64.
     #[serde(rename = "value_base64")]
     Base64(String),
 }
 
 impl<'a> ValueView<'a> {
+    /// Encodes the value in base64 unless it is UTF-8.
     pub fn new(value: &'a [u8]) -> Self {
         match std::str::from_utf8(value) {
             Ok(text) => Self::Text(text),
@@ -54,6 +60,7 @@ pub struct BucketKeyView<'a> {
 }
 
 impl<'a> BucketKeyView<'a> {
+    /// Creates the view of `key` in `bucket`.
     pub fn new(bucket: &'a str, key: &'a [u8]) -> Self {
         Self {
             bucket,
@@ -77,6 +84,7 @@ pub struct VersionView<'a> {
 }
 
 impl<'a> VersionView<'a> {
+    /// Creates the view, with times in RFC 3339 and the operation id in hex.
     pub fn new(version: &'a Version) -> Self {
         Self {
             dot: &version.dot,
@@ -121,6 +129,7 @@ pub struct ReadView<'a> {
 }
 
 impl<'a> ReadView<'a> {
+    /// Creates the view of a read of `key` in `bucket`.
     pub fn new(bucket: &'a str, key: &'a [u8], got: &'a GetReply) -> Self {
         Self {
             key: BucketKeyView::new(bucket, key),
@@ -160,6 +169,7 @@ pub struct WriteView<'a> {
 }
 
 impl<'a> WriteView<'a> {
+    /// Creates the view of an acknowledged write of `key` in `bucket`.
     pub fn new(bucket: &'a str, key: &'a [u8], reply: &'a WriteReply) -> Self {
         Self {
             key: BucketKeyView::new(bucket, key),
@@ -177,9 +187,9 @@ impl<'a> WriteView<'a> {
 }
 
 /// The version vector of one copy: a counter for each actor.
-type Clock<'a> = BTreeMap<&'a str, u64>;
+type ClockView<'a> = BTreeMap<&'a str, u64>;
 
-fn clock(entries: &[(String, u64)]) -> Clock<'_> {
+fn clock(entries: &[(String, u64)]) -> ClockView<'_> {
     let entries = entries.iter().map(|(actor, n)| (actor.as_str(), *n));
     entries.collect()
 }
@@ -190,7 +200,7 @@ struct ReplicaView<'a> {
     role: &'a str,
     state: &'a str,
     versions: Vec<VersionView<'a>>,
-    clock: Clock<'a>,
+    clock: ClockView<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     agreement: Option<&'a AgreementReport>,
 }
@@ -200,7 +210,7 @@ struct HintView<'a> {
     holder: &'a str,
     owner: &'a str,
     versions: Vec<VersionView<'a>>,
-    clock: Clock<'a>,
+    clock: ClockView<'a>,
 }
 
 /// The answer to `explain`: where a key lives, and what each replica holds.
@@ -216,6 +226,7 @@ pub struct ExplainView<'a> {
 }
 
 impl<'a> ExplainView<'a> {
+    /// Creates the view of what the replicas hold of `key` in `bucket`.
     pub fn new(bucket: &'a str, key: &'a [u8], reply: &'a ExplainReply) -> Self {
         let replicas = reply.replicas.iter().map(|replica| ReplicaView {
             node: &replica.node,

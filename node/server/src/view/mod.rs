@@ -14,6 +14,10 @@ use serde::Serialize;
 use serde_json::Value;
 
 /// Converts a view to a JSON value.
+///
+/// # Panics
+///
+/// If the view holds a map whose keys are not text.
 pub fn json(view: impl Serialize) -> Value {
     serde_json::to_value(view).expect("names of fields are text")
 }

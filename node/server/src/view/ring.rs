@@ -9,15 +9,21 @@ use serde::Serialize;
 /// The answer to `ring show`: the replicas of every partition.
 #[derive(Debug, Serialize)]
 pub struct RingView<'a> {
+    /// The ring's epoch, which rises with every step of a change.
     pub epoch: u64,
+    /// The phase of the current ring change.
     pub state: Phase,
+    /// All partitions, in order.
     pub partitions: Vec<ReplicasView>,
     nodes: Vec<MemberView<'a>>,
 }
 
+/// One partition with its preference list.
 #[derive(Debug, Serialize)]
 pub struct ReplicasView {
+    /// The partition's number.
     pub partition: u32,
+    /// The names of the nodes, in order of preference.
     pub replicas: Vec<String>,
 }
 
@@ -30,6 +36,7 @@ struct MemberView<'a> {
 }
 
 impl<'a> RingView<'a> {
+    /// Creates the view of all partitions and members of `ring`.
     pub fn new(ring: &'a Ring, state: Phase) -> Self {
         let partitions = (0..ring.partitions().count()).map(|partition| ReplicasView {
             partition,
@@ -53,14 +60,19 @@ impl<'a> RingView<'a> {
 /// One partition, or the partition of one key, with its owners and the fallbacks.
 #[derive(Debug, Serialize)]
 pub struct PartitionView {
+    /// The partition's number.
     pub partition: u32,
+    /// The names of the owners, in order of preference.
     pub replicas: Vec<String>,
+    /// The names of the nodes that keep hints for owners that are down, in order of preference.
     pub fallbacks: Vec<String>,
+    /// The key's token, if the view was made for a key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
 }
 
 impl PartitionView {
+    /// Creates the view of one partition.
     pub fn new(ring: &Ring, partition: Partition, placement: Placement) -> Self {
         let fallbacks = ring.fallbacks(partition, placement);
         Self {
@@ -71,6 +83,7 @@ impl PartitionView {
         }
     }
 
+    /// Creates the view of the partition that contains `token`.
     pub fn of_token(ring: &Ring, token: Token, placement: Placement) -> Self {
         Self {
             token: Some(token.to_string()),
@@ -97,8 +110,8 @@ pub struct MovingView {
     to: Vec<String>,
 }
 
-/// All partitions whose owners change. Empty unless a change is in progress. Uses the partitions of
-/// the ring for reads.
+/// Returns the partitions whose owners differ between the two rings of a change, or nothing if no
+/// change is running. Partitions are numbered as in the ring that serves reads.
 pub fn moving(config: &ClusterConfig, placement: Placement) -> Vec<MovingView> {
     let Some(other) = config.other() else {
         return Vec::new();
@@ -129,8 +142,8 @@ pub fn moving(config: &ClusterConfig, placement: Placement) -> Vec<MovingView> {
     differing.collect()
 }
 
-/// The owners, in `ring`, of the token range that is partition number `partition` in a
-/// ring of `count` partitions.
+/// Divides the token space into `count` partitions, and returns the nodes that own any part of
+/// number `partition` in `ring`. The ring may have another number of partitions.
 fn owners(ring: &Ring, partition: u32, count: u32, placement: Placement) -> BTreeSet<NodeId> {
     let own = u64::from(ring.partitions().count());
     let (at, count) = (u64::from(partition), u64::from(count));
@@ -173,6 +186,7 @@ struct PlanNodeView<'a> {
 }
 
 impl<'a> PlanView<'a> {
+    /// Creates the view, with shares and balances as fractions.
     pub fn new(plan: &'a PlanReply) -> Self {
         let nodes = plan.nodes.iter().map(|node| PlanNodeView {
             name: &node.name,
@@ -216,6 +230,7 @@ pub struct TransfersView<'a> {
 }
 
 impl<'a> TransfersView<'a> {
+    /// Creates the view of the transfers in a ring answer.
     pub fn new(answer: &'a RingAnswer) -> Self {
         Self {
             epoch: answer.epoch,

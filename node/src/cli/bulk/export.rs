@@ -14,8 +14,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    record::{Pages, Record, still_exists},
-    tally::Tally,
+    record::{BulkRecord, Pages, still_exists},
+    tally::BulkTally,
 };
 use crate::cli::{
     failure::Failure,
@@ -27,7 +27,7 @@ use crate::cli::{
 
 /// Print every key of a bucket with its values.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Export {
+pub(crate) struct ExportArgs {
     /// The bucket.
     bucket: String,
     /// The format of a line.
@@ -47,34 +47,41 @@ enum ExportFormat {
     Tsv,
 }
 
-/// Counts what an import would not restore exactly.
+/// Counts the keys and values that tsv cannot represent exactly.
 #[derive(Debug, Default)]
-struct Odd {
+struct TsvLosses {
     siblings: u64,
     expiring: u64,
     left_out: u64,
 }
 
-/// A value that is not printed as it is.
+/// The JSON for one line of tsv. `quorate shell` prints it instead of the raw line.
 #[derive(Serialize)]
-struct Entry<'a> {
+struct TsvLineView<'a> {
     #[serde(flatten)]
     key: BucketKeyView<'a>,
     #[serde(flatten)]
     value: ValueView<'a>,
 }
 
-impl Export {
-    /// Runs the export. `patience` is how long a read is repeated while too few replicas answer.
+impl ExportArgs {
+    /// Runs the export. A read that too few replicas answer is repeated for `retry_for`.
     pub(crate) async fn run(
         &self,
         client: &Client,
-        patience: Option<Duration>,
+        retry_for: Option<Duration>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let (tally, mut odd) = (Tally::default(), Odd::default());
+        let (tally, mut losses) = (BulkTally::default(), TsvLosses::default());
         let bucket = client.admin().bucket(&self.bucket).await?;
-        let mut pages = Pages::new(client, &self.bucket, self.r, patience, Bytes::new(), &tally);
+        let mut pages = Pages::new(
+            client,
+            &self.bucket,
+            self.r,
+            retry_for,
+            Bytes::new(),
+            &tally,
+        );
         out.begin_items();
         while let Some(page) = pages.next().await? {
             if let Some((_, failure)) = page.damaged.into_iter().next() {
@@ -88,19 +95,24 @@ impl Export {
                             serde_json::from_slice(&line).unwrap_or(Value::Null)
                         })?;
                     }
-                    ExportFormat::Tsv => self.print(record, out, &mut odd)?,
+                    ExportFormat::Tsv => self.print(record, out, &mut losses)?,
                 }
             }
         }
         out.flush()?;
         still_exists(client, &bucket).await?;
-        Ok(odd.tell())
+        Ok(losses.tell())
     }
 
-    fn print(&self, record: &Record, out: &mut Out, odd: &mut Odd) -> Result<(), Failure> {
+    fn print(
+        &self,
+        record: &BulkRecord,
+        out: &mut Out,
+        losses: &mut TsvLosses,
+    ) -> Result<(), Failure> {
         let key = &record.key;
-        odd.siblings += u64::from(record.siblings.len() > 1);
-        odd.expiring += u64::from(
+        losses.siblings += u64::from(record.siblings.len() > 1);
+        losses.expiring += u64::from(
             record
                 .siblings
                 .iter()
@@ -108,13 +120,13 @@ impl Export {
         );
         for value in record.siblings.iter().map(|sibling| &sibling.value) {
             if key.contains(&b'\t') || key.contains(&b'\n') {
-                odd.leave_out(key, "a tab or newline in its key");
+                losses.leave_out(key, "a tab or newline in its key");
             } else if value.contains(&b'\n') {
-                odd.leave_out(key, "a newline in its value");
+                losses.leave_out(key, "a newline in its value");
             } else if value.ends_with(b"\r") {
-                odd.leave_out(key, "a CR at the end of its value");
+                losses.leave_out(key, "a CR at the end of its value");
             } else {
-                let entry = Entry {
+                let entry = TsvLineView {
                     key: BucketKeyView::new(&self.bucket, key),
                     value: ValueView::new(value),
                 };
@@ -125,7 +137,7 @@ impl Export {
     }
 }
 
-impl Odd {
+impl TsvLosses {
     fn leave_out(&mut self, key: &[u8], why: &str) {
         if self.left_out == 0 {
             note(&format!(

@@ -1,8 +1,63 @@
 //! The commands that read or write whole buckets: `import`, `export`, `backup` and `restore`.
 
-pub(super) mod backup;
-pub(super) mod export;
-pub(super) mod import;
+mod backup;
+mod export;
+mod import;
 mod progress;
 pub(super) mod record;
+mod retry;
 mod tally;
+
+use std::time::Duration;
+
+use quorate_client::Client;
+
+use crate::cli::{failure::Failure, help::examples::examples, terminal::output::Out};
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum BulkCommand {
+    /// Write every line of a file.
+    #[command(after_help = examples(&[
+        "import default default.jsonl",
+        "import default users.jsonl --key id",
+        "import default pairs.tsv --format tsv",
+    ]))]
+    Import(import::ImportArgs),
+    /// Print every key of a bucket with its values, as import reads them.
+    #[command(after_help = examples(&[
+        "export default > default.jsonl",
+        "export default --format tsv",
+    ]))]
+    Export(export::ExportArgs),
+    /// Copy buckets into a directory, and look at such copies.
+    #[command(after_help = examples(&[
+        "backup monday",
+        "backup tuesday --since monday",
+        "backup carts --bucket carts",
+    ]))]
+    Backup(backup::BackupArgs),
+    /// Bring a backup into this cluster.
+    #[command(after_help = examples(&[
+        "restore monday",
+        "restore monday --bucket default --as earlier",
+        "restore monday --merge --dry-run",
+    ]))]
+    Restore(backup::RestoreArgs),
+}
+
+impl BulkCommand {
+    /// Runs the command, and returns its exit code.
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        timeout: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        match self {
+            Self::Import(import) => import.run(client, timeout, out).await,
+            Self::Export(export) => export.run(client, timeout, out).await,
+            Self::Backup(backup) => backup.run(client, timeout, out).await,
+            Self::Restore(restore) => restore.run(client, timeout, out).await,
+        }
+    }
+}

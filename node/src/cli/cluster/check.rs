@@ -16,7 +16,7 @@ use crate::cli::{failure::Failure, terminal::output::Out};
 
 /// Ask whether nodes may stop now; exit code 6 if not.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Check {
+pub(crate) struct CheckArgs {
     /// The nodes that are to stop, for example n2 or n2,n3.
     #[arg(
         long,
@@ -28,7 +28,7 @@ pub(crate) struct Check {
 }
 
 /// The cluster after the nodes have stopped.
-struct After<'a> {
+struct AfterStop<'a> {
     ring: &'a Ring,
     /// The nodes that are to stop, and those that are down or do not answer.
     gone: BTreeSet<String>,
@@ -36,7 +36,7 @@ struct After<'a> {
     rebuilding: BTreeSet<String>,
 }
 
-impl After<'_> {
+impl AfterStop<'_> {
     fn name(&self, id: NodeId) -> &str {
         self.ring.member(id).map_or("", |member| &member.name)
     }
@@ -59,34 +59,36 @@ impl After<'_> {
     /// Whether the ring and the buckets could still be changed.
     fn has_majority(&self) -> bool {
         let (left, all) = self.members();
-        all < 2 * left
+        2 * left > all
     }
 }
 
-/// What would be left of a bucket's replicas, over all partitions.
-struct Left {
+/// Whether a bucket would stay available, judged over all partitions.
+struct BucketOutlook {
     bucket: BucketInfo,
     /// The number of replicas left in the worst partition.
     least: usize,
-    /// The number of partitions without a quorum for reads, and for writes without fallbacks.
-    short: (u32, u32),
+    /// The number of partitions without a quorum for reads.
+    no_reads: u32,
+    /// The number of partitions without a quorum for writes, if fallbacks do not count.
+    no_writes: u32,
     /// The number of partitions without a quorum for writes, even with fallbacks.
     lost: u32,
 }
 
-impl Left {
-    fn of(bucket: BucketInfo, after: &After<'_>) -> Self {
+impl BucketOutlook {
+    fn of(bucket: BucketInfo, after: &AfterStop<'_>) -> Self {
         let staying = after.ring.members().iter().map(|member| member.id);
         let staying: Vec<NodeId> = staying.filter(|id| after.stays(*id)).collect();
-        let (mut least, mut short, mut lost) = (usize::MAX, (0, 0), 0);
+        let (mut least, mut no_reads, mut no_writes, mut lost) = (usize::MAX, 0, 0, 0);
         for partition in (0..after.ring.partitions().count()).map(Partition) {
             let threshold = Threshold::of_writes(&bucket);
             let writes = Quorum::new(threshold, after.ring, partition, bucket.placement());
             let reads = writes.with(Threshold::of_reads(&bucket));
             let left = writes.primaries(|id| after.stays(id));
             least = least.min(left);
-            short.0 += u32::from(!reads.is_met(|id| after.reads(id)));
-            short.1 += u32::from(!writes.is_met(|id| after.stays(id)));
+            no_reads += u32::from(!reads.is_met(|id| after.reads(id)));
+            no_writes += u32::from(!writes.is_met(|id| after.stays(id)));
             // Any other member can serve as a fallback, but does not count as a primary (`pw`).
             let mut fallbacks = staying.clone();
             fallbacks.retain(|id| !writes.has_voter(*id));
@@ -94,12 +96,13 @@ impl Left {
             lost += u32::from(left == 0 || !is_met);
         }
         if !bucket.sloppy {
-            lost = short.1;
+            lost = no_writes;
         }
         Self {
             bucket,
             least,
-            short,
+            no_reads,
+            no_writes,
             lost,
         }
     }
@@ -109,9 +112,9 @@ impl Left {
         json!({
             "name": bucket.name, "n": bucket.n, "r": bucket.r, "pr": bucket.pr, "w": bucket.w,
             "pw": bucket.pw, "sloppy": bucket.sloppy, "least_replicas": self.least,
-            "reads": self.short.0 == 0, "writes": self.short.1 == 0,
+            "reads": self.no_reads == 0, "writes": self.no_writes == 0,
             "writes_with_fallbacks": self.lost == 0,
-            "partitions_without_reads": self.short.0, "partitions_without_writes": self.short.1,
+            "partitions_without_reads": self.no_reads, "partitions_without_writes": self.no_writes,
         })
     }
 
@@ -121,7 +124,7 @@ impl Left {
             short => format!("fail in {short} partitions"),
         };
         let bucket = &self.bucket;
-        let is_fallback = if self.short.1 != 0 && self.lost == 0 {
+        let is_fallback = if self.no_writes != 0 && self.lost == 0 {
             " (fallbacks would accept them)"
         } else {
             ""
@@ -132,21 +135,26 @@ impl Left {
             bucket.name,
             bucket.r,
             bucket.pr,
-            word(self.short.0),
+            word(self.no_reads),
             bucket.w,
             bucket.pw,
-            word(self.short.1),
+            word(self.no_writes),
             self.least,
             bucket.n
         )
     }
 }
 
-/// The reasons why the nodes should not stop.
-fn reasons(status: &StatusReply, left: &[Left], after: &After<'_>, down: &[String]) -> Vec<String> {
+/// Returns the reasons why the nodes should not stop.
+fn reasons(
+    status: &StatusReply,
+    left: &[BucketOutlook],
+    after: &AfterStop<'_>,
+    down: &[String],
+) -> Vec<String> {
     let mut reasons = Vec::new();
     for left in left {
-        for (what, short) in [("reads", left.short.0), ("writes", left.short.1)] {
+        for (what, short) in [("reads", left.no_reads), ("writes", left.no_writes)] {
             if short > 0 {
                 let name = &left.bucket.name;
                 reasons.push(format!(
@@ -179,8 +187,8 @@ fn reasons(status: &StatusReply, left: &[Left], after: &After<'_>, down: &[Strin
     reasons
 }
 
-/// Notes that are no reason against stopping.
-fn remarks(status: &StatusReply, after: &After<'_>, down: &[String]) -> Vec<String> {
+/// Returns warnings that do not forbid the stop.
+fn remarks(status: &StatusReply, after: &AfterStop<'_>, down: &[String]) -> Vec<String> {
     let mut remarks = Vec::new();
     let staying = |name: &String| !down.contains(name);
     let nodes = status.nodes.iter().filter(|node| staying(&node.name));
@@ -210,7 +218,7 @@ fn remarks(status: &StatusReply, after: &After<'_>, down: &[String]) -> Vec<Stri
     remarks
 }
 
-impl Check {
+impl CheckArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let status = client.admin().status().await?;
         let ring = tools::ring(client).await?.ring;
@@ -223,32 +231,33 @@ impl Check {
             }
             gone.insert(name.clone());
         }
-        // Gossip needs seconds to notice a death, and a silent node may be back without its data.
+        // A node that has not answered counts as gone, even if gossip says that it is up: gossip
+        // needs seconds to notice a crash, and the node may return without its data.
         let is_absent = |node: &&NodeStatus| !node.has_answered() || !node.state.is_alive();
         let absent = status.nodes.iter().filter(is_absent);
         gone.extend(absent.map(|node| node.name.clone()));
         let rebuilding = status.nodes.iter().filter(|node| node.rebuilding);
         let rebuilding = rebuilding.map(|node| node.name.clone()).collect();
         let ring = &ring;
-        let after = After {
+        let after = AfterStop {
             ring,
             gone,
             rebuilding,
         };
         let left = buckets.into_iter();
-        let left: Vec<Left> = left.map(|info| Left::of(info, &after)).collect();
+        let left: Vec<BucketOutlook> = left.map(|info| BucketOutlook::of(info, &after)).collect();
         let reasons = reasons(&status, &left, &after, &self.down);
         let remarks = remarks(&status, &after, &self.down);
         let json = json!({
             "down": self.down, "gone": after.gone, "ok": reasons.is_empty(), "reasons": reasons,
             "remarks": remarks, "ring_changes": after.has_majority(),
-            "buckets": left.iter().map(Left::json).collect::<Vec<_>>(),
+            "buckets": left.iter().map(BucketOutlook::json).collect::<Vec<_>>(),
         });
         let names = self.down.join(", ");
         if reasons.is_empty() {
             return out.answer(json, || {
                 let mut lines = vec![format!("{names} may stop now")];
-                lines.extend(left.iter().map(Left::line));
+                lines.extend(left.iter().map(BucketOutlook::line));
                 lines.extend(remarks.iter().map(|remark| format!("note   {remark}")));
                 let next = format!("next   quorate drain {}", self.down.join(" "));
                 lines.extend((self.down.len() == 1).then_some(next));
@@ -289,9 +298,9 @@ mod tests {
         }
     }
 
-    fn after<'a>(ring: &'a Ring, gone: &[&str], rebuilding: &[&str]) -> After<'a> {
+    fn after<'a>(ring: &'a Ring, gone: &[&str], rebuilding: &[&str]) -> AfterStop<'a> {
         let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        After {
+        AfterStop {
             ring,
             gone: set(gone),
             rebuilding: set(rebuilding),
@@ -301,24 +310,31 @@ mod tests {
     #[test]
     fn one_of_three_may_stop_and_two_may_not() {
         let ring = ring(3);
-        let left = Left::of(bucket(true, 0), &after(&ring, &["n1"], &[]));
-        assert_eq!((left.least, left.short, left.lost), (2, (0, 0), 0));
-        let left = Left::of(bucket(true, 0), &after(&ring, &["n1", "n2"], &[]));
-        assert_eq!((left.least, left.short, left.lost), (1, (16, 16), 16));
+        let left = BucketOutlook::of(bucket(true, 0), &after(&ring, &["n1"], &[]));
+        assert_eq!(
+            (left.least, left.no_reads, left.no_writes, left.lost),
+            (2, 0, 0, 0)
+        );
+        let left = BucketOutlook::of(bucket(true, 0), &after(&ring, &["n1", "n2"], &[]));
+        assert_eq!(
+            (left.least, left.no_reads, left.no_writes, left.lost),
+            (1, 16, 16, 16)
+        );
     }
 
     #[test]
     fn who_is_refilled_counts_for_writes_only() {
         let ring = ring(3);
-        let left = Left::of(bucket(true, 0), &after(&ring, &["n1"], &["n2"]));
-        assert_eq!(left.short, (16, 0));
+        let left = BucketOutlook::of(bucket(true, 0), &after(&ring, &["n1"], &["n2"]));
+        assert_eq!((left.no_reads, left.no_writes), (16, 0));
     }
 
     #[test]
     fn fallbacks_count_unless_primaries_are_asked_for_or_sloppy_is_off() {
         let ring = ring(6);
         let gone = ["n1", "n2"];
-        let lost = |sloppy, pw| Left::of(bucket(sloppy, pw), &after(&ring, &gone, &[])).lost;
+        let lost =
+            |sloppy, pw| BucketOutlook::of(bucket(sloppy, pw), &after(&ring, &gone, &[])).lost;
         assert_eq!(lost(true, 0), 0);
         assert!(lost(true, 2) > 0);
         assert!(lost(false, 0) > 0);

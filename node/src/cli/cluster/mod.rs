@@ -1,5 +1,123 @@
 //! The commands that show and change buckets, the cluster and its ring.
 
-pub(super) mod admin;
-pub(super) mod check;
-pub(super) mod ring;
+mod bucket;
+mod check;
+mod ring;
+mod ring_show;
+mod status;
+
+use std::time::Duration;
+
+use quorate_client::Client;
+use quorate_wire::RingRequest;
+
+use crate::cli::{
+    failure::Failure, help::examples::examples, maintenance::repair, terminal::output::Out,
+};
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Create, change and show buckets.
+    #[command(subcommand)]
+    Bucket(bucket::BucketCommand),
+    /// Show the state of the nodes, and check whether some may stop.
+    #[command(subcommand)]
+    Cluster(HealthCommand),
+    /// The same as `cluster status`.
+    #[command(hide = true, alias = "nodes")]
+    Status(status::StatusArgs),
+    /// Show how keys are placed, and add or remove nodes.
+    #[command(subcommand)]
+    Ring(RingCommand),
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum HealthCommand {
+    /// Every node's state.
+    #[command(after_help = examples(&["cluster status", "cluster status --watch"]))]
+    Status(status::StatusArgs),
+    /// Wait until no hints are left and all replicas agree.
+    #[command(after_help = examples(&["cluster wait-converged --timeout 5m"]))]
+    WaitConverged,
+    /// Ask whether nodes may stop now.
+    #[command(after_help = examples(&["cluster check --down n2", "cluster check --down n2,n3"]))]
+    Check(check::CheckArgs),
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum RingCommand {
+    /// The ring, one partition, or the nodes of one key.
+    #[command(after_help = examples(&[
+        "ring show",
+        "ring show --partition 7",
+        "ring show --key default cart",
+    ]))]
+    Show(ring_show::RingShowArgs),
+    /// Stage a change of the ring.
+    #[command(subcommand)]
+    Stage(ring::Stage),
+    /// Show the effects and the cost of the staged changes.
+    #[command(after_help = examples(&["ring plan"]))]
+    Plan,
+    /// Apply a plan.
+    #[command(after_help = examples(&["ring commit DIGEST", "ring commit --force CLUSTER DIGEST"]))]
+    Commit(ring::CommitArgs),
+    /// Discard the staged changes.
+    #[command(after_help = examples(&["ring unstage"]))]
+    Unstage,
+    /// Abort a running change; possible while reads still use the old ring.
+    #[command(after_help = examples(&["ring abort"]))]
+    Abort,
+    /// Show the progress of a change.
+    #[command(after_help = examples(&["ring transfers --watch"]))]
+    Transfers(ring::TransfersArgs),
+    /// Wait until no change is running; --timeout sets the limit.
+    #[command(after_help = examples(&["ring wait --timeout 1h"]))]
+    Wait,
+    #[command(external_subcommand)]
+    Other(Vec<String>),
+}
+
+impl ClusterCommand {
+    /// Runs the command, and returns its exit code.
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        timeout: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        let ended = match self {
+            Self::Bucket(bucket) => bucket.run(client, out).await,
+            Self::Status(status) | Self::Cluster(HealthCommand::Status(status)) => {
+                status.run(client, out).await
+            }
+            Self::Cluster(HealthCommand::Check(check)) => check.run(client, out).await,
+            Self::Cluster(HealthCommand::WaitConverged) => {
+                repair::wait_converged(client, timeout, out).await
+            }
+            Self::Ring(ring) => ring.run(client, timeout, out).await,
+        };
+        ended.map(|()| 0)
+    }
+}
+
+impl RingCommand {
+    async fn run(
+        &self,
+        client: &Client,
+        timeout: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
+        match self {
+            Self::Show(show) => show.run(client, out).await,
+            Self::Stage(stage) => stage.run(client, out).await,
+            Self::Plan => ring::plan(client, out).await,
+            Self::Commit(commit) => commit.run(client, out).await,
+            Self::Unstage => ring::cancel(client, RingRequest::Unstage, out).await,
+            Self::Abort => ring::cancel(client, RingRequest::Abort, out).await,
+            Self::Transfers(transfers) => transfers.run(client, out).await,
+            Self::Wait => ring::wait(client, timeout, out).await,
+            Self::Other(_) => Ok(()),
+        }
+    }
+}

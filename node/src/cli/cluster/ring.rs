@@ -20,10 +20,13 @@ use serde_json::{Value, json};
 use crate::cli::{
     failure::Failure,
     help::examples::examples,
-    maintenance::repair::Told,
     terminal::{
-        output::{Format, Out, note},
-        watch::Screen,
+        output::{Out, OutputFormat, note},
+        table::{
+            Column::{Left, Right},
+            table,
+        },
+        watch::{Screen, WaitNotes},
     },
 };
 
@@ -143,7 +146,7 @@ fn state_line(answer: &RingAnswer) -> String {
     format!("ring {} {}   {}", answer.epoch, answer.state, answer.note)
 }
 
-/// `ring plan`.
+/// Runs `ring plan`.
 pub(crate) async fn plan(client: &Client, out: &mut Out) -> Result<(), Failure> {
     let plan = client.admin().plan().await?;
     out.answer(PlanView::new(&plan), || plan_lines(&plan))
@@ -152,16 +155,28 @@ pub(crate) async fn plan(client: &Client, out: &mut Out) -> Result<(), Failure> 
 fn plan_lines(plan: &PlanReply) -> Vec<String> {
     let staged = plan.staged.join(", ");
     let (digest, epoch) = (&plan.digest, plan.epoch);
-    let mut lines = vec![
-        format!("plan {digest} on ring {epoch}   (staged: {staged})"),
-        "NODE      ZONE        NOW    AFTER       IN      OUT".to_owned(),
+    let mut lines = vec![format!(
+        "plan {digest} on ring {epoch}   (staged: {staged})"
+    )];
+    let columns = [
+        Left("NODE"),
+        Left("ZONE"),
+        Right("NOW"),
+        Right("AFTER"),
+        Right("IN"),
+        Right("OUT"),
     ];
-    for node in &plan.nodes {
-        lines.push(format!(
-            "{:<9} {:<8} {:>6}   {:>6}   {:>6}   {:>6}",
-            node.name, node.zone, node.before, node.after, node.moves_in, node.moves_out
-        ));
-    }
+    let rows = plan.nodes.iter().map(|node| {
+        [
+            node.name.clone(),
+            node.zone.clone(),
+            node.before.to_string(),
+            node.after.to_string(),
+            node.moves_in.to_string(),
+            node.moves_out.to_string(),
+        ]
+    });
+    lines.extend(table(columns, rows));
     let bytes: u64 = plan.moves.iter().map(|step| step.bytes).sum();
     lines.push(format!(
         "{} replicas move, about {}; {:.1}% of all, the minimum is {:.1}%",
@@ -188,7 +203,7 @@ const REPORTS_WITHIN: Duration = Duration::from_secs(5);
 
 /// Apply the plan with this digest.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Commit {
+pub(crate) struct CommitArgs {
     /// Apply it without a majority of the members, if that is gone for good; needs the cluster's
     /// name. Stop the others first: if they are only cut off, every lock can have two holders.
     #[arg(long)]
@@ -198,7 +213,7 @@ pub(crate) struct Commit {
     words: Vec<String>,
 }
 
-impl Commit {
+impl CommitArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let (force, digest) = match (self.force, &self.words[..]) {
             (true, [cluster, digest]) => (Some(cluster.clone()), digest.clone()),
@@ -233,8 +248,8 @@ impl Commit {
     }
 }
 
-/// `ring unstage` and `ring abort`.
-pub(crate) async fn word(
+/// Runs `ring unstage` or `ring abort`.
+pub(crate) async fn cancel(
     client: &Client,
     request: RingRequest,
     out: &mut Out,
@@ -244,34 +259,38 @@ pub(crate) async fn word(
 }
 
 fn transfers_lines(answer: &RingAnswer) -> Vec<String> {
-    let mut lines = vec![
-        state_line(answer),
-        "NODE      STATE  STEP      TRANSFERS          BYTES  CLEANUP".to_owned(),
+    let columns = [
+        Left("NODE"),
+        Left("STATE"),
+        Left("STEP"),
+        Right("TRANSFERS"),
+        Right("BYTES"),
+        Left("CLEANUP"),
     ];
-    for row in &answer.transfers {
-        let (up, step) = (if row.up { "up" } else { "down" }, row.adopted);
-        lines.push(format!(
-            "{:<9} {:<6} {:<8} {:>5} of {:<5} {:>14}  {}",
-            row.node,
-            up,
-            if step { "adopted" } else { "waiting" },
-            row.done,
-            row.total,
+    let rows = answer.transfers.iter().map(|row| {
+        [
+            row.node.clone(),
+            if row.up { "up" } else { "down" }.to_owned(),
+            if row.adopted { "adopted" } else { "waiting" }.to_owned(),
+            format!("{} of {}", row.done, row.total),
             size(row.bytes),
             if row.clean {
                 "nothing"
             } else {
                 "not known yet"
-            },
-        ));
-    }
+            }
+            .to_owned(),
+        ]
+    });
+    let mut lines = vec![state_line(answer)];
+    lines.extend(table(columns, rows));
     lines.extend(blocked(answer).map(|text| format!("! {text}")));
     lines
 }
 
 /// Show the progress of a change.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Transfers {
+pub(crate) struct TransfersArgs {
     /// Repeat until the ring is stable.
     #[arg(long)]
     watch: bool,
@@ -279,7 +298,7 @@ pub(crate) struct Transfers {
 
 /// The progress of a change, with its speed once that is known.
 #[derive(Serialize)]
-struct Watched<'a> {
+struct WatchedTransfers<'a> {
     #[serde(flatten)]
     transfers: TransfersView<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -288,7 +307,7 @@ struct Watched<'a> {
     seconds_left: Option<u64>,
 }
 
-impl<'a> Watched<'a> {
+impl<'a> WatchedTransfers<'a> {
     fn new(answer: &'a RingAnswer) -> Self {
         Self {
             transfers: TransfersView::new(answer),
@@ -299,14 +318,14 @@ impl<'a> Watched<'a> {
 }
 
 /// Measures the speed of a change since the first query.
-struct Pace {
+struct TransferPace {
     begun: Instant,
     epoch: u64,
     done: u32,
     bytes: u64,
 }
 
-impl Pace {
+impl TransferPace {
     fn of(answer: &RingAnswer) -> Self {
         let (done, _, bytes) = Self::sums(answer);
         Self {
@@ -325,8 +344,8 @@ impl Pace {
         })
     }
 
-    /// The bytes per second of all nodes together, and the seconds left at the present speed. Each
-    /// step of a change has its own transfers, so a new step restarts the measurement.
+    /// Returns the bytes per second of all nodes together, and the seconds left at that speed. Each
+    /// step of a ring change has its own transfers, so a new step restarts the measurement.
     fn look(&mut self, answer: &RingAnswer) -> Option<(u64, u64)> {
         let (done, total, bytes) = Self::sums(answer);
         if answer.epoch != self.epoch || done < self.done || bytes < self.bytes {
@@ -345,17 +364,19 @@ impl Pace {
     }
 }
 
-impl Transfers {
+impl TransfersArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let people = out.format() == Format::Table && !out.is_kept();
+        let people = out.format() == OutputFormat::Table && !out.is_kept();
         let mut screen = (people && io::stdout().is_terminal()).then(Screen::default);
         let mut told = Vec::new();
-        let mut pace: Option<Pace> = None;
+        let mut pace: Option<TransferPace> = None;
         loop {
             let answer = client.admin().transfers().await?;
             let mut lines = transfers_lines(&answer);
-            let mut view = Watched::new(&answer);
-            let left = pace.get_or_insert_with(|| Pace::of(&answer)).look(&answer);
+            let mut view = WatchedTransfers::new(&answer);
+            let left = pace
+                .get_or_insert_with(|| TransferPace::of(&answer))
+                .look(&answer);
             if let Some((per_second, seconds)) = left {
                 let speed = size(per_second);
                 lines.push(format!("{speed}/s, about {} left", duration(seconds)));
@@ -363,7 +384,7 @@ impl Transfers {
                 view.seconds_left = Some(seconds);
             }
             let over = !self.watch || is_over(&answer);
-            if !over && out.format() == Format::Json && !out.is_kept() && lines != told {
+            if !over && out.format() == OutputFormat::Json && !out.is_kept() && lines != told {
                 out.answer(&view, Vec::new)?;
             }
             match &mut screen {
@@ -393,7 +414,7 @@ fn names(answer: &RingAnswer, matches: impl Fn(&TransferRow) -> bool) -> Option<
     (!names.is_empty()).then(|| names.join(", "))
 }
 
-/// Says what to do if the change cannot end because nodes are down.
+/// Returns advice if the change cannot finish because nodes are down.
 fn blocked(answer: &RingAnswer) -> Option<String> {
     let has_ended = |row: &TransferRow| answer.state == Phase::Stable && row.adopted && row.clean;
     let down = names(answer, |row| !row.up && !has_ended(row))?;
@@ -408,7 +429,8 @@ fn blocked(answer: &RingAnswer) -> Option<String> {
     ))
 }
 
-/// Why a change is not over. Names only the first cause, because the other nodes wait for that.
+/// Returns why a change has not finished. Names only the first cause, because later steps wait for
+/// it.
 fn delay(answer: &RingAnswer) -> String {
     let cause = |what: &str, matches: fn(&TransferRow) -> bool| {
         names(answer, matches).map(|names| format!("{what} {names}"))
@@ -429,14 +451,14 @@ pub(crate) async fn wait(
     out: &mut Out,
 ) -> Result<(), Failure> {
     let until = tokio::time::Instant::now() + limit.unwrap_or(WAIT);
-    let mut told = Told::default();
+    let mut told = WaitNotes::default();
     loop {
         let answer = client.admin().transfers().await?;
         if is_over(&answer) {
             return out.answer(TransfersView::new(&answer), || vec![state_line(&answer)]);
         }
         let delay = delay(&answer);
-        if until <= tokio::time::Instant::now() {
+        if tokio::time::Instant::now() >= until {
             let (epoch, state) = (answer.epoch, &answer.state);
             let message = format!("ring {epoch} is {state} and not finished: {delay}");
             let code = quorate_wire::ErrorCode::UnknownOutcome;
@@ -467,7 +489,7 @@ mod tests {
 
     #[test]
     fn the_time_left_follows_the_pace_since_it_is_watched() {
-        let mut pace = Pace::of(&answer(2, 1, 100));
+        let mut pace = TransferPace::of(&answer(2, 1, 100));
         assert_eq!(pace.look(&answer(2, 1, 100)), None);
         pace.begun -= Duration::from_secs(4);
         let (per_second, seconds) = pace.look(&answer(2, 3, 4_100)).unwrap();

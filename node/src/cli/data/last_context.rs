@@ -8,11 +8,10 @@
 
 use std::{
     collections::BTreeSet,
-    env,
     fs::{self, OpenOptions},
     io::{self, Write as _},
     os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use quorate_client::{Client, Context};
@@ -21,36 +20,27 @@ use quorate_wire::ErrorCode;
 
 use crate::cli::{
     failure::Failure,
+    files::{replace_file, state_dir},
     terminal::quoting::{program, quote, show_key},
 };
 
 /// The size at which the file is rewritten. Half of it is kept.
 const CONTEXTS_BYTES_MAX: usize = 64 << 10;
 
-/// What the last answer about a key contained.
+/// What the user saw in the last answer about a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Seen {
-    /// All values that this context covers.
+pub(crate) enum LastAnswer {
+    /// The user saw all values that this context covers.
     All(Context),
-    /// No value.
+    /// The key did not exist.
     Nothing,
-    /// Only some of the values that its context covers.
+    /// The user saw only some of the values that the answer's context covers.
     Part,
 }
 
-/// The state directory, which is created if necessary.
-pub(crate) fn dir() -> Option<PathBuf> {
-    let state = env::var_os("XDG_STATE_HOME").filter(|path| !path.is_empty());
-    let state = state.map(PathBuf::from);
-    let state = state.or_else(|| Some(env::home_dir()?.join(".local/state")))?;
-    let dir = state.join("quorate");
-    fs::create_dir_all(&dir).ok()?;
-    Some(dir)
-}
-
 /// Remembers the last answer about a key.
-pub(crate) fn remember(client: &Client, bucket: &str, key: &[u8], seen: &Seen) {
-    if let Some(dir) = dir() {
+pub(crate) fn remember(client: &Client, bucket: &str, key: &[u8], seen: &LastAnswer) {
+    if let Some(dir) = state_dir() {
         let name = name(bucket, key);
         // Ignore errors: the command itself has succeeded, and `--context last` reports a missing
         // context.
@@ -58,9 +48,9 @@ pub(crate) fn remember(client: &Client, bucket: &str, key: &[u8], seen: &Seen) {
     }
 }
 
-/// The context of the last answer about a key. None if the key had no value.
+/// Returns the context of the last answer about a key, or `None` if the key did not exist.
 pub(crate) fn last(client: &Client, bucket: &str, key: &[u8]) -> Result<Option<Context>, Failure> {
-    let path = dir().map(|dir| dir.join("contexts"));
+    let path = state_dir().map(|dir| dir.join("contexts"));
     let text = path.and_then(|path| fs::read_to_string(path).ok());
     let found = find(
         text.as_deref().unwrap_or_default(),
@@ -69,23 +59,29 @@ pub(crate) fn last(client: &Client, bucket: &str, key: &[u8]) -> Result<Option<C
     );
     let shown = show_key(key);
     let why = match found {
-        Ok(Seen::All(context)) => return Ok(Some(context)),
-        Ok(Seen::Nothing) => return Ok(None),
-        Ok(Seen::Part) => format!("key {shown} has values that you have not read yet"),
-        Err(Missing::Unknown) => format!("there is no last context of key {shown}"),
-        Err(Missing::Foreign) => format!("the last context of key {shown} is of another cluster"),
+        Ok(LastAnswer::All(context)) => return Ok(Some(context)),
+        Ok(LastAnswer::Nothing) => return Ok(None),
+        Ok(LastAnswer::Part) => format!("key {shown} has values that you have not read yet"),
+        Err(NoContext::Unknown) => format!("there is no last context of key {shown}"),
+        Err(NoContext::Foreign) => format!("the last context of key {shown} is of another cluster"),
     };
     let (bucket, key) = (quote(bucket.as_bytes()), quote(key));
     let message = format!(
         "{why}: read it first, with {} get {bucket} {key}",
         program()
     );
-    Err(Failure::new(ErrorCode::BadContext, message))
+    Err(Failure {
+        advice: Some(
+            "get --show-context prints a context, which --context takes instead of `last`"
+                .to_owned(),
+        ),
+        ..Failure::new(ErrorCode::BadContext, message)
+    })
 }
 
 /// Why there is no last context.
 #[derive(Debug, PartialEq, Eq)]
-enum Missing {
+enum NoContext {
     Unknown,
     Foreign,
 }
@@ -99,9 +95,9 @@ fn name(bucket: &str, key: &[u8]) -> String {
 }
 
 /// Finds the newest line for a key. A line has the cluster, the hash of the key, and what was seen.
-fn find(text: &str, cluster: u128, name: &str) -> Result<Seen, Missing> {
+fn find(text: &str, cluster: u128, name: &str) -> Result<LastAnswer, NoContext> {
     let cluster = format!("{cluster:032x}");
-    let mut missing = Missing::Unknown;
+    let mut missing = NoContext::Unknown;
     for line in text.lines().rev() {
         let mut words = line.split(' ');
         let (of, key, seen) = (words.next(), words.next(), words.next());
@@ -109,26 +105,26 @@ fn find(text: &str, cluster: u128, name: &str) -> Result<Seen, Missing> {
             continue;
         }
         if of != Some(&cluster) {
-            missing = Missing::Foreign;
+            missing = NoContext::Foreign;
             continue;
         }
         return match seen {
-            Some("nothing") => Ok(Seen::Nothing),
-            Some("part") => Ok(Seen::Part),
+            Some("nothing") => Ok(LastAnswer::Nothing),
+            Some("part") => Ok(LastAnswer::Part),
             text => {
                 let context = text.and_then(|text| Context::from_text(text).ok());
-                context.map(Seen::All).ok_or(Missing::Unknown)
+                context.map(LastAnswer::All).ok_or(NoContext::Unknown)
             }
         };
     }
     Err(missing)
 }
 
-fn append(path: &Path, cluster: u128, name: &str, seen: &Seen) -> io::Result<()> {
+fn append(path: &Path, cluster: u128, name: &str, seen: &LastAnswer) -> io::Result<()> {
     let seen = match seen {
-        Seen::All(context) => context.to_text(),
-        Seen::Nothing => "nothing".to_owned(),
-        Seen::Part => "part".to_owned(),
+        LastAnswer::All(context) => context.to_text(),
+        LastAnswer::Nothing => "nothing".to_owned(),
+        LastAnswer::Part => "part".to_owned(),
     };
     let line = format!("{cluster:032x} {name} {seen}\n");
     let mut file = OpenOptions::new();
@@ -139,14 +135,10 @@ fn append(path: &Path, cluster: u128, name: &str, seen: &Seen) -> io::Result<()>
         return Ok(());
     }
     let kept = newest(&fs::read_to_string(path)?, CONTEXTS_BYTES_MAX / 2);
-    let next = path.with_extension(std::process::id().to_string());
-    let mut file = OpenOptions::new();
-    let file = file.create_new(true).write(true).mode(0o600).open(&next);
-    file?.write_all(kept.as_bytes())?;
-    fs::rename(next, path)
+    replace_file(path, kept.as_bytes(), 0o600)
 }
 
-/// The newest line of each key, as many as fit into `bytes_max`.
+/// Returns the newest line of each key. Drops the oldest of them to stay within `bytes_max`.
 fn newest(text: &str, bytes_max: usize) -> String {
     let (mut known, mut bytes) = (BTreeSet::new(), 0);
     let lines = text.lines().rev();
@@ -157,7 +149,7 @@ fn newest(text: &str, bytes_max: usize) -> String {
     };
     let mut kept: Vec<&str> = lines.take_while(fits).collect();
     kept.reverse();
-    // So that the last line ends with a newline, too.
+    // The empty element makes the last line end with a newline, too.
     kept.push("");
     kept.join("\n")
 }
@@ -166,8 +158,8 @@ fn newest(text: &str, bytes_max: usize) -> String {
 mod tests {
     use super::*;
 
-    fn seen(text: &str) -> Seen {
-        Seen::All(Context::from_text(text).unwrap())
+    fn seen(text: &str) -> LastAnswer {
+        LastAnswer::All(Context::from_text(text).unwrap())
     }
 
     #[test]
@@ -178,18 +170,18 @@ mod tests {
         assert_ne!(k, name("bk", b""));
         for (cluster, key, seen) in [
             (1, &k, seen("AAAA")),
-            (1, &l, Seen::Part),
+            (1, &l, LastAnswer::Part),
             (1, &k, seen("BBBB")),
-            (2, &k, Seen::Nothing),
+            (2, &k, LastAnswer::Nothing),
         ] {
             append(&path, cluster, key, &seen).unwrap();
         }
         let text = fs::read_to_string(&path).unwrap();
         assert_eq!(find(&text, 1, &k), Ok(seen("BBBB")));
-        assert_eq!(find(&text, 1, &l), Ok(Seen::Part));
-        assert_eq!(find(&text, 2, &k), Ok(Seen::Nothing));
-        assert_eq!(find(&text, 3, &k), Err(Missing::Foreign));
-        assert_eq!(find(&text, 1, &name("b", b"m")), Err(Missing::Unknown));
+        assert_eq!(find(&text, 1, &l), Ok(LastAnswer::Part));
+        assert_eq!(find(&text, 2, &k), Ok(LastAnswer::Nothing));
+        assert_eq!(find(&text, 3, &k), Err(NoContext::Foreign));
+        assert_eq!(find(&text, 1, &name("b", b"m")), Err(NoContext::Unknown));
     }
 
     #[test]
@@ -203,9 +195,7 @@ mod tests {
                 let (path, context) = (&path, &context);
                 scope.spawn(move || {
                     for key in 0..200_u8 {
-                        // Two threads may replace the file at the same time; then one of them finds
-                        // it missing.
-                        let _ = append(path, 1, &name("b", &[writer, key]), context);
+                        append(path, 1, &name("b", &[writer, key]), context).unwrap();
                     }
                 });
             }

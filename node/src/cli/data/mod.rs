@@ -1,9 +1,10 @@
 //! `put`, `get`, `delete`, `increment`, `append`, `keys` and `explain`.
 
-pub(super) mod last_context;
+mod last_context;
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use quorate_client::{Client, Context, Error, OpId, Retry, Write, tools};
 use quorate_server::{
@@ -15,16 +16,69 @@ use quorate_wire::{
 };
 use serde_json::json;
 
-use self::last_context::Seen;
+use self::last_context::LastAnswer;
 use crate::cli::{
     bulk::record::still_exists,
     failure::Failure,
+    help::examples::examples,
     terminal::{
-        input::{Encoding, Source},
+        input::{Encoding, ValueInput},
         output::Out,
         quoting::{program, quote, show_key},
     },
 };
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum DataCommand {
+    /// Write a value.
+    #[command(alias = "set")]
+    #[command(after_help = examples(&[
+        "put default cart milk",
+        "put default cart milk,eggs --context last",
+        "put default photo --file photo.jpg --w 3",
+    ]))]
+    Put(PutArgs),
+    /// Read a key.
+    #[command(after_help = examples(&[
+        "get default cart",
+        "get default cart --value",
+        "get default cart --r 3 --show-context",
+    ]))]
+    Get(GetArgs),
+    /// Delete a key.
+    #[command(aliases = ["del", "rm"])]
+    #[command(after_help = examples(&["delete default cart", "delete default cart --blind"]))]
+    Delete(DeleteArgs),
+    /// Add to a number in a strong bucket.
+    #[command(alias = "incr")]
+    #[command(after_help = examples(&["increment counters visits", "increment counters stock -5"]))]
+    Increment(IncrementArgs),
+    /// Append to a value in a strong bucket.
+    #[command(after_help = examples(&["append counters log more"]))]
+    Append(AppendArgs),
+    /// List the keys of a bucket.
+    #[command(alias = "ls")]
+    #[command(after_help = examples(&["keys default", "keys default --prefix user: --limit 10"]))]
+    Keys(KeysArgs),
+    /// Show where a key lives and what each replica holds.
+    #[command(after_help = examples(&["explain default cart"]))]
+    Explain(ExplainArgs),
+}
+
+impl DataCommand {
+    /// Runs the command, and returns its exit code.
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
+        match self {
+            Self::Put(put) => put.run(client, out).await.map(|()| 0),
+            Self::Get(get) => get.run(client, out).await,
+            Self::Delete(delete) => delete.run(client, out).await.map(|()| 0),
+            Self::Increment(increment) => increment.run(client, out).await.map(|()| 0),
+            Self::Append(append) => append.run(client, out).await.map(|()| 0),
+            Self::Keys(keys) => keys.run(client, out).await.map(|()| 0),
+            Self::Explain(explain) => explain.run(client, out).await.map(|()| 0),
+        }
+    }
+}
 
 /// The options of all writes.
 #[derive(Debug, clap::Args)]
@@ -56,11 +110,14 @@ pub(crate) struct WriteOptions {
     /// buckets.
     #[arg(long, value_name = "VERSION", conflicts_with = "context")]
     if_version: Option<u64>,
+    /// Also print the context, which --context and --if-match take. JSON always has it.
+    #[arg(long)]
+    show_context: bool,
 }
 
 /// Write a value.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Put {
+pub(crate) struct PutArgs {
     /// Its bucket; `default` is there from the start.
     bucket: String,
     /// The key, 1 to 4,096 bytes.
@@ -70,7 +127,7 @@ pub(crate) struct Put {
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
     #[command(flatten)]
-    source: Source,
+    source: ValueInput,
     #[command(flatten)]
     options: WriteOptions,
     /// Time to live, for example 1h; 0s means no expiry.
@@ -80,7 +137,7 @@ pub(crate) struct Put {
 
 /// Read a key.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Get {
+pub(crate) struct GetArgs {
     /// Its bucket.
     bucket: String,
     /// The key.
@@ -97,12 +154,15 @@ pub(crate) struct Get {
     /// Print only the bytes of the value.
     #[arg(long)]
     value: bool,
+    /// Also print the context, which --context and --if-match take. JSON always has it.
+    #[arg(long, conflicts_with = "value")]
+    show_context: bool,
 }
 
 /// Delete a key. Without --context or --blind, it is read first, and only what was read is deleted;
 /// in a strong bucket, whatever is there.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Delete {
+pub(crate) struct DeleteArgs {
     /// Its bucket.
     bucket: String,
     /// The key.
@@ -119,7 +179,7 @@ pub(crate) struct Delete {
 
 /// Add to a number in a strong bucket.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Increment {
+pub(crate) struct IncrementArgs {
     /// Its bucket.
     bucket: String,
     /// The key. One that does not exist counts as 0.
@@ -137,7 +197,7 @@ pub(crate) struct Increment {
 
 /// Append to a value in a strong bucket.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Append {
+pub(crate) struct AppendArgs {
     /// Its bucket.
     bucket: String,
     /// The key.
@@ -147,7 +207,7 @@ pub(crate) struct Append {
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
     #[command(flatten)]
-    source: Source,
+    source: ValueInput,
     /// The id of this operation, 32 hex digits; the same id twice is applied once.
     #[arg(long)]
     op_id: Option<OpId>,
@@ -155,7 +215,7 @@ pub(crate) struct Append {
 
 /// List the keys of a bucket.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Keys {
+pub(crate) struct KeysArgs {
     /// The bucket.
     bucket: String,
     /// Only keys that begin with this.
@@ -168,7 +228,7 @@ pub(crate) struct Keys {
 
 /// Show where a key lives and what each replica holds.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Explain {
+pub(crate) struct ExplainArgs {
     /// Its bucket.
     bucket: String,
     /// The key.
@@ -178,7 +238,8 @@ pub(crate) struct Explain {
     encoding: Encoding,
 }
 
-/// Parses a context. None if the text is `last` and the last answer about the key showed nothing.
+/// Parses the argument of `--context`. Returns `None` for `last` if the last answer about the key
+/// had no context.
 fn context(
     text: &str,
     client: &Client,
@@ -240,8 +301,9 @@ async fn send<Kind>(
         .map_err(|error| unwritten(error, seen))
 }
 
-/// The error of a write. If the write may have been applied, the message shows how to repeat it as
-/// the same operation. That needs the original context, because `last` may have changed by then.
+/// Converts the error of a write. If the write may have been applied, the message shows how to
+/// repeat it as the same operation. It spells out the context, because `last` may have changed by
+/// then.
 fn unwritten(error: Error, seen: Option<&Context>) -> Failure {
     let retry = error.retry();
     let mut failure = Failure::from(error);
@@ -258,18 +320,18 @@ fn unwritten(error: Error, seen: Option<&Context>) -> Failure {
     failure
 }
 
-/// What the writer has seen. If the answer has siblings from other writers, its context covers
-/// them, but their values were not shown.
-fn seen_by_writer(written: &WriteReply) -> Seen {
+/// Returns what to remember for `--context last` after a write. If the answer lists siblings of
+/// other writers, its context must not be reused: it covers values that the user has not seen.
+fn seen_by_writer(written: &WriteReply) -> LastAnswer {
     let ours = |version: &Version| version.op_id == written.op_id;
     if written.siblings.iter().all(ours) {
-        Seen::All(Context::from_bytes(written.context.clone()))
+        LastAnswer::All(Context::from_bytes(written.context.clone()))
     } else {
-        Seen::Part
+        LastAnswer::Part
     }
 }
 
-impl Put {
+impl PutArgs {
     /// Whether the value is read from stdin.
     pub(crate) fn reads_stdin(&self) -> bool {
         self.source.reads_stdin(self.value.as_deref())
@@ -292,12 +354,18 @@ impl Put {
         let written = send(put, self.options.op_id, seen.as_ref()).await?;
         last_context::remember(client, &self.bucket, &key, &seen_by_writer(&written));
         out.answer(WriteView::new(&self.bucket, &key, &written), || {
-            written_lines(&self.bucket, &key, &written)
+            let mut lines = written_lines(&self.bucket, &key, &written);
+            lines.extend(
+                self.options
+                    .show_context
+                    .then(|| context_line(&written.context)),
+            );
+            lines
         })
     }
 }
 
-impl Delete {
+impl DeleteArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let key = self.encoding.bytes(&self.key)?;
         let delete = client.delete(self.bucket.as_str(), &key);
@@ -330,12 +398,18 @@ impl Delete {
         let written = send(delete, self.options.op_id, seen.as_ref()).await?;
         last_context::remember(client, &self.bucket, &key, &seen_by_writer(&written));
         out.answer(WriteView::new(&self.bucket, &key, &written), || {
-            written_lines(&self.bucket, &key, &written)
+            let mut lines = written_lines(&self.bucket, &key, &written);
+            lines.extend(
+                self.options
+                    .show_context
+                    .then(|| context_line(&written.context)),
+            );
+            lines
         })
     }
 }
 
-impl Increment {
+impl IncrementArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let key = self.encoding.bytes(&self.key)?;
         let write = client.bucket(&self.bucket).increment(&key, self.by);
@@ -343,7 +417,7 @@ impl Increment {
     }
 }
 
-impl Append {
+impl AppendArgs {
     /// Whether the value is read from stdin.
     pub(crate) fn reads_stdin(&self) -> bool {
         self.source.reads_stdin(self.value.as_deref())
@@ -370,7 +444,7 @@ async fn update(
     })
 }
 
-/// The commands that read the siblings of a key and replace them with one value.
+/// Returns the two commands that read the siblings of a key and replace them with one value.
 fn resolving(bucket: &str, key: &[u8]) -> [String; 2] {
     let (program, bucket) = (program(), quote(bucket.as_bytes()));
     let (last, merged) = ("--context last", "'<merged value>'");
@@ -387,6 +461,10 @@ fn resolving(bucket: &str, key: &[u8]) -> [String; 2] {
         _ => format!("{program} put {last} {before}{bucket} {key} {merged}"),
     };
     [get, put]
+}
+
+fn context_line(context: &Bytes) -> String {
+    format!("context {}", Context::from_bytes(context.clone()).to_text())
 }
 
 fn written_lines(bucket: &str, key: &[u8], written: &WriteReply) -> Vec<String> {
@@ -418,14 +496,10 @@ fn written_lines(bucket: &str, key: &[u8], written: &WriteReply) -> Vec<String> 
         lines.push(format!("to resolve:  {get}"));
         lines.push(format!("             {put}"));
     }
-    lines.push(format!(
-        "context {}",
-        Context::from_bytes(written.context.clone()).to_text()
-    ));
     lines
 }
 
-impl Get {
+impl GetArgs {
     async fn read(&self, client: &Client, key: &[u8]) -> Result<GetReply, Failure> {
         let mut get = client.get(self.bucket.as_str(), key);
         if let Some(r) = self.r {
@@ -436,9 +510,9 @@ impl Get {
         }
         let got = tools::get(get).await?;
         let seen = match &got.context {
-            Some(_) if self.value && got.siblings.len() > 1 => Seen::Part,
-            Some(context) => Seen::All(Context::from_bytes(context.clone())),
-            None => Seen::Nothing,
+            Some(_) if self.value && got.siblings.len() > 1 => LastAnswer::Part,
+            Some(context) => LastAnswer::All(Context::from_bytes(context.clone())),
+            None => LastAnswer::Nothing,
         };
         last_context::remember(client, &self.bucket, key, &seen);
         Ok(got)
@@ -470,7 +544,14 @@ impl Get {
             };
         }
         out.answer(ReadView::new(&self.bucket, &key, &got), || {
-            got_lines(&self.bucket, &key, &got)
+            let mut lines = got_lines(&self.bucket, &key, &got);
+            lines.extend(
+                got.context
+                    .iter()
+                    .filter(|_| self.show_context)
+                    .map(context_line),
+            );
+            lines
         })?;
         Ok(if got.siblings.is_empty() { 3 } else { 0 })
     }
@@ -489,7 +570,7 @@ fn got_lines(bucket: &str, key: &[u8], got: &GetReply) -> Vec<String> {
         1 => format!("1 value    {answered}"),
         many => format!("{many} siblings, written concurrently    {answered}"),
     }];
-    // The order of dots means nothing to people.
+    // Sort by time, because the order of dots means nothing to people.
     let mut siblings: Vec<&Version> = got.siblings.iter().collect();
     siblings.sort_by_key(|sibling| sibling.written_at_ms);
     for (number, sibling) in (1..).zip(siblings) {
@@ -503,20 +584,13 @@ fn got_lines(bucket: &str, key: &[u8], got: &GetReply) -> Vec<String> {
         lines.push(format!("version {version}"));
         return lines;
     }
-    let Some(context) = &got.context else {
-        return lines;
-    };
-    lines.push(format!(
-        "context {}",
-        Context::from_bytes(context.clone()).to_text()
-    ));
     if got.siblings.len() > 1 {
         lines.push(format!("to resolve:  {}", resolving(bucket, key)[1]));
     }
     lines
 }
 
-impl Keys {
+impl KeysArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let bucket = client.admin().bucket(&self.bucket).await?;
         let mut keys = client.bucket(&self.bucket).keys();
@@ -535,7 +609,7 @@ impl Keys {
     }
 }
 
-impl Explain {
+impl ExplainArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let key = self.encoding.bytes(&self.key)?;
         let reply = client.admin().explain(&self.bucket, &key).await?;
@@ -597,7 +671,7 @@ fn agreement_text(agreement: &AgreementReport) -> String {
     text
 }
 
-/// A clock in short form. The first characters of an actor's id suffice to distinguish actors.
+/// Formats a version vector. The first characters of an actor's id suffice to tell actors apart.
 fn clock_text(clock: &[(String, u64)]) -> String {
     let entries = clock
         .iter()

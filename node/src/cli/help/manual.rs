@@ -8,23 +8,25 @@ use std::{fs, io};
 use clap::{Command as Grammar, CommandFactory as _};
 use serde_json::json;
 
-use super::examples::examples_of;
+use super::{examples::examples_of, groups};
 use crate::cli::{
+    cluster::{ClusterCommand, RingCommand},
     failure::Failure,
-    grammar::{Cli, Command, Manual, RingCommand},
+    grammar::{Cli, Command, Manual},
     terminal::output::{Out, note},
 };
 
-/// The grammar of the command line, with examples in every help text.
+/// Returns the grammar of the command line, with its help texts.
 pub(crate) fn grammar() -> Grammar {
-    Cli::command()
+    groups::with_grouped_help(Cli::command())
 }
 
-/// The error for an unknown command, with the most similar one that exists.
+/// Returns the error for an unknown command, which suggests the most similar one. `None` if the
+/// command exists.
 pub(crate) fn unknown(command: &Command) -> Option<Failure> {
     let (group, words) = if let Command::Other(words) = command {
         ("", words)
-    } else if let Command::Ring(RingCommand::Other(words)) = command {
+    } else if let Command::Cluster(ClusterCommand::Ring(RingCommand::Other(words))) = command {
         ("ring ", words)
     } else {
         return None;
@@ -39,7 +41,7 @@ pub(crate) fn unknown(command: &Command) -> Option<Failure> {
     )))
 }
 
-/// The most similar command in a group or below it, if one is similar enough.
+/// Returns the command in or below `group` whose name is closest to `word`, if one is close enough.
 fn similar(group: &str, word: &str) -> Option<String> {
     let grammar = Cli::command();
     let outer = match group {

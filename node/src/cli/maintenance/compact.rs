@@ -12,30 +12,38 @@ use serde_json::{Value, json};
 
 use crate::cli::{
     failure::Failure,
-    terminal::output::{Out, note},
+    terminal::{
+        output::{Out, note},
+        table::{
+            Column::{Left, Right},
+            table,
+        },
+    },
 };
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const WAIT: Duration = Duration::from_hours(24);
-/// A node that is silent for this long is left out. A store that reopens is silent for a moment.
+/// A node that has not answered for this long counts as failed. Shorter silences are normal while a
+/// store reopens.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Give back the disk space of deleted, expired, dropped and moved data now; exit code 1 if a node cannot.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Compact {}
+pub(crate) struct CompactArgs {}
 
-/// What is known of one node.
+/// The progress of the compaction on one node.
 #[derive(Debug)]
-struct Node {
-    /// Its last answer.
+struct NodeCompaction {
+    /// The node's last answer.
     status: CompactionStatus,
     heard: Instant,
-    /// The number of the request that it has to fulfil; none if it knows of no request.
+    /// The number of the compaction request that the node must finish. `None` if the node has not
+    /// acknowledged one.
     goal: Option<u64>,
     bytes_before: Option<u64>,
 }
 
-impl Node {
+impl NodeCompaction {
     fn hear(&mut self, status: CompactionStatus, started: bool) {
         if status.silent {
             return;
@@ -53,7 +61,8 @@ impl Node {
         self.goal.is_some_and(|goal| self.status.fulfilled >= goal)
     }
 
-    /// Why the node has not given its space back, if it is not going to.
+    /// Returns why the compaction has failed on this node. `None` if it has succeeded or is still
+    /// running.
     fn failure(&self) -> Option<&str> {
         if self.has_ended() {
             return self.status.failure.as_deref();
@@ -61,7 +70,7 @@ impl Node {
         (self.heard.elapsed() > SILENCE_MAX).then_some("it does not answer")
     }
 
-    fn line(&self) -> String {
+    fn row(&self) -> [String; 4] {
         let CompactionStatus { node, percent, .. } = &self.status;
         let step = if self.failure().is_some() {
             "failed".to_owned()
@@ -76,7 +85,7 @@ impl Node {
         };
         let before = size(self.bytes_before.unwrap_or(0));
         let now = size(self.status.disk_bytes);
-        format!("{node:<10} {step:<15} {before:>10} {now:>10}")
+        [node.clone(), step, before, now]
     }
 
     fn json(&self) -> Value {
@@ -88,9 +97,9 @@ impl Node {
     }
 }
 
-fn lines(nodes: &BTreeMap<String, Node>) -> Vec<String> {
-    let mut lines = vec!["NODE       STEP                BEFORE        NOW".to_owned()];
-    lines.extend(nodes.values().map(Node::line));
+fn lines(nodes: &BTreeMap<String, NodeCompaction>) -> Vec<String> {
+    let columns = [Left("NODE"), Left("STEP"), Right("BEFORE"), Right("NOW")];
+    let mut lines = table(columns, nodes.values().map(NodeCompaction::row));
     for (name, node) in nodes {
         lines.extend(
             node.failure()
@@ -100,7 +109,7 @@ fn lines(nodes: &BTreeMap<String, Node>) -> Vec<String> {
     lines
 }
 
-impl Compact {
+impl CompactArgs {
     pub(crate) async fn run(
         &self,
         client: &Client,
@@ -118,19 +127,22 @@ impl Compact {
             };
             let mut is_unasked = false;
             for status in rows {
-                let node = nodes.entry(status.node.clone()).or_insert_with(|| Node {
-                    status: status.clone(),
-                    heard: Instant::now(),
-                    goal: None,
-                    bytes_before: None,
-                });
+                let node = nodes
+                    .entry(status.node.clone())
+                    .or_insert_with(|| NodeCompaction {
+                        status: status.clone(),
+                        heard: Instant::now(),
+                        goal: None,
+                        bytes_before: None,
+                    });
                 let answers = !status.silent;
                 node.hear(status, start);
                 is_unasked |= answers && node.goal.is_none();
             }
             start = is_unasked;
-            let json = json!({ "nodes": nodes.values().map(Node::json).collect::<Vec<_>>() });
-            let has_failed = |node: &Node| node.failure().is_some();
+            let json =
+                json!({ "nodes": nodes.values().map(NodeCompaction::json).collect::<Vec<_>>() });
+            let has_failed = |node: &NodeCompaction| node.failure().is_some();
             if nodes
                 .values()
                 .all(|node| node.has_ended() || has_failed(node))

@@ -1,7 +1,7 @@
 //! `quorate hints`: shows the hints that nodes keep for each other.
 
 use quorate_client::Client;
-use quorate_server::text::size;
+use quorate_server::text::{duration, size};
 use quorate_wire::{HintStatus, HintsReport};
 use serde_json::{Value, json};
 
@@ -9,23 +9,27 @@ use crate::cli::{
     failure::Failure,
     terminal::{
         output::Out,
-        watch::{self, Look},
+        table::{
+            Column::{Left, Right},
+            table,
+        },
+        watch::{self, Rendered},
     },
 };
 
 /// Show the hints that nodes keep for each other, and how fast they are delivered.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Hints {
+pub(crate) struct HintsArgs {
     /// Repeat until Ctrl-C.
     #[arg(long)]
     watch: bool,
 }
 
-impl Hints {
+impl HintsArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let look = async || {
             let reply = client.admin().hints().await?;
-            Ok(Look {
+            Ok(Rendered {
                 json: hints_json(&reply),
                 lines: lines(&reply),
             })
@@ -33,7 +37,7 @@ impl Hints {
         if self.watch {
             return watch::watch(out, look).await;
         }
-        let Look { json, lines } = look().await?;
+        let Rendered { json, lines } = look().await?;
         out.answer(json, || lines)
     }
 }
@@ -64,24 +68,29 @@ fn lines(reply: &HintsReport) -> Vec<String> {
     } else if reply.kept.is_empty() {
         lines.push("no hints: no write waits for its delivery".to_owned());
     } else {
-        lines.push(format!(
-            "{:<10} {:<10} {:>9} {:>10} {:>9} {:>9} {:>9}",
-            "HOLDER", "OWNER", "COUNT", "BYTES", "OLDEST", "PER MIN", "LEFT"
-        ));
-    }
-    for kept in &reply.kept {
-        let left = seconds_left(kept).map_or_else(|| "-".to_owned(), |left| format!("{left} s"));
-        let line = format!(
-            "{:<10} {:<10} {:>9} {:>10} {:>9} {:>9} {left:>9}  {}",
-            kept.holder,
-            kept.owner,
-            kept.count,
-            size(kept.bytes),
-            format!("{} s", kept.oldest_ms / 1_000),
-            kept.per_minute,
-            kept.trouble.as_deref().unwrap_or_default(),
-        );
-        lines.push(line.trim_end().to_owned());
+        let columns = [
+            Left("HOLDER"),
+            Left("OWNER"),
+            Right("COUNT"),
+            Right("BYTES"),
+            Right("OLDEST"),
+            Right("PER MIN"),
+            Right("LEFT"),
+            Left(""),
+        ];
+        let rows = reply.kept.iter().map(|kept| {
+            [
+                kept.holder.clone(),
+                kept.owner.clone(),
+                kept.count.to_string(),
+                size(kept.bytes),
+                duration(kept.oldest_ms / 1_000),
+                kept.per_minute.to_string(),
+                seconds_left(kept).map_or_else(|| "-".to_owned(), duration),
+                kept.trouble.clone().unwrap_or_default(),
+            ]
+        });
+        lines.extend(table(columns, rows));
     }
     lines.extend(reply.reasons.iter().map(|reason| format!("! {reason}")));
     lines

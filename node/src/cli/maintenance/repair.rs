@@ -8,7 +8,14 @@ use quorate_wire::{ErrorCode, PairStatus, RepairReport};
 
 use crate::cli::{
     failure::Failure,
-    terminal::output::{Out, note},
+    terminal::{
+        output::Out,
+        table::{
+            Column::{Left, Right},
+            table,
+        },
+        watch::WaitNotes,
+    },
 };
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -17,7 +24,7 @@ const WAIT_REPAIR: Duration = Duration::from_mins(10);
 
 /// Compare all replicas now, and repair the differences.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Repair {
+pub(crate) struct RepairArgs {
     /// Only replicas that hold keys of this bucket.
     bucket: Option<String>,
     /// Return when every pair has been compared and agrees.
@@ -35,29 +42,35 @@ async fn ask(client: &Client, bucket: Option<&str>, start: bool) -> Result<Repai
 }
 
 fn lines(reply: &RepairReport) -> Vec<String> {
-    let mut lines = vec![format!(
-        "{:<10} {:<10} {:>2}  {:<6} {:>12} {:>8} {:>10} {:>12}",
-        "NODE", "PEER", "N", "TREES", "AGREED", "BEHIND", "MOVED", "BYTES"
-    )];
-    for pair in &reply.pairs {
+    let columns = [
+        Left("NODE"),
+        Left("PEER"),
+        Right("N"),
+        Left("TREES"),
+        Right("AGREED"),
+        Right("BEHIND"),
+        Right("MOVED"),
+        Right("BYTES"),
+        Left(""),
+    ];
+    let rows = reply.pairs.iter().map(|pair| {
         let agreed = pair.agreed_ms_ago.map_or_else(
             || "never".to_owned(),
             |ms| format!("{}.{} s ago", ms / 1_000, ms % 1_000 / 100),
         );
-        lines.push(format!(
-            "{:<10} {:<10} {:>2}  {:<6} {:>12} {:>8} {:>10} {:>12}  {}",
-            pair.node,
-            pair.peer,
-            pair.n,
-            if pair.equal { "equal" } else { "differ" },
+        [
+            pair.node.clone(),
+            pair.peer.clone(),
+            pair.n.to_string(),
+            if pair.equal { "equal" } else { "differ" }.to_owned(),
             agreed,
-            pair.behind_keys,
-            pair.moved_keys,
-            pair.moved_bytes,
-            pair.trouble.as_deref().unwrap_or_default(),
-        ));
-    }
-    lines
+            pair.behind_keys.to_string(),
+            pair.moved_keys.to_string(),
+            pair.moved_bytes.to_string(),
+            pair.trouble.clone().unwrap_or_default(),
+        ]
+    });
+    table(columns, rows)
 }
 
 /// Returns a line for each node that did not answer.
@@ -90,22 +103,7 @@ fn late(what: &str, reasons: &[String], reply: &RepairReport) -> Failure {
     failure
 }
 
-/// The last reason for waiting that was shown.
-#[derive(Default)]
-pub(crate) struct Told(String);
-
-impl Told {
-    /// Shows the first reason if it is news.
-    pub(crate) fn waits_for(&mut self, reasons: &[String]) {
-        let first = reasons.first().cloned().unwrap_or_default();
-        if first != self.0 {
-            note(&format!("waiting: {first}"));
-            self.0 = first;
-        }
-    }
-}
-
-impl Repair {
+impl RepairArgs {
     pub(crate) async fn run(
         &self,
         client: &Client,
@@ -113,7 +111,7 @@ impl Repair {
         out: &mut Out,
     ) -> Result<(), Failure> {
         let until = Instant::now() + timeout.unwrap_or(WAIT_REPAIR);
-        let mut told = Told::default();
+        let mut told = WaitNotes::default();
         let bucket = self.bucket.as_deref();
         let mut reply = ask(client, bucket, true).await?;
         if !self.wait {
@@ -128,7 +126,7 @@ impl Repair {
             if missing.is_empty() {
                 return out.answer(SyncView::new(&reply), || lines(&reply));
             }
-            if until <= Instant::now() {
+            if Instant::now() >= until {
                 return Err(late("not all pairs have been compared", &missing, &reply));
             }
             told.waits_for(&missing);
@@ -138,21 +136,21 @@ impl Repair {
     }
 }
 
-/// A node whose copies do not count yet, if there is one.
+/// Returns the name of a node that is still being rebuilt, if there is one.
 async fn rebuilding(client: &Client) -> Result<Option<String>, Failure> {
     let nodes = client.admin().status().await?.nodes.into_iter();
     let mut names = nodes.filter(|node| node.rebuilding).map(|node| node.name);
     Ok(names.next())
 }
 
-/// `cluster wait-converged`.
+/// Runs `cluster wait-converged`.
 pub(crate) async fn wait_converged(
     client: &Client,
     timeout: Option<Duration>,
     out: &mut Out,
 ) -> Result<(), Failure> {
     let until = Instant::now() + timeout.unwrap_or(WAIT_CONVERGED);
-    let mut told = Told::default();
+    let mut told = WaitNotes::default();
     loop {
         let mut reply = ask(client, None, false).await;
         if let Ok(reply) = &mut reply
@@ -167,11 +165,11 @@ pub(crate) async fn wait_converged(
             Ok(reply) if reply.converged => {
                 return out.answer(SyncView::new(&reply), || vec!["converged".to_owned()]);
             }
-            Ok(reply) if until <= now => {
+            Ok(reply) if now >= until => {
                 return Err(late("not converged", &reply.reasons, &reply));
             }
             Ok(reply) => told.waits_for(&reply.reasons),
-            Err(failure) if until <= now => {
+            Err(failure) if now >= until => {
                 let message = format!("not converged: {failure}");
                 return Err(Failure::new(ErrorCode::UnknownOutcome, message));
             }

@@ -36,7 +36,7 @@ use crate::cli::{
 /// they may have been deleted since: the node was out of the ring, or its data directory was
 /// restored, copied or truncated.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Salvage {
+pub(crate) struct SalvageArgs {
     /// Name of the node.
     node: String,
     /// Only records of a key in this bucket.
@@ -63,7 +63,7 @@ pub(crate) struct Salvage {
 
 /// What has happened to a version since it was quarantined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum VersionFate {
     /// A replica has it.
     Held,
     /// A replica knows that it was replaced or deleted.
@@ -72,7 +72,7 @@ enum State {
     Missing,
 }
 
-impl State {
+impl VersionFate {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Held => "held",
@@ -84,14 +84,14 @@ impl State {
 
 /// Totals of the quarantined records.
 #[derive(Debug, Default)]
-struct Sum {
+struct QuarantineTotals {
     records: u64,
     bytes: u64,
     why: BTreeMap<String, u64>,
     oldest_ms: Option<u64>,
 }
 
-impl Sum {
+impl QuarantineTotals {
     fn add(&mut self, row: &QuarantineRow) {
         self.records += 1;
         self.bytes += row.bytes;
@@ -117,7 +117,7 @@ impl Sum {
 
 /// The results of restoring and discarding.
 #[derive(Debug, Default)]
-struct Done {
+struct SalvageResult {
     restored: u64,
     held: u64,
     replaced: u64,
@@ -125,7 +125,7 @@ struct Done {
     refused: Vec<Value>,
 }
 
-impl Salvage {
+impl SalvageArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
         let key = match &self.key {
             Some(key) => Some(Bytes::from(self.encoding.bytes(key)?)),
@@ -182,7 +182,8 @@ impl Salvage {
         key: Option<&Bytes>,
         out: &mut Out,
     ) -> Result<(), Failure> {
-        let (mut sum, mut listed, mut lines) = (Sum::default(), Vec::new(), Vec::new());
+        let (mut sum, mut listed, mut lines) =
+            (QuarantineTotals::default(), Vec::new(), Vec::new());
         let mut after = None;
         loop {
             let page = self.page(client, after).await?;
@@ -218,7 +219,7 @@ impl Salvage {
         key: Option<&Bytes>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let mut done = Done::default();
+        let mut done = SalvageResult::default();
         let mut after = None;
         loop {
             let page = self.page(client, after).await?;
@@ -243,7 +244,7 @@ impl Salvage {
         &self,
         client: &Client,
         row: &QuarantineRow,
-        done: &mut Done,
+        done: &mut SalvageResult,
     ) -> Result<bool, Failure> {
         if row.damaged || row.bucket.is_none() {
             let why = if row.damaged {
@@ -261,13 +262,13 @@ impl Salvage {
                 continue;
             };
             match state {
-                State::Held => done.held += 1,
-                State::Replaced if self.all => {
+                VersionFate::Held => done.held += 1,
+                VersionFate::Replaced if self.all => {
                     done.replaced += 1;
                     over = false;
                 }
-                State::Replaced | State::Missing => {
-                    let written = put(client, row, version, (value, *ttl)).await;
+                VersionFate::Replaced | VersionFate::Missing => {
+                    let written = put(client, row, version, value, *ttl).await;
                     match written {
                         Ok(()) => done.restored += 1,
                         Err(error) => {
@@ -287,7 +288,8 @@ async fn put(
     client: &Client,
     row: &QuarantineRow,
     version: &Version,
-    (value, ttl_ms): (&Bytes, Option<u64>),
+    value: &Bytes,
+    ttl_ms: Option<u64>,
 ) -> Result<(), ErrorBody> {
     let name = [&row.id[..], version.dot.as_bytes()].concat();
     let op_id = OpId::from_bytes(xxh3_128(&name).to_be_bytes());
@@ -297,7 +299,7 @@ async fn put(
         put = put.ttl(Duration::from_millis(ttl.max(1)));
     }
     let bucket = client.admin().bucket(bucket(row)).await;
-    // Where there are no siblings, an old value must not replace an existing one.
+    // In a bucket without siblings, the old value must not replace a current one.
     if bucket.map_err(tools::body)?.mode != Mode::Siblings {
         put = put.if_absent();
     }
@@ -306,9 +308,9 @@ async fn put(
 }
 
 /// The state of each version of a record, according to the replicas.
-async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<State>, Failure> {
+async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>, Failure> {
     if row.bucket.is_none() || row.versions.is_empty() {
-        return Ok(vec![State::Missing; row.versions.len()]);
+        return Ok(vec![VersionFate::Missing; row.versions.len()]);
     }
     let explained = client.admin().explain(bucket(row), &row.key).await?;
     let (mut held, mut clock) = (BTreeSet::new(), BTreeMap::new());
@@ -319,12 +321,13 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<State>, Fail
             *known = (*known).max(*n);
         }
     }
-    // A strong key has one version after the other, and its clock names only the last one.
+    // A strong key has a single history, so a version that no replica holds has been replaced. Its
+    // clock names only the last version, and cannot show that.
     let replicas = &explained.replicas;
     let is_strong = replicas.iter().any(|replica| replica.agreement.is_some());
     let state = |version: &Version| {
         if held.contains(version.dot.as_str()) {
-            return State::Held;
+            return VersionFate::Held;
         }
         let named = version.dot.rsplit_once(':');
         let covered = named.is_some_and(|(actor, n)| {
@@ -333,9 +336,9 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<State>, Fail
                 .is_ok_and(|n: u64| known.is_some_and(|known| n <= known))
         });
         if covered || is_strong {
-            State::Replaced
+            VersionFate::Replaced
         } else {
-            State::Missing
+            VersionFate::Missing
         }
     };
     Ok(row.versions.iter().map(state).collect())
@@ -351,7 +354,7 @@ fn why(row: &QuarantineRow) -> &'static str {
     row.why.map_or("", QuarantineReason::as_str)
 }
 
-fn row_json(row: &QuarantineRow, states: &[State]) -> Value {
+fn row_json(row: &QuarantineRow, states: &[VersionFate]) -> Value {
     let mut json = view::json(BucketKeyView::new(bucket(row), &row.key));
     json["since"] = json!(rfc3339(row.since_ms));
     json["why"] = json!(why(row));
@@ -369,7 +372,7 @@ fn row_json(row: &QuarantineRow, states: &[State]) -> Value {
     json
 }
 
-fn row_lines(row: &QuarantineRow, states: &[State]) -> Vec<String> {
+fn row_lines(row: &QuarantineRow, states: &[VersionFate]) -> Vec<String> {
     let bucket = row.bucket.as_deref().unwrap_or("(dropped)");
     let mut head = format!("{bucket} {}   {}", show_key(&row.key), why(row));
     if let Some(owner) = &row.hint_for {
@@ -391,7 +394,7 @@ fn row_lines(row: &QuarantineRow, states: &[State]) -> Vec<String> {
     lines
 }
 
-impl Done {
+impl SalvageResult {
     fn refuse(&mut self, row: &QuarantineRow, error: &ErrorBody) {
         let mut json = view::json(BucketKeyView::new(bucket(row), &row.key));
         json["code"] = json!(error.code.as_str());

@@ -11,7 +11,7 @@ use crate::cli::failure::Failure;
 
 /// Run a node.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Serve {
+pub(crate) struct ServeArgs {
     /// The node's configuration.
     #[arg(long, env = "QUORATE_CONFIG")]
     config: PathBuf,
@@ -50,7 +50,7 @@ pub(crate) struct Serve {
     cluster_name: Option<String>,
 }
 
-impl Serve {
+impl ServeArgs {
     pub(crate) fn run(self, verbose: bool) -> Result<u8, Failure> {
         let loaded = quorate_server::load_config(&self.config);
         let mut config = loaded.map_err(|error| Failure::usage(error.to_string()))?;

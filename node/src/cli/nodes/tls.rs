@@ -30,8 +30,9 @@ use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use crate::cli::{
     failure::Failure,
+    files::replace_file,
     help::examples::examples,
-    terminal::output::{Format, line, note},
+    terminal::output::{OutputFormat, line, note},
 };
 
 const AUTHORITY_EXPIRES: Duration = Duration::from_hours(24 * 365 * 10);
@@ -128,7 +129,7 @@ pub(crate) enum Tls {
 }
 
 impl Tls {
-    pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
+    pub(crate) fn run(self, format: OutputFormat) -> Result<(), Failure> {
         let (out, made) = match self {
             Self::Ca {
                 out,
@@ -175,14 +176,14 @@ impl Tls {
                     .map_err(|_| Failure::usage("the clock is before 1970"))?;
                 let token = token(&ca, &role, &name, until.map(|until| until.as_secs()))?;
                 return match format {
-                    Format::Json => {
+                    OutputFormat::Json => {
                         let json = json!({
                             "token": token, "id": token_id(&token), "role": role, "name": name,
                             "expires": until.map(|until| rfc3339(until.as_secs() * 1_000)),
                         });
                         line(&json.to_string())
                     }
-                    Format::Table => {
+                    OutputFormat::Table => {
                         note(&format!(
                             "id {}, for revoked_tokens in node.toml",
                             token_id(&token)
@@ -197,22 +198,22 @@ impl Tls {
 }
 
 /// The files that were written, and the expiry of the certificate among them.
-pub(crate) struct Made {
+pub(crate) struct IssuedFiles {
     files: Vec<&'static str>,
     /// In Unix seconds.
     expires: u64,
 }
 
-impl Made {
-    fn tell(&self, out: &Path, format: Format) -> Result<(), Failure> {
+impl IssuedFiles {
+    fn tell(&self, out: &Path, format: OutputFormat) -> Result<(), Failure> {
         let Self { files, expires } = self;
         let expires = rfc3339(expires * 1_000);
         match format {
-            Format::Json => {
+            OutputFormat::Json => {
                 let json = json!({ "out": out, "files": files, "expires": expires });
                 line(&json.to_string())
             }
-            Format::Table => {
+            OutputFormat::Table => {
                 let (files, out) = (files.join(", "), out.display());
                 line(&format!("wrote {files} to {out}; expires {expires}"))
             }
@@ -243,7 +244,7 @@ pub(crate) fn authority(
     out: &Path,
     name: &str,
     expires: Option<Duration>,
-) -> Result<Made, Failure> {
+) -> Result<IssuedFiles, Failure> {
     let mut random = [0_u8; 48];
     fill(&mut random)?;
     let (id, secret) = random.split_at(16);
@@ -260,7 +261,7 @@ pub(crate) fn authority(
         0o600,
     )?;
     let files = vec!["cluster.toml", "ca.pem", "ca.key", "cluster.key"];
-    Ok(Made { files, expires })
+    Ok(IssuedFiles { files, expires })
 }
 
 /// Creates an authority's certificate, and returns it with its expiry in Unix seconds.
@@ -281,11 +282,11 @@ fn self_signed(
     Ok((certificate.pem(), expires))
 }
 
-/// The time after this duration, in Unix seconds.
+/// Returns the Unix time, in seconds, at which `expires` will have passed.
 fn end(expires: Duration) -> Result<u64, Failure> {
     // Certificates store the year with four digits.
     let most = Duration::from_hours(24 * 365 * 1_000);
-    if most < expires {
+    if expires > most {
         return Err(Failure::usage(
             "a certificate is valid for a thousand years at most",
         ));
@@ -381,7 +382,7 @@ pub(crate) fn node(
     out: &Path,
     name: &str,
     expires: Option<Duration>,
-) -> Result<Made, Failure> {
+) -> Result<IssuedFiles, Failure> {
     let authority = Authority::load(ca)?;
     let identity = identity(authority.cluster, Role::Node, name)?;
     let key = KeyPair::generate().map_err(internal)?;
@@ -392,7 +393,7 @@ pub(crate) fn node(
     write(&out.join("node.key"), &key.serialize_pem(), 0o600)?;
     write(&out.join("cluster.key"), &authority.secret, 0o600)?;
     let files = vec!["ca.pem", "node.pem", "node.key", "cluster.key"];
-    Ok(Made { files, expires })
+    Ok(IssuedFiles { files, expires })
 }
 
 /// Creates a client's certificate.
@@ -402,7 +403,7 @@ pub(crate) fn client(
     out: &Path,
     name: &str,
     expires: Option<Duration>,
-) -> Result<Made, Failure> {
+) -> Result<IssuedFiles, Failure> {
     let authority = Authority::load(ca)?;
     let role = match role {
         "read" => Role::Read,
@@ -418,7 +419,7 @@ pub(crate) fn client(
     write(&out.join("client.pem"), &certificate, 0o644)?;
     write(&out.join("client.key"), &key.serialize_pem(), 0o600)?;
     let files = vec!["ca.pem", "client.pem", "client.key"];
-    Ok(Made { files, expires })
+    Ok(IssuedFiles { files, expires })
 }
 
 /// Renews the certificates in these directories, or the authority's own.
@@ -426,17 +427,17 @@ fn renew(
     ca: &Path,
     dirs: &[PathBuf],
     expires: Option<Duration>,
-    format: Format,
+    format: OutputFormat,
 ) -> Result<(), Failure> {
     let authority = Authority::load(ca)?;
     if dirs.is_empty() {
         let (certificate, expires) = self_signed(&authority.name, authority.issuer.key(), expires)?;
-        replace(&ca.join("ca.pem"), &certificate)?;
+        replace_file(&ca.join("ca.pem"), certificate.as_bytes(), 0o644)?;
         note(
             "nodes and clients keep their copies of the old one until you renew their directories",
         );
         let files = vec!["ca.pem"];
-        return Made { files, expires }.tell(ca, format);
+        return IssuedFiles { files, expires }.tell(ca, format);
     }
     for dir in dirs {
         let found = ["node", "client"]
@@ -461,10 +462,10 @@ fn renew(
         let key = fs::read_to_string(dir.join(format!("{whose}.key")))?;
         let key = KeyPair::from_pem(&key).map_err(|error| bad(&error))?;
         let (certificate, expires) = authority.issue(&identity, &hosts(&old), &key, expires)?;
-        replace(&dir.join("ca.pem"), &authority.certificate)?;
-        replace(&dir.join(file), &certificate)?;
+        replace_file(&dir.join("ca.pem"), authority.certificate.as_bytes(), 0o644)?;
+        replace_file(&dir.join(file), certificate.as_bytes(), 0o644)?;
         let files = vec!["ca.pem", file];
-        Made { files, expires }.tell(dir, format)?;
+        IssuedFiles { files, expires }.tell(dir, format)?;
     }
     Ok(())
 }
@@ -488,13 +489,6 @@ fn hosts(certificate: &CertificateDer<'_>) -> Vec<String> {
         Some(address.ok()?.to_string())
     };
     names.filter_map(host).collect()
-}
-
-/// Replaces a certificate atomically, so that no reader sees half of it.
-fn replace(path: &Path, text: &str) -> Result<(), Failure> {
-    let draft = path.with_extension("new");
-    fs::write(&draft, text)?;
-    Ok(fs::rename(&draft, path)?)
 }
 
 fn no_role(word: &str) -> Failure {
@@ -532,7 +526,7 @@ fn identity(cluster: u128, role: Role, name: &str) -> Result<Identity, Failure> 
 
 fn check_name(name: &str) -> Result<(), Failure> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    if name.is_empty() || quorate_ring::NAME_BYTES_MAX < name.len() || !name.bytes().all(good) {
+    if name.is_empty() || name.len() > quorate_ring::NAME_BYTES_MAX || !name.bytes().all(good) {
         return Err(Failure::usage(format!(
             "a name is 1 to {} letters, digits, '.', '_' or '-', not {name:?}",
             quorate_ring::NAME_BYTES_MAX
@@ -610,15 +604,15 @@ mod tests {
         let certificate = dirs[0].join("node.pem");
         let before = fs::read(&certificate).unwrap();
 
-        renew(&ca, &[], Some(Duration::ZERO), Format::Json).unwrap();
+        renew(&ca, &[], Some(Duration::ZERO), OutputFormat::Json).unwrap();
         let [own, _] = key_ids(&ca.join("ca.pem"));
         let [_, issuer] = key_ids(&certificate);
         assert!(own.is_some() && own == issuer);
-        let refused = renew(&ca, &dirs, None, Format::Json).unwrap_err();
+        let refused = renew(&ca, &dirs, None, OutputFormat::Json).unwrap_err();
         assert!(refused.message.contains("Renew it first"), "{refused}");
         assert_eq!(fs::read(&certificate).unwrap(), before);
 
-        renew(&ca, &[], None, Format::Json).unwrap();
-        renew(&ca, &dirs, None, Format::Json).unwrap();
+        renew(&ca, &[], None, OutputFormat::Json).unwrap();
+        renew(&ca, &dirs, None, OutputFormat::Json).unwrap();
     }
 }

@@ -20,7 +20,7 @@ use rustyline::{
 const LINES_MAX: usize = 500;
 
 /// Completes the words of a line.
-pub(crate) struct Words {
+pub(crate) struct LineCompleter {
     grammar: Grammar,
     /// Commands of the prompt itself, with their possible arguments.
     own: &'static [(&'static str, &'static [&'static str])],
@@ -28,7 +28,7 @@ pub(crate) struct Words {
 }
 
 /// What precedes the word that is being completed.
-struct Place<'g> {
+struct ParsedPrefix<'g> {
     command: &'g Grammar,
     /// The number of positional arguments already given.
     positionals: usize,
@@ -36,7 +36,7 @@ struct Place<'g> {
     option: Option<&'g Arg>,
 }
 
-impl<'g> Place<'g> {
+impl<'g> ParsedPrefix<'g> {
     /// The positional argument that is being completed, unless it is the value of an option.
     fn awaits(&self) -> Option<&'g Arg> {
         let argument = self.command.get_positionals().nth(self.positionals);
@@ -44,7 +44,7 @@ impl<'g> Place<'g> {
     }
 }
 
-impl Words {
+impl LineCompleter {
     pub(crate) fn new(
         mut grammar: Grammar,
         own: &'static [(&'static str, &'static [&'static str])],
@@ -57,7 +57,7 @@ impl Words {
         }
     }
 
-    /// The start of the last word of `line`, and its possible completions.
+    /// Returns the offset of the last word of `line`, and its possible completions.
     fn candidates(&self, line: &str, earlier: &[&str]) -> (usize, Vec<String>) {
         let start = line.rfind(char::is_whitespace).map_or(0, |at| at + 1);
         let (before, word) = line.split_at(start);
@@ -99,7 +99,7 @@ impl Words {
         (start, found.into_iter().collect())
     }
 
-    /// The values of this argument in earlier lines, for any command.
+    /// Returns the values that earlier lines have given for this argument, in any command.
     fn used(&self, argument: &Arg, earlier: &[&str]) -> BTreeSet<String> {
         let mut used = BTreeSet::new();
         if argument.get_id() == "bucket" {
@@ -117,8 +117,8 @@ impl Words {
         used
     }
 
-    fn place(&self, before: &[&str]) -> Place<'_> {
-        let mut place = Place {
+    fn place(&self, before: &[&str]) -> ParsedPrefix<'_> {
+        let mut place = ParsedPrefix {
             command: &self.grammar,
             positionals: 0,
             option: None,
@@ -161,7 +161,7 @@ fn options(command: &Grammar) -> impl Iterator<Item = String> {
     shown.filter_map(|argument| Some(format!("--{}", argument.get_long()?)))
 }
 
-impl Completer for Words {
+impl Completer for LineCompleter {
     type Candidate = String;
 
     fn complete(
@@ -184,7 +184,7 @@ impl Completer for Words {
     }
 }
 
-impl Hinter for Words {
+impl Hinter for LineCompleter {
     type Hint = String;
 
     fn hint(&self, line: &str, at: usize, context: &Context<'_>) -> Option<String> {
@@ -192,15 +192,15 @@ impl Hinter for Words {
     }
 }
 
-impl Highlighter for Words {
+impl Highlighter for LineCompleter {
     /// Suggestions are dim.
     fn highlight_hint<'h>(&self, hint: &'h str) -> Cow<'h, str> {
         Cow::Owned(format!("\x1b[2m{hint}\x1b[0m"))
     }
 }
 
-impl Validator for Words {}
-impl Helper for Words {}
+impl Validator for LineCompleter {}
+impl Helper for LineCompleter {}
 
 #[cfg(test)]
 mod tests {
@@ -208,7 +208,7 @@ mod tests {
     use crate::cli::help::manual::grammar;
 
     fn candidates(line: &str) -> Vec<String> {
-        let words = Words::new(grammar(), &[(":kill", &["n1", "n2"])]);
+        let words = LineCompleter::new(grammar(), &[(":kill", &["n1", "n2"])]);
         let earlier = [
             "put carts anna milk",
             "get carts berta",

@@ -11,24 +11,29 @@ use clap::{Command as Grammar, FromArgMatches as _};
 use serde_json::{Value, json};
 
 use self::{
-    complete::Words,
+    complete::LineCompleter,
     prompt::{Interrupt, Prompt},
 };
 use crate::cli::{
-    dispatch::{Session, Target},
+    bulk::BulkCommand,
+    data::DataCommand,
+    dispatch::{ClusterConnections, ConnectTarget},
     failure::Failure,
     grammar::{Cli, Command},
     help::manual,
     terminal::{
-        output::{Format, Out, fail, line, note},
+        output::{Out, OutputFormat, fail, line, note},
         quoting,
     },
 };
 
 /// Runs commands until the input ends.
-pub(crate) async fn run(session: Session, format: Format) -> Result<(), Failure> {
-    let mut shell = Shell::new(session, format);
-    let words = Words::new(manual::grammar(), &[("exit", &[]), ("quit", &[])]);
+pub(crate) async fn run(
+    connections: ClusterConnections,
+    format: OutputFormat,
+) -> Result<(), Failure> {
+    let mut shell = Shell::new(connections, format);
+    let words = LineCompleter::new(manual::grammar(), &[("exit", &[]), ("quit", &[])]);
     let mut prompt = Prompt::start("quorate> ", Interrupt::Clears, words);
     if prompt.is_terminal() {
         note("any command, without the word quorate; Tab completes, exit ends, help lists them");
@@ -49,19 +54,19 @@ pub(crate) async fn run(session: Session, format: Format) -> Result<(), Failure>
             }
         }
     }
-    shell.session.close().await;
+    shell.connections.close().await;
     Ok(())
 }
 
 /// Parses and runs single lines.
 pub(crate) struct Shell {
     grammar: Grammar,
-    pub(crate) session: Session,
-    format: Format,
+    pub(crate) connections: ClusterConnections,
+    format: OutputFormat,
 }
 
-/// The meaning of a line.
-enum Wish {
+/// What a line of the shell asks for.
+enum ShellLine {
     Nothing,
     Help(String),
     Run(Box<Parsed>),
@@ -69,15 +74,21 @@ enum Wish {
 
 struct Parsed {
     command: Command,
-    target: Target,
-    format: Format,
+    target: ConnectTarget,
+    format: OutputFormat,
+}
+
+fn reads_stdin(command: &Command) -> bool {
+    matches!(command, Command::Data(DataCommand::Put(put)) if put.reads_stdin())
+        || matches!(command, Command::Data(DataCommand::Append(append)) if append.reads_stdin())
+        || matches!(command, Command::Bulk(BulkCommand::Import(import)) if import.reads_stdin())
 }
 
 impl Shell {
-    pub(crate) fn new(session: Session, format: Format) -> Self {
+    pub(crate) fn new(connections: ClusterConnections, format: OutputFormat) -> Self {
         Self {
             grammar: manual::grammar().no_binary_name(true),
-            session,
+            connections,
             format,
         }
     }
@@ -86,11 +97,13 @@ impl Shell {
     async fn answer(&mut self, text: &[u8]) -> Option<Value> {
         let mut out = Out::keeping();
         let result = match self.parse(text) {
-            Ok(Wish::Nothing) => return None,
-            Ok(Wish::Help(help)) => Ok((json!({ "help": help }), 0)),
-            Ok(Wish::Run(parsed)) => {
+            Ok(ShellLine::Nothing) => return None,
+            Ok(ShellLine::Help(help)) => Ok((json!({ "help": help }), 0)),
+            Ok(ShellLine::Run(parsed)) => {
                 let target = &parsed.target;
-                let run = self.session.execute_at(target, &parsed.command, &mut out);
+                let run = self
+                    .connections
+                    .execute_at(target, &parsed.command, &mut out);
                 Box::pin(run).await.map(|exit| (out.kept(), exit))
             }
             Err(failure) => Err(failure),
@@ -104,12 +117,14 @@ impl Shell {
     /// Runs a command for a person, and prints its output.
     pub(crate) async fn obey(&mut self, text: &[u8]) {
         let (result, format) = match self.parse(text) {
-            Ok(Wish::Nothing) => return,
-            Ok(Wish::Help(help)) => (line(&help), self.format),
-            Ok(Wish::Run(parsed)) => {
+            Ok(ShellLine::Nothing) => return,
+            Ok(ShellLine::Help(help)) => (line(&help), self.format),
+            Ok(ShellLine::Run(parsed)) => {
                 let mut out = Out::stdout(parsed.format);
                 let target = &parsed.target;
-                let run = self.session.execute_at(target, &parsed.command, &mut out);
+                let run = self
+                    .connections
+                    .execute_at(target, &parsed.command, &mut out);
                 (Box::pin(run).await.map(drop), parsed.format)
             }
             Err(failure) => (Err(failure), self.format),
@@ -119,11 +134,11 @@ impl Shell {
         }
     }
 
-    fn parse(&mut self, text: &[u8]) -> Result<Wish, Failure> {
+    fn parse(&mut self, text: &[u8]) -> Result<ShellLine, Failure> {
         let words = quoting::split(text);
         let words = words.ok_or_else(|| Failure::usage("a quote is not closed"))?;
         let words = match &words[..] {
-            [] => return Ok(Wish::Nothing),
+            [] => return Ok(ShellLine::Nothing),
             [first, rest @ ..] if quoting::is_program(first) => rest,
             all => all,
         };
@@ -132,20 +147,17 @@ impl Shell {
             Err(error) if error.use_stderr() => {
                 return Err(crate::cli::terminal::output::bad_arguments(&error));
             }
-            Err(help) => return Ok(Wish::Help(help.to_string())),
+            Err(help) => return Ok(ShellLine::Help(help.to_string())),
         };
         let cli = Cli::from_arg_matches(&matches)
             .map_err(|error| crate::cli::terminal::output::bad_arguments(&error))?;
-        let put = matches!(&cli.command, Command::Put(put) if put.reads_stdin());
-        let import = matches!(&cli.command, Command::Import(import) if import.reads_stdin());
-        let append = matches!(&cli.command, Command::Append(append) if append.reads_stdin());
-        if put || append || import {
+        if reads_stdin(&cli.command) {
             let message = "stdin is where the commands come from: give the file's name";
             return Err(Failure::usage(message));
         }
         let said = matches.value_source("output") == Some(clap::parser::ValueSource::CommandLine);
-        Ok(Wish::Run(Box::new(Parsed {
-            target: self.session.target.overridden(&cli, &matches),
+        Ok(ShellLine::Run(Box::new(Parsed {
+            target: self.connections.target.overridden(&cli, &matches),
             format: if said { cli.output } else { self.format },
             command: cli.command,
         })))

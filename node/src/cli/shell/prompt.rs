@@ -13,8 +13,8 @@ use std::{
 use rustyline::{CompletionType, Config, Editor, error::ReadlineError, history::DefaultHistory};
 use tokio::sync::mpsc;
 
-use super::complete::Words;
-use crate::cli::data::last_context;
+use super::complete::LineCompleter;
+use crate::cli::files::state_dir;
 
 /// What Ctrl-C does at the prompt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(crate) struct Prompt {
 }
 
 impl Prompt {
-    pub(crate) fn start(text: &'static str, interrupt: Interrupt, words: Words) -> Self {
+    pub(crate) fn start(text: &'static str, interrupt: Interrupt, words: LineCompleter) -> Self {
         let terminal = std::io::stdin().is_terminal();
         let (wanted, asked) = sync_channel(1);
         let (told, lines) = mpsc::channel(1);
@@ -88,17 +88,18 @@ fn read(asked: &Receiver<()>, told: &mpsc::Sender<Vec<u8>>) {
 fn edit(
     text: &str,
     interrupt: Interrupt,
-    words: Words,
+    words: LineCompleter,
     asked: &Receiver<()>,
     told: &mpsc::Sender<Vec<u8>>,
 ) {
     // The first Tab completes the common prefix of all candidates, the next one lists them.
     let listing = Config::builder().completion_type(CompletionType::List);
-    let Ok(mut editor) = Editor::<Words, DefaultHistory>::with_config(listing.build()) else {
+    let Ok(mut editor) = Editor::<LineCompleter, DefaultHistory>::with_config(listing.build())
+    else {
         return read(asked, told);
     };
     editor.set_helper(Some(words));
-    let history = last_context::dir().map(|dir| dir.join("history"));
+    let history = state_dir().map(|dir| dir.join("history"));
     if let Some(path) = &history {
         // The file does not exist at first.
         let _ = editor.load_history(path);

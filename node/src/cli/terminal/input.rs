@@ -20,7 +20,7 @@ pub(crate) struct Encoding {
 
 /// Where a value comes from.
 #[derive(Debug, Default, clap::Args)]
-pub(crate) struct Source {
+pub(crate) struct ValueInput {
     #[command(flatten)]
     pub(crate) encoding: Encoding,
     /// Read the value from a file, `-` for stdin.
@@ -47,7 +47,7 @@ impl Encoding {
     }
 }
 
-impl Source {
+impl ValueInput {
     /// Whether the value is read from stdin.
     pub(crate) fn reads_stdin(&self, text: Option<&OsStr>) -> bool {
         let file = self.file.as_ref().map(|path| path.as_os_str());

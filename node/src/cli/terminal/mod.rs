@@ -3,4 +3,5 @@
 pub(super) mod input;
 pub(super) mod output;
 pub(super) mod quoting;
+pub(super) mod table;
 pub(super) mod watch;

@@ -13,7 +13,7 @@ use crate::cli::failure::Failure;
 
 /// How answers are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum OutputFormat {
     /// A table for people.
     #[default]
     Table,
@@ -21,7 +21,7 @@ pub(crate) enum Format {
     Json,
 }
 
-/// The failure for arguments that cannot be parsed.
+/// Converts clap's error for arguments that cannot be parsed.
 pub(crate) fn bad_arguments(error: &clap::Error) -> Failure {
     let text = error.to_string();
     Failure::usage(text.trim_start_matches("error: ").trim_end())
@@ -31,7 +31,7 @@ pub(crate) fn bad_arguments(error: &clap::Error) -> Failure {
 /// each command.
 #[derive(Debug)]
 pub(crate) struct Out {
-    format: Format,
+    format: OutputFormat,
     sink: Sink,
 }
 
@@ -43,24 +43,25 @@ enum Sink {
 
 impl Out {
     /// Prints answers to stdout.
-    pub(crate) fn stdout(format: Format) -> Self {
+    pub(crate) fn stdout(format: OutputFormat) -> Self {
         let sink = Sink::Stdout(BufWriter::new(Stdout));
         Self { format, sink }
     }
 
-    /// Keeps the answer as JSON; see [`kept`](Self::kept).
+    /// Collects the answer as JSON instead of printing it. [`kept`](Self::kept) returns it.
     pub(crate) fn keeping() -> Self {
         Self {
-            format: Format::Json,
+            format: OutputFormat::Json,
             sink: Sink::Kept(json!({})),
         }
     }
 
-    pub(crate) const fn format(&self) -> Format {
+    pub(crate) const fn format(&self) -> OutputFormat {
         self.format
     }
 
-    /// Whether answers are kept, because a program expects exactly one per command.
+    /// Returns whether the answer is collected for a program, which expects exactly one per
+    /// command.
     pub(crate) const fn is_kept(&self) -> bool {
         matches!(self.sink, Sink::Kept(_))
     }
@@ -81,8 +82,8 @@ impl Out {
     ) -> Result<(), Failure> {
         match (&mut self.sink, self.format) {
             (Sink::Kept(kept), _) => *kept = view::json(view),
-            (Sink::Stdout(out), Format::Json) => writeln!(out, "{}", view::json(view))?,
-            (Sink::Stdout(out), Format::Table) => {
+            (Sink::Stdout(out), OutputFormat::Json) => writeln!(out, "{}", view::json(view))?,
+            (Sink::Stdout(out), OutputFormat::Table) => {
                 for text in lines() {
                     writeln!(out, "{text}")?;
                 }
@@ -110,8 +111,8 @@ impl Out {
                     items.push(view::json(view()));
                 }
             }
-            (Sink::Stdout(out), Format::Json) => writeln!(out, "{}", view::json(view()))?,
-            (Sink::Stdout(out), Format::Table) => writeln!(out, "{}", text())?,
+            (Sink::Stdout(out), OutputFormat::Json) => writeln!(out, "{}", view::json(view()))?,
+            (Sink::Stdout(out), OutputFormat::Table) => writeln!(out, "{}", text())?,
         }
         Ok(())
     }
@@ -170,12 +171,12 @@ pub(crate) fn exit_if_pipe_closed(error: &io::Error) {
 }
 
 /// Prints a failure, and returns its exit code.
-pub(crate) fn fail(failure: &Failure, format: Format) -> u8 {
+pub(crate) fn fail(failure: &Failure, format: OutputFormat) -> u8 {
     match format {
-        Format::Json => {
+        OutputFormat::Json => {
             let _ = line(&failure.to_json().to_string());
         }
-        Format::Table => {
+        OutputFormat::Table => {
             note(&format!("error: {failure}"));
             if let Some(advice) = &failure.advice {
                 note(&format!("hint: {advice}"));

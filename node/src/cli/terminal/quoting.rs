@@ -122,8 +122,8 @@ fn printable(bytes: &[u8]) -> Option<&str> {
     (!text.chars().any(char::is_control)).then_some(text)
 }
 
-/// A key for display: unchanged if possible. Quoted if it is not printable, or could be mistaken
-/// for a quoted key.
+/// Formats a key for display. It is quoted only if it is not printable, or could be mistaken for a
+/// quoted key.
 pub(crate) fn show_key(key: &[u8]) -> String {
     match printable(key) {
         Some(text) if !text.starts_with("$'") && !text.starts_with("--hex ") => text.to_owned(),
@@ -140,7 +140,7 @@ pub(crate) fn quote(bytes: &[u8]) -> String {
     }
 }
 
-/// The path of this program, so that it can be typed again from the current directory.
+/// Returns the path of this program, as the user can type it in the current directory.
 pub(crate) fn program() -> String {
     let typed = env::args_os().next().map(PathBuf::from);
     let typed = typed.unwrap_or_else(|| PathBuf::from("quorate"));

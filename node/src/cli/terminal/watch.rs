@@ -12,14 +12,14 @@ use std::{
 use quorate_wire::ErrorCode;
 use serde_json::Value;
 
-use super::output::{Format, Out, Stdout};
+use super::output::{Out, OutputFormat, Stdout, note};
 use crate::cli::failure::Failure;
 
 /// The interval between queries.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// An answer, in both formats.
-pub(crate) struct Look {
+/// An answer, as JSON and as lines for people.
+pub(crate) struct Rendered {
     pub(crate) json: Value,
     pub(crate) lines: Vec<String>,
 }
@@ -27,7 +27,7 @@ pub(crate) struct Look {
 /// Repeats the query `look` until the program is ended.
 pub(crate) async fn watch(
     out: &mut Out,
-    mut look: impl AsyncFnMut() -> Result<Look, Failure>,
+    mut look: impl AsyncFnMut() -> Result<Rendered, Failure>,
 ) -> Result<(), Failure> {
     if out.is_kept() {
         let message = "--watch never ends, so it cannot be used by a program that waits for the \
@@ -39,7 +39,7 @@ pub(crate) async fn watch(
     loop {
         let look = match look().await {
             Ok(look) => look,
-            Err(failure) if failure.code == ErrorCode::Unavailable => Look {
+            Err(failure) if failure.code == ErrorCode::Unavailable => Rendered {
                 json: failure.to_json(),
                 lines: vec![format!("error: {failure}")],
             },
@@ -47,8 +47,8 @@ pub(crate) async fn watch(
         };
         if look.json != told {
             match out.format() {
-                Format::Json => out.answer(&look.json, Vec::new)?,
-                Format::Table => screen.show(&look.lines)?,
+                OutputFormat::Json => out.answer(&look.json, Vec::new)?,
+                OutputFormat::Table => screen.show(&look.lines)?,
             }
             told = look.json;
         }
@@ -56,7 +56,24 @@ pub(crate) async fn watch(
     }
 }
 
-/// Stdout. On a terminal, each answer is drawn over the previous one.
+/// Tells the user what a command waits for, and does not repeat itself.
+#[derive(Default)]
+pub(crate) struct WaitNotes {
+    last: String,
+}
+
+impl WaitNotes {
+    /// Prints the first reason, unless it is the one that was printed last.
+    pub(crate) fn waits_for(&mut self, reasons: &[String]) {
+        let first = reasons.first().cloned().unwrap_or_default();
+        if first != self.last {
+            note(&format!("waiting: {first}"));
+            self.last = first;
+        }
+    }
+}
+
+/// Prints successive answers to stdout. On a terminal, each is drawn over the previous one.
 #[derive(Default)]
 pub(crate) struct Screen {
     drawn: bool,

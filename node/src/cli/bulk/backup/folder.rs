@@ -1,27 +1,30 @@
-//! Where a backup lies: a directory, or a prefix in an object store. Whole files are written, each
-//! atomically and durably.
+//! The storage of a backup: a directory, or a prefix in an object store. Each file is written as a
+//! whole, atomically and durably.
 
 #[cfg(feature = "object-store")]
 mod objects;
 
 use std::{
-    fs::{self, DirBuilder, File, OpenOptions, TryLockError},
-    io::{self, Write as _},
-    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    fs::{self, DirBuilder, File, TryLockError},
+    io,
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
 };
 
 use quorate_wire::ErrorCode;
 
-use crate::cli::failure::Failure;
+use crate::cli::{
+    failure::Failure,
+    files::{DRAFT_PREFIX, replace_file},
+};
 
 #[cfg(feature = "object-store")]
 use self::objects::Objects;
 
-/// The place of a backup.
+/// The directory or object store prefix that holds one backup.
 #[derive(Debug)]
 pub(super) struct Folder {
-    /// As the user has written it.
+    /// The path or URL, as the user typed it.
     name: String,
     files: Files,
 }
@@ -33,10 +36,13 @@ enum Files {
     Objects(Objects),
 }
 
-/// Keeps others from writing into a directory. The system ends it with the process. An object store
-/// has none, and notices later if two write.
+/// Keeps other processes from writing into a backup's directory. The operating system releases it
+/// when the process ends. An object store has no locks: there, a second writer fails at its
+/// conditional write of the manifest.
 #[derive(Debug)]
-pub(super) struct Lock(#[expect(dead_code, reason = "the open file is the lock")] Option<File>);
+pub(super) struct BackupLock(
+    #[expect(dead_code, reason = "the open file is the lock")] Option<File>,
+);
 
 impl Folder {
     pub(super) fn open(target: &Path) -> Result<Self, Failure> {
@@ -53,7 +59,7 @@ impl Folder {
         &self.name
     }
 
-    /// The name of a file for people.
+    /// Returns the full path or URL of a file, for messages.
     pub(super) fn at(&self, file: &str) -> String {
         format!("{}/{file}", self.name.trim_end_matches('/'))
     }
@@ -70,11 +76,11 @@ impl Folder {
         }
     }
 
-    /// Makes the directory if necessary, and locks it. Refuses one that has files, but none of
-    /// `ours`.
-    pub(super) fn lock(&self, ours: &[&str]) -> Result<Lock, Failure> {
+    /// Creates the directory if necessary, and locks it. Refuses a directory that has files, unless
+    /// one of them is named in `ours`.
+    pub(super) fn lock(&self, ours: &[&str]) -> Result<BackupLock, Failure> {
         let Some(path) = self.directory() else {
-            return Ok(Lock(None));
+            return Ok(BackupLock(None));
         };
         match DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.check(path, ours)?,
@@ -83,7 +89,11 @@ impl Folder {
         }
         let lock = File::create(path.join("lock")).map_err(|e| self.trouble("lock", &e))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Lock(Some(lock))),
+            Ok(()) => {
+                // Only now is it certain that no other process is writing these drafts.
+                remove_drafts(path).map_err(|error| self.trouble("", &error))?;
+                Ok(BackupLock(Some(lock)))
+            }
             Err(TryLockError::WouldBlock) => Err(Failure::usage(format!(
                 "another backup is being written to {}",
                 self.name
@@ -92,16 +102,16 @@ impl Folder {
         }
     }
 
-    /// Checks that a directory has a backup, or nothing.
+    /// Checks that a directory is empty or holds a backup.
     fn check(&self, path: &Path, ours: &[&str]) -> Result<(), Failure> {
         let files = fs::read_dir(path).map_err(|error| self.trouble("", &error))?;
         let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
         let names: io::Result<Vec<String>> = names.collect();
         let names = names.map_err(|error| self.trouble("", &error))?;
         let is_ours = |name: &String| ours.contains(&name.as_str());
-        // A new file system has the latter, and a full one drafts that were given up.
+        // A new file system has `lost+found`, and a killed backup may have left a draft.
         let other = |name: &&String| {
-            !["lock", "lost+found"].contains(&name.as_str()) && !name.ends_with(".json.new")
+            !["lock", "lost+found"].contains(&name.as_str()) && !name.starts_with(DRAFT_PREFIX)
         };
         match names.iter().find(other) {
             Some(other) if !names.iter().any(is_ours) => Err(Failure::usage(format!(
@@ -112,7 +122,7 @@ impl Folder {
         }
     }
 
-    /// The size of a file; `None` if there is none.
+    /// Returns the size of a file, or `None` if it does not exist.
     pub(super) fn size(&self, file: &str) -> Result<Option<u64>, Failure> {
         match &self.files {
             Files::Directory(path) => match fs::metadata(path.join(file)) {
@@ -125,8 +135,8 @@ impl Folder {
         }
     }
 
-    /// What distinguishes the files of this process. Without a lock, two backups may begin in one
-    /// place, and neither replaces a file of the other.
+    /// Returns a suffix that makes this process's file names unique. An object store has no lock,
+    /// so two backups may start under one prefix, and they must not overwrite each other's files.
     pub(super) fn tag(&self) -> String {
         match &self.files {
             Files::Directory(_) => String::new(),
@@ -135,7 +145,7 @@ impl Folder {
         }
     }
 
-    /// The content of a file; `None` if there is none.
+    /// Returns the content of a file, or `None` if it does not exist.
     pub(super) fn read(&self, file: &str) -> Result<Option<Vec<u8>>, Failure> {
         match &self.files {
             Files::Directory(path) => match fs::read(path.join(file)) {
@@ -148,10 +158,11 @@ impl Folder {
         }
     }
 
-    /// Writes a file, which is then on disk, or not there at all.
+    /// Writes a file atomically and durably.
     pub(super) fn write(&self, file: &str, bytes: &[u8]) -> Result<(), Failure> {
         let written = match &self.files {
-            Files::Directory(path) => write(path, file, bytes),
+            // Backups are as secret as the data.
+            Files::Directory(path) => replace_file(&path.join(file), bytes, 0o600),
             #[cfg(feature = "object-store")]
             Files::Objects(objects) => objects.write(file, bytes),
         };
@@ -172,8 +183,8 @@ impl Folder {
         }
     }
 
-    /// How this backup names an earlier one: by its last part if both lie beside each other, so that
-    /// they can be moved together.
+    /// Returns the name under which this backup's manifest refers to an earlier backup. If both
+    /// have the same parent directory, the name is relative, so that they can be moved together.
     pub(super) fn refer_to(&self, earlier: &Self) -> Result<String, Failure> {
         let (here, there) = (self.whole()?, earlier.whole()?);
         let (parent, last) = there.rsplit_once('/').unwrap_or_default();
@@ -183,7 +194,7 @@ impl Folder {
         Ok(if beside { last.to_owned() } else { there })
     }
 
-    /// The reverse of [`refer_to`](Self::refer_to).
+    /// Opens the earlier backup that [`refer_to`](Self::refer_to) has named.
     pub(super) fn earlier(&self, name: &str) -> Result<Self, Failure> {
         if name.contains('/') {
             return Self::open(Path::new(name));
@@ -206,6 +217,17 @@ impl Folder {
     }
 }
 
+/// Removes the half-written files that a killed backup has left.
+fn remove_drafts(dir: &Path) -> io::Result<()> {
+    for file in fs::read_dir(dir)? {
+        let file = file?;
+        if file.file_name().to_string_lossy().starts_with(DRAFT_PREFIX) {
+            fs::remove_file(file.path())?;
+        }
+    }
+    Ok(())
+}
+
 #[cfg(feature = "object-store")]
 fn objects(url: &str) -> Result<Files, Failure> {
     let objects = Objects::open(url);
@@ -221,14 +243,25 @@ fn objects(url: &str) -> Result<Files, Failure> {
     )))
 }
 
-fn write(path: &Path, file: &str, bytes: &[u8]) -> io::Result<()> {
-    let draft = path.join(format!("{file}.new"));
-    // Backups are as secret as the data.
-    let mut new = OpenOptions::new();
-    let new = new.write(true).create(true).truncate(true).mode(0o600);
-    let mut new = new.open(&draft)?;
-    new.write_all(bytes)?;
-    new.sync_all()?;
-    fs::rename(&draft, path.join(file))?;
-    File::open(path)?.sync_all()
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn files_are_private_and_the_drafts_of_a_killed_backup_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let draft = dir.path().join(format!("{DRAFT_PREFIX}abc"));
+        fs::write(&draft, "half").unwrap();
+        let folder = Folder::open(dir.path()).unwrap();
+        let _lock = folder.lock(&[]).unwrap();
+        assert!(!draft.exists());
+        folder.write("file", b"whole").unwrap();
+        let about = fs::metadata(dir.path().join("file")).unwrap();
+        assert_eq!(
+            (about.len(), about.permissions().mode() & 0o777),
+            (5, 0o600)
+        );
+    }
 }

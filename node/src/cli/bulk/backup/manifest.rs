@@ -1,4 +1,4 @@
-//! What a backup contains: `backup.json`, written last.
+//! The manifest of a backup, `backup.json`. It is written last, and lists all other files.
 //!
 //! A backup is a directory. Each bucket has numbered pairs of files: `carts.1.jsonl.gz` has the
 //! records, one per line, and `carts.1.keys.gz` has their keys, so that damaged records can be
@@ -21,17 +21,17 @@ const UNFINISHED: &str = "unfinished.json";
 /// The names by which a directory with a backup is recognised.
 pub(super) const MANIFESTS: [&str; 2] = [FINISHED, UNFINISHED];
 
-/// The table of contents.
+/// The table of contents of a backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Manifest {
     format: u32,
-    /// The release that wrote it.
+    /// The version of Quorate that wrote the backup.
     pub(super) quorate: String,
-    /// Names this backup in those that build on it.
+    /// A unique id, by which incremental backups refer to this one.
     pub(super) id: String,
     /// The id of the cluster.
     pub(super) cluster: String,
-    /// With this seed, keys have their tokens, and thus their order.
+    /// The ring's hash seed. It determines the tokens of keys, and so their order in the files.
     pub(super) seed: u32,
     pub(super) began: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -39,52 +39,51 @@ pub(super) struct Manifest {
     /// The earlier backup that this one builds on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) since: Option<Since>,
-    /// The buckets that were chosen. An interrupted backup goes on with them.
+    /// The names of all buckets to copy. An interrupted backup continues with the same ones.
     pub(super) chosen: Vec<String>,
-    pub(super) buckets: Vec<Part>,
+    pub(super) buckets: Vec<BucketBackup>,
 }
 
-/// An earlier backup. This one has only what has changed since.
+/// The base of an incremental backup, which holds only the changes since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Since {
-    /// Its directory or address; only the last part if it lies beside this one.
+    /// The base's directory or URL. Only its last component if both backups have the same parent.
     pub(super) target: String,
     id: String,
 }
 
-/// A bucket.
+/// The settings, counts and files of one bucket.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Part {
+pub(super) struct BucketBackup {
     pub(super) settings: BucketInfo,
-    /// The number of keys that the bucket had, also if they are in an earlier backup.
+    /// The number of keys in the bucket, including those that only an earlier backup holds.
     pub(super) keys: u64,
     /// The number of keys whose values were read. The listing has shown that the others are unchanged.
-    #[serde(default)]
     pub(super) read: u64,
     pub(super) siblings: u64,
     /// Bytes of keys and values.
     pub(super) bytes: u64,
-    pub(super) files: Vec<Pair>,
+    pub(super) files: Vec<FilePair>,
     /// Keys that no replica could read, in base64.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) unreadable: Vec<String>,
     /// Where an unfinished bucket continues; absent if it is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) next: Option<Next>,
+    pub(super) next: Option<ResumePoint>,
 }
 
-/// The place in a bucket up to which it has been written.
+/// The position up to which a bucket has been written.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Next {
+pub(super) struct ResumePoint {
     cursor: String,
     /// The last key, in base64; empty if there was none.
     key: String,
 }
 
-/// A pair of files.
+/// A file of records, and the index file with their keys.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Pair {
-    /// The name without the ending.
+pub(super) struct FilePair {
+    /// The name of both files, without the extension.
     pub(super) name: String,
     pub(super) records: u64,
     /// Size of the file with the records.
@@ -95,7 +94,7 @@ pub(super) struct Pair {
     pub(super) keys_blake3: String,
 }
 
-impl Pair {
+impl FilePair {
     pub(super) fn records_file(&self) -> String {
         format!("{}.jsonl.gz", self.name)
     }
@@ -105,7 +104,7 @@ impl Pair {
     }
 }
 
-impl Next {
+impl ResumePoint {
     pub(super) fn new(cursor: &[u8], key: &[u8]) -> Self {
         Self {
             cursor: encode(cursor),
@@ -130,8 +129,8 @@ pub(super) fn decode(text: &str) -> Bytes {
     STANDARD.decode(text).unwrap_or_default().into()
 }
 
-/// A key's place in the order of a backup.
-pub(super) type Place = (Token, Bytes);
+/// The position of a key in a backup. Files are sorted by token, then by key.
+pub(super) type KeyPosition = (Token, Bytes);
 
 impl Manifest {
     pub(super) fn new(id: String, cluster: String, seed: u32, began: String) -> Self {
@@ -146,7 +145,7 @@ impl Manifest {
         }
     }
 
-    /// The manifest of a finished backup.
+    /// Reads the manifest of a finished backup.
     pub(super) fn open(folder: &Folder) -> Result<Self, Failure> {
         let at = folder.name();
         match Self::read(folder, FINISHED)? {
@@ -166,17 +165,17 @@ impl Manifest {
         Ok(folder.read(FINISHED)?.is_some())
     }
 
-    /// The manifest of an interrupted backup.
+    /// Reads the manifest of an interrupted backup, if there is one.
     pub(super) fn unfinished(folder: &Folder) -> Result<Option<Self>, Failure> {
         Self::read(folder, UNFINISHED)
     }
 
     fn read(folder: &Folder, name: &str) -> Result<Option<Self>, Failure> {
-        /// What every format has.
+        /// The fields that all formats of the manifest share.
         #[derive(Deserialize)]
         struct Any {
             format: u32,
-            /// Absent in backups of 0.1.0.
+            /// Absent if an operator has repaired the file by hand.
             checksum: Option<String>,
         }
         let Some(bytes) = folder.read(name)? else {
@@ -205,12 +204,12 @@ impl Manifest {
         serde_json::from_slice(&bytes).map_err(damaged).map(Some)
     }
 
-    /// Stores it while the backup is being written.
+    /// Writes the manifest as `unfinished.json`.
     pub(super) fn store(&self, folder: &Folder) -> Result<(), Failure> {
         folder.write(UNFINISHED, &self.to_json()?)
     }
 
-    /// Stores it at the end.
+    /// Writes the manifest as `backup.json`, which marks the backup as finished.
     pub(super) fn finish(&self, folder: &Folder) -> Result<(), Failure> {
         folder.write(FINISHED, &self.to_json()?)?;
         folder.remove(UNFINISHED)
@@ -221,7 +220,7 @@ impl Manifest {
         let parts = self
             .buckets
             .extract_if(.., |part| part.settings.name == bucket);
-        let files: Vec<Pair> = parts.flat_map(|part| part.files).collect();
+        let files: Vec<FilePair> = parts.flat_map(|part| part.files).collect();
         self.store(folder)?;
         for pair in files {
             folder.remove(&pair.records_file())?;
@@ -230,7 +229,8 @@ impl Manifest {
         Ok(())
     }
 
-    /// The text of the file. Its second line has the BLAKE3 of all following lines.
+    /// Returns the text of the manifest. Its second line holds the BLAKE3 hash of all following
+    /// lines.
     fn to_json(&self) -> Result<Vec<u8>, Failure> {
         let json = serde_json::to_string_pretty(self);
         let json = json.map_err(|error| Failure::usage(error.to_string()))?;
@@ -239,18 +239,18 @@ impl Manifest {
         Ok(format!("{{\n  \"checksum\": \"{checksum}\",\n{rest}").into_bytes())
     }
 
-    pub(super) fn part(&self, bucket: &str) -> Option<&Part> {
+    pub(super) fn part(&self, bucket: &str) -> Option<&BucketBackup> {
         let mut parts = self.buckets.iter();
         parts.find(|part| part.settings.name == bucket)
     }
 
-    pub(super) fn place(&self, bucket: &str, key: Bytes) -> Place {
+    pub(super) fn place(&self, bucket: &str, key: Bytes) -> KeyPosition {
         (Token::of(self.seed, bucket, &key), key)
     }
 }
 
 impl Since {
-    /// Refers from the backup in `folder` to the finished one in `earlier`.
+    /// Creates the reference from the backup in `folder` to the finished backup in `earlier`.
     pub(super) fn new(folder: &Folder, earlier: &Folder) -> Result<Self, Failure> {
         Ok(Self {
             target: folder.refer_to(earlier)?,
@@ -258,7 +258,7 @@ impl Since {
         })
     }
 
-    /// The earlier backup.
+    /// Opens the base, and checks by its id that it has not been replaced.
     pub(super) fn open(&self, folder: &Folder) -> Result<(Folder, Manifest), Failure> {
         let earlier = folder.earlier(&self.target)?;
         let manifest = Manifest::open(&earlier).map_err(|failure| {

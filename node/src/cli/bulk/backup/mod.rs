@@ -1,13 +1,13 @@
 //! `quorate backup`: copies buckets into files, while the cluster serves.
 //!
-//! The client reads every key as any other client does, so a backup has each acknowledged write
-//! that came before it began. There is no common moment for different keys.
+//! The command reads every key as an ordinary client does. A backup therefore has every write that
+//! was acknowledged before it began, but it is no snapshot of one moment.
 
 mod folder;
 mod manifest;
 mod read;
 mod restore;
-mod sum;
+mod totals;
 mod write;
 
 use std::{
@@ -31,15 +31,15 @@ use tokio::{sync::mpsc, task::spawn_blocking};
 
 use self::{
     folder::Folder,
-    manifest::{MANIFESTS, Manifest, Next, Part, Since},
-    read::{Chain, Damage, Found},
-    sum::Sum,
-    write::Writer,
+    manifest::{BucketBackup, MANIFESTS, Manifest, ResumePoint, Since},
+    read::{BackupChain, BackupDamage, StoredRecord},
+    totals::BackupTotals,
+    write::BucketWriter,
 };
 use super::{
-    progress::Progress,
-    record::{Pages, Read, still_exists},
-    tally::Tally,
+    progress::ProgressTask,
+    record::{Pages, ValuePage, still_exists},
+    tally::BulkTally,
 };
 use crate::cli::{
     failure::Failure,
@@ -47,18 +47,22 @@ use crate::cli::{
     terminal::{
         output::{Out, note},
         quoting::program,
+        table::{
+            Column::{Left, Right},
+            table,
+        },
     },
 };
 
-pub(crate) use self::restore::Restore;
+pub(crate) use self::restore::RestoreArgs;
 
-/// Pages that may wait to be written.
+/// The number of pages that may wait for the writing thread.
 const PAGES: usize = 1;
 
 /// Copy buckets into a new directory, with all siblings and settings.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-pub(crate) struct Backup {
+pub(crate) struct BackupArgs {
     /// The directory, or an address in an object store, such as `s3://bucket/monday`. If it has an
     /// interrupted backup, that is continued.
     #[arg(required = true)]
@@ -70,12 +74,12 @@ pub(crate) struct Backup {
     #[arg(long, value_name = "TARGET")]
     since: Option<PathBuf>,
     #[command(subcommand)]
-    look: Option<Look>,
+    look: Option<BackupCommand>,
 }
 
-/// Commands that look at a backup.
+/// The subcommands that only read a backup.
 #[derive(Debug, clap::Subcommand)]
-enum Look {
+enum BackupCommand {
     /// Read a whole backup, and report what is damaged.
     #[command(after_help = examples(&["backup verify monday"]))]
     Verify {
@@ -90,7 +94,7 @@ enum Look {
     },
 }
 
-impl Backup {
+impl BackupArgs {
     /// Whether the command needs no cluster.
     pub(crate) const fn is_local(&self) -> bool {
         self.look.is_some()
@@ -99,17 +103,17 @@ impl Backup {
     /// Runs the commands that need no cluster.
     pub(crate) fn look(&self, out: &mut Out) -> Result<u8, Failure> {
         match &self.look {
-            Some(Look::Verify { target }) => verify(target.clone(), out),
-            Some(Look::Show { target }) => show(target.clone(), out).map(|()| 0),
+            Some(BackupCommand::Verify { target }) => verify(target.clone(), out),
+            Some(BackupCommand::Show { target }) => show(target.clone(), out).map(|()| 0),
             None => Ok(0),
         }
     }
 
-    /// Runs the backup. `patience` is how long a read is repeated while too few replicas answer.
+    /// Runs the backup. A read that too few replicas answer is repeated for `retry_for`.
     pub(crate) async fn run(
         &self,
         client: &Client,
-        patience: Option<Duration>,
+        retry_for: Option<Duration>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let Some(target) = &self.target else {
@@ -123,11 +127,11 @@ impl Backup {
                 let message = format!("{} has a finished backup; choose a new one", folder.name());
                 return Err(Failure::usage(message));
             }
-            Some(manifest) => self.go_on(client, &folder, manifest)?,
+            Some(manifest) => self.check_resumable(client, &folder, manifest)?,
             None => self.begin(client, &folder).await?,
         };
         let earlier = manifest.since.as_ref();
-        let earlier = earlier.map(|since| Chain::open(since.open(&folder)?.0));
+        let earlier = earlier.map(|since| BackupChain::open(since.open(&folder)?.0));
         let earlier = earlier.transpose()?;
         if let Some(earlier) = &earlier {
             for (folder, manifest) in &earlier.layers {
@@ -145,7 +149,7 @@ impl Backup {
                 exit(130);
             }
         });
-        let copied = copy(client, manifest, folder, earlier, patience).await;
+        let copied = copy(client, manifest, folder, earlier, retry_for).await;
         interrupted.abort();
         let manifest = copied.map_err(|mut failure| {
             failure.advice = Some(again);
@@ -163,7 +167,7 @@ impl Backup {
         report(&manifest, began, target.display(), out)
     }
 
-    /// Begins a new backup.
+    /// Creates the manifest of a new backup.
     async fn begin(&self, client: &Client, folder: &Folder) -> Result<Manifest, Failure> {
         let existing = client.admin().buckets().await?;
         let mut chosen: Vec<String> = existing.into_iter().map(|bucket| bucket.name).collect();
@@ -188,8 +192,9 @@ impl Backup {
         Ok(manifest)
     }
 
-    /// Checks that an interrupted backup is the one that is meant. Its options need not be repeated.
-    fn go_on(
+    /// Checks that an interrupted backup matches the cluster and the options. Options that are left
+    /// out match anything.
+    fn check_resumable(
         &self,
         client: &Client,
         folder: &Folder,
@@ -234,13 +239,13 @@ async fn copy(
     client: &Client,
     mut manifest: Manifest,
     folder: Folder,
-    earlier: Option<Chain>,
-    patience: Option<Duration>,
+    earlier: Option<BackupChain>,
+    retry_for: Option<Duration>,
 ) -> Result<Manifest, Failure> {
-    let tally = Arc::new(Tally::default());
+    let tally = Arc::new(BulkTally::default());
     let place = Arc::new(AtomicU64::new(0));
     let count = manifest.chosen.len() as u64;
-    let progress = Progress::start(tally.clone(), "keys", {
+    let progress = ProgressTask::start(tally.clone(), "keys", {
         let place = place.clone();
         move || Some((place.load(Ordering::Relaxed), count << 32))
     });
@@ -251,12 +256,12 @@ async fn copy(
         if part.is_some_and(|part| part.next.is_none()) {
             continue;
         }
-        let job = Job {
+        let job = BucketCopy {
             folder: folder.clone(),
             earlier: earlier.clone(),
             name,
             place: (at as u64) << 32,
-            patience,
+            retry_for,
         };
         match Box::pin(job.finish(client, manifest.clone(), &tally, &place)).await {
             Ok(now) => manifest = now,
@@ -273,25 +278,25 @@ async fn copy(
     Ok(manifest)
 }
 
-/// Copies one bucket.
+/// The task of copying one bucket.
 #[derive(Clone)]
-struct Job {
+struct BucketCopy {
     folder: Arc<Folder>,
-    earlier: Arc<Option<Chain>>,
+    earlier: Arc<Option<BackupChain>>,
     name: String,
-    /// Where the bucket begins, for the progress.
+    /// The position of the progress bar at the bucket's start. Each bucket takes 2^32 steps.
     place: u64,
-    patience: Option<Duration>,
+    retry_for: Option<Duration>,
 }
 
-impl Job {
-    /// Copies the bucket. If it is dropped meanwhile, its part is removed; a new bucket with its name is
-    /// copied from the beginning.
+impl BucketCopy {
+    /// Copies the bucket. If it is dropped meanwhile, its files are removed from the backup. If it
+    /// was also created again, the new bucket is copied from the beginning.
     async fn finish(
         self,
         client: &Client,
         mut manifest: Manifest,
-        tally: &Tally,
+        tally: &BulkTally,
         place: &AtomicU64,
     ) -> Result<Manifest, Failure> {
         loop {
@@ -325,28 +330,28 @@ impl Job {
         self,
         client: &Client,
         mut manifest: Manifest,
-        tally: &Tally,
+        tally: &BulkTally,
         place: &AtomicU64,
     ) -> Result<Manifest, Failure> {
-        let (name, begins, patience) = (self.name.clone(), self.place, self.patience);
+        let (name, begins, retry_for) = (self.name.clone(), self.place, self.retry_for);
         let bucket = match manifest.part(&name) {
             Some(part) => part.settings.clone(),
             None => {
                 let settings = client.admin().bucket(&name).await?;
-                manifest.buckets.push(Part {
+                manifest.buckets.push(BucketBackup {
                     settings: settings.clone(),
-                    ..Part::default()
+                    ..BucketBackup::default()
                 });
                 settings
             }
         };
         let next = manifest.part(&name).and_then(|part| part.next.as_ref());
-        let cursor = next.map_or_else(Bytes::new, Next::cursor);
+        let cursor = next.map_or_else(Bytes::new, ResumePoint::cursor);
         let (seed, earlier) = (manifest.seed, self.earlier.clone());
         let (sender, pages) = mpsc::channel(PAGES);
-        // Compression and disk must not keep the reads waiting.
+        // Compress and write in another thread, so that the reads do not wait.
         let writing = spawn_blocking(move || self.write(manifest, pages));
-        let mut source = Pages::new(client, &name, None, patience, cursor, tally).paced();
+        let mut source = Pages::new(client, &name, None, retry_for, cursor, tally).paced();
         if let Some(chain) = &*earlier {
             source = source.since(Box::new(chain.outlines(&name)));
         }
@@ -360,13 +365,13 @@ impl Job {
                     place.store(begins + (token >> 32), Ordering::Relaxed);
                 }
                 if sender.send(page).await.is_err() {
-                    // The writer has failed, and says why.
+                    // The writing thread has failed. Its error is returned below.
                     break;
                 }
             }
             Ok::<(), Failure>(())
         };
-        // The writer must have ended before anybody else touches the files.
+        // Wait for the writing thread even after a failed read: the caller may remove its files.
         let (read, written) = (reading.await, writing.await);
         read?;
         written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?
@@ -375,11 +380,11 @@ impl Job {
     fn write(
         self,
         mut manifest: Manifest,
-        mut pages: mpsc::Receiver<Read>,
+        mut pages: mpsc::Receiver<ValuePage>,
     ) -> Result<Manifest, Failure> {
         let name = &self.name;
         let earlier = self.earlier.iter().flat_map(|chain| chain.known(name));
-        let mut writer = Writer::new(&self.folder, &mut manifest, earlier);
+        let mut writer = BucketWriter::new(&self.folder, &mut manifest, earlier);
         while let Some(page) = pages.blocking_recv() {
             writer.take(page)?;
         }
@@ -393,7 +398,8 @@ fn now() -> String {
     rfc3339(since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0)))
 }
 
-/// A write that is only a hint is not listed until its replica is back.
+/// Warns if nodes hold hints. A key that exists only in hints is not listed, so the backup misses
+/// it.
 async fn warn_of_hints(client: &Client) -> Result<(), Failure> {
     let status = client.admin().status().await?;
     let hints: u64 = status.nodes.iter().map(|node| node.hints_held).sum();
@@ -413,7 +419,7 @@ fn report(
     target: impl Display,
     out: &mut Out,
 ) -> Result<u8, Failure> {
-    let mut sum = Sum::default();
+    let mut sum = BackupTotals::default();
     for part in &manifest.buckets {
         sum.keys += part.keys;
         sum.siblings += part.siblings;
@@ -442,15 +448,15 @@ fn report(
 
 fn verify(target: PathBuf, out: &mut Out) -> Result<u8, Failure> {
     let began = Instant::now();
-    let chain = Chain::open(Folder::open(&target)?)?;
-    let mut sum = Sum::default();
+    let chain = BackupChain::open(Folder::open(&target)?)?;
+    let mut sum = BackupTotals::default();
     for part in &chain.newest().buckets {
-        let (bucket, damage) = (&part.settings.name, RefCell::new(Damage::default()));
+        let (bucket, damage) = (&part.settings.name, RefCell::new(BackupDamage::default()));
         for ((_, key), found) in chain.records(bucket, &damage) {
             match found {
-                Found::Intact(record) if record.siblings.is_empty() => {}
-                Found::Intact(record) => sum.count(&record),
-                Found::Damaged => sum.damaged.push((bucket.clone(), key)),
+                StoredRecord::Intact(record) if record.siblings.is_empty() => {}
+                StoredRecord::Intact(record) => sum.count(&record),
+                StoredRecord::Damaged => sum.damaged.push((bucket.clone(), key)),
             }
         }
         sum.take(damage.into_inner());
@@ -485,23 +491,26 @@ fn show(target: PathBuf, out: &mut Out) -> Result<(), Failure> {
             manifest.cluster,
             since.unwrap_or_default()
         )];
-        let names = manifest.buckets.iter().map(|part| part.settings.name.len());
-        let width = names.max().unwrap_or_default().max(6);
-        lines.push(format!(
-            "{:<width$}  {:<8}  {:>12}  {:>12}  {:>9}  {:>12}",
-            "BUCKET", "MODE", "KEYS", "VALUES", "SIZE", "CHANGED"
-        ));
-        lines.extend(manifest.buckets.iter().map(|part| {
+        let columns = [
+            Left("BUCKET"),
+            Left("MODE"),
+            Right("KEYS"),
+            Right("VALUES"),
+            Right("SIZE"),
+            Right("CHANGED"),
+        ];
+        let rows = manifest.buckets.iter().map(|part| {
             let changed: u64 = part.files.iter().map(|pair| pair.records).sum();
-            format!(
-                "{:<width$}  {:<8}  {:>12}  {:>12}  {:>9}  {changed:>12}",
-                part.settings.name,
-                part.settings.mode,
-                part.keys,
-                part.siblings,
-                size(part.bytes)
-            )
-        }));
+            [
+                part.settings.name.clone(),
+                part.settings.mode.to_string(),
+                part.keys.to_string(),
+                part.siblings.to_string(),
+                size(part.bytes),
+                changed.to_string(),
+            ]
+        });
+        lines.extend(table(columns, rows));
         lines
     })
 }

@@ -15,42 +15,42 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     folder::Folder,
-    manifest::{Manifest, Pair, Place},
+    manifest::{FilePair, KeyPosition, Manifest},
 };
 use crate::cli::{
-    bulk::record::{self, Outline, Record},
+    bulk::record::{self, BulkRecord, Outline},
     failure::Failure,
 };
 
-/// The hash of a deleted key.
+/// The hash that the index stores for a deleted key.
 pub(super) const DELETED: u64 = 0;
 
-/// What a backup has of a key.
+/// What the index file stores about one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Known {
-    /// The hash of its line, or [`DELETED`].
+pub(super) struct KeySummary {
+    /// The hash of the key's record line, or [`DELETED`].
     pub(super) hash: u64,
-    /// Absent for a deleted key, and in backups of 0.1.0.
+    /// `None` for a deleted key.
     pub(super) outline: Option<Outline>,
 }
 
-/// A record of a backup.
+/// The result of reading one record from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Found {
-    /// It is as it was written. Without siblings, the key was deleted.
-    Intact(Record),
-    /// It cannot be read.
+pub(super) enum StoredRecord {
+    /// The record is undamaged. A record without siblings marks a deleted key.
+    Intact(BulkRecord),
+    /// The record cannot be read.
     Damaged,
 }
 
 #[derive(Deserialize)]
-struct Block {
+struct IndexBlock {
     at: usize,
-    keys: Vec<KnownLine>,
+    keys: Vec<KeySummaryLine>,
 }
 
 #[derive(Deserialize)]
-struct KnownLine {
+struct KeySummaryLine {
     key: Option<String>,
     key_base64: Option<String>,
     hash: u64,
@@ -59,20 +59,20 @@ struct KnownLine {
 
 /// A backup and the earlier ones that it builds on, the newest first.
 #[derive(Debug)]
-pub(super) struct Chain {
+pub(super) struct BackupChain {
     pub(super) layers: Vec<(Folder, Manifest)>,
 }
 
-/// What is wrong with the files of a bucket.
+/// The damage that was found in the files of a bucket.
 #[derive(Debug, Default)]
-pub(super) struct Damage {
-    /// Damaged records whose keys are not known.
+pub(super) struct BackupDamage {
+    /// The number of damaged records whose keys are unknown, because the index is damaged too.
     pub(super) unnamed: u64,
     /// The damaged or missing files.
     pub(super) files: Vec<String>,
 }
 
-impl Chain {
+impl BackupChain {
     pub(super) fn open(folder: Folder) -> Result<Self, Failure> {
         let manifest = Manifest::open(&folder)?;
         let mut layers = vec![(folder, manifest)];
@@ -90,8 +90,11 @@ impl Chain {
         &self.layers[0].1
     }
 
-    /// What is known of each key of a bucket, in order.
-    pub(super) fn known<'a>(&'a self, bucket: &'a str) -> impl Iterator<Item = (Place, Known)> {
+    /// Returns the newest index entry of each key of a bucket, in the backup's order.
+    pub(super) fn known<'a>(
+        &'a self,
+        bucket: &'a str,
+    ) -> impl Iterator<Item = (KeyPosition, KeySummary)> {
         let layers = self.layers.iter().map(|(folder, manifest)| {
             let files = manifest.part(bucket).map_or(&[][..], |part| &part.files);
             let blocks = files
@@ -103,7 +106,8 @@ impl Chain {
         newest(layers.collect())
     }
 
-    /// Looks up the outlines of a bucket's keys, which must be asked for in order.
+    /// Returns a function that looks up a key's outline. It must be called with keys in the
+    /// backup's order.
     pub(super) fn outlines<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Bytes) -> Option<Outline> {
         let mut known = self.known(bucket).peekable();
         move |key| {
@@ -113,12 +117,13 @@ impl Chain {
         }
     }
 
-    /// The newest record of each key of a bucket, in order. Damage is noted on the way.
+    /// Returns the newest record of each key of a bucket, in the backup's order. Adds all damage
+    /// that it meets to `damage`.
     pub(super) fn records<'a>(
         &'a self,
         bucket: &'a str,
-        damage: &'a RefCell<Damage>,
-    ) -> impl Iterator<Item = (Place, Found)> {
+        damage: &'a RefCell<BackupDamage>,
+    ) -> impl Iterator<Item = (KeyPosition, StoredRecord)> {
         let layers = self.layers.iter().map(|(folder, manifest)| {
             let files = manifest.part(bucket).map_or(&[][..], |part| &part.files);
             let records = files
@@ -154,8 +159,10 @@ pub(super) fn check(folder: &Folder, manifest: &Manifest, advice: &str) -> Resul
     Ok(())
 }
 
-/// Merges layers that are in order. Of each place, only the newest layer counts.
-fn newest<T>(layers: Vec<impl Iterator<Item = (Place, T)>>) -> impl Iterator<Item = (Place, T)> {
+/// Merges sorted layers, the newest first. If several layers have a key, the newest one wins.
+fn newest<T>(
+    layers: Vec<impl Iterator<Item = (KeyPosition, T)>>,
+) -> impl Iterator<Item = (KeyPosition, T)> {
     let mut layers: Vec<Peekable<_>> = layers.into_iter().map(Iterator::peekable).collect();
     iter::from_fn(move || {
         let heads = layers.iter_mut().filter_map(Peekable::peek);
@@ -169,11 +176,11 @@ fn newest<T>(layers: Vec<impl Iterator<Item = (Place, T)>>) -> impl Iterator<Ite
     })
 }
 
-/// The blocks of a file: where each begins, and its keys with their hashes. `None` if the file with
-/// the keys is missing or damaged.
-type Blocks = Vec<(usize, Vec<(Bytes, Known)>)>;
+/// The compressed blocks of a file of records: the offset of each, and the index entries of its
+/// keys.
+type Blocks = Vec<(usize, Vec<(Bytes, KeySummary)>)>;
 
-fn blocks(folder: &Folder, pair: &Pair) -> Option<Blocks> {
+fn blocks(folder: &Folder, pair: &FilePair) -> Option<Blocks> {
     let bytes = folder.read(&pair.keys_file()).ok()??;
     if blake3::hash(&bytes).to_string() != pair.keys_blake3 {
         return None;
@@ -185,19 +192,20 @@ fn blocks(folder: &Folder, pair: &Pair) -> Option<Blocks> {
         .split(|byte| *byte == b'\n')
         .filter(|line| !line.is_empty());
     let block = |line| {
-        let block: Block = serde_json::from_slice(line).ok()?;
+        let block: IndexBlock = serde_json::from_slice(line).ok()?;
         let keys = block.keys.into_iter().map(|known| {
             let key = record::bytes("key", known.key, known.key_base64).ok()?;
-            let KnownLine { hash, outline, .. } = known;
-            Some((key, Known { hash, outline }))
+            let KeySummaryLine { hash, outline, .. } = known;
+            Some((key, KeySummary { hash, outline }))
         });
         Some((block.at, keys.collect::<Option<_>>()?))
     };
     lines.map(block).collect()
 }
 
-/// The records of a file.
-fn read(folder: &Folder, pair: &Pair, damage: &mut Damage) -> Vec<(Bytes, Found)> {
+/// Reads a file of records. If the file is damaged, reads each block separately, and checks its
+/// records against the index.
+fn read(folder: &Folder, pair: &FilePair, damage: &mut BackupDamage) -> Vec<(Bytes, StoredRecord)> {
     let data = folder.read(&pair.records_file()).ok().flatten();
     let whole = data
         .as_ref()
@@ -215,32 +223,37 @@ fn read(folder: &Folder, pair: &Pair, damage: &mut Damage) -> Vec<(Bytes, Found)
         damage.unnamed += pair.records.saturating_sub(found.len() as u64);
         return found
             .into_iter()
-            .map(|record| (record.key.clone(), Found::Intact(record)))
+            .map(|record| (record.key.clone(), StoredRecord::Intact(record)))
             .collect();
     };
     let mut found = Vec::new();
     for (at, keys) in blocks {
         let block = lines(GzDecoder::new(data.get(at..).unwrap_or_default()));
         let block = block.into_iter().map(|record| (record.key.clone(), record));
-        let mut block: HashMap<Bytes, Record> = block.collect();
-        for (key, Known { hash, .. }) in keys {
-            // The decoder also returns what it has read before it notices damage.
+        let mut block: HashMap<Bytes, BulkRecord> = block.collect();
+        for (key, KeySummary { hash, .. }) in keys {
+            // Check the hash: the gzip decoder may return garbage before it notices the damage.
             let record = block.remove(&key).filter(|record| match hash {
                 DELETED => record.siblings.is_empty(),
                 hash => xxh3_64(&record.to_line()) == hash,
             });
-            found.push((key, record.map_or(Found::Damaged, Found::Intact)));
+            found.push((
+                key,
+                record.map_or(StoredRecord::Damaged, StoredRecord::Intact),
+            ));
         }
     }
     found
 }
 
-/// The records that can be read.
-fn lines(mut text: impl Read) -> Vec<Record> {
+/// Parses records from lines, and skips the lines that are damaged.
+fn lines(mut text: impl Read) -> Vec<BulkRecord> {
     let mut bytes = Vec::new();
     let _ = text.read_to_end(&mut bytes);
     let lines = bytes
         .split(|byte| *byte == b'\n')
         .filter(|line| !line.is_empty());
-    lines.filter_map(|line| Record::parse(line).ok()).collect()
+    lines
+        .filter_map(|line| BulkRecord::parse(line).ok())
+        .collect()
 }

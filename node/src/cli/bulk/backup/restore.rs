@@ -18,15 +18,18 @@ use tokio::task::JoinSet;
 
 use super::{
     folder::Folder,
-    manifest::Part,
-    read::{Chain, Damage, Found},
-    sum::Sum,
+    manifest::BucketBackup,
+    read::{BackupChain, BackupDamage, StoredRecord},
+    totals::BackupTotals,
 };
 use crate::cli::{
     bulk::{
-        progress::{Progress, stuck_on_full_disks},
-        record::{Apply, Began, Outcome, Policy, Record, check_limits, still_exists},
-        tally::Tally,
+        progress::{ProgressTask, stuck_on_full_disks},
+        record::{
+            BulkRecord, ConflictPolicy, RecordResult, RecordWriter, RestoreStart, check_limits,
+            still_exists,
+        },
+        tally::BulkTally,
     },
     failure::Failure,
     terminal::{
@@ -35,15 +38,15 @@ use crate::cli::{
     },
 };
 
-/// The number of keys that are written at a time, and the bytes of their values.
+/// Limits of the concurrent writes: the number of keys, and the bytes of their values.
 const WRITES: usize = 128;
 const BYTES: u64 = 64 << 20;
 /// The maximum number of keys that are listed because they could not be written.
-const FAILURES_TOLD: usize = 10;
+const FAILURES_SHOWN: usize = 10;
 
 /// Bring the buckets of a backup into this cluster.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Restore {
+pub(crate) struct RestoreArgs {
     /// The directory of the backup, or its address in an object store.
     target: PathBuf,
     /// Only this bucket; may be given several times.
@@ -63,9 +66,9 @@ pub(crate) struct Restore {
     dry_run: bool,
 }
 
-/// What became of the keys of a bucket.
+/// The number of a bucket's keys with each result.
 #[derive(Debug, Default)]
-struct Counts {
+struct RestoreCounts {
     added: u64,
     replaced: u64,
     same: u64,
@@ -74,49 +77,50 @@ struct Counts {
     failed: Vec<(Bytes, Failure)>,
 }
 
-/// A bucket of the backup, and where it goes.
-struct Goal<'a> {
-    part: &'a Part,
+/// A bucket of the backup, and the bucket of this cluster into which it is restored.
+struct Destination<'a> {
+    part: &'a BucketBackup,
     /// The bucket in this cluster, if it exists.
     bucket: Option<BucketInfo>,
     name: &'a str,
 }
 
-impl Restore {
-    /// Runs the restore. `patience` is the maximum time for one key; without it there is no limit.
+impl RestoreArgs {
+    /// Runs the restore. The writes of one key are repeated for `retry_for`, or without end if it
+    /// is `None`.
     pub(crate) async fn run(
         &self,
         client: &Client,
-        patience: Option<Duration>,
+        retry_for: Option<Duration>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let began = Instant::now();
-        let chain = Chain::open(Folder::open(&self.target)?)?;
+        let chain = BackupChain::open(Folder::open(&self.target)?)?;
         let goals = self.goals(client, &chain).await?;
-        // The start decides what `--replace` spares. It also dates the values where the last write
-        // wins, and gives strong keys their versions.
+        // The start time has three uses. `--replace` keeps values written after it, writes to lww
+        // buckets are dated before it, and the versions of strong keys derive from it.
         let is_timed = goals
             .iter()
             .any(|goal| goal.part.settings.mode != Mode::Siblings);
         let start = if self.replace || (is_timed && !self.dry_run) {
-            Some(Began::ask(client, began, patience).await?)
+            Some(RestoreStart::ask(client, began, retry_for).await?)
         } else {
             None
         };
-        let tally = Arc::new(Tally::default());
+        let tally = Arc::new(BulkTally::default());
         let keys: u64 = goals.iter().map(|goal| goal.part.keys).sum();
-        let progress = Progress::start(tally.clone(), "keys", {
+        let progress = ProgressTask::start(tally.clone(), "keys", {
             let tally = tally.clone();
             move || Some((tally.done_count(), keys))
         });
-        let (mut sum, mut rows, mut ended) = (Sum::default(), Vec::new(), Ok(()));
+        let (mut sum, mut rows, mut ended) = (BackupTotals::default(), Vec::new(), Ok(()));
         for goal in &goals {
-            let apply = self.apply(client, patience, start, goal).await;
+            let apply = self.apply(client, retry_for, start, goal).await;
             let restored = match apply {
                 Ok(apply) => tokio::select! {
                     biased;
                     counts = self.restore(&chain, goal, apply, &tally, &mut sum) => counts,
-                    failure = self.stuck(client, &tally, keys), if patience.is_none() => Err(failure),
+                    failure = self.stuck(client, &tally, keys), if retry_for.is_none() => Err(failure),
                 },
                 Err(failure) => Err(failure),
             };
@@ -133,26 +137,27 @@ impl Restore {
         self.report(&sum, &rows, began, out)
     }
 
-    /// How to finish a restore that has left keys out.
+    /// Returns advice on how to finish an incomplete restore.
     fn resume(&self) -> String {
         let option = if self.replace { "--replace" } else { "--merge" };
         format!("repeat the restore with {option}. Until then, some keys may lack siblings")
     }
 
-    /// Returns if full disks have stopped the restore of all `keys`.
-    async fn stuck(&self, client: &Client, tally: &Tally, keys: u64) -> Failure {
+    /// Returns an error once full disks have stopped the restore, and otherwise never. `keys` is
+    /// the total number of keys.
+    async fn stuck(&self, client: &Client, tally: &BulkTally, keys: u64) -> Failure {
         let mut failure = stuck_on_full_disks(client, tally, &self.resume()).await;
         let done = tally.done_count();
         failure.message = format!("{failure}; {done} of {keys} keys were done before");
         failure
     }
 
-    /// Checks everything that could be refused, before anything is written.
+    /// Selects the buckets to restore, and checks them all before anything is written.
     async fn goals<'a>(
         &'a self,
         client: &Client,
-        chain: &'a Chain,
-    ) -> Result<Vec<Goal<'a>>, Failure> {
+        chain: &'a BackupChain,
+    ) -> Result<Vec<Destination<'a>>, Failure> {
         let parts = &chain.newest().buckets;
         for name in &self.bucket {
             if chain.newest().part(name).is_none() {
@@ -160,9 +165,10 @@ impl Restore {
                 return Err(Failure::new(ErrorCode::UnknownBucket, message));
             }
         }
-        let wanted =
-            |part: &&Part| self.bucket.is_empty() || self.bucket.contains(&part.settings.name);
-        let parts: Vec<&Part> = parts.iter().filter(wanted).collect();
+        let wanted = |part: &&BucketBackup| {
+            self.bucket.is_empty() || self.bucket.contains(&part.settings.name)
+        };
+        let parts: Vec<&BucketBackup> = parts.iter().filter(wanted).collect();
         if self.name.is_some() && parts.len() != 1 {
             let message = format!(
                 "--as is for one bucket, not {}; --bucket chooses it",
@@ -184,7 +190,7 @@ impl Restore {
                     part.settings.n
                 ));
             }
-            goals.push(Goal {
+            goals.push(Destination {
                 part,
                 bucket: bucket.cloned(),
                 name,
@@ -196,7 +202,7 @@ impl Restore {
     async fn check(
         &self,
         client: &Client,
-        part: &Part,
+        part: &BucketBackup,
         bucket: &BucketInfo,
     ) -> Result<(), Failure> {
         let (name, mode) = (&bucket.name, &bucket.mode);
@@ -231,19 +237,21 @@ impl Restore {
         Ok(())
     }
 
-    /// Prepares the bucket. `None` if it does not exist, and nothing shall be changed.
+    /// Creates or adjusts the bucket, and returns the writer for its records. Returns `None` in a
+    /// dry run if the bucket does not exist.
     async fn apply(
         &self,
         client: &Client,
-        patience: Option<Duration>,
-        began: Option<Began>,
-        goal: &Goal<'_>,
-    ) -> Result<Option<Arc<Apply>>, Failure> {
+        retry_for: Option<Duration>,
+        began: Option<RestoreStart>,
+        goal: &Destination<'_>,
+    ) -> Result<Option<Arc<RecordWriter>>, Failure> {
         let settings = &goal.part.settings;
         let is_plain = !(self.merge || self.replace || self.dry_run);
         let is_default = goal.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
-        // The old cluster went on after the backup, and gave out versions that the backup lacks.
-        // The floor of the backup counts too, in case the clocks were ahead when it was set.
+        // Versions of strong keys must keep rising, and the old cluster may have issued more after
+        // the backup. So they restart above the current time, and above the backup's own floor in
+        // case that was set by a clock that was ahead.
         let strong = began.filter(|_| settings.mode == Mode::Strong && !self.dry_run);
         let above_backup = settings
             .version_floor
@@ -259,7 +267,8 @@ impl Restore {
                 create(client, goal.name, &settings).await?
             }
             Some(_) if version_floor.is_some() => raise(client, goal.name, version_floor).await?,
-            // Every cluster begins with this bucket. The settings of all others were somebody's choice.
+            // Only the default bucket gets the backup's settings. Any other existing bucket was
+            // created by an operator, whose settings stay.
             Some(bucket) if is_plain && is_default && bucket.n == settings.n => {
                 note(&format!(
                     "bucket {DEFAULT_BUCKET} gets the settings of the backup"
@@ -274,49 +283,49 @@ impl Restore {
             Some(bucket) => bucket.clone(),
         };
         let policy = if self.replace {
-            Policy::Replace
+            ConflictPolicy::Replace
         } else {
-            Policy::Keep
+            ConflictPolicy::Keep
         };
-        Ok(Some(Arc::new(Apply {
+        Ok(Some(Arc::new(RecordWriter {
             client: client.clone(),
             bucket,
             policy,
             began,
             dry_run: self.dry_run,
-            patience,
+            retry_for,
         })))
     }
 
     async fn restore(
         &self,
-        chain: &Chain,
-        goal: &Goal<'_>,
-        apply: Option<Arc<Apply>>,
-        tally: &Arc<Tally>,
-        sum: &mut Sum,
-    ) -> Result<Counts, Failure> {
-        let mut counts = Counts::default();
+        chain: &BackupChain,
+        goal: &Destination<'_>,
+        apply: Option<Arc<RecordWriter>>,
+        tally: &Arc<BulkTally>,
+        sum: &mut BackupTotals,
+    ) -> Result<RestoreCounts, Failure> {
+        let mut counts = RestoreCounts::default();
         let settings = &goal.part.settings;
-        // The bucket that a dry run does not create.
+        // A dry run creates no bucket, so it checks records against these settings.
         let planned = BucketInfo {
             name: goal.name.to_owned(),
             ..settings.clone()
         };
-        let damage = RefCell::new(Damage::default());
+        let damage = RefCell::new(BackupDamage::default());
         let (mut writes, mut bytes) = (JoinSet::new(), 0);
         for ((_, key), found) in chain.records(&settings.name, &damage) {
             let record = match found {
                 // The key was deleted before the backup.
-                Found::Intact(record) if record.siblings.is_empty() => continue,
-                Found::Intact(record) => record,
-                Found::Damaged => {
+                StoredRecord::Intact(record) if record.siblings.is_empty() => continue,
+                StoredRecord::Intact(record) => record,
+                StoredRecord::Damaged => {
                     sum.damaged.push((settings.name.clone(), key));
                     continue;
                 }
             };
             let Some(apply) = &apply else {
-                let outcome = check_limits(&planned, &record).map(|()| Outcome::Added);
+                let outcome = check_limits(&planned, &record).map(|()| RecordResult::Added);
                 counts.take(Ok((record, outcome)), sum)?;
                 continue;
             };
@@ -346,8 +355,8 @@ impl Restore {
 
     fn report(
         &self,
-        sum: &Sum,
-        rows: &[(&str, Counts)],
+        sum: &BackupTotals,
+        rows: &[(&str, RestoreCounts)],
         began: Instant,
         out: &mut Out,
     ) -> Result<u8, Failure> {
@@ -369,12 +378,12 @@ impl Restore {
                 if counts.expired != 0 {
                     lines.push(format!("{name}: {} keys have expired since", counts.expired));
                 }
-                let failed = counts.failed.iter().take(FAILURES_TOLD);
+                let failed = counts.failed.iter().take(FAILURES_SHOWN);
                 lines.extend(failed.map(|(key, failure)| {
                     format!("not restored: {name} {}: {failure}", show_key(key))
                 }));
-                if counts.failed.len() > FAILURES_TOLD {
-                    let more = counts.failed.len() - FAILURES_TOLD;
+                if counts.failed.len() > FAILURES_SHOWN {
+                    let more = counts.failed.len() - FAILURES_SHOWN;
                     lines.push(format!("not restored: {more} more keys of {name}"));
                 }
             }
@@ -392,8 +401,10 @@ impl Restore {
 }
 
 /// The last line of a restore without failures.
-fn verdict(rows: &[(&str, Counts)]) -> String {
-    let sum = |count: fn(&Counts) -> u64| rows.iter().map(|(_, counts)| count(counts)).sum::<u64>();
+fn verdict(rows: &[(&str, RestoreCounts)]) -> String {
+    let sum = |count: fn(&RestoreCounts) -> u64| {
+        rows.iter().map(|(_, counts)| count(counts)).sum::<u64>()
+    };
     let keys = match sum(|counts| counts.expired) {
         0 => "every key of the backup is there".to_owned(),
         expired => format!("{expired} keys have expired; every other key of the backup is there"),
@@ -404,21 +415,21 @@ fn verdict(rows: &[(&str, Counts)]) -> String {
     }
 }
 
-impl Counts {
+impl RestoreCounts {
     /// Counts a record, and returns its size in bytes.
     fn take(
         &mut self,
-        written: Result<(Record, Result<Outcome, Failure>), tokio::task::JoinError>,
-        sum: &mut Sum,
+        written: Result<(BulkRecord, Result<RecordResult, Failure>), tokio::task::JoinError>,
+        sum: &mut BackupTotals,
     ) -> Result<u64, Failure> {
         let (record, outcome) =
             written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
         match outcome {
-            Ok(Outcome::Added) => self.added += 1,
-            Ok(Outcome::Replaced) => self.replaced += 1,
-            Ok(Outcome::Same) => self.same += 1,
-            Ok(Outcome::Kept) => self.kept += 1,
-            Ok(Outcome::Expired) => {
+            Ok(RecordResult::Added) => self.added += 1,
+            Ok(RecordResult::Replaced) => self.replaced += 1,
+            Ok(RecordResult::Same) => self.same += 1,
+            Ok(RecordResult::Kept) => self.kept += 1,
+            Ok(RecordResult::Expired) => {
                 self.expired += 1;
                 return Ok(record.bytes());
             }
@@ -460,7 +471,7 @@ async fn create(client: &Client, name: &str, info: &BucketInfo) -> Result<Bucket
         })
 }
 
-/// Raises the versions of an existing strong bucket.
+/// Raises the version floor of an existing strong bucket.
 async fn raise(
     client: &Client,
     name: &str,
@@ -483,11 +494,12 @@ async fn raise(
         })
 }
 
-/// The settings for a new bucket. A strong one has fewer.
+/// Returns the options that create a bucket with these settings. Strong buckets take no quorum or
+/// sibling options.
 fn options(info: &BucketInfo) -> BucketOptions {
     let common = BucketOptions {
         n: Some(info.n),
-        mode: Some(info.mode.clone()),
+        mode: Some(info.mode),
         ttl_ms: Some(info.ttl_ms),
         value_bytes_max: Some(info.value_bytes_max),
         version_floor: info.version_floor,

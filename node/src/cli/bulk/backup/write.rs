@@ -14,57 +14,58 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     folder::Folder,
-    manifest::{Manifest, Next, Pair, Part, Place, encode},
-    read::{DELETED, Known},
+    manifest::{BucketBackup, FilePair, KeyPosition, Manifest, ResumePoint, encode},
+    read::{DELETED, KeySummary},
 };
 use crate::cli::{
-    bulk::record::{Read, Record},
+    bulk::record::{BulkRecord, ValuePage},
     failure::Failure,
 };
 
 /// Lines are compressed in blocks of about this size, so that a damaged byte costs one block.
 const BLOCK_BYTES: usize = 64 << 10;
-/// A file ends after about this many bytes of lines. An interrupted backup repeats the last one.
+/// A file is closed after about this many uncompressed bytes. An interrupted backup repeats only
+/// the open file.
 const FILE_BYTES: usize = 16 << 20;
-/// The same after this time, for backups that are slow or have few changes.
+/// A file is also closed after this time, so that a slow backup saves its progress too.
 const FILE_TIME: Duration = Duration::from_secs(30);
 
-/// A block in the file with the keys.
+/// One line of the index file. It describes one compressed block.
 #[derive(Serialize)]
-struct BlockView<'a> {
-    /// Where the block begins in the file with the records.
+struct IndexBlockView<'a> {
+    /// The offset of the block in the file of records.
     at: usize,
-    keys: Vec<KnownView<'a>>,
+    keys: Vec<KeySummaryView<'a>>,
 }
 
 #[derive(Serialize)]
-struct KnownView<'a> {
+struct KeySummaryView<'a> {
     #[serde(flatten)]
     key: KeyView<'a>,
     #[serde(flatten)]
-    known: Known,
+    known: KeySummary,
 }
 
-/// Writes the last bucket of a manifest.
-pub(super) struct Writer<'a, I: Iterator<Item = (Place, Known)>> {
+/// Writes the files of the bucket that is last in the manifest.
+pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> {
     folder: &'a Folder,
     tag: String,
     manifest: &'a mut Manifest,
-    /// What earlier backups have of this bucket, in order.
+    /// The index entries of this bucket in earlier backups, in the backup's order.
     earlier: Peekable<I>,
     /// The last key that was listed.
     last: Bytes,
     lines: Vec<u8>,
-    keys: Vec<(Bytes, Known)>,
+    keys: Vec<(Bytes, KeySummary)>,
     data: Vec<u8>,
     index: Vec<u8>,
-    /// Records and bytes of lines in this file.
+    /// The number of records in the open file, and their uncompressed size.
     records: u64,
     bytes: usize,
     began: Instant,
 }
 
-impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
+impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
     pub(super) fn new(folder: &'a Folder, manifest: &'a mut Manifest, earlier: I) -> Self {
         let mut writer = Self {
             folder,
@@ -95,21 +96,21 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
         writer
     }
 
-    fn part(&mut self) -> &mut Part {
+    fn part(&mut self) -> &mut BucketBackup {
         if self.manifest.buckets.is_empty() {
-            self.manifest.buckets.push(Part::default());
+            self.manifest.buckets.push(BucketBackup::default());
         }
         let last = self.manifest.buckets.len() - 1;
         &mut self.manifest.buckets[last]
     }
 
-    fn place(&mut self, key: Bytes) -> Place {
+    fn place(&mut self, key: Bytes) -> KeyPosition {
         let bucket = self.part().settings.name.clone();
         self.manifest.place(&bucket, key)
     }
 
-    /// Writes a page. The last one ends the bucket.
-    pub(super) fn take(&mut self, page: Read) -> Result<(), Failure> {
+    /// Writes the changed records of a page. The bucket's last page also closes the file.
+    pub(super) fn take(&mut self, page: ValuePage) -> Result<(), Failure> {
         let unreadable = page.damaged.iter().map(|(key, _)| encode(key));
         self.part().unreadable.extend(unreadable);
         self.part().read += page.records.len() as u64;
@@ -122,7 +123,7 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
                 let line = record.to_line();
                 let (hash, outline) = (xxh3_64(&line), Some(outline));
                 if known.is_none_or(|(_, known)| known.hash != hash) {
-                    self.add(record.key, Known { hash, outline }, &line)?;
+                    self.add(record.key, KeySummary { hash, outline }, &line)?;
                 }
             }
             let part = self.part();
@@ -144,25 +145,26 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
         }
     }
 
-    /// Keys that earlier backups have, and that no longer exist, were deleted.
-    fn delete_before(&mut self, place: Option<&Place>) -> Result<(), Failure> {
-        let before = |there: &Place| place.is_none_or(|place| there < place);
+    /// Writes a deletion for each key of the earlier backups that the listing has skipped: those
+    /// before `place`, or all that remain.
+    fn delete_before(&mut self, place: Option<&KeyPosition>) -> Result<(), Failure> {
+        let before = |there: &KeyPosition| place.is_none_or(|place| there < place);
         while let Some(((_, key), known)) = self.earlier.next_if(|(there, _)| before(there)) {
             let is_there = self.part().unreadable.contains(&encode(&key));
             if known.hash != DELETED && !is_there {
-                let record = Record {
+                let record = BulkRecord {
                     key,
                     siblings: Vec::new(),
                 };
                 let line = record.to_line();
                 let (hash, outline) = (DELETED, None);
-                self.add(record.key, Known { hash, outline }, &line)?;
+                self.add(record.key, KeySummary { hash, outline }, &line)?;
             }
         }
         Ok(())
     }
 
-    fn add(&mut self, key: Bytes, known: Known, line: &[u8]) -> Result<(), Failure> {
+    fn add(&mut self, key: Bytes, known: KeySummary, line: &[u8]) -> Result<(), Failure> {
         self.lines.extend_from_slice(line);
         self.lines.push(b'\n');
         self.keys.push((key, known));
@@ -178,11 +180,11 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
         if self.keys.is_empty() {
             return Ok(());
         }
-        let keys = self.keys.iter().map(|(key, known)| KnownView {
+        let keys = self.keys.iter().map(|(key, known)| KeySummaryView {
             key: KeyView::new(key),
             known: *known,
         });
-        let block = BlockView {
+        let block = IndexBlockView {
             at: self.data.len(),
             keys: keys.collect(),
         };
@@ -205,11 +207,11 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
         let keys = compress(Vec::new(), &index)?;
         let records = std::mem::take(&mut self.records);
         self.bytes = 0;
-        let next = cursor.map(|cursor| Next::new(cursor, &self.last));
+        let next = cursor.map(|cursor| ResumePoint::new(cursor, &self.last));
         let (folder, tag) = (self.folder, self.tag.clone());
         let part = self.part();
         if records != 0 {
-            let pair = Pair {
+            let pair = FilePair {
                 name: format!("{}.{}{tag}", part.settings.name, part.files.len() + 1),
                 records,
                 bytes: data.len() as u64,
@@ -225,7 +227,7 @@ impl<'a, I: Iterator<Item = (Place, Known)>> Writer<'a, I> {
     }
 }
 
-/// Appends a compressed block.
+/// Compresses `bytes` as one gzip member, and appends it to `to`.
 fn compress(to: Vec<u8>, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
     let mut encoder = GzEncoder::new(to, Compression::fast());
     encoder.write_all(bytes)?;

@@ -1,9 +1,9 @@
 //! Reads keys and values from the lines of a file.
 //!
-//! In jsonl, a line is a record as `export` writes it, or it is the value, and one of its fields is
-//! the key. In tsv, a line has key, tab and value; further tabs belong to the value. In csv, the
-//! first line has the names of the columns, and each other row becomes a JSON object; so it is in
-//! tsv if a column is named as the key. Columns that a row leaves out at its end are empty.
+//! In jsonl, a line is either a record as `export` writes it, or a value with its key in one field.
+//! In tsv, a line has key, tab and value; further tabs belong to the value. In csv, the first line
+//! names the columns, and each other row becomes a JSON object. With `--key`, tsv is read like csv.
+//! Columns that are missing at the end of a row are empty.
 //!
 //! A line ends with LF or CRLF, and its other bytes are not changed. A byte order mark and empty
 //! lines are skipped. Files in UTF-16 or with CR alone are refused as a whole, because their lines
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use serde_json::{json, value::RawValue};
 use tokio::sync::mpsc;
 
-use crate::cli::{bulk::record::Record, failure::Failure};
+use crate::cli::{bulk::record::BulkRecord, failure::Failure};
 
 /// The number of lines that are read ahead.
 const QUEUE: usize = 64;
@@ -32,8 +32,8 @@ const QUEUE: usize = 64;
 const LONG_BYTES: usize = 8 << 20;
 /// The bytes with which some editors begin UTF-8 files.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// Empty lines that are appended to a table. The parser skips them unless a quote is still open, which it
-/// would not report by itself.
+/// Empty lines that are appended to csv input, to detect a quote that is never closed. The parser
+/// skips them, unless an open quote makes them part of the last field.
 const TABLE_END: &str = "\n\r\r\n\n\r\r\r\n";
 
 /// The format of a line.
@@ -77,7 +77,7 @@ impl LineFormat {
 
 /// One line of input.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Line {
+pub(crate) struct ImportLine {
     /// The number of the line, from 1.
     pub(crate) number: u64,
     pub(crate) key: Bytes,
@@ -93,7 +93,7 @@ pub(crate) struct BadLine {
 
 /// Parses lines into keys and values.
 #[derive(Clone, Debug)]
-pub(crate) struct Lines {
+pub(crate) struct LineReader {
     pub(crate) format: LineFormat,
     /// The field or column that contains the key. Without it, the lines of jsonl are records, and
     /// tsv has no names of columns.
@@ -102,10 +102,10 @@ pub(crate) struct Lines {
     pub(crate) bytes_max: usize,
 }
 
-/// A line, or the error that ended the input.
-pub(crate) type Read = Result<Result<Line, BadLine>, Failure>;
+/// A line, a line that is invalid, or the error that ended the input.
+pub(crate) type LineResult = Result<Result<ImportLine, BadLine>, Failure>;
 
-impl Lines {
+impl LineReader {
     /// Whether each line is a record, as `export` writes it.
     pub(crate) fn has_records(&self) -> bool {
         self.format == LineFormat::Jsonl && self.field.is_none()
@@ -117,16 +117,16 @@ impl Lines {
         self,
         input: Box<dyn BufRead + Send>,
         read: Arc<AtomicU64>,
-    ) -> mpsc::Receiver<Read> {
-        let (told, lines) = mpsc::channel(QUEUE);
+    ) -> mpsc::Receiver<LineResult> {
+        let (sender, lines) = mpsc::channel(QUEUE);
         std::thread::spawn(move || {
             let ended = match self.format {
-                LineFormat::Csv => self.each_row(input, &read, &told),
-                LineFormat::Tsv if self.field.is_some() => self.each_row(input, &read, &told),
-                LineFormat::Jsonl | LineFormat::Tsv => self.each(input, &read, &told),
+                LineFormat::Csv => self.each_row(input, &read, &sender),
+                LineFormat::Tsv if self.field.is_some() => self.each_row(input, &read, &sender),
+                LineFormat::Jsonl | LineFormat::Tsv => self.each(input, &read, &sender),
             };
             if let Err(error) = ended {
-                let _ = told.blocking_send(Err(error));
+                let _ = sender.blocking_send(Err(error));
             }
         });
         lines
@@ -136,7 +136,7 @@ impl Lines {
         &self,
         mut input: Box<dyn BufRead + Send>,
         read: &AtomicU64,
-        told: &mpsc::Sender<Read>,
+        sender: &mpsc::Sender<LineResult>,
     ) -> Result<(), Failure> {
         let mut number = 0;
         loop {
@@ -155,11 +155,11 @@ impl Lines {
                 }
             }
             // Queue a long line only behind an empty queue, so that few of them are in memory.
-            while line.len() > LONG_BYTES && told.capacity() < QUEUE && !told.is_closed() {
+            while line.len() > LONG_BYTES && sender.capacity() < QUEUE && !sender.is_closed() {
                 std::thread::sleep(Duration::from_millis(1));
             }
             let most = self.bytes_max;
-            let parsed = if most < line.len() {
+            let parsed = if line.len() > most {
                 Err(format!("the line is longer than {most} bytes"))
             } else {
                 line.truncate(line.strip_suffix(b"\r").map_or(line.len(), <[u8]>::len));
@@ -173,21 +173,21 @@ impl Lines {
                 self.parse(line.into())
             };
             let parsed = match parsed {
-                Ok((key, value)) => Ok(Line { number, key, value }),
+                Ok((key, value)) => Ok(ImportLine { number, key, value }),
                 Err(message) => Err(BadLine { number, message }),
             };
-            if told.blocking_send(Ok(parsed)).is_err() {
+            if sender.blocking_send(Ok(parsed)).is_err() {
                 return Ok(());
             }
         }
     }
 
-    /// Reads a table, in which a row may have several lines.
+    /// Reads csv, or tsv with named columns. A quoted field of csv may span several lines.
     fn each_row(
         &self,
         mut input: Box<dyn BufRead + Send>,
         read: &AtomicU64,
-        told: &mpsc::Sender<Read>,
+        sender: &mpsc::Sender<LineResult>,
     ) -> Result<(), Failure> {
         let first = input.fill_buf()?;
         if is_utf16(&first[..first.len().min(64)]) {
@@ -242,10 +242,10 @@ impl Lines {
                 .position()
                 .map_or_else(|| place.line(), csv::Position::line);
             let parsed = match parsed {
-                Ok((key, value)) => Ok(Line { number, key, value }),
+                Ok((key, value)) => Ok(ImportLine { number, key, value }),
                 Err(message) => Err(BadLine { number, message }),
             };
-            if told.blocking_send(Ok(parsed)).is_err() {
+            if sender.blocking_send(Ok(parsed)).is_err() {
                 return Ok(());
             }
         }
@@ -272,7 +272,7 @@ impl Lines {
         let key = match (self.format, &self.field) {
             (LineFormat::Jsonl, Some(field)) => field_of(field, &line)?,
             (LineFormat::Jsonl, None) => {
-                let record = Record::parse(&line);
+                let record = BulkRecord::parse(&line);
                 let advice = "this is no line of an export; for other JSON, --key names the field \
                               that contains the key";
                 record.map_err(|error| format!("{advice}: {error}"))?.key
@@ -308,7 +308,7 @@ fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {
     }
 }
 
-/// A row as a JSON object, with its columns in their order.
+/// Converts a row to a JSON object, and keeps the order of the columns.
 fn object(names: &csv::StringRecord, row: &csv::StringRecord) -> Bytes {
     let fields = names.iter().zip(row.iter().chain(std::iter::repeat("")));
     let fields = fields.map(|(name, value)| format!("{}:{}", json!(name), json!(value)));
@@ -355,8 +355,8 @@ fn read_line(input: &mut dyn BufRead, line: &mut Vec<u8>, bytes_max: usize) -> i
 mod tests {
     use super::*;
 
-    fn lines(format: LineFormat) -> Lines {
-        Lines {
+    fn lines(format: LineFormat) -> LineReader {
+        LineReader {
             format,
             field: (format != LineFormat::Tsv).then(|| "id".to_owned()),
             bytes_max: 40,
@@ -365,9 +365,9 @@ mod tests {
 
     fn all(format: LineFormat, text: &'static [u8]) -> Vec<Result<(Bytes, Bytes), u64>> {
         let read = Arc::new(AtomicU64::new(0));
-        let mut told = lines(format).read(Box::new(text), read.clone());
+        let mut sender = lines(format).read(Box::new(text), read.clone());
         let mut found = Vec::new();
-        while let Some(line) = told.blocking_recv() {
+        while let Some(line) = sender.blocking_recv() {
             let line = line.unwrap();
             found.push(line.map(|l| (l.key, l.value)).map_err(|bad| bad.number));
         }
@@ -459,10 +459,10 @@ mod tests {
             (tsv, b"k\tv\rl\tw\r", "CR alone"),
             (jsonl, b"{\"id\":1}\r{\"id\":2}", "CR alone"),
         ] {
-            let mut told = lines(format).read(Box::new(text), Arc::default());
-            let failure = told.blocking_recv().unwrap().unwrap_err();
+            let mut sender = lines(format).read(Box::new(text), Arc::default());
+            let failure = sender.blocking_recv().unwrap().unwrap_err();
             assert!(failure.message.contains(why), "{failure}");
-            assert!(told.blocking_recv().is_none());
+            assert!(sender.blocking_recv().is_none());
         }
     }
 }

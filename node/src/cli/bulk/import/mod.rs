@@ -35,13 +35,13 @@ use tokio::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
-    lines::{LineFormat, Lines, Read},
-    worker::{Job, Worker},
+    lines::{LineFormat, LineReader, LineResult},
+    worker::{ImportWorker, QueuedLine},
 };
 use super::{
-    progress::{Progress, stuck_on_full_disks},
+    progress::{ProgressTask, stuck_on_full_disks},
     record::still_exists,
-    tally::Tally,
+    tally::BulkTally,
 };
 use crate::cli::{failure::Failure, terminal::output::Out};
 
@@ -51,7 +51,8 @@ const QUEUE: usize = 4;
 const LINES_KIB: usize = 64 << 10;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
-/// The same for a line of an export. It has all siblings, and JSON needs up to six bytes for one.
+/// The maximum length of a line of an export. It holds all siblings, and JSON may escape one byte
+/// as six.
 const RECORD_LINE_BYTES_MAX: usize = 6 * ANSWER_BYTES_MAX;
 /// How to finish an import that has stopped.
 const RESUME: &str = "import the same lines again. Until then, some keys may lack siblings";
@@ -61,7 +62,7 @@ const RESUME: &str = "import the same lines again. Until then, some keys may lac
 /// While replicas are down, a line is repeated without end. Full disks end the import after a minute
 /// without progress. --timeout sets a limit for each line instead.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Import {
+pub(crate) struct ImportArgs {
     /// The bucket, which must exist.
     bucket: String,
     /// The file; `-` is stdin.
@@ -87,18 +88,18 @@ fn looks_like_export(begin: &[u8]) -> bool {
             .any(|field| field.starts_with(br#""key":"#) || field.starts_with(br#""key_base64":"#))
 }
 
-impl Import {
+impl ImportArgs {
     /// Whether the lines come from stdin.
     pub(crate) fn reads_stdin(&self) -> bool {
         self.file.as_os_str() == "-"
     }
 
-    /// Runs the import. The exit code is 0 only if every line was acknowledged. `patience` is the
-    /// maximum time for one line; without it there is no limit.
+    /// Runs the import. The exit code is 0 only if every line was acknowledged. The write of one
+    /// line is repeated for `retry_for`, or without end if it is `None`.
     pub(crate) async fn run(
         &self,
         client: &Client,
-        patience: Option<Duration>,
+        retry_for: Option<Duration>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let began = Instant::now();
@@ -109,7 +110,7 @@ impl Import {
         }
         let format = self.format(input.fill_buf()?)?;
         let read = Arc::new(AtomicU64::new(0));
-        let mut lines = Lines {
+        let mut lines = LineReader {
             format,
             field: self.key.clone(),
             bytes_max: LINE_BYTES_MAX,
@@ -119,16 +120,16 @@ impl Import {
             lines.bytes_max = RECORD_LINE_BYTES_MAX;
         }
         let lines = lines.read(input, read.clone());
-        let tally = Arc::new(Tally::default());
-        let progress = Progress::start(tally.clone(), "lines", move || {
+        let tally = Arc::new(BulkTally::default());
+        let progress = ProgressTask::start(tally.clone(), "lines", move || {
             Some((read.load(Ordering::Relaxed), size?))
         });
         let workers = (0..self.concurrency).map(|_| {
-            Worker::new(
+            ImportWorker::new(
                 client.clone(),
                 &bucket,
                 has_records,
-                patience,
+                retry_for,
                 tally.clone(),
             )
         });
@@ -136,7 +137,7 @@ impl Import {
         let worked = tokio::select! {
             biased;
             worked = self.work(workers, lines, &tally) => worked,
-            failure = stuck, if patience.is_none() => Err(failure),
+            failure = stuck, if retry_for.is_none() => Err(failure),
         };
         progress.end().await;
         worked.map_err(|mut failure| {
@@ -152,7 +153,8 @@ impl Import {
         self.report(&tally, began.elapsed(), out)
     }
 
-    /// The format of a file with this beginning. Refuses a file that would be misread.
+    /// Determines the format from the options and the first bytes. Refuses a file that would be
+    /// misread.
     fn format(&self, begin: &[u8]) -> Result<LineFormat, Failure> {
         if sniff::is_redis_snapshot(begin) {
             return Err(Failure::usage(
@@ -203,9 +205,9 @@ impl Import {
 
     async fn work(
         &self,
-        idle: impl Iterator<Item = Worker>,
-        mut lines: mpsc::Receiver<Read>,
-        tally: &Tally,
+        idle: impl Iterator<Item = ImportWorker>,
+        mut lines: mpsc::Receiver<LineResult>,
+        tally: &BulkTally,
     ) -> Result<(), Failure> {
         let mut workers = JoinSet::new();
         let mut queues = Vec::new();
@@ -232,7 +234,7 @@ impl Import {
             };
             let queue = xxh3_64(&line.key) % u64::from(self.concurrency);
             let queue = &queues[usize::try_from(queue).unwrap_or(0)];
-            if queue.send(Job { line, _room: room }).await.is_err() {
+            if queue.send(QueuedLine { line, _room: room }).await.is_err() {
                 // A worker has stopped at an error that would affect every line.
                 break;
             }
@@ -244,7 +246,7 @@ impl Import {
         Ok(())
     }
 
-    fn report(&self, tally: &Tally, took: Duration, out: &mut Out) -> Result<u8, Failure> {
+    fn report(&self, tally: &BulkTally, took: Duration, out: &mut Out) -> Result<u8, Failure> {
         let (imported, failed) = (tally.done_count(), tally.failed_count());
         let (replaced, expired) = (tally.replaced_count(), tally.expired_count());
         let failures = tally.failures();

@@ -21,11 +21,12 @@ use quorate_wire::{BucketInfo, ErrorCode};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::lines::Line;
+use super::lines::ImportLine;
 use crate::cli::{
     bulk::{
-        record::{Apply, Outcome, Policy, Record},
-        tally::{Tally, Tries},
+        record::{BulkRecord, ConflictPolicy, RecordResult, RecordWriter},
+        retry::Attempts,
+        tally::BulkTally,
     },
     failure::Failure,
 };
@@ -34,51 +35,52 @@ use crate::cli::{
 const LATER_MAX: usize = 256;
 
 /// A line, and the memory reserved for it.
-pub(super) struct Job {
-    pub(super) line: Line,
+pub(super) struct QueuedLine {
+    pub(super) line: ImportLine,
     pub(super) _room: OwnedSemaphorePermit,
 }
 
 /// The result of the first write of a line.
-enum Written {
-    /// It is acknowledged.
+enum FirstWrite {
+    /// The write is acknowledged.
     Yes,
-    /// It was applied before, and has been replaced since.
+    /// An earlier import has applied this line, and its value has been replaced since.
     Before,
     /// The key has a live value, which this line must replace.
     Taken,
 }
 
-pub(super) struct Worker {
+pub(super) struct ImportWorker {
     client: Client,
     bucket: String,
-    /// What all operation ids derive from: the bucket, and this import if values expire.
+    /// The bytes from which all operation ids derive: the bucket's name, and a random id if the
+    /// bucket has a time to live.
     scope: Vec<u8>,
-    /// Writes the lines that are records.
-    apply: Option<Apply>,
-    patience: Option<Duration>,
-    tally: Arc<Tally>,
+    /// The writer for lines of an export. `None` for other input.
+    apply: Option<RecordWriter>,
+    retry_for: Option<Duration>,
+    tally: Arc<BulkTally>,
     /// The number of lines so far for each key, by the key's hash. A collision costs only an extra
     /// read.
     seen: HashMap<u64, u32>,
-    later: BTreeMap<Bytes, (Line, u32)>,
+    later: BTreeMap<Bytes, (ImportLine, u32)>,
 }
 
-impl Worker {
+impl ImportWorker {
     pub(super) fn new(
         client: Client,
         bucket: &BucketInfo,
         has_records: bool,
-        patience: Option<Duration>,
-        tally: Arc<Tally>,
+        retry_for: Option<Duration>,
+        tally: Arc<BulkTally>,
     ) -> Self {
-        let apply = has_records.then(|| Apply {
+        let apply = has_records.then(|| RecordWriter {
             client: client.clone(),
             bucket: bucket.clone(),
-            policy: Policy::Replace,
+            policy: ConflictPolicy::Replace,
             began: None,
             dry_run: false,
-            patience,
+            retry_for,
         });
         let mut scope = bucket.name.clone().into_bytes();
         if bucket.ttl_ms > 0 {
@@ -89,7 +91,7 @@ impl Worker {
             scope,
             bucket: bucket.name.clone(),
             apply,
-            patience,
+            retry_for,
             tally,
             seen: HashMap::new(),
             later: BTreeMap::new(),
@@ -97,8 +99,8 @@ impl Worker {
     }
 
     /// Writes all lines of the queue. Stops early only at an error that would affect every line.
-    pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<Job>) -> Result<(), Failure> {
-        while let Some(Job { line, _room }) = jobs.recv().await {
+    pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<QueuedLine>) -> Result<(), Failure> {
+        while let Some(QueuedLine { line, _room }) = jobs.recv().await {
             let times = self.seen.entry(xxh3_64(&line.key)).or_default();
             let nth = *times;
             *times += 1;
@@ -119,7 +121,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Counts a line. `false` means that it was postponed.
+    /// Counts the result of a line. `Ok(false)` means that the line was postponed.
     fn note(&self, number: u64, result: Result<bool, Failure>) -> Result<(), Failure> {
         match result {
             Ok(true) => self.tally.done(1),
@@ -134,31 +136,34 @@ impl Worker {
         Ok(())
     }
 
-    async fn write(&mut self, line: &Line, nth: u32) -> Result<bool, Failure> {
+    async fn write(&mut self, line: &ImportLine, nth: u32) -> Result<bool, Failure> {
         if let Some(apply) = &self.apply {
-            let record = Record::parse(&line.value).map_err(Failure::usage)?;
-            if matches!(apply.run(&record, &self.tally).await?, Outcome::Expired) {
+            let record = BulkRecord::parse(&line.value).map_err(Failure::usage)?;
+            if matches!(
+                apply.run(&record, &self.tally).await?,
+                RecordResult::Expired
+            ) {
                 self.tally.expired();
             }
             return Ok(true);
         }
         if nth == 0 {
             match self.write_first(line).await? {
-                Written::Yes => return Ok(true),
-                Written::Before if self.later.len() < LATER_MAX => {
+                FirstWrite::Yes => return Ok(true),
+                FirstWrite::Before if self.later.len() < LATER_MAX => {
                     self.later.insert(line.key.clone(), (line.clone(), nth));
                     return Ok(false);
                 }
-                Written::Before | Written::Taken => {}
+                FirstWrite::Before | FirstWrite::Taken => {}
             }
         }
         self.replace(line, nth).await.map(|()| true)
     }
 
     /// Writes a line whose key probably has no value yet.
-    async fn write_first(&self, line: &Line) -> Result<Written, Failure> {
+    async fn write_first(&self, line: &ImportLine) -> Result<FirstWrite, Failure> {
         let op = operation(&self.scope, line, 0, None);
-        let mut tries = Tries::new(&self.tally, self.patience);
+        let mut attempts = Attempts::new(&self.tally, self.retry_for);
         loop {
             let put = self
                 .client
@@ -169,25 +174,29 @@ impl Worker {
                         .siblings
                         .iter()
                         .any(|s| s.op_id == op.as_bytes()[..]);
-                    return Ok(if ours { Written::Yes } else { Written::Before });
+                    return Ok(if ours {
+                        FirstWrite::Yes
+                    } else {
+                        FirstWrite::Before
+                    });
                 }
                 Err(error) => {
                     if matches!(
                         error.code(),
                         ErrorCode::Conflict | ErrorCode::TooManySiblings
                     ) {
-                        return Ok(Written::Taken);
+                        return Ok(FirstWrite::Taken);
                     }
-                    tries.again(error.into()).await?;
+                    attempts.again(error.into()).await?;
                 }
             }
         }
     }
 
     /// Replaces all current versions of the key with a line.
-    async fn replace(&self, line: &Line, nth: u32) -> Result<(), Failure> {
-        let mut tries = Tries::new(&self.tally, self.patience);
-        let mut seen = self.read(line, &mut tries).await?;
+    async fn replace(&self, line: &ImportLine, nth: u32) -> Result<(), Failure> {
+        let mut attempts = Attempts::new(&self.tally, self.retry_for);
+        let mut seen = self.read(line, &mut attempts).await?;
         loop {
             let op = operation(&self.scope, line, nth, seen.as_ref());
             let put = self
@@ -201,17 +210,21 @@ impl Worker {
                         ErrorCode::TooManySiblings | ErrorCode::OpIdReused
                     ) {
                         // Another write came in between, so read the key again first.
-                        tries.pause(error.into()).await?;
-                        seen = self.read(line, &mut tries).await?;
+                        attempts.pause(error.into()).await?;
+                        seen = self.read(line, &mut attempts).await?;
                     } else {
-                        tries.again(error.into()).await?;
+                        attempts.again(error.into()).await?;
                     }
                 }
             }
         }
     }
 
-    async fn read(&self, line: &Line, tries: &mut Tries<'_>) -> Result<Option<Context>, Failure> {
+    async fn read(
+        &self,
+        line: &ImportLine,
+        attempts: &mut Attempts<'_>,
+    ) -> Result<Option<Context>, Failure> {
         loop {
             match self
                 .client
@@ -220,14 +233,15 @@ impl Worker {
                 .await
             {
                 Ok(got) => return Ok(got.context),
-                Err(error) => tries.again(error.into()).await?,
+                Err(error) => attempts.again(error.into()).await?,
             }
         }
     }
 }
 
-/// The operation id of the `nth` line with its key, which replaces the versions in the context.
-fn operation(scope: &[u8], line: &Line, nth: u32, context: Option<&Context>) -> OpId {
+/// Derives the operation id of a line. `nth` counts the earlier lines with the same key, and
+/// `context` is what the write replaces.
+fn operation(scope: &[u8], line: &ImportLine, nth: u32, context: Option<&Context>) -> OpId {
     let mut hasher = blake3::Hasher::new_derive_key("quorate 2026 import operation");
     let context = context.map(|context| &context.as_bytes()[..]);
     for part in [scope, &line.key, &line.value] {
@@ -247,13 +261,13 @@ mod tests {
 
     #[test]
     fn an_operation_id_follows_from_bucket_key_and_line() {
-        let line = |key: &'static str, value: &'static str| Line {
+        let line = |key: &'static str, value: &'static str| ImportLine {
             number: 1,
             key: key.into(),
             value: value.into(),
         };
         let id = operation(b"b", &line("k", "v"), 0, None);
-        let again = Line {
+        let again = ImportLine {
             number: 9,
             ..line("k", "v")
         };

@@ -7,32 +7,32 @@ use quorate_core::{cluster::buckets::SIBLINGS_MAX, runtime::limits::Limits};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::line::{Record, Sibling};
+use super::line::{BulkRecord, BulkSibling};
 use crate::cli::{
-    bulk::tally::{Tally, Tries},
+    bulk::{retry::Attempts, tally::BulkTally},
     failure::Failure,
 };
 
-/// An operation id keeps 42 random bits beside its mark and its millisecond.
+/// The length of the [`mark`] in an operation id. It leaves 42 random bits beside the timestamp.
 const MARK_BYTES: usize = 4;
 /// How far the clock of another client may be off.
 const SKEW_MAX_MS: u64 = 60_000;
 /// How long a restore waits for the cluster's time, unless `--timeout` is given.
 const WAIT_FOR_TIME: Duration = Duration::from_secs(30);
 
-/// What happens to a key that has other values than its record.
+/// What to do if a key already has values that differ from its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Policy {
-    /// It keeps them.
+pub(crate) enum ConflictPolicy {
+    /// Keep the existing values.
     Keep,
-    /// They are replaced.
+    /// Replace them with the record's values.
     Replace,
 }
 
-/// What became of a record.
+/// The result of writing a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// The key had no value, or a part of the values. It has all now.
+pub(crate) enum RecordResult {
+    /// The key had none or only some of the record's values. It has all now.
     Added,
     /// The key had other values. They were replaced.
     Replaced,
@@ -46,25 +46,25 @@ pub(crate) enum Outcome {
 
 /// The start of a restore, in the cluster's time. The clock of this machine may be wrong.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Began {
+pub(crate) struct RestoreStart {
     /// Unix milliseconds.
     ms: u64,
     at: Instant,
 }
 
-impl Began {
+impl RestoreStart {
     /// Finds the cluster's time at the moment `at`. Nodes that have just started do not know the
-    /// time, so this waits for them, at most for `patience`.
+    /// time yet, so this retries for `retry_for`.
     pub(crate) async fn ask(
         client: &Client,
         at: Instant,
-        patience: Option<Duration>,
+        retry_for: Option<Duration>,
     ) -> Result<Self, Failure> {
-        let tally = Tally::default();
-        let mut tries = Tries::new(&tally, patience.or(Some(WAIT_FOR_TIME)));
+        let tally = BulkTally::default();
+        let mut attempts = Attempts::new(&tally, retry_for.or(Some(WAIT_FOR_TIME)));
         loop {
             if let Err(error) = tools::ring(client).await {
-                tries.again(error.into()).await?;
+                attempts.again(error.into()).await?;
             } else if let now_ms @ 1.. = tools::time_ms(client) {
                 let ms = now_ms.saturating_sub(elapsed_ms(at));
                 return Ok(Self { ms, at });
@@ -72,15 +72,16 @@ impl Began {
                 let message = "the cluster does not know its time yet; nothing was restored. A \
                     majority of the nodes must be up: see quorate cluster status, then try again";
                 let failure = Failure::new(ErrorCode::Unavailable, message);
-                tries.pause(failure).await?;
+                attempts.pause(failure).await?;
                 // A node that is asked for the status reads the clocks of all members.
                 let _ = client.admin().status().await;
             }
         }
     }
 
-    /// A version above all that a cluster can have given out before: the time in microseconds. No
-    /// key is written once a microsecond, and the number is still exact in JavaScript.
+    /// Returns a version above all that any cluster can have issued so far: the time in
+    /// microseconds. No key is written once per microsecond, and JavaScript still represents the
+    /// number exactly.
     pub(crate) const fn version_floor(self) -> u64 {
         self.ms.saturating_mul(1_000)
     }
@@ -92,22 +93,22 @@ fn elapsed_ms(since: Instant) -> u64 {
 
 /// Writes records into a bucket.
 #[derive(Clone, Debug)]
-pub(crate) struct Apply {
+pub(crate) struct RecordWriter {
     pub(crate) client: Client,
     pub(crate) bucket: BucketInfo,
-    pub(crate) policy: Policy,
-    /// Values that clients write from this time on stay under either policy.
-    pub(crate) began: Option<Began>,
-    /// Only reads, and tells what would be done.
+    pub(crate) policy: ConflictPolicy,
+    /// The start of the restore. Values that clients write later are kept under either policy.
+    pub(crate) began: Option<RestoreStart>,
+    /// If set, nothing is written, and the result says what would be done.
     pub(crate) dry_run: bool,
-    /// The maximum time for one key; without it there is no limit.
-    pub(crate) patience: Option<Duration>,
+    /// How long the requests for one key are repeated. `None` means without end.
+    pub(crate) retry_for: Option<Duration>,
 }
 
 /// Sends a write until its outcome is known. All attempts have the same operation id, so it is
 /// applied once.
 macro_rules! send {
-    ($id:expr, $tries:expr, $write:expr) => {{
+    ($id:expr, $attempts:expr, $write:expr) => {{
         let id = $id;
         let mut result = tools::first_attempt($write, id).send().await;
         loop {
@@ -115,7 +116,7 @@ macro_rules! send {
                 Ok(_) => break Ok(()),
                 Err(error) => {
                     let failure = Failure::from(error);
-                    if let Err(failure) = $tries.again(failure).await {
+                    if let Err(failure) = $attempts.again(failure).await {
                         break Err(failure);
                     }
                 }
@@ -125,10 +126,15 @@ macro_rules! send {
     }};
 }
 
-impl Apply {
-    /// Writes a record. A value that a client writes at the same time stays as a sibling. In a strong
-    /// bucket, the key is looked at again. Where the last write wins, the value wins if `began` is set.
-    pub(crate) async fn run(&self, record: &Record, tally: &Tally) -> Result<Outcome, Failure> {
+impl RecordWriter {
+    /// Writes a record. A concurrent write of a client is not lost: it stays as a sibling, or in a
+    /// strong bucket makes this read the key again. In an lww bucket it wins, provided that `began`
+    /// is set.
+    pub(crate) async fn run(
+        &self,
+        record: &BulkRecord,
+        tally: &BulkTally,
+    ) -> Result<RecordResult, Failure> {
         if record.siblings.len() > 1 && self.bucket.mode != Mode::Siblings {
             return Err(Failure::usage(format!(
                 "there are {} siblings, and a key of bucket {} has one value",
@@ -137,43 +143,43 @@ impl Apply {
             )));
         }
         let now_ms = tools::time_ms(&self.client);
-        let expired = |sibling: &Sibling| sibling.expires_at_ms.is_some_and(|at| at <= now_ms);
+        let expired = |sibling: &BulkSibling| sibling.expires_at_ms.is_some_and(|at| at <= now_ms);
         if !record.siblings.is_empty() && record.siblings.iter().all(expired) {
-            return Ok(Outcome::Expired);
+            return Ok(RecordResult::Expired);
         }
-        let mut tries = Tries::new(tally, self.patience);
-        // Most keys have no value yet, so a write with that condition saves a read.
-        // A write that is dated back needs the context of a tombstone to replace it.
+        let mut attempts = Attempts::new(tally, self.retry_for);
+        // Most keys have no value yet, so try `if_absent` first, which saves a read. Backdated
+        // writes skip this: without the context of a tombstone, they would lose against it.
         if !self.dry_run
             && self.dated_ms().is_none()
             && check_limits(&self.bucket, record).is_ok()
             && let [first, others @ ..] = &record.siblings[..]
-            && self.begin(record, first, &mut tries).await?
+            && self.begin(record, first, &mut attempts).await?
         {
-            self.add(record, others, &mut tries).await?;
-            return Ok(Outcome::Added);
+            self.add(record, others, &mut attempts).await?;
+            return Ok(RecordResult::Added);
         }
         loop {
-            let got = self.read(record, &mut tries).await?;
+            let got = self.read(record, &mut attempts).await?;
             let (missing, others) = compare(&got, &record.siblings);
-            let keeps = self.policy == Policy::Keep || self.was_written_meanwhile(&got);
+            let keeps = self.policy == ConflictPolicy::Keep || self.was_written_meanwhile(&got);
             let outcome = match (missing.len(), others) {
-                (0, 0) => return Ok(Outcome::Same),
-                (_, 0) if !keeps || is_unfinished(&got, record) => Outcome::Added,
-                _ if keeps => return Ok(Outcome::Kept),
-                _ => Outcome::Replaced,
+                (0, 0) => return Ok(RecordResult::Same),
+                (_, 0) if !keeps || is_unfinished(&got, record) => RecordResult::Added,
+                _ if keeps => return Ok(RecordResult::Kept),
+                _ => RecordResult::Replaced,
             };
             check_limits(&self.bucket, record)?;
             if self.dry_run {
                 return Ok(outcome);
             }
             if others == 0 && !got.siblings.is_empty() {
-                self.add(record, missing, &mut tries).await?;
+                self.add(record, missing, &mut attempts).await?;
                 return Ok(outcome);
             }
-            if self.replace(record, &got, &mut tries).await? {
+            if self.replace(record, &got, &mut attempts).await? {
                 let others = record.siblings.iter().skip(1);
-                self.add(record, others, &mut tries).await?;
+                self.add(record, others, &mut attempts).await?;
                 return Ok(outcome);
             }
         }
@@ -181,9 +187,11 @@ impl Apply {
 
     fn was_written_meanwhile(&self, got: &GetReply) -> bool {
         self.began.is_some_and(|began| {
-            // The client forgets the time after some minutes without a write.
+            // The client's estimate of the cluster's time expires after some minutes without a
+            // write, so also count from the start.
             let now_ms = tools::time_ms(&self.client).max(began.ms + elapsed_ms(began.at));
-            // A later time is from a wrong clock, and would protect its value from every restore.
+            // A timestamp beyond this range comes from a wrong clock. It must not protect its value
+            // from every restore.
             let meanwhile = began.ms..=now_ms + SKEW_MAX_MS;
             got.siblings
                 .iter()
@@ -191,14 +199,16 @@ impl Apply {
         })
     }
 
-    /// The time to which writes are dated back where the last write wins. Conditions are not exact there.
+    /// Returns the timestamp for writes to an lww bucket. Conditional writes are not exact there,
+    /// so the restore backdates its writes, and concurrent writes of clients win.
     fn dated_ms(&self) -> Option<u64> {
         let began = self.began.filter(|_| self.bucket.mode == Mode::Lww)?;
         Some(began.ms.saturating_sub(SKEW_MAX_MS))
     }
 
-    /// A new id for a write of this record.
-    fn op_id(&self, record: &Record) -> OpId {
+    /// Returns a new operation id. If the record has siblings, the id ends with the record's
+    /// [`mark`].
+    fn op_id(&self, record: &BulkRecord) -> OpId {
         let id = self.client.op_id();
         if record.siblings.len() < 2 {
             return id;
@@ -209,10 +219,10 @@ impl Apply {
         OpId::from_bytes(bytes)
     }
 
-    fn put(&self, record: &Record, sibling: &Sibling) -> Put {
+    fn put(&self, record: &BulkRecord, sibling: &BulkSibling) -> Put {
         let bucket = self.bucket.name.as_str();
         let put = self.client.put(bucket, &record.key, sibling.value.clone());
-        // A fallback does not know which values the replicas have.
+        // Use a strict quorum: a fallback does not know which values the replicas have.
         let put = if self.is_strong() {
             put
         } else {
@@ -232,7 +242,11 @@ impl Apply {
         self.bucket.mode == Mode::Strong
     }
 
-    async fn read(&self, record: &Record, tries: &mut Tries<'_>) -> Result<GetReply, Failure> {
+    async fn read(
+        &self,
+        record: &BulkRecord,
+        attempts: &mut Attempts<'_>,
+    ) -> Result<GetReply, Failure> {
         loop {
             let get = self.client.get(self.bucket.name.as_str(), &record.key);
             let get = if self.is_strong() {
@@ -242,7 +256,7 @@ impl Apply {
             };
             match tools::get(get).await {
                 Ok(got) => return Ok(got),
-                Err(error) => tries.again(error.into()).await?,
+                Err(error) => attempts.again(error.into()).await?,
             }
         }
     }
@@ -250,29 +264,29 @@ impl Apply {
     /// Writes a value if the key has none. Returns false if it has one.
     async fn begin(
         &self,
-        record: &Record,
-        sibling: &Sibling,
-        tries: &mut Tries<'_>,
+        record: &BulkRecord,
+        sibling: &BulkSibling,
+        attempts: &mut Attempts<'_>,
     ) -> Result<bool, Failure> {
         let written = send!(
             self.op_id(record),
-            tries,
+            attempts,
             self.put(record, sibling).if_absent()
         );
         match written {
-            // Those are values, too.
+            // A key with too many siblings has values, so the condition has failed.
             Err(failure) if failure.code == ErrorCode::TooManySiblings => Ok(false),
             written => settled(written),
         }
     }
 
-    /// Replaces what was read with the first value, or deletes it if there is none. Returns false
-    /// if somebody came between.
+    /// Replaces the versions in `got` with the record's first value, or deletes them if the record
+    /// has none. Returns false if a concurrent write has changed a strong key.
     async fn replace(
         &self,
-        record: &Record,
+        record: &BulkRecord,
         got: &GetReply,
-        tries: &mut Tries<'_>,
+        attempts: &mut Attempts<'_>,
     ) -> Result<bool, Failure> {
         macro_rules! after {
             ($write:expr) => {{
@@ -285,10 +299,14 @@ impl Apply {
         }
         let (bucket, key) = (self.bucket.name.as_str(), &record.key);
         settled(match record.siblings.first() {
-            Some(first) => send!(self.op_id(record), tries, after!(self.put(record, first))),
+            Some(first) => send!(
+                self.op_id(record),
+                attempts,
+                after!(self.put(record, first))
+            ),
             None => send!(
                 self.op_id(record),
-                tries,
+                attempts,
                 after!(self.client.delete(bucket, key))
             ),
         })
@@ -297,12 +315,12 @@ impl Apply {
     /// Adds values as siblings.
     async fn add<'a>(
         &self,
-        record: &Record,
-        siblings: impl IntoIterator<Item = &'a Sibling>,
-        tries: &mut Tries<'_>,
+        record: &BulkRecord,
+        siblings: impl IntoIterator<Item = &'a BulkSibling>,
+        attempts: &mut Attempts<'_>,
     ) -> Result<(), Failure> {
         for sibling in siblings {
-            send!(self.op_id(record), tries, self.put(record, sibling))?;
+            send!(self.op_id(record), attempts, self.put(record, sibling))?;
         }
         Ok(())
     }
@@ -310,7 +328,7 @@ impl Apply {
 
 /// Refuses a record beyond the bucket's limits. The nodes would refuse only a later sibling, after
 /// the first one has replaced the key's values.
-pub(crate) fn check_limits(bucket: &BucketInfo, record: &Record) -> Result<(), Failure> {
+pub(crate) fn check_limits(bucket: &BucketInfo, record: &BulkRecord) -> Result<(), Failure> {
     let sizes = record.siblings.iter().map(|sibling| sibling.value.len());
     let (count, bytes) = (sizes.len(), sizes.clone().sum::<usize>());
     let largest = sizes.max().unwrap_or(0);
@@ -318,7 +336,7 @@ pub(crate) fn check_limits(bucket: &BucketInfo, record: &Record) -> Result<(), F
     let fits = |max: &u32| count <= *max as usize && bytes <= limits.siblings_bytes(*max);
     let name = &bucket.name;
     let needs = |option| format!("it needs: quorate bucket set {name} --{option}");
-    let (code, why) = if (bucket.value_bytes_max as usize) < largest {
+    let (code, why) = if largest > bucket.value_bytes_max as usize {
         let option = format!("value-bytes-max {largest}");
         (ErrorCode::InvalidArgument, needs(option))
     } else if fits(&bucket.siblings_max.max(1)) {
@@ -336,15 +354,16 @@ pub(crate) fn check_limits(bucket: &BucketInfo, record: &Record) -> Result<(), F
     ))
 }
 
-/// The end of the operation ids with which the siblings of a record are written.
-fn mark(record: &Record) -> [u8; MARK_BYTES] {
+/// Returns the mark of a record: the last bytes of the operation ids of all its siblings. It lets a
+/// later run recognise an interrupted write of the record.
+fn mark(record: &BulkRecord) -> [u8; MARK_BYTES] {
     let sum = xxh3_64(&record.key) ^ record.bytes();
     std::array::from_fn(|at| sum.to_le_bytes()[at])
 }
 
 /// True if all values of the key are from an interrupted attempt to write the record. A client that
 /// has resolved the siblings by choosing one leaves the same values, but no mark.
-fn is_unfinished(got: &GetReply, record: &Record) -> bool {
+fn is_unfinished(got: &GetReply, record: &BulkRecord) -> bool {
     let mark = mark(record);
     got.siblings.iter().all(|live| live.op_id.ends_with(&mark))
 }
@@ -358,8 +377,8 @@ fn settled(result: Result<(), Failure>) -> Result<bool, Failure> {
     }
 }
 
-/// The wanted values that the key does not have, and the number of its other values.
-fn compare<'a>(got: &GetReply, wanted: &'a [Sibling]) -> (Vec<&'a Sibling>, usize) {
+/// Returns the wanted values that the key lacks, and the number of its values that are not wanted.
+fn compare<'a>(got: &GetReply, wanted: &'a [BulkSibling]) -> (Vec<&'a BulkSibling>, usize) {
     let mut missing: Vec<_> = wanted.iter().collect();
     let mut others = 0;
     for live in &got.siblings {
@@ -384,7 +403,7 @@ mod tests {
 
     #[test]
     fn equal_values_are_matched_one_by_one() {
-        let sibling = |value: &'static str| Sibling {
+        let sibling = |value: &'static str| BulkSibling {
             value: value.into(),
             expires_at_ms: None,
         };

@@ -16,14 +16,14 @@ use serde::{Deserialize, Serialize};
 
 /// A key with all its live values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Record {
+pub(crate) struct BulkRecord {
     pub(crate) key: Bytes,
-    pub(crate) siblings: Vec<Sibling>,
+    pub(crate) siblings: Vec<BulkSibling>,
 }
 
 /// A value, and when it expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Sibling {
+pub(crate) struct BulkSibling {
     pub(crate) value: Bytes,
     pub(crate) expires_at_ms: Option<u64>,
 }
@@ -59,22 +59,22 @@ struct SiblingLine {
     expires_at_ms: Option<u64>,
 }
 
-impl Record {
-    /// The live values that a read has returned.
+impl BulkRecord {
+    /// Creates a record from the live versions that a read has returned.
     pub(crate) fn new(key: Bytes, versions: Vec<Version>) -> Self {
         let siblings = versions.into_iter().filter_map(|version| {
-            Some(Sibling {
+            Some(BulkSibling {
                 value: version.value?,
                 expires_at_ms: version.expires_at_ms,
             })
         });
-        let mut siblings: Vec<Sibling> = siblings.collect();
-        // Their order has no meaning. Equal records shall have equal lines.
+        let mut siblings: Vec<BulkSibling> = siblings.collect();
+        // Sort the siblings, so that equal records have equal lines.
         siblings.sort_unstable();
         Self { key, siblings }
     }
 
-    /// The line without its newline.
+    /// Returns the record as a line of JSON, without a newline.
     pub(crate) fn to_line(&self) -> Vec<u8> {
         let siblings = self.siblings.iter().map(|sibling| SiblingView {
             value: ValueView::new(&sibling.value),
@@ -84,11 +84,11 @@ impl Record {
             key: KeyView::new(&self.key),
             siblings: siblings.collect(),
         };
-        // Maps with keys that are text cannot fail.
+        // Serialising cannot fail, because all map keys are strings.
         serde_json::to_vec(&view).unwrap_or_default()
     }
 
-    /// The reverse of [`to_line`](Self::to_line).
+    /// Parses a line that [`to_line`](Self::to_line) has written.
     pub(crate) fn parse(line: &[u8]) -> Result<Self, String> {
         let parsed: RecordLine = serde_json::from_slice(line).map_err(|error| error.to_string())?;
         let key = bytes("key", parsed.key, parsed.key_base64)?;
@@ -96,7 +96,7 @@ impl Record {
             return Err("the key is empty".to_owned());
         }
         let siblings = parsed.siblings.into_iter().map(|sibling| {
-            Ok(Sibling {
+            Ok(BulkSibling {
                 value: bytes("value", sibling.value, sibling.value_base64)?,
                 expires_at_ms: sibling.expires_at_ms,
             })
@@ -114,7 +114,7 @@ impl Record {
     }
 }
 
-/// The bytes of a field that is either text or base64.
+/// Decodes a field that is given either as text or as base64.
 pub(crate) fn bytes(
     field: &str,
     text: Option<String>,
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_line_holds_every_byte_of_a_record() {
-        let sibling = |value: &'static [u8], expires_at_ms| Sibling {
+        let sibling = |value: &'static [u8], expires_at_ms| BulkSibling {
             value: Bytes::from_static(value),
             expires_at_ms,
         };
@@ -159,7 +159,7 @@ mod tests {
             ),
             (&all_bytes, vec![sibling(b"", None)], None),
         ] {
-            let record = Record {
+            let record = BulkRecord {
                 key: Bytes::copy_from_slice(key),
                 siblings,
             };
@@ -168,7 +168,7 @@ mod tests {
                 assert_eq!(std::str::from_utf8(&written).unwrap(), line);
             }
             assert!(!written.contains(&b'\n'));
-            assert_eq!(Record::parse(&written).unwrap(), record);
+            assert_eq!(BulkRecord::parse(&written).unwrap(), record);
         }
     }
 
@@ -183,7 +183,7 @@ mod tests {
             r#"{"key":"k","siblings":[{"value_base64":"?"}]}"#,
             r#"{"key":"k","siblings":[{"value":"v","ttl":5}]}"#,
         ] {
-            assert!(Record::parse(line.as_bytes()).is_err(), "{line}");
+            assert!(BulkRecord::parse(line.as_bytes()).is_err(), "{line}");
         }
     }
 }

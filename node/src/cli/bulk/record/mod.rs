@@ -5,7 +5,7 @@ mod line;
 mod pages;
 
 pub(crate) use self::{
-    apply::{Apply, Began, Outcome, Policy, check_limits},
-    line::{Record, bytes},
-    pages::{Outline, Pages, Read, still_exists},
+    apply::{ConflictPolicy, RecordResult, RecordWriter, RestoreStart, check_limits},
+    line::{BulkRecord, bytes},
+    pages::{Outline, Pages, ValuePage, still_exists},
 };

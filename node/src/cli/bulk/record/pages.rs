@@ -9,30 +9,32 @@ use quorate_core::versions::listed_digest;
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply};
 use serde::{Deserialize, Serialize};
 
-use super::line::Record;
+use super::line::BulkRecord;
 use crate::cli::{
-    bulk::tally::{Tally, Tries},
+    bulk::{retry::Attempts, tally::BulkTally},
     failure::Failure,
 };
 
-/// How long a read is repeated while too few replicas answer, unless somebody says otherwise.
-const PATIENCE: Duration = Duration::from_mins(1);
+/// How long a read is repeated while too few replicas answer, unless `--timeout` is given.
+const RETRY_FOR: Duration = Duration::from_mins(1);
 /// The number of concurrent reads.
 const READS: usize = 128;
 /// The maximum number of keys in a page.
 const KEYS: u64 = 1_000;
-/// The size of a page in bytes, if its values are as long as those before.
+/// The target size of a page in bytes. The number of keys is estimated from the previous page.
 const BYTES: u64 = 16 << 20;
-/// Shares of the time are in thousandths.
+/// The share of a node's time that a paced reader may use is given in thousandths. This is all of
+/// it.
 const SHARE_ALL: u32 = 1_000;
-/// More than the nodes grant their own work at least: somebody waits for a backup.
+/// The minimum share. It is higher than that of the nodes' own background work, because a person
+/// waits for a backup.
 const SHARE_LEAST: u32 = 200;
 const REST_MAX: Duration = Duration::from_secs(2);
 
 /// All keys of a bucket with their values, in the order of their tokens. While one page is read,
 /// the next one is listed.
 pub(crate) struct Pages<'a> {
-    reader: Reader<'a>,
+    reader: ValueReader<'a>,
     /// The rest of the listing; `None` after its last page.
     keys: Option<Keys>,
     next: Option<KeysReply>,
@@ -44,10 +46,10 @@ pub(crate) struct Pages<'a> {
 /// Looks up a key's outline in an earlier backup. Keys are looked up in order.
 type Earlier<'a> = dyn FnMut(&Bytes) -> Option<Outline> + Send + 'a;
 
-/// A key's state without its values.
+/// A summary of a key's values, from which an incremental backup sees whether the key has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Outline {
-    /// What a listing shows as long as the key has these values.
+    /// The digest of the key's versions, as a listing reports it.
     digest: u64,
     pub(crate) siblings: u64,
     /// Bytes of the key and its values.
@@ -56,46 +58,47 @@ pub(crate) struct Outline {
 
 /// Reads the values of keys.
 #[derive(Clone, Copy)]
-struct Reader<'a> {
+struct ValueReader<'a> {
     client: &'a Client,
     bucket: &'a str,
     r: Option<u8>,
     is_paced: bool,
-    patience: Duration,
-    tally: &'a Tally,
+    retry_for: Duration,
+    tally: &'a BulkTally,
 }
 
 /// A page that has been read.
 #[derive(Debug, Default)]
-pub(crate) struct Read {
-    pub(crate) records: Vec<Record>,
+pub(crate) struct ValuePage {
+    pub(crate) records: Vec<BulkRecord>,
     /// All keys in order: those of the records, and the unchanged ones that were not read.
     pub(crate) outlines: Vec<(Bytes, Outline)>,
     /// The keys that no replica can read, and why.
     pub(crate) damaged: Vec<(Bytes, Failure)>,
     /// Where the next page begins.
     pub(crate) cursor: Option<Bytes>,
-    /// The least share of the time that a node can spare.
+    /// The smallest share of its time that any node can spare for background reads, in thousandths.
     share: u32,
 }
 
 impl<'a> Pages<'a> {
-    /// Lists and reads each key from `r` replicas, or as many as the bucket says. The cursor is that
-    /// of an earlier page, or empty. While too few replicas answer, a read is repeated for `patience`.
+    /// Starts after `cursor`, which is empty or comes from an earlier page. Reads wait for `r`
+    /// replicas, by default the bucket's r. A read that too few replicas answer is repeated for
+    /// `retry_for`.
     pub(crate) fn new(
         client: &'a Client,
         bucket: &'a str,
         r: Option<u8>,
-        patience: Option<Duration>,
+        retry_for: Option<Duration>,
         cursor: Bytes,
-        tally: &'a Tally,
+        tally: &'a BulkTally,
     ) -> Self {
-        let reader = Reader {
+        let reader = ValueReader {
             client,
             bucket,
             r,
             is_paced: false,
-            patience: patience.unwrap_or(PATIENCE),
+            retry_for: retry_for.unwrap_or(RETRY_FOR),
             tally,
         };
         let keys = client
@@ -114,23 +117,23 @@ impl<'a> Pages<'a> {
         }
     }
 
-    /// Yields to other clients, as the background work of the nodes does.
+    /// Makes the reader slow down while the nodes are busy with other clients.
     pub(crate) const fn paced(mut self) -> Self {
         self.reader.is_paced = true;
         self
     }
 
-    /// Does not read the keys that are still as `earlier` describes them.
+    /// Makes the reader skip the keys whose digest is the same as in `earlier`.
     pub(crate) fn since(mut self, earlier: Box<Earlier<'a>>) -> Self {
         self.earlier = earlier;
         self
     }
 
-    /// The next page; `None` at the end.
-    pub(crate) async fn next(&mut self) -> Result<Option<Read>, Failure> {
+    /// Returns the next page, or `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<ValuePage>, Failure> {
         let page = match self.next.take() {
             Some(page) => page,
-            None => match list(&mut self.keys, self.most, self.reader.tries()).await? {
+            None => match list(&mut self.keys, self.most, self.reader.attempts()).await? {
                 Some(page) => page,
                 None => return Ok(None),
             },
@@ -144,7 +147,7 @@ impl<'a> Pages<'a> {
             *first = None;
         }
         let began = Instant::now();
-        let listed = list(&mut self.keys, self.most, self.reader.tries());
+        let listed = list(&mut self.keys, self.most, self.reader.attempts());
         let read = self.reader.read(page, unchanged);
         let (listed, read) = tokio::join!(listed, read);
         self.next = listed?;
@@ -152,7 +155,8 @@ impl<'a> Pages<'a> {
         let bytes: u64 = read.outlines.iter().map(|(_, outline)| outline.bytes).sum();
         if let Some(each) = bytes.checked_div(read.outlines.len() as u64) {
             let most = (BYTES / each.max(1)).min(KEYS);
-            // A request may wait behind a whole page, so pages shrink with the share.
+            // Other clients' requests may queue behind a whole page, so pages shrink when nodes are
+            // busy.
             self.most = (u32::try_from(most).unwrap_or(1) * read.share / SHARE_ALL).max(1);
         }
         if read.share < SHARE_ALL {
@@ -163,9 +167,9 @@ impl<'a> Pages<'a> {
     }
 }
 
-impl<'a> Reader<'a> {
-    fn tries(self) -> Tries<'a> {
-        Tries::new(self.tally, Some(self.patience))
+impl<'a> ValueReader<'a> {
+    fn attempts(self) -> Attempts<'a> {
+        Attempts::new(self.tally, Some(self.retry_for))
     }
 
     /// Reads the key with the index `at` in its page.
@@ -180,8 +184,12 @@ impl<'a> Reader<'a> {
         (at, tools::get(get).await)
     }
 
-    async fn read(self, page: KeysReply, unchanged: Vec<Option<Outline>>) -> Result<Read, Failure> {
-        let mut tries = self.tries();
+    async fn read(
+        self,
+        page: KeysReply,
+        unchanged: Vec<Option<Outline>>,
+    ) -> Result<ValuePage, Failure> {
+        let mut attempts = self.attempts();
         let mut results: Vec<Option<Result<GetReply, Error>>> = vec![None; page.items.len()];
         loop {
             let open = results.iter().enumerate();
@@ -197,14 +205,15 @@ impl<'a> Reader<'a> {
             let mut failed = Vec::new();
             for (at, result) in answers {
                 match result {
-                    Err(error) if is_passing(&error) => failed.push((at, error)),
+                    Err(error) if is_transient(&error) => failed.push((at, error)),
                     result => results[at] = Some(result),
                 }
             }
             if let Some((_, error)) = failed.last()
-                && let Err(failure) = tries.again(error.clone().into()).await
+                && let Err(failure) = attempts.again(error.clone().into()).await
             {
-                // Keys whose copies the listing has found damaged must not hold up all others.
+                // A key without a digest has damaged copies. Report such keys as damaged, so that
+                // they do not stop the command. Any other failure ends it.
                 if failed
                     .iter()
                     .any(|(at, _)| page.items[*at].digest.is_some())
@@ -221,10 +230,10 @@ impl<'a> Reader<'a> {
             .flatten()
             .flatten()
             .filter_map(|got| got.share);
-        let mut read = Read {
+        let mut read = ValuePage {
             share: shares.fold(SHARE_ALL, u32::min).max(SHARE_LEAST),
             cursor: page.cursor,
-            ..Read::default()
+            ..ValuePage::default()
         };
         for ((KeyItem { key, .. }, result), unchanged) in
             page.items.into_iter().zip(results).zip(unchanged)
@@ -238,9 +247,10 @@ impl<'a> Reader<'a> {
                 // A key may have been deleted after it was listed.
                 Ok(got) if got.siblings.is_empty() => {}
                 Ok(got) => {
-                    // Not the digest of the listing, which may have seen a write that the read has not.
+                    // Compute the digest from this read. The listing's digest may cover a newer
+                    // write that the backup lacks.
                     let digest = listed_digest(got.siblings.iter().map(|version| &version.dot));
-                    let record = Record::new(key.clone(), got.siblings);
+                    let record = BulkRecord::new(key.clone(), got.siblings);
                     let outline = Outline {
                         digest,
                         siblings: record.siblings.len() as u64,
@@ -249,7 +259,7 @@ impl<'a> Reader<'a> {
                     read.outlines.push((key, outline));
                     read.records.push(record);
                 }
-                Err(error) if is_passing(&error) || error.code() == ErrorCode::Internal => {
+                Err(error) if is_transient(&error) || error.code() == ErrorCode::Internal => {
                     read.damaged.push((key, error.into()));
                 }
                 Err(error) => return Err(error.into()),
@@ -276,7 +286,7 @@ pub(crate) async fn still_exists(client: &Client, bucket: &BucketInfo) -> Result
 async fn list(
     keys: &mut Option<Keys>,
     most: u32,
-    mut tries: Tries<'_>,
+    mut attempts: Attempts<'_>,
 ) -> Result<Option<KeysReply>, Failure> {
     let Some(rest) = keys.clone().map(|rest| rest.limit(most.into())) else {
         return Ok(None);
@@ -288,11 +298,11 @@ async fn list(
                 *keys = cursor.map(|cursor| rest.after(&cursor));
                 return Ok(Some(page));
             }
-            Err(error) => tries.again(error.into()).await?,
+            Err(error) => attempts.again(error.into()).await?,
         }
     }
 }
 
-fn is_passing(error: &Error) -> bool {
+fn is_transient(error: &Error) -> bool {
     matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Overloaded)
 }

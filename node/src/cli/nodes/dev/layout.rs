@@ -15,31 +15,34 @@ use std::{
 
 use quorate_wire::ErrorCode;
 
-use super::{network, options::Shape, seat::Seat};
+use super::{network, node::DevNode, options::DevShape};
 use crate::cli::{failure::Failure, nodes::tls};
 
 const PROFILE: &str = "client.toml";
 const MARKER: &str = ".incomplete";
 const LOCK: &str = ".lock";
 const TOKEN: &str = "http.token";
-/// How far the ports for Redis clients are below those for QUIC.
+/// The default distance between a node's Redis port and its QUIC port.
 const REDIS_BELOW: u16 = 1_000;
 
 /// The ports of a node for QUIC, HTTP and Redis clients.
-type Ports = (u16, u16, u16);
+struct NodePorts {
+    quic: u16,
+    http: u16,
+    redis: u16,
+}
 
-impl Shape {
+impl DevShape {
     /// Checks that the options agree with an existing directory, whose shape cannot be changed.
-    pub(super) fn check(&self, seats: &[Seat]) -> Result<(), Failure> {
-        let zones = seats.iter().map(|seat| &seat.zone);
+    pub(super) fn check(&self, nodes: &[DevNode]) -> Result<(), Failure> {
+        let zones = nodes.iter().map(|node| &node.zone);
         let zones = zones.collect::<BTreeSet<_>>().len();
-        let first = &seats[0];
-        let redis = first.redis.map_or(0, |redis| redis.port());
+        let first = &nodes[0];
         for (flag, given, is) in [
-            ("--nodes", self.nodes, seats.len()),
+            ("--nodes", self.nodes, nodes.len()),
             ("--base-port", self.base_port, first.quic.port().into()),
             ("--base-http", self.base_http, first.http.port().into()),
-            ("--base-redis", self.base_redis, redis.into()),
+            ("--base-redis", self.base_redis, first.redis.port().into()),
             ("--zones", self.zones, zones),
         ] {
             if given.is_some_and(|given| usize::from(given) != is) {
@@ -52,19 +55,18 @@ impl Shape {
         Ok(())
     }
 
-    /// The same with what is not given taken from an existing cluster.
-    pub(super) fn or_as(&self, seats: &[Seat]) -> Self {
-        let first = &seats[0];
-        let zones = seats.iter().map(|seat| &seat.zone);
+    /// Returns this shape, with the missing options taken from an existing cluster.
+    pub(super) fn or_as(&self, nodes: &[DevNode]) -> Self {
+        let first = &nodes[0];
+        let zones = nodes.iter().map(|node| &node.zone);
         let zones = zones.collect::<BTreeSet<_>>().len();
-        let (nodes, zones) = (u16::try_from(seats.len()), u16::try_from(zones));
-        let redis = first.redis.map(|redis| redis.port());
-        let (quic, http) = (first.quic.port(), first.http.port());
+        let (nodes, zones) = (u16::try_from(nodes.len()), u16::try_from(zones));
+        let (quic, http, redis) = (first.quic.port(), first.http.port(), first.redis.port());
         Self {
             nodes: self.nodes.or_else(|| nodes.ok()),
             base_port: Some(self.base_port.unwrap_or(quic)),
             base_http: Some(self.base_http.unwrap_or(http)),
-            base_redis: self.base_redis.or(redis),
+            base_redis: Some(self.base_redis.unwrap_or(redis)),
             zones: self.zones.or_else(|| zones.ok()),
         }
     }
@@ -78,7 +80,7 @@ impl Shape {
     }
 
     /// The ports of a node for QUIC, HTTP and Redis clients.
-    fn ports(&self, number: u16) -> Result<Ports, Failure> {
+    fn ports(&self, number: u16) -> Result<NodePorts, Failure> {
         let port = |base: u16| {
             let port = base.checked_add(number - 1);
             let message = || format!("there are not {number} ports from {base} on");
@@ -90,20 +92,20 @@ impl Shape {
         } else {
             6400
         };
-        Ok((
-            port(base)?,
-            port(self.base_http.unwrap_or(8400))?,
-            port(self.base_redis.unwrap_or(below))?,
-        ))
+        Ok(NodePorts {
+            quic: port(base)?,
+            http: port(self.base_http.unwrap_or(8400))?,
+            redis: port(self.base_redis.unwrap_or(below))?,
+        })
     }
 }
 
 /// Ensures that only one process at a time creates or starts a cluster in a directory.
-pub(super) struct Lock {
+pub(super) struct DevLock {
     _file: File,
 }
 
-impl Lock {
+impl DevLock {
     /// Locks the directory, and creates it if necessary.
     pub(super) fn take(dir: &Path) -> Result<Self, Failure> {
         let problem = |error: io::Error| Failure::usage(format!("{}: {error}", dir.display()));
@@ -121,18 +123,18 @@ impl Lock {
 }
 
 /// A directory that holds a dev cluster.
-pub(super) struct Layout {
+pub(super) struct DevDirectory {
     dir: PathBuf,
 }
 
-impl Layout {
+impl DevDirectory {
     /// Whether the directory contains a complete cluster.
     pub(super) fn exists(dir: &Path) -> bool {
         dir.join(PROFILE).exists()
     }
 
     pub(super) fn of(dir: &Path) -> Result<Self, Failure> {
-        Seat::all(dir)?;
+        DevNode::all(dir)?;
         Ok(Self {
             dir: dir.to_owned(),
         })
@@ -154,7 +156,7 @@ impl Layout {
     }
 
     /// Creates the files of a new cluster.
-    pub(super) fn make(dir: &Path, shape: &Shape) -> Result<Self, Failure> {
+    pub(super) fn make(dir: &Path, shape: &DevShape) -> Result<Self, Failure> {
         let marker = dir.join(MARKER);
         if marker.exists() {
             clear(dir)?;
@@ -180,19 +182,19 @@ impl Layout {
                 Ok(layout)
             }
             Err(failure) => {
-                // The first error is the useful one.
+                // Ignore an error of the removal: the original failure matters more.
                 let _ = layout.remove();
                 Err(failure)
             }
         }
     }
 
-    fn fill(&self, shape: &Shape) -> Result<(), Failure> {
+    fn fill(&self, shape: &DevShape) -> Result<(), Failure> {
         let ca = self.dir.join("ca");
         tls::authority(&ca, "dev", None)?;
         let (mut members, mut addresses) = (String::new(), Vec::new());
         for number in 1..=shape.nodes() {
-            let (port, ..) = shape.ports(number)?;
+            let port = shape.ports(number)?.quic;
             let _ = write!(
                 members,
                 "\n[[members]]\nname = \"n{number}\"\naddress = \"127.0.0.1:{port}\"\n\
@@ -203,11 +205,12 @@ impl Layout {
         }
         let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = 256\n{members}");
         for number in 1..=shape.nodes() {
-            self.furnish(
+            self.create_node(
                 number,
                 shape.ports(number)?,
                 &shape.zone(number),
-                ("", &cluster),
+                "",
+                &cluster,
             )?;
         }
         tls::client(&ca, "admin", &self.dir.join("client"), "dev-admin", None)?;
@@ -216,20 +219,22 @@ impl Layout {
 
     /// Creates the certificate and configuration of one node. `before` and `after` are added to the
     /// configuration before and after its `[tls]` section.
-    fn furnish(
+    fn create_node(
         &self,
         number: u16,
-        (port, http, redis): Ports,
+        ports: NodePorts,
         zone: &str,
-        (before, after): (&str, &str),
+        before: &str,
+        after: &str,
     ) -> Result<(), Failure> {
         let home = self.dir.join(format!("node{number}"));
         let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
         let ca = self.dir.join("ca");
         tls::node(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
+        let NodePorts { quic, http, redis } = ports;
         let cut = network::FILE;
         let text = format!(
-            "name = \"n{number}\"\nlisten = \"127.0.0.1:{port}\"\n\
+            "name = \"n{number}\"\nlisten = \"127.0.0.1:{quic}\"\n\
              http = \"127.0.0.1:{http}\"\nredis = \"127.0.0.1:{redis}\"\n\
              data_dir = \"data\"\nzone = \"{zone}\"\n\
              drain_grace_seconds = 0\ndev_cut_file = \"../{cut}\"\n{before}\n[tls]\n\
@@ -249,39 +254,38 @@ impl Layout {
     }
 
     /// Creates the files of one more node, which joins through the existing ones.
-    pub(super) fn add(&self) -> Result<Seat, Failure> {
-        let seats = Seat::all(&self.dir)?;
-        let first = &seats[0];
-        let count = u16::try_from(seats.len()).unwrap_or(u16::MAX);
+    pub(super) fn add(&self) -> Result<DevNode, Failure> {
+        let nodes = DevNode::all(&self.dir)?;
+        let first = &nodes[0];
+        let count = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
         let port = |first: u16| {
             let port = first.checked_add(count);
             port.ok_or_else(|| Failure::usage("there is no port left for another node"))
         };
-        let redis = first.redis.map_or(6400, |redis| redis.port());
-        let ports = (
-            port(first.quic.port())?,
-            port(first.http.port())?,
-            port(redis)?,
-        );
-        let zones: BTreeSet<&String> = seats.iter().map(|seat| &seat.zone).collect();
+        let ports = NodePorts {
+            quic: port(first.quic.port())?,
+            http: port(first.http.port())?,
+            redis: port(first.redis.port())?,
+        };
+        let zones: BTreeSet<&String> = nodes.iter().map(|node| &node.zone).collect();
         let zone = format!("z{}", usize::from(count) % zones.len() + 1);
-        let mut addresses: Vec<String> = seats
+        let mut addresses: Vec<String> = nodes
             .iter()
-            .map(|seat| format!("\"{}\"", seat.quic))
+            .map(|node| format!("\"{}\"", node.quic))
             .collect();
         let join = format!("join = [{}]\n", addresses.join(", "));
-        self.furnish(count + 1, ports, &zone, (&join, ""))?;
-        let seat = Seat::find(&self.dir, count + 1)?;
-        addresses.push(format!("\"{}\"", seat.quic));
+        self.create_node(count + 1, ports, &zone, &join, "")?;
+        let node = DevNode::find(&self.dir, count + 1)?;
+        addresses.push(format!("\"{}\"", node.quic));
         self.write_profile(&addresses)?;
-        Ok(seat)
+        Ok(node)
     }
 
     /// Reverts [`add`](Self::add).
-    pub(super) fn take_back(&self, seat: &Seat) -> Result<(), Failure> {
-        fs::remove_dir_all(seat.home())?;
-        let seats = Seat::all(&self.dir)?;
-        let addresses = seats.iter().map(|seat| format!("\"{}\"", seat.quic));
+    pub(super) fn take_back(&self, node: &DevNode) -> Result<(), Failure> {
+        fs::remove_dir_all(node.home())?;
+        let nodes = DevNode::all(&self.dir)?;
+        let addresses = nodes.iter().map(|node| format!("\"{}\"", node.quic));
         self.write_profile(&addresses.collect::<Vec<_>>())
     }
 }

@@ -6,8 +6,8 @@
 
 mod layout;
 mod network;
-pub(crate) mod options;
-mod seat;
+mod node;
+pub(super) mod options;
 
 use std::{
     io::{self, Write as _},
@@ -20,22 +20,22 @@ use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::{
-    layout::{Layout, Lock},
-    network::Network,
-    options::{Dev, Verb},
-    seat::Seat,
+    layout::{DevDirectory, DevLock},
+    network::DevNetwork,
+    node::DevNode,
+    options::{Dev, DevCommand},
 };
 use crate::cli::{
-    dispatch::Session,
+    dispatch::ClusterConnections,
     failure::Failure,
     help::manual,
     shell::{
         Shell,
-        complete::Words,
+        complete::LineCompleter,
         prompt::{Interrupt, Prompt},
     },
     terminal::{
-        output::{Format, exit_if_pipe_closed, line, note},
+        output::{OutputFormat, exit_if_pipe_closed, line, note},
         quoting::{program, quote},
     },
 };
@@ -53,18 +53,19 @@ const OWN_WORDS: &[(&str, &[&str])] = &[
 ];
 const NAMES: &[&str] = &["n1", "n2", "n3", "n4", "n5"];
 
-/// What has been done so far, to be undone after a failure.
+/// The files and processes that a start has created so far. They are removed if it fails.
 #[derive(Default)]
-struct Done {
-    made: Option<Layout>,
-    started: Vec<Seat>,
+struct Rollback {
+    made: Option<DevDirectory>,
+    started: Vec<DevNode>,
 }
 
-impl Done {
-    /// Undoes it. Errors are ignored, because the original failure matters more.
+impl Rollback {
+    /// Kills the processes and removes the files. Ignores errors, because the original failure
+    /// matters more.
     fn undo(self) {
-        for seat in &self.started {
-            let _ = seat.end("KILL");
+        for node in &self.started {
+            let _ = node.end("KILL");
         }
         if let Some(layout) = self.made {
             let _ = layout.remove();
@@ -73,18 +74,22 @@ impl Done {
 }
 
 /// A cluster that is ready.
-struct Cluster {
-    seats: Vec<Seat>,
+struct ReadyCluster {
+    nodes: Vec<DevNode>,
     took: Duration,
     /// Whether some nodes were running before this program started.
     shared: bool,
 }
 
 impl Dev {
-    pub(crate) async fn run(&self, session: Session, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        connections: ClusterConnections,
+        format: OutputFormat,
+    ) -> Result<(), Failure> {
         match &self.verb {
-            None => self.cluster(session, format).await,
-            Some(Verb::Stop) => {
+            None => self.cluster(connections, format).await,
+            Some(DevCommand::Stop) => {
                 let stopped = stop_all(&self.dir)?;
                 let text = match stopped {
                     1 => "stopped 1 node".to_owned(),
@@ -92,65 +97,70 @@ impl Dev {
                 };
                 answer(format, &json!({ "stopped": stopped }), &text)
             }
-            Some(Verb::Add) => self.add(format).await,
-            Some(Verb::Node { action, number }) => {
-                let seat = Seat::numbered(&self.dir, *number)?;
-                seat.act(action).await?;
-                let json = json!({ "node": seat.name, "done": action });
-                answer(format, &json, &format!("{action} {}", seat.name))
+            Some(DevCommand::Add) => self.add(format).await,
+            Some(DevCommand::Node { action, number }) => {
+                let node = DevNode::numbered(&self.dir, *number)?;
+                node.act(action).await?;
+                let json = json!({ "node": node.name, "done": action });
+                answer(format, &json, &format!("{action} {}", node.name))
             }
-            Some(Verb::Cut { numbers }) => {
-                self.rewire(&Network::cut(&self.dir, numbers)?, format)
+            Some(DevCommand::Cut { numbers }) => {
+                self.rewire(&DevNetwork::cut(&self.dir, numbers)?, format)
                     .await
             }
-            Some(Verb::Heal) => self.rewire(&Network::whole(&self.dir)?, format).await,
+            Some(DevCommand::Heal) => self.rewire(&DevNetwork::whole(&self.dir)?, format).await,
         }
     }
 
-    async fn rewire(&self, network: &Network, format: Format) -> Result<(), Failure> {
+    async fn rewire(&self, network: &DevNetwork, format: OutputFormat) -> Result<(), Failure> {
         network.apply().await?;
         let json = json!({ "sides": network.names() });
         answer(format, &json, &self.describe(network))
     }
 
-    fn describe(&self, network: &Network) -> String {
+    fn describe(&self, network: &DevNetwork) -> String {
         network.describe(&format!("{} dev heal{}", program(), self.at()))
     }
 
-    async fn add(&self, format: Format) -> Result<(), Failure> {
-        let _lock = Lock::take(&self.dir)?;
-        let layout = Layout::of(&self.dir)?;
-        let seat = layout.add()?;
+    async fn add(&self, format: OutputFormat) -> Result<(), Failure> {
+        let _lock = DevLock::take(&self.dir)?;
+        let layout = DevDirectory::of(&self.dir)?;
+        let node = layout.add()?;
         let started = async {
-            seat.check_ports()?;
-            // The new node needs a side, or it would connect the sides of a cut.
-            Network::of(&self.dir)?.apply().await?;
-            seat.spawn()?;
-            seat.wait_ready().await
+            node.check_ports()?;
+            // Assign the new node to one side of an existing cut before it starts, or it would
+            // connect the sides.
+            DevNetwork::of(&self.dir)?.apply().await?;
+            node.spawn()?;
+            node.wait_ready().await
         };
         if let Err(failure) = started.await {
             // Ignore errors while clearing up: the original failure matters more.
-            let _ = seat.end("KILL");
-            let _ = layout.take_back(&seat);
+            let _ = node.end("KILL");
+            let _ = layout.take_back(&node);
             return Err(failure);
         }
-        let name = &seat.name;
+        let name = &node.name;
         let json = json!({
-            "node": name, "address": seat.quic.to_string(), "http": seat.http.to_string(),
-            "zone": seat.zone,
+            "node": name, "address": node.quic.to_string(), "http": node.http.to_string(),
+            "zone": node.zone,
         });
         let text = format!(
             "{name} has joined at {} and holds nothing yet\n  next      {program} ring stage join \
              {name}\n            {program} ring plan",
-            seat.quic,
+            node.quic,
             program = program()
         );
         answer(format, &json, &text)
     }
 
-    async fn cluster(&self, session: Session, format: Format) -> Result<(), Failure> {
-        let mut end = End::watch()?;
-        let mut done = Done::default();
+    async fn cluster(
+        &self,
+        connections: ClusterConnections,
+        format: OutputFormat,
+    ) -> Result<(), Failure> {
+        let mut end = StopSignals::watch()?;
+        let mut done = Rollback::default();
         // Biased: a signal comes before anything else.
         let up = tokio::select! {
             biased;
@@ -167,7 +177,7 @@ impl Dev {
         let text = self.banner(format, &cluster)?;
         let written = io::stdout().write_all(text.as_bytes());
         if let Err(error) = written.and_then(|()| io::stdout().flush()) {
-            // Without a reader there is nobody to stop the cluster later, so stop it now.
+            // Nobody reads the output, so nobody would stop the cluster later. Stop it now.
             if !self.detach && !cluster.shared {
                 stop_all(&self.dir)?;
             }
@@ -177,7 +187,7 @@ impl Dev {
         if self.detach {
             return Ok(());
         }
-        let prompted = self.prompt(session, format, &mut end).await;
+        let prompted = self.prompt(connections, format, &mut end).await;
         if cluster.shared {
             let (program, at) = (program(), self.at());
             note(&format!(
@@ -189,45 +199,45 @@ impl Dev {
         stop_all(&self.dir).and(prompted)
     }
 
-    async fn up(&self, done: &mut Done) -> Result<Cluster, Failure> {
+    async fn up(&self, done: &mut Rollback) -> Result<ReadyCluster, Failure> {
         let began = Instant::now();
-        let _lock = Lock::take(&self.dir)?;
-        if !Layout::exists(&self.dir) {
-            done.made = Some(Layout::make(&self.dir, &self.shape)?);
+        let _lock = DevLock::take(&self.dir)?;
+        if !DevDirectory::exists(&self.dir) {
+            done.made = Some(DevDirectory::make(&self.dir, &self.shape)?);
         } else if self.fresh {
-            let shape = self.shape.or_as(&Seat::all(&self.dir)?);
+            let shape = self.shape.or_as(&DevNode::all(&self.dir)?);
             stop_all(&self.dir)?;
-            Layout::of(&self.dir)?.remove()?;
-            done.made = Some(Layout::make(&self.dir, &shape)?);
+            DevDirectory::of(&self.dir)?.remove()?;
+            done.made = Some(DevDirectory::make(&self.dir, &shape)?);
         } else {
-            self.shape.check(&Seat::all(&self.dir)?)?;
+            self.shape.check(&DevNode::all(&self.dir)?)?;
         }
-        let network = Network::of(&self.dir)?;
+        let network = DevNetwork::of(&self.dir)?;
         if network.is_cut() {
             note(&self.describe(&network));
         }
-        let seats = Seat::all(&self.dir)?;
-        let idle = || seats.iter().filter(|seat| seat.pid().is_none());
-        for seat in idle() {
-            seat.check_ports()?;
+        let nodes = DevNode::all(&self.dir)?;
+        let idle = || nodes.iter().filter(|node| node.pid().is_none());
+        for node in idle() {
+            node.check_ports()?;
         }
-        let idle: Vec<&Seat> = idle().collect();
-        let shared = idle.len() < seats.len();
-        for seat in idle {
-            seat.spawn()?;
-            done.started.push(seat.clone());
+        let idle: Vec<&DevNode> = idle().collect();
+        let shared = idle.len() < nodes.len();
+        for node in idle {
+            node.spawn()?;
+            done.started.push(node.clone());
         }
-        for seat in &seats {
-            seat.wait_ready().await?;
+        for node in &nodes {
+            node.wait_ready().await?;
         }
-        Ok(Cluster {
-            seats,
+        Ok(ReadyCluster {
+            nodes,
             took: began.elapsed(),
             shared,
         })
     }
 
-    /// The option for this cluster's directory, if it is not the default.
+    /// Returns the `--dir` option for printed commands. It is empty for the default directory.
     fn at(&self) -> String {
         match self.dir.as_path() {
             dir if dir == Path::new("quorate-dev") => String::new(),
@@ -235,16 +245,16 @@ impl Dev {
         }
     }
 
-    /// The description of a cluster that is ready.
-    fn banner(&self, format: Format, cluster: &Cluster) -> Result<String, Failure> {
-        let (seats, dir) = (&cluster.seats, &self.dir);
-        let token = Layout::token(dir)?;
-        if format == Format::Json {
-            let nodes = seats.iter().map(|seat| {
+    /// Returns the text that tells the user how to use the running cluster.
+    fn banner(&self, format: OutputFormat, cluster: &ReadyCluster) -> Result<String, Failure> {
+        let (nodes, dir) = (&cluster.nodes, &self.dir);
+        let token = DevDirectory::token(dir)?;
+        if format == OutputFormat::Json {
+            let nodes = nodes.iter().map(|node| {
                 json!({
-                    "name": seat.name, "address": seat.quic.to_string(),
-                    "http": seat.http.to_string(), "zone": seat.zone,
-                    "redis": seat.redis.map(|redis| redis.to_string()),
+                    "name": node.name, "address": node.quic.to_string(),
+                    "http": node.http.to_string(), "zone": node.zone,
+                    "redis": node.redis.to_string(),
                 })
             });
             let json = json!({
@@ -262,20 +272,17 @@ impl Dev {
             "" => String::new(),
             _ => format!(" --profile {shown}/client.toml"),
         };
-        let rows = seats.iter().map(|seat| {
-            let (quic, http) = (seat.quic.to_string(), format!("http://{}/", seat.http));
-            format!("  {:<5} {quic:<17} {http:<25} {}", seat.name, seat.zone)
+        let rows = nodes.iter().map(|node| {
+            let (quic, http) = (node.quic.to_string(), format!("http://{}/", node.http));
+            format!("  {:<5} {quic:<17} {http:<25} {}", node.name, node.zone)
         });
-        let (rows, http) = (rows.collect::<Vec<_>>().join("\n"), seats[0].http);
+        let (rows, http) = (rows.collect::<Vec<_>>().join("\n"), nodes[0].http);
         let stop = if self.detach {
             format!("  stop it   {program} dev stop{at}\n")
         } else {
             String::new()
         };
-        let redis = seats[0].redis.map_or_else(String::new, |redis| {
-            let port = redis.port();
-            format!("            REDISCLI_AUTH=$(cat {shown}/http.token) redis-cli -p {port} incr visits\n")
-        });
+        let redis = nodes[0].redis.port();
         // The token is in the fragment of the URL, which browsers do not send, so it appears in no
         // log.
         Ok(format!(
@@ -290,30 +297,31 @@ impl Dev {
             {program}{profile} put default hello again --context last
             curl -H \"Authorization: Bearer $(cat {shown}/http.token)\" \
              http://{http}/kv/default/hello
-{redis}  look      http://{http}/#token={token}
+            REDISCLI_AUTH=$(cat {shown}/http.token) redis-cli -p {redis} incr visits
+  look      http://{http}/#token={token}
   break it  {program} dev node kill n2{at}     (start, stop, pause, resume)
             {program} dev cut n{last}{at}     (dev heal ends it)
 {stop}",
             env!("CARGO_PKG_VERSION"),
-            seats.len(),
+            nodes.len(),
             cluster.took.as_secs_f64(),
-            last = seats.len(),
+            last = nodes.len(),
         ))
     }
 
     /// Runs commands until the input ends or a signal arrives.
     async fn prompt(
         &self,
-        mut session: Session,
-        format: Format,
-        end: &mut End,
+        mut connections: ClusterConnections,
+        format: OutputFormat,
+        end: &mut StopSignals,
     ) -> Result<(), Failure> {
         note(
             "  :kill n2  :start n2  :pause n2  :resume n2  :cut n3  :heal  :quit   put, get, ... too",
         );
-        session.target.profile = Some(self.dir.join("client.toml"));
-        let mut shell = Shell::new(session, format);
-        let words = Words::new(manual::grammar(), OWN_WORDS);
+        connections.target.profile = Some(self.dir.join("client.toml"));
+        let mut shell = Shell::new(connections, format);
+        let words = LineCompleter::new(manual::grammar(), OWN_WORDS);
         let mut prompt = Prompt::start("dev> ", Interrupt::Ends, words);
         let terminal = prompt.is_terminal();
         let commands = async {
@@ -350,9 +358,9 @@ impl Dev {
 }
 
 /// The signals that end the program.
-struct End([Signal; 3]);
+struct StopSignals([Signal; 3]);
 
-impl End {
+impl StopSignals {
     fn watch() -> Result<Self, Failure> {
         Ok(Self([
             signal(SignalKind::interrupt())?,
@@ -373,10 +381,10 @@ impl End {
 }
 
 fn stop_all(dir: &Path) -> Result<usize, Failure> {
-    let seats = Seat::all(dir)?;
-    let running: Vec<&Seat> = seats.iter().filter(|seat| seat.ask_to_stop()).collect();
-    for seat in &running {
-        seat.end("TERM")?;
+    let nodes = DevNode::all(dir)?;
+    let running: Vec<&DevNode> = nodes.iter().filter(|node| node.ask_to_stop()).collect();
+    for node in &running {
+        node.end("TERM")?;
     }
     Ok(running.len())
 }
@@ -385,13 +393,13 @@ fn stop_all(dir: &Path) -> Result<usize, Failure> {
 async fn obey(dir: &Path, text: &str) -> Result<String, Failure> {
     let (action, who) = text.split_once(' ').unwrap_or((text, ""));
     let words = who.split([' ', ',']).filter(|word| !word.is_empty());
-    let numbers: Result<Vec<u16>, String> = words.map(seat::number).collect();
+    let numbers: Result<Vec<u16>, String> = words.map(node::number).collect();
     let network = match (action, &numbers.map_err(Failure::usage)?[..]) {
-        ("heal", []) => Network::whole(dir)?,
+        ("heal", []) => DevNetwork::whole(dir)?,
         ("heal", _) => return Err(Failure::usage(":heal ends all cuts, and takes no node")),
-        ("cut", numbers @ [_, ..]) => Network::cut(dir, numbers)?,
+        ("cut", numbers @ [_, ..]) => DevNetwork::cut(dir, numbers)?,
         (_, [number]) => {
-            Seat::numbered(dir, *number)?.act(action).await?;
+            DevNode::numbered(dir, *number)?.act(action).await?;
             return Ok("ok".to_owned());
         }
         _ => return Err(Failure::usage("name one node, for example :kill n2")),
@@ -400,9 +408,9 @@ async fn obey(dir: &Path, text: &str) -> Result<String, Failure> {
     Ok(network.describe(":heal"))
 }
 
-fn answer(format: Format, json: &serde_json::Value, text: &str) -> Result<(), Failure> {
+fn answer(format: OutputFormat, json: &serde_json::Value, text: &str) -> Result<(), Failure> {
     match format {
-        Format::Json => line(&json.to_string()),
-        Format::Table => line(text),
+        OutputFormat::Json => line(&json.to_string()),
+        OutputFormat::Table => line(text),
     }
 }

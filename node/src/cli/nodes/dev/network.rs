@@ -3,28 +3,27 @@
 //! Cuts add up, and last until `heal`, also if nodes restart. `server::cut` drops the packets.
 
 use std::{
-    fs,
     net::SocketAddr,
     path::{Path, PathBuf},
 };
 
 use quorate_server::cut::{READING_AGE_MAX, Sides};
 
-use super::seat::Seat;
-use crate::cli::failure::Failure;
+use super::node::DevNode;
+use crate::cli::{failure::Failure, files::replace_file};
 
 /// The name of the file in the cluster's directory.
 pub(super) const FILE: &str = "cut";
 
 /// The network of a dev cluster.
-pub(super) struct Network {
+pub(super) struct DevNetwork {
     file: PathBuf,
-    seats: Vec<Seat>,
-    /// At least one side, and none is empty.
+    nodes: Vec<DevNode>,
+    /// The groups of nodes that can reach each other. There is at least one, and none is empty.
     sides: Vec<Vec<SocketAddr>>,
 }
 
-impl Network {
+impl DevNetwork {
     /// Reads the present state. A node that was added since the cut belongs to the largest side.
     pub(super) fn of(dir: &Path) -> Result<Self, Failure> {
         let mut network = Self::whole(dir)?;
@@ -42,32 +41,32 @@ impl Network {
         Ok(network)
     }
 
-    /// The network without cuts, whatever the file says.
+    /// Returns the network without cuts, and ignores the file.
     pub(super) fn whole(dir: &Path) -> Result<Self, Failure> {
-        let seats = Seat::all(dir)?;
+        let nodes = DevNode::all(dir)?;
         Ok(Self {
             file: dir.join(FILE),
-            sides: vec![seats.iter().map(|seat| seat.quic).collect()],
-            seats,
+            sides: vec![nodes.iter().map(|node| node.quic).collect()],
+            nodes,
         })
     }
 
-    /// The present network, with one more cut between these nodes and all others.
+    /// Returns the current network with one more cut, between these nodes and all others.
     pub(super) fn cut(dir: &Path, numbers: &[u16]) -> Result<Self, Failure> {
         let mut network = Self::of(dir)?;
-        if let Some(seat) = network.seats.iter().find(|seat| !seat.can_be_cut) {
+        if let Some(node) = network.nodes.iter().find(|node| !node.can_be_cut) {
             return Err(Failure::usage(format!(
                 "nothing was cut, because {} would ignore it: add dev_cut_file = \"../{FILE}\" at \
                  the top of its node.toml, and restart it",
-                seat.name
+                node.name
             )));
         }
-        let address = |number: &u16| Ok(Seat::numbered(dir, *number)?.quic);
+        let address = |number: &u16| Ok(DevNode::numbered(dir, *number)?.quic);
         let named: Vec<_> = numbers
             .iter()
             .map(address)
             .collect::<Result<_, Failure>>()?;
-        if network.seats.iter().all(|seat| named.contains(&seat.quic)) {
+        if network.nodes.iter().all(|node| named.contains(&node.quic)) {
             let message = "these are all nodes, so nothing was cut: name those of one side only";
             return Err(Failure::usage(message));
         }
@@ -79,12 +78,10 @@ impl Network {
         Ok(network)
     }
 
-    /// Writes the file, and returns when it holds on every node.
+    /// Writes the file, and waits until no node can still be using the old one.
     pub(super) async fn apply(&self) -> Result<(), Failure> {
-        // Nodes must never read half of the file.
-        let draft = self.file.with_extension(std::process::id().to_string());
-        fs::write(&draft, Sides(self.sides.clone()).to_string())?;
-        fs::rename(&draft, &self.file)?;
+        let text = Sides(self.sides.clone()).to_string();
+        replace_file(&self.file, text.as_bytes(), 0o644)?;
         tokio::time::sleep(READING_AGE_MAX).await;
         Ok(())
     }
@@ -96,13 +93,13 @@ impl Network {
     /// The names of the nodes on each side.
     pub(super) fn names(&self) -> Vec<Vec<&str>> {
         let names = self.sides.iter().map(|side| {
-            let seats = self.seats.iter().filter(|seat| side.contains(&seat.quic));
-            seats.map(|seat| seat.name.as_str()).collect()
+            let nodes = self.nodes.iter().filter(|node| side.contains(&node.quic));
+            nodes.map(|node| node.name.as_str()).collect()
         });
         names.collect()
     }
 
-    /// The state, and how to reach each side. `heal` is the command that ends the cut.
+    /// Describes the cut, and how to reach each side. `heal` is the command that ends the cut.
     pub(super) fn describe(&self, heal: &str) -> String {
         if !self.is_cut() {
             return "the network is whole".to_owned();

@@ -2,16 +2,16 @@
 
 use std::path::PathBuf;
 
-use super::seat;
+use super::node;
 use crate::cli::help::examples::examples;
 
 /// Run a cluster on this machine.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Dev {
     #[command(subcommand)]
-    pub(super) verb: Option<Verb>,
+    pub(super) verb: Option<DevCommand>,
     #[command(flatten)]
-    pub(super) shape: Shape,
+    pub(super) shape: DevShape,
     /// Directory for certificates, configuration and data.
     #[arg(long, default_value = "quorate-dev", global = true)]
     pub(super) dir: PathBuf,
@@ -24,7 +24,7 @@ pub(crate) struct Dev {
 }
 
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum Verb {
+pub(super) enum DevCommand {
     /// Stop all nodes.
     #[command(after_help = examples(&["dev stop"]))]
     Stop,
@@ -38,7 +38,7 @@ pub(super) enum Verb {
         #[arg(value_parser = ["start", "stop", "kill", "pause", "resume"])]
         action: String,
         /// Its name or number: n2, or 2.
-        #[arg(value_name = "NODE", value_parser = seat::number)]
+        #[arg(value_name = "NODE", value_parser = node::number)]
         number: u16,
     },
     /// Cut the network between some nodes and all others. Clients still reach both sides.
@@ -47,7 +47,7 @@ pub(super) enum Verb {
     #[command(after_help = examples(&["dev cut n3", "dev cut n1,n2"]))]
     Cut {
         /// The nodes of one side: n3, or n1,n2.
-        #[arg(value_name = "NODES", required = true, value_delimiter = ',', value_parser = seat::number)]
+        #[arg(value_name = "NODES", required = true, value_delimiter = ',', value_parser = node::number)]
         numbers: Vec<u16>,
     },
     /// End all cuts of the network.
@@ -57,7 +57,7 @@ pub(super) enum Verb {
 
 /// The number of nodes, their ports and zones.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Shape {
+pub(crate) struct DevShape {
     /// How many nodes: 3 if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(super) nodes: Option<u16>,

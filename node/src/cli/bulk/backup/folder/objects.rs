@@ -3,8 +3,9 @@
 //! Credentials come from the environment, in the variables that the tools of each store use. The
 //! callers are synchronous, so the requests run in a thread of their own.
 //!
-//! An object store has no locks. So a file that was read is only replaced if nobody else has written
-//! it since. Two backups that are written to one place both write the manifest, and one of them ends.
+//! An object store has no locks, so writes are conditional: a file that this process has read is
+//! replaced only if nobody has written it since. If two backups write to one prefix, both write the
+//! manifest, and one of them fails.
 
 use std::{
     collections::BTreeMap,
@@ -26,15 +27,16 @@ pub(super) struct Objects {
     store: Box<dyn ObjectStore>,
     prefix: Path,
     pub(super) tag: String,
-    /// How each file is to be replaced that this process has read or written.
+    /// For each file that this process has read or written: the condition for its next write.
     seen: Mutex<BTreeMap<String, PutMode>>,
-    /// Always there until the end.
+    /// `None` only during `drop`.
     runtime: Option<Runtime>,
 }
 
 impl Objects {
     pub(super) fn open(url: &str) -> io::Result<Self> {
-        // The client of the store knows no provider of its own. An error says that one is there.
+        // The HTTP client brings no crypto provider of its own. An error only means that one is
+        // already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let url = url.parse().map_err(io::Error::other)?;
         let settings = env::vars().map(|(name, value)| (name.to_ascii_lowercase(), value));
@@ -98,7 +100,7 @@ impl Objects {
                 .store
                 .put_opts(&path, bytes.clone().into(), mode.into());
             match conditional.await {
-                // Some stores know no conditions.
+                // Some stores do not support conditional writes.
                 Err(Error::NotImplemented { .. }) => self.store.put(&path, bytes.into()).await,
                 other => other,
             }
@@ -135,7 +137,7 @@ impl Objects {
 
 impl Drop for Objects {
     fn drop(&mut self) {
-        // Dropped in an asynchronous context, a runtime panics unless it need not wait.
+        // Dropping a runtime in async code panics, so shut it down without waiting.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

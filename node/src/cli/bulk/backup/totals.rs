@@ -1,4 +1,4 @@
-//! Counts what a backup has, and names what is damaged.
+//! Counts the contents of a backup, and reports the damaged keys and files.
 
 use std::time::Instant;
 
@@ -7,17 +7,17 @@ use quorate_server::view::{self, data::BucketKeyView};
 use serde_json::{Value, json};
 
 use super::{
-    manifest::{Part, decode},
-    read::Damage,
+    manifest::{BucketBackup, decode},
+    read::BackupDamage,
 };
-use crate::cli::{bulk::record::Record, terminal::quoting::show_key};
+use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_key};
 
 /// The maximum number of damaged keys that are printed for people.
-const KEYS_TOLD: usize = 20;
+const KEYS_SHOWN: usize = 20;
 
-/// What was copied, or read.
+/// The totals of a backup, a verification or a restore.
 #[derive(Debug, Default)]
-pub(super) struct Sum {
+pub(super) struct BackupTotals {
     pub(super) keys: u64,
     pub(super) siblings: u64,
     pub(super) bytes: u64,
@@ -27,26 +27,26 @@ pub(super) struct Sum {
     files: Vec<String>,
 }
 
-impl Sum {
-    pub(super) fn count(&mut self, record: &Record) {
+impl BackupTotals {
+    pub(super) fn count(&mut self, record: &BulkRecord) {
         self.keys += 1;
         self.siblings += record.siblings.len() as u64;
         self.bytes += record.bytes();
     }
 
-    pub(super) fn take(&mut self, damage: Damage) {
+    pub(super) fn take(&mut self, damage: BackupDamage) {
         self.unnamed += damage.unnamed;
         self.files.extend(damage.files);
     }
 
     /// Adds the keys that could not be read when the backup was made.
-    pub(super) fn unreadable(&mut self, part: &Part) {
+    pub(super) fn unreadable(&mut self, part: &BucketBackup) {
         let keys = part.unreadable.iter();
         let keys = keys.map(|key| (part.settings.name.clone(), decode(key)));
         self.damaged.extend(keys);
     }
 
-    /// 1 if anything is missing or damaged.
+    /// Returns the exit code: 1 if anything is missing or damaged.
     pub(super) fn exit(&self) -> u8 {
         u8::from(!self.damaged.is_empty() || self.unnamed != 0 || !self.files.is_empty())
     }
@@ -62,7 +62,7 @@ impl Sum {
         })
     }
 
-    /// Names what is damaged.
+    /// Returns the lines that list the damaged files and keys.
     pub(super) fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = Vec::new();
         lines.extend(
@@ -70,10 +70,10 @@ impl Sum {
                 .iter()
                 .map(|file| format!("damaged file: {file}")),
         );
-        let keys = self.damaged.iter().take(KEYS_TOLD);
+        let keys = self.damaged.iter().take(KEYS_SHOWN);
         lines.extend(keys.map(|(bucket, key)| format!("damaged: {bucket} {}", show_key(key))));
-        if self.damaged.len() > KEYS_TOLD {
-            let more = self.damaged.len() - KEYS_TOLD;
+        if self.damaged.len() > KEYS_SHOWN {
+            let more = self.damaged.len() - KEYS_SHOWN;
             lines.push(format!(
                 "{more} more keys are damaged; --output json has all"
             ));

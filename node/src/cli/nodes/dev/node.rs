@@ -38,14 +38,13 @@ pub(super) fn number(text: &str) -> Result<u16, String> {
         .map_err(|_| format!("{text:?} is no node: n1, n2, ..."))
 }
 
-/// One node.
+/// A node of a dev cluster, as its `node.toml` describes it.
 #[derive(Clone, Debug)]
-pub(super) struct Seat {
+pub(super) struct DevNode {
     pub(super) name: String,
     pub(super) quic: SocketAddr,
     pub(super) http: SocketAddr,
-    /// None if its cluster was made before there was such an interface.
-    pub(super) redis: Option<SocketAddr>,
+    pub(super) redis: SocketAddr,
     pub(super) zone: String,
     /// Whether its configuration names the file of `dev cut`.
     pub(super) can_be_cut: bool,
@@ -53,25 +52,25 @@ pub(super) struct Seat {
     dir: PathBuf,
 }
 
-impl Seat {
+impl DevNode {
     pub(super) fn all(dir: &Path) -> Result<Vec<Self>, Failure> {
-        let mut seats = Vec::new();
-        while let Ok(number) = u16::try_from(seats.len() + 1)
+        let mut nodes = Vec::new();
+        while let Ok(number) = u16::try_from(nodes.len() + 1)
             && dir.join(format!("node{number}/node.toml")).exists()
         {
-            seats.push(Self::find(dir, number)?);
+            nodes.push(Self::find(dir, number)?);
         }
-        if seats.is_empty() {
+        if nodes.is_empty() {
             let message = format!("there is no dev cluster in {}", dir.display());
             return Err(Failure::usage(message));
         }
-        Ok(seats)
+        Ok(nodes)
     }
 
-    /// The node with this number. An error if there is none.
+    /// Returns the node with this number, or an error if there is none.
     pub(super) fn numbered(dir: &Path, number: u16) -> Result<Self, Failure> {
-        let seats = Self::all(dir)?;
-        let there = u16::try_from(seats.len()).unwrap_or(u16::MAX);
+        let nodes = Self::all(dir)?;
+        let there = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
         if !(1..=there).contains(&number) {
             let dir = dir.display();
             let message = format!("there is no node {number} in {dir}: it has 1 to {there}");
@@ -96,7 +95,7 @@ impl Seat {
             name: field("name")?.to_owned(),
             quic: address("listen")?,
             http: address("http")?,
-            redis: address("redis").ok(),
+            redis: address("redis")?,
             zone: field("zone")?.to_owned(),
             can_be_cut: table.contains_key("dev_cut_file"),
             dir: home.canonicalize()?,
@@ -112,7 +111,7 @@ impl Seat {
         self.dir.join("node.toml")
     }
 
-    /// The process that runs this node, even if it was started by hand.
+    /// Returns the id of the process that runs this node, even if it was started by hand.
     pub(super) fn pid(&self) -> Option<u32> {
         let noted = fs::read_to_string(self.dir.join("node.pid")).ok();
         let noted = noted.and_then(|text| text.trim().parse().ok());
@@ -149,20 +148,16 @@ impl Seat {
         config.is_ok_and(|config| config == self.config())
     }
 
-    /// Checks that both ports are free, to report a conflict before any process starts.
+    /// Checks that the node's ports are free, to report a conflict before any process starts.
     pub(super) fn check_ports(&self) -> Result<(), Failure> {
         let quic = UdpSocket::bind(self.quic).map(drop);
         let http = TcpListener::bind(self.http).map(drop);
-        let redis = self
-            .redis
-            .map(|at| (TcpListener::bind(at).map(drop), at, "Redis clients"));
+        let redis = TcpListener::bind(self.redis).map(drop);
         for (result, address, what, flag) in [
             (quic, self.quic, "QUIC", "--base-port"),
             (http, self.http, "HTTP", "--base-http"),
-        ]
-        .into_iter()
-        .chain(redis.map(|(result, at, what)| (result, at, what, "--base-redis")))
-        {
+            (redis, self.redis, "Redis clients", "--base-redis"),
+        ] {
             if let Err(error) = result {
                 let port = address.port();
                 return Err(Failure::new(
@@ -309,12 +304,13 @@ impl Seat {
         signal(pid, how)?;
         let deadline = Instant::now() + STOP_MAX;
         while self.is_served_by(pid) {
-            if deadline < Instant::now() {
+            if Instant::now() > deadline {
                 signal(pid, "KILL")?;
             }
             std::thread::sleep(Duration::from_millis(10));
         }
-        // Its command line is gone before its ports are free.
+        // A dying process loses its command line before it closes its ports, so wait for its end
+        // too.
         while !has_ended(pid) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -322,7 +318,7 @@ impl Seat {
     }
 }
 
-/// True if there is no such process any more, or only its exit code.
+/// Returns whether the process is gone, or is a zombie without threads.
 fn has_ended(pid: u32) -> bool {
     let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else {
         return true;

@@ -1,0 +1,94 @@
+//! Repeats a failed request of a bulk command, with growing pauses.
+
+use std::time::Duration;
+
+use quorate_wire::ErrorCode;
+use tokio::time::{Instant, sleep};
+
+use super::tally::BulkTally;
+use crate::cli::failure::Failure;
+
+/// The range of the pause between attempts. The client library also retries within each attempt.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A request is given up after this many `internal` errors.
+const INTERNAL_ERRORS_MAX: u32 = 8;
+
+/// The state of the retries of one request.
+pub(crate) struct Attempts<'a> {
+    tally: &'a BulkTally,
+    retry_for: Option<Duration>,
+    began: Instant,
+    pause: Duration,
+    internal_errors: u32,
+}
+
+impl<'a> Attempts<'a> {
+    /// Starts retries that end after `retry_for`. If it is `None`, only a permanent error ends
+    /// them.
+    pub(crate) fn new(tally: &'a BulkTally, retry_for: Option<Duration>) -> Self {
+        Self {
+            tally,
+            retry_for,
+            began: Instant::now(),
+            pause: PAUSE_MIN,
+            internal_errors: 0,
+        }
+    }
+
+    /// Waits before the next attempt, or returns the failure if another attempt is pointless.
+    pub(crate) async fn again(&mut self, failure: Failure) -> Result<(), Failure> {
+        self.internal_errors += u32::from(failure.code == ErrorCode::Internal);
+        let code = failure.code;
+        let hope = matches!(
+            code,
+            ErrorCode::Unavailable | ErrorCode::Overloaded | ErrorCode::UnknownOutcome
+        ) || (code == ErrorCode::Internal && self.internal_errors < INTERNAL_ERRORS_MAX);
+        if hope {
+            self.pause(failure).await
+        } else {
+            Err(failure)
+        }
+    }
+
+    /// Waits before the next attempt, whatever the error code. Returns the failure if the time is
+    /// up.
+    pub(crate) async fn pause(&mut self, failure: Failure) -> Result<(), Failure> {
+        let spent = self.began.elapsed() + self.pause;
+        if self.retry_for.is_some_and(|retry_for| spent > retry_for) {
+            return Err(failure);
+        }
+        self.tally
+            .set_trouble(Some(without_advice(&failure.message).to_owned()));
+        sleep(self.pause).await;
+        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        Ok(())
+    }
+}
+
+/// Removes the advice for single requests from an error message. A bulk command retries by itself,
+/// and has no options for quorums or operation ids.
+fn without_advice(message: &str) -> &str {
+    match message.rsplit_once(". ") {
+        Some((cause, last)) if last.contains("with --") || last.starts_with("Retry") => cause,
+        Some(_) | None => message,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cause_of_an_error_stays_and_advice_that_cannot_be_followed_goes() {
+        for advice in [
+            "Start them, or ask for fewer with --r",
+            "Retry with the same operation id",
+        ] {
+            let message = format!("n2 is down. {advice}");
+            assert_eq!(without_advice(&message), "n2 is down");
+        }
+        let message = "key \"a. b\" is damaged";
+        assert_eq!(without_advice(message), message);
+    }
+}

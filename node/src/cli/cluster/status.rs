@@ -1,0 +1,244 @@
+//! `quorate cluster status`: shows a table of the nodes, and what needs attention.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use quorate_client::Client;
+use quorate_server::{
+    text::{duration, size},
+    view::{self, cluster::StatusView},
+};
+use quorate_wire::{NodeState, NodeStatus, StatusReply};
+
+use crate::cli::{
+    failure::Failure,
+    terminal::{
+        output::Out,
+        table::{
+            Column::{Left, Right},
+            table,
+        },
+        watch::{self, Rendered},
+    },
+};
+
+/// Certificates that expire sooner than this cause a warning.
+const EXPIRES_SOON: Duration = Duration::from_hours(24 * 30);
+
+/// See every node's state.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StatusArgs {
+    /// Show it again whenever it changes, until Ctrl-C.
+    #[arg(long)]
+    watch: bool,
+}
+
+impl StatusArgs {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let look = async || {
+            let status = client.admin().status().await?;
+            Ok(Rendered {
+                json: view::json(StatusView::new(&status)),
+                lines: status_lines(&status),
+            })
+        };
+        if self.watch {
+            return watch::watch(out, look).await;
+        }
+        let Rendered { json, lines } = look().await?;
+        out.answer(json, || lines)
+    }
+}
+
+fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
+    let columns = [
+        Left("NODE"),
+        Left("ADDRESS"),
+        Left("ZONE"),
+        Left("STATE"),
+        Right("SHARE"),
+        Right("DISK"),
+        Right("HINTS"),
+        Right("OWED"),
+        Right("CORRUPT"),
+        Right("BEHIND"),
+        Right("UPTIME"),
+    ];
+    let rows = nodes.iter().map(|node| {
+        // Only the node itself knows these values, so they are missing if it has not answered.
+        let own = |text: String| {
+            if node.has_answered() {
+                text
+            } else {
+                "-".to_owned()
+            }
+        };
+        [
+            node.name.clone(),
+            node.address.clone(),
+            node.zone.clone(),
+            node.state.to_string(),
+            format!("{:.1}%", f64::from(node.owned_millionths) / 10_000.0),
+            own(size(node.disk_bytes)),
+            own(node.hints_held.to_string()),
+            node.hints_owed.to_string(),
+            own(node.corrupt.to_string()),
+            own(node.behind_keys.to_string()),
+            own(duration(node.uptime_seconds)),
+        ]
+    });
+    table(columns, rows)
+}
+
+fn status_lines(status: &StatusReply) -> Vec<String> {
+    let nodes = &status.nodes;
+    let up = nodes.iter().filter(|node| node.state.is_alive()).count();
+    let mut lines = vec![format!(
+        "cluster {}   ring {} {}   {up} of {} up",
+        status.cluster_name,
+        status.epoch,
+        status.ring_state,
+        nodes.len()
+    )];
+    lines.extend(node_table(nodes));
+    // If most nodes look down, the answering node itself may be cut off or removed.
+    let down = nodes
+        .iter()
+        .filter(|node| node.state == NodeState::Down)
+        .count();
+    let most = 2 * down > nodes.len();
+    let remarks = nodes.iter().flat_map(|node| remarks(node, most));
+    let alone = "most members look down from here, but they may only be cut off. If they are lost for \
+                 good, make sure that they are stopped: then quorate ring stage remove NODE --dead for \
+                 each, and quorate ring plan";
+    let remarks = remarks.chain(most.then(|| alone.to_owned()));
+    let remarks = remarks.chain(unreachable(nodes)).chain(stuck(nodes));
+    let remarks = remarks.chain(status.under_replicated.iter().map(ToString::to_string));
+    lines.extend(remarks.map(|text| format!("! {text}")));
+    lines
+}
+
+/// Returns a remark for each failed connection between two nodes that are up.
+fn unreachable(nodes: &[NodeStatus]) -> Vec<String> {
+    let is_up = |name: &String| {
+        nodes
+            .iter()
+            .any(|node| node.name == *name && node.state.is_alive())
+    };
+    let pairs = nodes.iter().flat_map(|node| {
+        let failures = node.unreachable.iter().filter(|(peer, _)| is_up(peer));
+        failures.map(|(peer, why)| format!("{} cannot connect to {peer} at {why}", node.name))
+    });
+    pairs.collect()
+}
+
+/// Returns a remark if most members are rebuilding. No majority is then left to agree on a rebuild.
+fn stuck(nodes: &[NodeStatus]) -> Option<String> {
+    let rebuilding = nodes.iter().filter(|node| node.rebuilding).count();
+    (2 * rebuilding > nodes.len()).then(|| {
+        "most members have lost their data, so this does not end by itself: stop them, give them up \
+         (quorate ring stage remove NODE --dead, then quorate ring plan), and let them join again \
+         with empty directories. Keep the old ones: their quarantines may hold the only copies \
+         (quorate salvage NODE)"
+            .to_owned()
+    })
+}
+
+/// Returns the remarks about one node. `most` is true if most nodes look down.
+fn remarks(node: &NodeStatus, most: bool) -> Vec<String> {
+    let name = &node.name;
+    let mut remarks = Vec::new();
+    match node.state {
+        NodeState::Suspect => remarks.push(format!("{name} does not answer; it may be down")),
+        NodeState::Down if most => {}
+        NodeState::Down => remarks.push(format!(
+            "{name} is down. If it will not come back: quorate ring stage remove {name} --dead"
+        )),
+        NodeState::Up | NodeState::Joining | NodeState::Leaving if !node.has_answered() => {
+            remarks.push(format!(
+                "{name} has not answered; it may be starting or stopping"
+            ));
+        }
+        NodeState::Up | NodeState::Joining | NodeState::Leaving => {}
+    }
+    if let Some(free) = node.disk_low {
+        remarks.push(format!(
+            "{name} has only {} of its disk free, and takes no new values: delete data, free \
+             space, or add nodes",
+            size(free)
+        ));
+    }
+    if node.gaps > 0 {
+        remarks.push(format!(
+            "{name} has lost records with a damaged block. It rebuilds them by itself, once all their \
+             other replicas are up and the ring is stable"
+        ));
+    }
+    if node.rebuilding {
+        remarks.push(format!(
+            "{name} is rebuilding: its copies do not count for reads"
+        ));
+    }
+    if node.quarantine > 0 {
+        let count = node.quarantine;
+        remarks.push(format!(
+            "{name} has {count} records in quarantine that may have been deleted since: quorate \
+             salvage {name}"
+        ));
+    }
+    if let Some(left) = expires_in(node).filter(|left| *left < EXPIRES_SOON) {
+        let when = match left.as_secs() / 86_400 {
+            _ if left.is_zero() => "has expired".to_owned(),
+            days => format!("expires in {days} days"),
+        };
+        remarks.push(format!(
+            "a certificate of {name} {when}: renew it (quorate tls renew), then send the node SIGHUP"
+        ));
+    }
+    if node.draining && node.state.is_alive() {
+        remarks.push(format!(
+            "{name} is draining: clients use other nodes. To undo this: quorate drain {name} --undo"
+        ));
+    }
+    if node.corrupt > 0 {
+        let (count, mended) = (node.corrupt, node.mended);
+        remarks.push(format!(
+            "{name} has found {count} damaged records and repaired {mended}; its disk may be \
+             failing: quorate verify"
+        ));
+    }
+    remarks
+}
+
+/// The time until the first certificate of a node expires, if the node has reported it.
+fn expires_in(node: &NodeStatus) -> Option<Duration> {
+    let end = UNIX_EPOCH + Duration::from_secs(node.certificate_expires);
+    let left = end.duration_since(SystemTime::now()).unwrap_or_default();
+    (node.certificate_expires != 0).then_some(left)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_node_is_named_although_gossip_takes_it_for_up() {
+        // Only a node that has answered has a version.
+        let row = |name: &str, version: Option<&str>| NodeStatus {
+            name: name.to_owned(),
+            version: version.map(str::to_owned),
+            ..NodeStatus::default()
+        };
+        let status = StatusReply {
+            nodes: vec![
+                row("n1", Some("0.2.0")),
+                row("n2", None),
+                row("n3", Some("0.2.0")),
+            ],
+            ..StatusReply::default()
+        };
+        let mut lines = status_lines(&status);
+        lines.retain(|line| line.starts_with('!'));
+        let remark = "! n2 has not answered; it may be starting or stopping";
+        assert_eq!(lines, [remark]);
+    }
+}

@@ -1,0 +1,42 @@
+//! `quorate drain`: makes clients avoid a node that is about to stop.
+
+use quorate_client::Client;
+use serde_json::json;
+
+use crate::cli::{failure::Failure, terminal::output::Out};
+
+/// Stop a node from serving clients before a restart, or let it serve them again.
+#[derive(Debug, clap::Args)]
+pub(crate) struct DrainArgs {
+    /// Its name.
+    node: String,
+    /// Serve clients again. A restart does the same.
+    #[arg(long)]
+    undo: bool,
+}
+
+impl DrainArgs {
+    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        if self.undo {
+            client.admin().undrain(&self.node).await?;
+        } else {
+            client.admin().drain(&self.node).await?;
+        }
+        let node = &self.node;
+        out.answer(json!({ "node": node, "draining": !self.undo }), || {
+            if self.undo {
+                return vec![format!("{node} serves clients again")];
+            }
+            vec![
+                format!(
+                    "{node} reports that it is not ready, and refuses clients after its grace \
+                    period"
+                ),
+                format!(
+                    "next   quorate cluster check --down {node}        \
+                     back   quorate drain {node} --undo"
+                ),
+            ]
+        })
+    }
+}

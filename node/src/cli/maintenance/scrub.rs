@@ -1,0 +1,188 @@
+//! `quorate scrub`: makes every node check its stored records, and waits for the result.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use quorate_client::Client;
+use quorate_server::text::size;
+use quorate_wire::{ErrorCode, ScrubStatus};
+use serde_json::{Value, json};
+
+use crate::cli::{
+    failure::Failure,
+    terminal::{
+        output::{Out, note},
+        table::{
+            Column::{Left, Right},
+            table,
+        },
+    },
+};
+
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+const WAIT_SCRUB: Duration = Duration::from_hours(24);
+
+/// Let every node check all its stored records, and repair damaged ones.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ScrubArgs {
+    /// Return when every node has finished.
+    #[arg(long)]
+    wait: bool,
+}
+
+fn scrubs_json(rows: &[ScrubStatus], goals: &BTreeMap<String, u64>) -> Value {
+    let rows = rows.iter().map(|row| {
+        let done = goals
+            .get(&row.node)
+            .is_some_and(|goal| *goal <= row.fulfilled);
+        json!({
+            "node": row.node, "silent": row.silent, "done": done, "running": row.running,
+            "reached": f64::from(row.reached_millionths) / 1e6, "passes": row.passes,
+            "records": row.records, "bytes": row.bytes, "damaged": row.damaged,
+            "ended_ms_ago": row.ended_ms_ago,
+        })
+    });
+    json!({ "nodes": rows.collect::<Vec<_>>() })
+}
+
+fn scrub_lines(rows: &[ScrubStatus]) -> Vec<String> {
+    let columns = [
+        Left("NODE"),
+        Right("COVERED"),
+        Right("RECORDS"),
+        Right("BYTES"),
+        Right("DAMAGED"),
+    ];
+    let answered = rows.iter().filter(|row| !row.silent).map(|row| {
+        let covered = if row.running {
+            format!("{}%", row.reached_millionths / 10_000)
+        } else {
+            "done".to_owned()
+        };
+        [
+            row.node.clone(),
+            covered,
+            row.records.to_string(),
+            size(row.bytes),
+            row.damaged.to_string(),
+        ]
+    });
+    let mut lines = table(columns, answered);
+    lines.extend(silent(rows).map(|node| format!("{node} does not answer")));
+    lines
+}
+
+impl ScrubArgs {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        timeout: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
+        let until = Instant::now() + timeout.unwrap_or(WAIT_SCRUB);
+        let mut rows = scrubs(client, true).await?;
+        let mut goals = BTreeMap::new();
+        note_goals(&mut goals, &rows);
+        if !self.wait {
+            return out.answer(scrubs_json(&rows, &goals), || {
+                let names: Vec<&str> = goals.keys().map(|node| &node[..]).collect();
+                let mut lines = vec![format!("the scrub has begun on {}", names.join(", "))];
+                lines.extend(silent(&rows).map(|node| format!("{node} does not answer")));
+                lines
+            });
+        }
+        let mut told = Vec::new();
+        loop {
+            let open = open(&rows, &goals);
+            if open.is_empty() {
+                return out.answer(scrubs_json(&rows, &goals), || scrub_lines(&rows));
+            }
+            if Instant::now() >= until {
+                let message = format!("the scrub is not finished on {}", open.join(", "));
+                let mut failure = Failure::new(ErrorCode::UnknownOutcome, message);
+                failure.details = scrubs_json(&rows, &goals);
+                return Err(failure);
+            }
+            let lines = scrub_lines(&rows);
+            if lines != told {
+                for line in &lines {
+                    note(line);
+                }
+                told = lines;
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+            // A node that has restarted, or did not answer before, does not know of the request, so
+            // repeat it.
+            let lost = |row: &ScrubStatus| {
+                !row.silent && goals.get(&row.node).is_none_or(|goal| row.wished < *goal)
+            };
+            let again = rows.iter().any(lost);
+            rows = scrubs(client, again).await?;
+            if again {
+                note_goals(&mut goals, &rows);
+            }
+        }
+    }
+}
+
+/// Records for each node the number of the scrub that it must finish.
+fn note_goals(goals: &mut BTreeMap<String, u64>, rows: &[ScrubStatus]) {
+    for row in rows.iter().filter(|row| !row.silent) {
+        let known = goals.get(&row.node).copied();
+        // Keep an earlier goal, unless the node has restarted and counts from the beginning again.
+        if known.is_none_or(|goal| row.wished <= goal) {
+            goals.insert(row.node.clone(), row.wished);
+        }
+    }
+}
+
+fn silent(rows: &[ScrubStatus]) -> impl Iterator<Item = &str> {
+    let silent = rows.iter().filter(|row| row.silent);
+    silent.map(|row| row.node.as_str())
+}
+
+/// The nodes that have not finished.
+fn open(rows: &[ScrubStatus], goals: &BTreeMap<String, u64>) -> Vec<String> {
+    let done = |row: &&ScrubStatus| {
+        let goal = goals.get(&row.node).copied().unwrap_or(u64::MAX);
+        !row.silent && goal <= row.fulfilled
+    };
+    let open = rows.iter().filter(|row| !done(row));
+    open.map(|row| row.node.clone()).collect()
+}
+
+/// Asks all nodes for the progress of their scrubs. With `start`, each also begins a new one.
+async fn scrubs(client: &Client, start: bool) -> Result<Vec<ScrubStatus>, Failure> {
+    Ok(if start {
+        client.admin().start_scrub().await?
+    } else {
+        client.admin().scrubs().await?
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(node: &str, wished: u64, fulfilled: u64) -> ScrubStatus {
+        ScrubStatus {
+            node: node.to_owned(),
+            wished,
+            fulfilled,
+            ..ScrubStatus::default()
+        }
+    }
+
+    #[test]
+    fn a_node_that_forgot_our_wish_gets_another_goal() {
+        let mut goals = BTreeMap::new();
+        note_goals(&mut goals, &[row("n1", 5, 3), row("n2", 2, 1)]);
+        assert_eq!(open(&[row("n1", 5, 5), row("n2", 2, 1)], &goals), ["n2"]);
+        // n2 has restarted, so both nodes were asked once more.
+        note_goals(&mut goals, &[row("n1", 6, 5), row("n2", 1, 0)]);
+        assert_eq!(open(&[row("n1", 6, 5), row("n2", 1, 0)], &goals), ["n2"]);
+        assert!(open(&[row("n1", 6, 5), row("n2", 1, 1)], &goals).is_empty());
+    }
+}
