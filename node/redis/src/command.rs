@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::{
-    commands::{hashes, integer, keys, lists, sets, sorted, strings},
-    entry::{Apply, Entry},
-    env::Env,
+    commands::{Apply, Env, hashes, integer, keys, lists, sets, sorted, strings},
     resp::{ARGUMENT_BYTES_MAX, Reply, Words, held_by},
+    value::KeyState,
 };
 
-/// How the answers for several keys become one.
+/// How a multi-key command combines the replies for its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Joined {
     /// Their sum.
@@ -27,20 +26,20 @@ pub enum Joined {
 pub enum Scope {
     /// One key: the first argument.
     Key(Apply),
-    /// Each of its arguments, or each pair if there are two at a time.
+    /// Several independent keys. The number is the arguments per key: 1 as in `DEL`, 2 as in `MSET`.
     Each(Apply, usize, Joined),
     /// The connection, the database or several keys at once. The server carries it out.
     Server,
-    /// Several keys that change together, which is not possible.
+    /// Several keys that would have to change atomically. Such commands are refused.
     Several,
 }
 
 /// A command.
 #[derive(Clone, Copy, Debug)]
-pub struct Command {
+pub struct CommandSpec {
     /// Its name in lower case.
     pub name: &'static str,
-    /// The number of words, or the least number if negative.
+    /// The number of words including the name, as in Redis. A negative number -n means at least n.
     pub arity: i32,
     /// True if it may write.
     pub writes: bool,
@@ -48,8 +47,8 @@ pub struct Command {
     pub scope: Scope,
 }
 
-const fn reads(name: &'static str, arity: i32, apply: Apply) -> Command {
-    Command {
+const fn reads(name: &'static str, arity: i32, apply: Apply) -> CommandSpec {
+    CommandSpec {
         name,
         arity,
         writes: false,
@@ -57,8 +56,8 @@ const fn reads(name: &'static str, arity: i32, apply: Apply) -> Command {
     }
 }
 
-const fn writes(name: &'static str, arity: i32, apply: Apply) -> Command {
-    Command {
+const fn writes(name: &'static str, arity: i32, apply: Apply) -> CommandSpec {
+    CommandSpec {
         writes: true,
         ..reads(name, arity, apply)
     }
@@ -68,18 +67,20 @@ const fn each(
     name: &'static str,
     arity: i32,
     writes: bool,
-    each: (Apply, usize, Joined),
-) -> Command {
-    Command {
+    apply: Apply,
+    stride: usize,
+    joined: Joined,
+) -> CommandSpec {
+    CommandSpec {
         name,
         arity,
         writes,
-        scope: Scope::Each(each.0, each.1, each.2),
+        scope: Scope::Each(apply, stride, joined),
     }
 }
 
-const fn server(name: &'static str, arity: i32, writes: bool) -> Command {
-    Command {
+const fn server(name: &'static str, arity: i32, writes: bool) -> CommandSpec {
+    CommandSpec {
         name,
         arity,
         writes,
@@ -87,8 +88,8 @@ const fn server(name: &'static str, arity: i32, writes: bool) -> Command {
     }
 }
 
-const fn several(name: &'static str) -> Command {
-    Command {
+const fn several(name: &'static str) -> CommandSpec {
+    CommandSpec {
         name,
         arity: -3,
         writes: true,
@@ -97,7 +98,7 @@ const fn several(name: &'static str) -> Command {
 }
 
 /// All commands, by name.
-pub static COMMANDS: &[Command] = &[
+pub static COMMANDS: &[CommandSpec] = &[
     writes("append", 3, strings::append),
     server("auth", -2, false),
     reads("bitcount", -2, strings::bitcount),
@@ -108,11 +109,11 @@ pub static COMMANDS: &[Command] = &[
     server("dbsize", 1, false),
     writes("decr", 2, strings::decr),
     writes("decrby", 3, strings::decrby),
-    each("del", -2, true, (keys::del, 1, Joined::Sum)),
+    each("del", -2, true, keys::del, 1, Joined::Sum),
     server("discard", 1, false),
     server("echo", 2, false),
     server("exec", 1, false),
-    each("exists", -2, false, (keys::exists, 1, Joined::Sum)),
+    each("exists", -2, false, keys::exists, 1, Joined::Sum),
     writes("expire", -3, keys::expire),
     writes("expireat", -3, keys::expireat),
     reads("expiretime", 2, keys::expiretime),
@@ -160,8 +161,8 @@ pub static COMMANDS: &[Command] = &[
     writes("lset", 4, lists::lset),
     writes("ltrim", 4, lists::ltrim),
     server("memory", -2, false),
-    each("mget", -2, false, (strings::get_any, 1, Joined::Array)),
-    each("mset", -3, true, (strings::set_plain, 2, Joined::Ok)),
+    each("mget", -2, false, strings::get_any, 1, Joined::Array),
+    each("mset", -3, true, strings::set_plain, 2, Joined::Ok),
     several("msetnx"),
     server("multi", 1, false),
     server("object", -2, false),
@@ -210,10 +211,10 @@ pub static COMMANDS: &[Command] = &[
     server("sunion", -2, false),
     several("sunionstore"),
     server("time", 1, false),
-    each("touch", -2, false, (keys::exists, 1, Joined::Sum)),
+    each("touch", -2, false, keys::exists, 1, Joined::Sum),
     reads("ttl", 2, keys::ttl),
     reads("type", 2, keys::kind),
-    each("unlink", -2, true, (keys::del, 1, Joined::Sum)),
+    each("unlink", -2, true, keys::del, 1, Joined::Sum),
     server("unwatch", 1, false),
     server("watch", -2, false),
     writes("zadd", -4, sorted::zadd),
@@ -241,8 +242,8 @@ pub static COMMANDS: &[Command] = &[
     reads("zscore", 3, sorted::zscore),
 ];
 
-/// Commands on two keys that are possible if both are the same.
-static WITHIN_ONE_KEY: &[Command] = &[
+/// Commands on two keys that are supported if both keys are the same.
+static WITHIN_ONE_KEY: &[CommandSpec] = &[
     writes("lmove", 5, lists::lmove),
     writes("rpoplpush", 3, lists::rpoplpush),
 ];
@@ -252,7 +253,7 @@ static WITHIN_ONE_KEY: &[Command] = &[
 /// # Errors
 ///
 /// If there is no such command, or it needs another number of arguments.
-pub fn find(words: &[Bytes]) -> Result<&'static Command, Reply> {
+pub fn find(words: &[Bytes]) -> Result<&'static CommandSpec, Reply> {
     let text = |word: &Bytes| String::from_utf8_lossy(word).into_owned();
     let name = words.first().map(text).unwrap_or_default();
     let lower = name.to_ascii_lowercase();
@@ -286,8 +287,8 @@ pub fn find(words: &[Bytes]) -> Result<&'static Command, Reply> {
     }
 }
 
-/// Makes one answer of those for several keys. The first error counts, but it may speak only of its own
-/// key.
+/// Combines the replies for the keys of a multi-key command. The first error wins. If other keys may
+/// have been written, it is reported as `UNKNOWN`.
 #[must_use]
 pub fn join(mut replies: Vec<Reply>, joined: Joined, writes: bool) -> Reply {
     let is_error = |reply: &Reply| matches!(reply, Reply::Error(_));
@@ -358,54 +359,56 @@ pub fn unite(name: &str, sets: Vec<Reply>, most: usize) -> Result<Reply, Reply> 
     ))
 }
 
-/// An operation on one key.
+/// A command with its arguments, ready to be applied to one key.
 #[derive(Clone, Debug)]
-pub struct Step {
+pub struct KeyCommand {
     apply: Apply,
     /// The arguments after the key.
     rest: Words,
     /// True if it may write.
     pub(crate) writes: bool,
-    /// What can be said of the operation without knowing the key.
-    pub(crate) known: Known,
-    /// How many bytes it may have to work on, besides the value.
+    /// The command's effect, if it can be carried out without reading the key first.
+    pub(crate) known: Shortcut,
+    /// An estimate of the command's cost in bytes, not counting the key's value.
     pub(crate) bytes: usize,
     /// True if the answer is the only element of an array.
     is_listed: bool,
 }
 
-/// What can be said of an operation without knowing its key.
+/// The effect of a command that does not depend on the key's present value, so that the queue can skip
+/// the read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Known {
-    /// Nothing.
+pub(crate) enum Shortcut {
+    /// The command needs the present value.
     Nothing,
-    /// It replaces whatever is there.
+    /// The command replaces any value.
     Replaces,
-    /// It deletes whatever is there.
+    /// The command deletes any value.
     Deletes,
-    /// It adds this to a number.
+    /// The command adds this amount to a number.
     Adds(i64),
 }
 
-impl Step {
+impl KeyCommand {
     /// The operation of a command on one of its keys.
     #[must_use]
-    pub fn new(command: &Command, apply: Apply, rest: Words) -> Self {
-        let by = |by: Option<i64>| by.map_or(Known::Nothing, Known::Adds);
+    pub fn new(command: &CommandSpec, apply: Apply, rest: Words) -> Self {
+        let by = |by: Option<i64>| by.map_or(Shortcut::Nothing, Shortcut::Adds);
         let number = || integer(rest.first()?).ok();
-        // A command with any other time may fail, and then leaves the value as it is.
+        // A `SET` with a time outside this range may fail and keep the old value, so it is no plain
+        // replacement.
         let is_ttl = |word| integer(word).is_ok_and(|time| (1..1 << 40).contains(&time));
         let is_unit = |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"ex" | b"px");
         let known = match (command.name, rest.len()) {
-            ("set", 1) | ("mset", _) => Known::Replaces,
-            ("set", 3) if is_unit(&rest[1]) && is_ttl(&rest[2]) => Known::Replaces,
-            ("setex" | "psetex", _) if is_ttl(&rest[0]) => Known::Replaces,
-            ("del" | "unlink", _) => Known::Deletes,
-            ("incr", _) => Known::Adds(1),
-            ("decr", _) => Known::Adds(-1),
+            ("set", 1) | ("mset", _) => Shortcut::Replaces,
+            ("set", 3) if is_unit(&rest[1]) && is_ttl(&rest[2]) => Shortcut::Replaces,
+            ("setex" | "psetex", _) if is_ttl(&rest[0]) => Shortcut::Replaces,
+            ("del" | "unlink", _) => Shortcut::Deletes,
+            ("incr", _) => Shortcut::Adds(1),
+            ("decr", _) => Shortcut::Adds(-1),
             ("incrby", _) => by(number()),
             ("decrby", _) => by(number().and_then(i64::checked_neg)),
-            _ => Known::Nothing,
+            _ => Shortcut::Nothing,
         };
         let bytes = match command.name {
             // A short offset, count or pattern can ask for any amount of work.
@@ -425,7 +428,7 @@ impl Step {
 
     /// A whole command with one key, as in a transaction.
     #[must_use]
-    pub fn whole(command: &Command, apply: Apply, rest: Words) -> Self {
+    pub fn whole(command: &CommandSpec, apply: Apply, rest: Words) -> Self {
         Self {
             is_listed: matches!(command.scope, Scope::Each(.., Joined::Array)),
             ..Self::new(command, apply, rest)
@@ -433,7 +436,7 @@ impl Step {
     }
 
     /// Carries it out.
-    pub fn run(&self, entry: &mut Entry, env: &mut Env) -> Reply {
+    pub fn run(&self, entry: &mut KeyState, env: &mut Env) -> Reply {
         match (self.apply)(entry, &self.rest, env) {
             Ok(reply) if self.is_listed => Reply::Array(vec![reply]),
             Ok(reply) | Err(reply) => reply,
@@ -484,7 +487,7 @@ mod tests {
             words.map(|word| word.as_bytes().to_vec().into()).collect()
         };
         let elements = ["a", "b", "c"].map(Bytes::from);
-        let mut entry = Entry::default();
+        let mut entry = KeyState::default();
         entry.store(Value::List(elements.into()));
         let mut run = |text: &str| {
             let words = words(text);

@@ -1,17 +1,246 @@
-//! Commands on one key. Each takes the key, the arguments after it, and returns its answer.
+//! Commands on one key, and what they share. Each command is a function that takes the state of the key
+//! and the arguments after the key, and returns its reply.
 #![expect(
     clippy::unnecessary_wraps,
     reason = "all commands have the same signature"
 )]
 
-mod arguments;
-mod collections;
 pub(crate) mod hashes;
 pub(crate) mod keys;
 pub(crate) mod lists;
-mod numbers;
 pub(crate) mod sets;
 pub(crate) mod sorted;
 pub(crate) mod strings;
 
-pub(crate) use self::numbers::integer;
+use bytes::Bytes;
+use rand::{RngExt as _, SeedableRng as _};
+use rand_pcg::Pcg64Mcg;
+use rust_decimal::Decimal;
+
+use crate::{
+    glob,
+    resp::Reply,
+    value::{KeyState, Value},
+};
+
+/// The arguments of a command after its key.
+pub(crate) type Rest<'a> = &'a [Bytes];
+/// The result of a command. An error is a reply too; `Err` only lets a command end early with `?`.
+pub(crate) type Replied = Result<Reply, Reply>;
+pub(crate) type Apply = fn(&mut KeyState, Rest<'_>, &mut Env) -> Replied;
+
+/// The time and the random numbers that commands may use.
+#[derive(Debug)]
+pub struct Env {
+    /// The cluster's time in unix milliseconds. None while the node does not know it.
+    pub time_ms: Option<u64>,
+    rng: Pcg64Mcg,
+}
+
+/// Returns the error for a command that needs the cluster's time while the node does not know it.
+#[must_use]
+pub fn no_time() -> Reply {
+    let message =
+        "TRYAGAIN no majority of the nodes has confirmed this node's clock since it started";
+    Reply::Error(message.to_owned())
+}
+
+impl Env {
+    /// Returns an environment with random numbers from this seed.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self {
+            time_ms: None,
+            rng: Pcg64Mcg::seed_from_u64(seed),
+        }
+    }
+
+    /// Returns the cluster's time, or an error reply while the node does not know it.
+    pub(crate) fn now_ms(&self) -> Result<u64, Reply> {
+        self.time_ms.ok_or_else(no_time)
+    }
+
+    /// Returns a random index below `len`, which must not be zero.
+    pub(crate) fn index(&mut self, len: usize) -> usize {
+        self.rng.random_range(0..len.max(1))
+    }
+
+    /// Returns 64 random bits.
+    pub fn random(&mut self) -> u64 {
+        self.rng.random()
+    }
+
+    /// Returns a new operation id, a UUID of version 7. From its time, a strong key can tell that the
+    /// operation is too recent to have been applied and forgotten.
+    pub fn op_id(&mut self) -> Bytes {
+        let random = u128::from(self.random()) << 64 | u128::from(self.random());
+        let [_, _, _, _, _, _, random @ ..] = random.to_be_bytes();
+        let id = uuid::Builder::from_unix_timestamp_millis(self.time_ms.unwrap_or(0), &random);
+        Bytes::copy_from_slice(id.as_uuid().as_bytes())
+    }
+}
+
+pub(crate) fn syntax() -> Reply {
+    Reply::error("syntax error")
+}
+
+/// Returns the indices from `start` to `end`, inclusive, in a sequence of `len` elements. Negative
+/// indices count from the end.
+pub(crate) fn places(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
+    let length = i64::try_from(len).unwrap_or(i64::MAX);
+    let from_start = |place: i64| if place < 0 { place + length } else { place };
+    let start = from_start(start).max(0);
+    let end = from_start(end).min(length - 1) + 1;
+    let index = |place: i64| usize::try_from(place).unwrap_or(0).min(len);
+    index(start)..index(end).max(index(start))
+}
+
+pub(crate) fn integer_of(rest: &[Bytes], at: usize) -> Result<i64, Reply> {
+    integer(&rest[at])
+}
+
+/// True if the argument is this word, in any case.
+pub(crate) fn is(argument: &[u8], word: &str) -> bool {
+    argument.eq_ignore_ascii_case(word.as_bytes())
+}
+
+/// Parses the optional count argument of a command such as `LPOP`.
+pub(crate) fn some_count(rest: &[Bytes]) -> Result<Option<usize>, Reply> {
+    let Some(count) = rest.first() else {
+        return Ok(None);
+    };
+    let count = parse_integer(count).and_then(|count| usize::try_from(count).ok());
+    let count = count.ok_or_else(|| Reply::error("value is out of range, must be positive"))?;
+    Ok(Some(count))
+}
+
+/// Parses an integer.
+pub(crate) fn integer(text: &Bytes) -> Result<i64, Reply> {
+    parse_integer(text).ok_or_else(|| Reply::error("value is not an integer or out of range"))
+}
+
+/// Parses an integer in Redis's canonical form: no leading zeros, no plus.
+pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
+    let text = std::str::from_utf8(text).ok()?;
+    let number: i64 = text.parse().ok()?;
+    (number.to_string() == text).then_some(number)
+}
+
+pub(crate) fn parse_float(text: &[u8]) -> Option<f64> {
+    let text = std::str::from_utf8(text).ok()?;
+    text.parse().ok().filter(|number: &f64| !number.is_nan())
+}
+
+/// Adds decimal numbers without the errors of binary fractions. `not_a_number` is the error if the
+/// stored value is not a number.
+pub(crate) fn add_decimals(
+    held: Option<&Bytes>,
+    by: &Bytes,
+    not_a_number: &str,
+) -> Result<Bytes, Reply> {
+    let invalid = || Reply::error(not_a_number);
+    let zero = Bytes::from_static(b"0");
+    let held = held.unwrap_or(&zero);
+    let first = parse_float(held).ok_or_else(invalid)?;
+    let second = parse_float(by).ok_or_else(|| Reply::error("value is not a valid float"))?;
+    let exact = |bytes: &Bytes| {
+        let text = std::str::from_utf8(bytes).ok()?;
+        let number = text.parse::<Decimal>();
+        number.or_else(|_| Decimal::from_scientific(text)).ok()
+    };
+    let sum = exact(held).zip(exact(by));
+    if let Some(sum) = sum.and_then(|(first, second)| first.checked_add(second)) {
+        return Ok(sum.normalize().to_string().into());
+    }
+    let sum = first + second;
+    if sum.is_finite() {
+        Ok(sum.to_string().into())
+    } else {
+        Err(Reply::error("increment would produce NaN or Infinity"))
+    }
+}
+
+/// The maximum number of random elements in one reply, if repetitions are allowed.
+const DRAWS_MAX: usize = 100_000;
+
+pub(crate) fn wrong_type() -> Reply {
+    let message = "WRONGTYPE Operation against a key holding the wrong kind of value";
+    Reply::Error(message.to_owned())
+}
+
+/// Returns the key's value as type `T`, or an empty one if the key does not exist. Fails with
+/// `WRONGTYPE` if the key has another type.
+pub(crate) fn of_type<T: Default>(
+    entry: &KeyState,
+    read: impl Fn(&Value) -> Option<T>,
+) -> Result<T, Reply> {
+    match &entry.value {
+        None => Ok(T::default()),
+        Some(value) => read(value).ok_or_else(wrong_type),
+    }
+}
+
+/// Random elements, as `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` choose them: distinct ones, or as
+/// many as wanted with repetitions if the count is negative.
+pub(crate) fn draw<T: Clone>(
+    mut items: Vec<T>,
+    count: i64,
+    env: &mut Env,
+) -> Result<Vec<T>, Reply> {
+    if items.is_empty() {
+        return Ok(items);
+    }
+    let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    if count >= 0 {
+        let wanted = wanted.min(items.len());
+        for at in 0..wanted {
+            let other = at + env.index(items.len() - at);
+            items.swap(at, other);
+        }
+        items.truncate(wanted);
+        return Ok(items);
+    }
+    if wanted > DRAWS_MAX {
+        return Err(Reply::error("value is out of range"));
+    }
+    Ok((0..wanted)
+        .map(|_| items[env.index(items.len())].clone())
+        .collect())
+}
+
+/// Returns the reply to `HSCAN`, `SSCAN` or `ZSCAN`: all matching elements in one page, as Redis does
+/// for small collections.
+pub(crate) fn scanned(
+    rest: Rest<'_>,
+    items: impl Iterator<Item = (Bytes, Option<Reply>)>,
+) -> Result<Reply, Reply> {
+    let invalid = || Reply::error("invalid cursor");
+    let cursor = std::str::from_utf8(&rest[0]).map_err(|_| invalid())?;
+    cursor.parse::<u64>().map_err(|_| invalid())?;
+    let mut pattern = None;
+    let mut names_only = false;
+    let mut options = rest[1..].iter();
+    while let Some(option) = options.next() {
+        if is(option, "match") {
+            pattern = Some(options.next().ok_or_else(syntax)?);
+        } else if is(option, "count") {
+            let count = integer(options.next().ok_or_else(syntax)?)?;
+            if count < 1 {
+                return Err(syntax());
+            }
+        } else if is(option, "novalues") {
+            names_only = true;
+        } else {
+            return Err(syntax());
+        }
+    }
+    let mut found = Vec::new();
+    for (name, value) in items {
+        if pattern.is_none_or(|pattern| glob::matches(pattern, &name)) {
+            found.push(Reply::Bulk(name));
+            found.extend(value.filter(|_| !names_only));
+        }
+    }
+    let all = if cursor == "0" { found } else { Vec::new() };
+    Ok(Reply::Array(vec![Reply::text("0"), Reply::Array(all)]))
+}

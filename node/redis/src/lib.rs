@@ -1,7 +1,7 @@
 //! Redis commands as operations on the keys of a bucket.
 //!
 //! [`resp`] reads commands and writes answers. [`command`] finds a command, and `commands` carries
-//! it out on the value of one key. A [`Queue`](queue::Queue) reads the value from the cluster,
+//! it out on the value of one key. A [`KeyQueue`](queue::KeyQueue) reads the value from the cluster,
 //! applies every command that waits for the key, and writes the result under the condition that the
 //! key has not changed.
 //!
@@ -9,9 +9,9 @@
 
 pub mod command;
 mod commands;
-pub mod entry;
-pub mod env;
 pub mod glob;
 pub mod queue;
 pub mod resp;
 pub mod value;
+
+pub use self::commands::{Env, no_time};

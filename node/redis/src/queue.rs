@@ -5,8 +5,8 @@
 //! Otherwise it starts again. So each command is one atomic step, although every node has a queue of
 //! its own, and a busy key costs one write for many commands.
 //!
-//! Reading is left out if it can tell nothing: after the queue's own last write, before a command
-//! that replaces the value, and for increments, which the key's owners add up themselves.
+//! The read is skipped where it is not needed: after the queue's own last write, before a command that
+//! replaces the value, and for increments, which the key's owners add up themselves.
 //!
 //! In buckets that are not strong, a write replaces what was read, and two nodes may write at the
 //! same time. Then the bucket's mode decides what is kept.
@@ -19,83 +19,85 @@ use quorate_wire::{
 };
 
 use crate::{
-    command::{Known, Step},
-    entry::Entry,
-    env::Env,
+    command::{KeyCommand, Shortcut},
+    commands::Env,
     resp::Reply,
-    value::Value,
+    value::{KeyState, Value},
 };
 
-/// Most transactions in one write.
+/// The maximum number of submissions that share one write.
 const JOBS_MAX: usize = 256;
-/// How often a write may find that somebody else was faster.
+/// How often a batch is retried after a concurrent write has changed the key's version.
 const LOSSES_MAX: u32 = 200;
-/// Steps times bytes of a turn that takes a few milliseconds at most.
+/// The highest cost (commands times bytes) of a turn that may run on the node's thread. Such a turn
+/// takes a few milliseconds at most.
 const LIGHT_MAX: usize = 256 << 10;
-/// Budget of a request, in milliseconds.
+/// The timeout of a request to the node, in milliseconds.
 pub const TIMEOUT_MS: u32 = 5_000;
 
-/// The answers of a transaction; none if a watched key had changed. Or the error that prevented it.
-pub type Answers = Result<Option<Vec<Reply>>, Reply>;
+/// The replies to a submission's commands. `Ok(None)` if the watched key had changed; `Err` if the
+/// cluster failed.
+pub type Replies = Result<Option<Vec<Reply>>, Reply>;
 
-/// Steps that are carried out together, mostly only one.
+/// Commands that are applied to a key atomically: a single command, or a transaction.
 #[derive(Debug)]
-pub struct Job<W> {
-    /// Who waits for the answers.
+pub struct Submission<W> {
+    /// The recipient of the replies.
     pub waiter: W,
-    /// The steps.
-    pub steps: Vec<Step>,
+    /// The commands, in order.
+    pub steps: Vec<KeyCommand>,
     /// The version that the key must have, if it was watched.
     pub watched: Option<u64>,
 }
 
 /// What to do next for a key.
 #[derive(Debug)]
-pub struct Turn<W> {
-    /// A request to the cluster, whose answer goes to [`Queue::advance`]. None if nobody waits any
-    /// more: then the queue can go.
+pub struct QueueTurn<W> {
+    /// The next request to the node; pass its response to [`KeyQueue::advance`]. `None` if no command
+    /// waits, so the queue can be dropped.
     pub ask: Option<Request>,
-    /// Jobs that are done.
-    pub done: Vec<(W, Answers)>,
+    /// The finished submissions, with their replies.
+    pub done: Vec<(W, Replies)>,
 }
 
-/// What is known of the key before commands are applied to it.
+/// The state, version and context of a key before a batch of commands is applied.
 #[derive(Debug, Default)]
 struct Base {
-    entry: Entry,
+    entry: KeyState,
     version: Option<u64>,
     context: Option<Bytes>,
 }
 
 #[derive(Debug)]
-enum Phase<W> {
+enum QueuePhase<W> {
     Idle,
-    Reading(Vec<Job<W>>),
-    /// The result is being written. The answers are known if that succeeds.
-    Writing(Vec<Job<W>>, Vec<Answers>, Entry),
-    /// The key's owners add these numbers.
-    Adding(Vec<Job<W>>, Vec<i64>),
+    Reading(Vec<Submission<W>>),
+    /// The new state is being written. The prepared replies are sent if the write succeeds.
+    Writing(Vec<Submission<W>>, Vec<Replies>, KeyState),
+    /// The sum of these increments is being added by the key's replicas.
+    Adding(Vec<Submission<W>>, Vec<i64>),
 }
 
 /// The commands that wait for one key, on this node.
 #[derive(Debug)]
-pub struct Queue<W> {
+pub struct KeyQueue<W> {
     bucket: String,
     key: Bytes,
     is_strong: bool,
-    waiting: VecDeque<Job<W>>,
-    phase: Phase<W>,
+    waiting: VecDeque<Submission<W>>,
+    phase: QueuePhase<W>,
     /// The state after the last write.
     known: Option<Base>,
     losses: u32,
-    /// So many of the next jobs are carried out one by one.
+    /// The number of upcoming submissions that run one at a time, to find the one that made the value
+    /// too large.
     singly: usize,
     /// The size of the last value that was written.
     written: usize,
 }
 
-impl<W> Queue<W> {
-    /// A queue for a key that nobody waits for.
+impl<W> KeyQueue<W> {
+    /// Returns an empty queue for a key.
     #[must_use]
     pub const fn new(bucket: String, key: Bytes, is_strong: bool) -> Self {
         Self {
@@ -103,7 +105,7 @@ impl<W> Queue<W> {
             key,
             is_strong,
             waiting: VecDeque::new(),
-            phase: Phase::Idle,
+            phase: QueuePhase::Idle,
             known: None,
             losses: 0,
             singly: 0,
@@ -111,21 +113,23 @@ impl<W> Queue<W> {
         }
     }
 
-    /// Adds a job. If the queue was new, [`advance`](Self::advance) has to be called.
-    pub fn push(&mut self, job: Job<W>) {
+    /// Adds a submission. If no request is in progress, the caller must then call
+    /// [`advance`](Self::advance).
+    pub fn push(&mut self, job: Submission<W>) {
         self.waiting.push_back(job);
     }
 
-    /// False if [`advance`](Self::advance) may take so long with this answer that others would notice.
+    /// Returns true if [`advance`](Self::advance) with this response is cheap enough to run on the
+    /// node's thread.
     #[must_use]
     pub fn is_light(&self, answer: Option<&Response>) -> bool {
         let (mut bytes, mut begun) = (self.written, &[][..]);
         match (&self.phase, answer) {
-            (Phase::Reading(jobs), Some(Response::Got(reply))) => {
+            (QueuePhase::Reading(jobs), Some(Response::Got(reply))) => {
                 let values = reply.siblings.iter().filter_map(|only| only.value.as_ref());
                 (bytes, begun) = (values.map(Bytes::len).sum(), jobs);
             }
-            (Phase::Writing(jobs, ..), Some(Response::Error(_))) => begun = jobs,
+            (QueuePhase::Writing(jobs, ..), Some(Response::Error(_))) => begun = jobs,
             _ => {}
         }
         let steps = begun.iter().chain(&self.waiting).flat_map(|job| &job.steps);
@@ -136,7 +140,7 @@ impl<W> Queue<W> {
     }
 
     /// Handles the answer to the last request, and begins the next one.
-    pub fn advance(&mut self, answer: Option<Response>, env: &mut Env) -> Turn<W> {
+    pub fn advance(&mut self, answer: Option<Response>, env: &mut Env) -> QueueTurn<W> {
         let mut done = Vec::new();
         let mut ask = answer.and_then(|answer| self.answered(answer, env, &mut done));
         while ask.is_none() && !self.waiting.is_empty() {
@@ -147,33 +151,33 @@ impl<W> Queue<W> {
             self.losses = 0;
             ask = self.begin(jobs, env, &mut done);
         }
-        Turn { ask, done }
+        QueueTurn { ask, done }
     }
 
     fn begin(
         &mut self,
-        jobs: Vec<Job<W>>,
+        jobs: Vec<Submission<W>>,
         env: &mut Env,
-        done: &mut Vec<(W, Answers)>,
+        done: &mut Vec<(W, Replies)>,
     ) -> Option<Request> {
         let watched = jobs.iter().any(|job| job.watched.is_some());
         if let Some(base) = self.known.take() {
-            return self.apply(jobs, base, env, (false, done));
+            return self.apply(jobs, base, env, false, done);
         }
         if self.is_strong && !watched {
             if let Some(numbers) = additions(&jobs) {
                 return Some(self.add(jobs, numbers, env));
             }
             let first = jobs.first().and_then(|job| job.steps.first());
-            if first.is_some_and(|step| step.known == Known::Replaces) {
-                return self.apply(jobs, Base::default(), env, (false, done));
+            if first.is_some_and(|step| step.known == Shortcut::Replaces) {
+                return self.apply(jobs, Base::default(), env, false, done);
             }
         }
         Some(self.read(jobs))
     }
 
-    fn read(&mut self, jobs: Vec<Job<W>>) -> Request {
-        self.phase = Phase::Reading(jobs);
+    fn read(&mut self, jobs: Vec<Submission<W>>) -> Request {
+        self.phase = QueuePhase::Reading(jobs);
         Request::Get(GetRequest {
             bucket: self.bucket.clone(),
             key: self.key.clone(),
@@ -193,9 +197,9 @@ impl<W> Queue<W> {
         }
     }
 
-    fn add(&mut self, jobs: Vec<Job<W>>, numbers: Vec<i64>, env: &mut Env) -> Request {
+    fn add(&mut self, jobs: Vec<Submission<W>>, numbers: Vec<i64>, env: &mut Env) -> Request {
         let sum: i64 = numbers.iter().sum();
-        self.phase = Phase::Adding(jobs, numbers);
+        self.phase = QueuePhase::Adding(jobs, numbers);
         Request::Put(WriteRequest {
             value: Some(sum.to_string().into()),
             update: Update::Increment,
@@ -203,22 +207,24 @@ impl<W> Queue<W> {
         })
     }
 
-    /// Applies the jobs to a state. A state that was not read just now cannot answer anybody who only
-    /// reads.
+    /// Applies the submissions to `base`, and returns the write of the result. If nothing changes and
+    /// `base` was not just read, returns a read instead: a remembered state may be stale.
     fn apply(
         &mut self,
-        jobs: Vec<Job<W>>,
+        jobs: Vec<Submission<W>>,
         base: Base,
         env: &mut Env,
-        (was_read, done): (bool, &mut Vec<(W, Answers)>),
+        was_read: bool,
+        done: &mut Vec<(W, Replies)>,
     ) -> Option<Request> {
         let mut entry = base.entry;
         entry.changed = false;
-        // A read has shown what the owners agree on. If this node hid it by its own clock, another node
-        // could show it again. Otherwise, the condition of the write checks the guess.
+        // Apply expiry only to a remembered state, which the conditional write verifies. After a read,
+        // the replicas have decided on expiry. If this node hid the value by its own clock, another
+        // node could show it again.
         let is_over = |at| env.time_ms.is_some_and(|now_ms| at <= now_ms);
         if !was_read && entry.expires_at_ms.is_some_and(is_over) {
-            entry = Entry::default();
+            entry = KeyState::default();
         }
         let mut answers = Vec::with_capacity(jobs.len());
         for job in &jobs {
@@ -234,7 +240,7 @@ impl<W> Queue<W> {
             if !was_read {
                 return Some(self.read(jobs));
             }
-            self.phase = Phase::Idle;
+            self.phase = QueuePhase::Idle;
             done.extend(jobs.into_iter().map(|job| job.waiter).zip(answers));
             return None;
         }
@@ -247,7 +253,7 @@ impl<W> Queue<W> {
         };
         self.written = write.value.as_ref().map_or(0, Bytes::len);
         let is_delete = entry.value.is_none();
-        self.phase = Phase::Writing(jobs, answers, entry);
+        self.phase = QueuePhase::Writing(jobs, answers, entry);
         Some(if is_delete {
             Request::Delete(write)
         } else {
@@ -259,11 +265,11 @@ impl<W> Queue<W> {
         &mut self,
         answer: Response,
         env: &mut Env,
-        done: &mut Vec<(W, Answers)>,
+        done: &mut Vec<(W, Replies)>,
     ) -> Option<Request> {
-        let phase = std::mem::replace(&mut self.phase, Phase::Idle);
+        let phase = std::mem::replace(&mut self.phase, QueuePhase::Idle);
         match (phase, answer) {
-            (Phase::Reading(jobs), Response::Got(reply)) => {
+            (QueuePhase::Reading(jobs), Response::Got(reply)) => {
                 let (base, problem) = self.base(reply);
                 let (jobs, refused) = if problem.is_some() {
                     jobs.into_iter().partition(deletes)
@@ -273,55 +279,67 @@ impl<W> Queue<W> {
                 if let Some(problem) = problem {
                     fail(refused, &problem, done);
                 }
-                // Whoever is left only wants to know whether there is a value.
-                return self.apply(jobs, base, env, (true, done));
+                // If the value has a problem, only deletes are left, and they need to know only that it
+                // exists.
+                return self.apply(jobs, base, env, true, done);
             }
-            (Phase::Writing(jobs, answers, entry), Response::Written(reply)) => {
+            (QueuePhase::Writing(jobs, answers, entry), Response::Written(reply)) => {
                 self.known = self.is_strong.then(|| after(entry, &reply));
                 done.extend(jobs.into_iter().map(|job| job.waiter).zip(answers));
             }
-            (Phase::Adding(jobs, numbers), Response::Written(reply)) => {
+            (QueuePhase::Adding(jobs, numbers), Response::Written(reply)) => {
                 let mut sum = reply.number.unwrap_or_default() - numbers.iter().sum::<i64>();
                 for (job, number) in jobs.into_iter().zip(numbers) {
                     sum += number;
                     done.push((job.waiter, Ok(Some(vec![Reply::Integer(sum)]))));
                 }
             }
-            // Somebody else has written, or the value is no number. Nothing was applied.
-            (Phase::Writing(jobs, ..) | Phase::Adding(jobs, _), Response::Error(error))
-                if error.code == ErrorCode::Conflict && self.losses < LOSSES_MAX =>
-            {
+            // A concurrent write came first, or the value is not a number. Nothing was applied, so read
+            // and retry.
+            (
+                QueuePhase::Writing(jobs, ..) | QueuePhase::Adding(jobs, _),
+                Response::Error(error),
+            ) if error.code == ErrorCode::Conflict && self.losses < LOSSES_MAX => {
                 self.losses += 1;
                 return Some(self.read(jobs));
             }
-            // The value has become too large. Only the job that is to blame may fail.
-            (Phase::Writing(jobs, ..), Response::Error(error))
+            // The value has become too large. Retry the submissions one at a time, so that only the
+            // culprit fails.
+            (QueuePhase::Writing(jobs, ..), Response::Error(error))
                 if error.code == ErrorCode::InvalidArgument && jobs.len() > 1 =>
             {
                 self.singly = jobs.len();
                 self.waiting = jobs.into_iter().chain(self.waiting.drain(..)).collect();
             }
             (
-                Phase::Reading(jobs) | Phase::Writing(jobs, ..) | Phase::Adding(jobs, _),
+                QueuePhase::Reading(jobs)
+                | QueuePhase::Writing(jobs, ..)
+                | QueuePhase::Adding(jobs, _),
                 Response::Error(error),
             ) => fail(jobs, &reply_of(&error), done),
-            (Phase::Reading(jobs) | Phase::Writing(jobs, ..) | Phase::Adding(jobs, _), _) => {
+            (
+                QueuePhase::Reading(jobs)
+                | QueuePhase::Writing(jobs, ..)
+                | QueuePhase::Adding(jobs, _),
+                _,
+            ) => {
                 fail(
                     jobs,
                     &Reply::error("the node gave an unexpected answer"),
                     done,
                 );
             }
-            (Phase::Idle, _) => {}
+            (QueuePhase::Idle, _) => {}
         }
         None
     }
 
-    /// What a key holds. If there is an error as well, the key can only be deleted.
+    /// Converts a read into the key's state. Also returns an error if the key has siblings or a damaged
+    /// value; it can then only be deleted.
     fn base(&self, reply: GetReply) -> (Base, Option<Reply>) {
         let count = reply.siblings.len();
         let mut problem = (count > 1).then(|| conflicting(count));
-        let mut entry = Entry::default();
+        let mut entry = KeyState::default();
         if let Some(first) = reply.siblings.into_iter().next() {
             entry.expires_at_ms = first.expires_at_ms;
             entry.value = first.value.map(|bytes| {
@@ -341,12 +359,12 @@ impl<W> Queue<W> {
     }
 }
 
-/// Whether the first step deletes all values, whatever they are.
-fn deletes<W>(job: &Job<W>) -> bool {
-    job.steps.first().map(|step| step.known) == Some(Known::Deletes)
+/// Returns true if the submission's first command deletes any value.
+fn deletes<W>(job: &Submission<W>) -> bool {
+    job.steps.first().map(|step| step.known) == Some(Shortcut::Deletes)
 }
 
-/// The error for a command that needs one value.
+/// Returns the error for a command that finds siblings instead of one value.
 #[must_use]
 pub fn conflicting(count: usize) -> Reply {
     Reply::Error(format!(
@@ -356,7 +374,7 @@ pub fn conflicting(count: usize) -> Reply {
 }
 
 /// The state after a write.
-fn after(entry: Entry, reply: &WriteReply) -> Base {
+fn after(entry: KeyState, reply: &WriteReply) -> Base {
     Base {
         entry,
         version: reply.version,
@@ -364,12 +382,12 @@ fn after(entry: Entry, reply: &WriteReply) -> Base {
     }
 }
 
-/// The numbers to add, if all jobs are increments in one direction.
-fn additions<W>(jobs: &[Job<W>]) -> Option<Vec<i64>> {
-    let number = |job: &Job<W>| match &job.steps[..] {
+/// Returns the amounts to add, if all submissions are single increments with the same sign.
+fn additions<W>(jobs: &[Submission<W>]) -> Option<Vec<i64>> {
+    let number = |job: &Submission<W>| match &job.steps[..] {
         [step] => match step.known {
-            Known::Adds(number) => Some(number),
-            Known::Nothing | Known::Replaces | Known::Deletes => None,
+            Shortcut::Adds(number) => Some(number),
+            Shortcut::Nothing | Shortcut::Replaces | Shortcut::Deletes => None,
         },
         _ => None,
     };
@@ -381,8 +399,9 @@ fn additions<W>(jobs: &[Job<W>]) -> Option<Vec<i64>> {
     sum.filter(|_| one_way).map(|_| numbers)
 }
 
-/// Tells jobs that they have failed. Those that only read have certainly changed nothing.
-fn fail<W>(jobs: Vec<Job<W>>, error: &Reply, done: &mut Vec<(W, Answers)>) {
+/// Fails the submissions. Read-only ones never get `UNKNOWN`, because they have certainly changed
+/// nothing.
+fn fail<W>(jobs: Vec<Submission<W>>, error: &Reply, done: &mut Vec<(W, Replies)>) {
     for job in jobs {
         let writes = job.steps.iter().any(|step| step.writes);
         let error = if !writes && error.is_unknown() {
@@ -394,12 +413,12 @@ fn fail<W>(jobs: Vec<Job<W>>, error: &Reply, done: &mut Vec<(W, Answers)>) {
     }
 }
 
-/// An error of the cluster as Redis clients know them. Its first word says what it means for the
-/// command.
+/// Converts a node's error into a Redis error, whose first word tells client libraries whether to
+/// retry.
 #[must_use]
 pub fn reply_of(error: &ErrorBody) -> Reply {
     if error.code == ErrorCode::UnknownOutcome {
-        // The reasons speak of operation ids, which Redis clients do not have.
+        // The node's message speaks of operation ids, which Redis clients do not have.
         let message = "UNKNOWN the command may have been carried out: too few replicas answered in \
                        time. Read the key before you try again";
         return Reply::Error(message.to_owned());

@@ -12,20 +12,20 @@ use bytes::{Buf as _, Bytes, BytesMut};
 pub(crate) use self::reply::double;
 pub use self::reply::{Encoder, Reply};
 
-/// Most arguments of a command.
+/// The maximum number of arguments of a command.
 const ARGUMENTS_MAX: i64 = 1 << 20;
 /// Longest line, in bytes.
 const LINE_MAX: usize = 64 << 10;
 /// Longest argument, in bytes.
 pub const ARGUMENT_BYTES_MAX: usize = 64 << 20;
-/// Largest command before a client has given a password, and most arguments.
+/// The largest command, in bytes and in arguments, of a client that has not authenticated.
 const STRANGER_BYTES_MAX: usize = 16 << 10;
 const STRANGER_ARGUMENTS_MAX: i64 = 10;
 
 /// The name of a command and its arguments.
 pub type Words = Vec<Bytes>;
 
-/// The memory that words take: each is a slice of what has arrived.
+/// Returns the memory that the words hold.
 #[must_use]
 pub fn held_by(words: &[Bytes]) -> usize {
     words
@@ -38,7 +38,7 @@ pub fn held_by(words: &[Bytes]) -> usize {
 #[derive(Debug, Default)]
 pub struct Parser {
     buffer: BytesMut,
-    /// A command of which not all has arrived: how many words are missing, and the others.
+    /// A partly received command: the number of missing words, and the words so far.
     open: Option<(i64, Words)>,
     /// The memory of these words.
     held: usize,
@@ -49,22 +49,22 @@ pub struct Parser {
 }
 
 impl Parser {
-    /// Where bytes from the client are to be appended.
+    /// Returns the buffer to which the caller appends received bytes.
     pub const fn buffer(&mut self) -> &mut BytesMut {
         &mut self.buffer
     }
 
-    /// The bytes of a command of which not all has arrived.
+    /// Returns the memory held by a partly received command.
     #[must_use]
     pub fn held(&self) -> usize {
         self.held + self.buffer.len()
     }
 
-    /// The next command. None if more bytes are needed.
+    /// Returns the next command, or `None` if more bytes are needed.
     ///
     /// # Errors
     ///
-    /// If the client does not speak the protocol. The connection is useless then.
+    /// If the client does not speak the protocol. The connection must then be closed.
     pub fn command(&mut self) -> Result<Option<Words>, String> {
         loop {
             let Some((left, words)) = &mut self.open else {

@@ -2,8 +2,8 @@
 //!
 //! A string is stored as it is, so every client of the bucket reads the same bytes. A collection is
 //! stored as `c1 'R'`, a letter for its type, and `MessagePack`: a map for a hash or a sorted set, an
-//! array for a set or a list. `MessagePack` never uses `c1`, and neither does UTF-8. A string that begins
-//! with these two bytes gets a letter of its own.
+//! array for a set or a list. `MessagePack` never uses `c1`, and neither does UTF-8. A string that
+//! begins with these two bytes is escaped with the type letter `=`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,12 +23,12 @@ pub enum Value {
     Set(BTreeSet<Bytes>),
     /// Distinct members, each with a score.
     Sorted(BTreeMap<Bytes, f64>),
-    /// Elements in an order of their own.
+    /// Elements in the order that the client gave them.
     List(VecDeque<Bytes>),
 }
 
 impl Value {
-    /// The value of a record. None if its bytes are a damaged collection.
+    /// Decodes a stored value. Returns `None` if the bytes are a damaged collection.
     #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let [first, second, kind, rest @ ..] = &bytes[..] else {
@@ -47,7 +47,7 @@ impl Value {
         }
     }
 
-    /// The bytes of its record.
+    /// Encodes the value for storage.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         match self {
@@ -66,7 +66,7 @@ impl Value {
         }
     }
 
-    /// Its type, as `TYPE` names it.
+    /// Returns the name of the value's type, as `TYPE` reports it.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -87,6 +87,36 @@ impl Value {
             Self::Sorted(members) => members.is_empty(),
             Self::List(elements) => elements.is_empty(),
         }
+    }
+}
+
+/// The value and expiry of a key, in memory, while commands are applied to it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct KeyState {
+    /// Its value; none if it does not exist.
+    pub value: Option<Value>,
+    /// When it expires, in unix milliseconds.
+    pub expires_at_ms: Option<u64>,
+    /// True if a command has written to it.
+    pub changed: bool,
+}
+
+impl KeyState {
+    /// Replaces the value, and keeps the expiry.
+    pub(crate) fn store(&mut self, value: Value) {
+        self.changed = true;
+        self.value = Some(value).filter(|value| !value.is_empty());
+        if self.value.is_none() {
+            self.expires_at_ms = None;
+        }
+    }
+
+    /// Deletes the key. Returns true if it existed.
+    pub(crate) fn delete(&mut self) -> bool {
+        let existed = self.value.take().is_some();
+        self.changed |= existed;
+        self.expires_at_ms = None;
+        existed
     }
 }
 

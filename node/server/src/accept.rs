@@ -43,7 +43,7 @@ const PEER_STREAMS_MAX: u32 = 8;
 
 /// Accepts connections.
 #[derive(Clone)]
-pub(super) struct Acceptor {
+pub(super) struct QuicAcceptor {
     pub(super) host: Arc<Host>,
     pub(super) me: NodeId,
     pub(super) tasks: TaskTracker,
@@ -54,7 +54,7 @@ pub(super) struct Acceptor {
 
 /// Why a connection was refused.
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum AcceptError {
     #[error(transparent)]
     Connection(#[from] quinn::ConnectionError),
     #[error(transparent)]
@@ -83,7 +83,7 @@ impl Drop for Counted {
     }
 }
 
-impl Acceptor {
+impl QuicAcceptor {
     /// Accepts connections until the node stops.
     pub(super) async fn run(self, endpoint: Endpoint) {
         loop {
@@ -125,18 +125,21 @@ impl Acceptor {
                 Alpn::Client => self.client(&connection, &identity).await,
             },
             Ok(Err(refusal)) => Err(refusal),
-            Err(_) => Err(Refusal::Silent),
+            Err(_) => Err(AcceptError::Silent),
         };
         drop(counted);
         match outcome {
             Ok(()) => {}
             // The client has gone away: it tries several addresses, and uses the first that answers.
-            Err(Refusal::Connection(why)) => tracing::debug!(%address, %why, "connection lost"),
+            Err(AcceptError::Connection(why)) => tracing::debug!(%address, %why, "connection lost"),
             Err(refusal) => tracing::info!(%address, %refusal, "connection refused"),
         }
     }
 
-    async fn handshake(&self, incoming: Incoming) -> Result<(Connection, Identity, Alpn), Refusal> {
+    async fn handshake(
+        &self,
+        incoming: Incoming,
+    ) -> Result<(Connection, Identity, Alpn), AcceptError> {
         let connection = incoming.await?;
         match peer_identity(&connection) {
             Ok((identity, alpn)) => Ok((connection, identity, alpn)),
@@ -150,7 +153,7 @@ impl Acceptor {
     async fn hello(
         &self,
         connection: &Connection,
-    ) -> Result<(Hello, (quinn::SendStream, Frames)), Refusal> {
+    ) -> Result<(Hello, (quinn::SendStream, Frames)), AcceptError> {
         let host = &self.host;
         let greeted = async {
             let (mut send, recv) = connection.accept_bi().await?;
@@ -163,25 +166,25 @@ impl Acceptor {
         };
         let greeted = timeout(HANDSHAKE_TIMEOUT, greeted)
             .await
-            .unwrap_or(Err(Refusal::Silent));
+            .unwrap_or(Err(AcceptError::Silent));
         if let Err(refusal) = &greeted {
             connection.close(code(close::HELLO), refusal.to_string().as_bytes());
         }
         greeted
     }
 
-    async fn peer(&self, connection: &Connection, identity: &Identity) -> Result<(), Refusal> {
+    async fn peer(&self, connection: &Connection, identity: &Identity) -> Result<(), AcceptError> {
         let id = NodeId::of_name(&identity.name);
         let (hello, (send, control)) = self.hello(connection).await?;
         if hello.joins {
             let answer = join::answer(&self.host, &identity.name, (send, control));
             let answered = timeout(2 * HANDSHAKE_TIMEOUT, answer).await;
-            return answered.unwrap_or(Ok(())).map_err(Refusal::Handshake);
+            return answered.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
         }
         let link = self.host.link(id);
         let Some(link) = link.filter(|link| link.leads_to(&identity.name) && id != self.me) else {
             connection.close(code(close::ROLE), b"not a member of the cluster");
-            return Err(Refusal::NotAMember(identity.name.clone()));
+            return Err(AcceptError::NotAMember(identity.name.clone()));
         };
         // Keep the stream open as long as the connection: the peer takes its end for a disconnect.
         let _send = send;
@@ -235,7 +238,11 @@ impl Acceptor {
         });
     }
 
-    async fn client(&self, connection: &Connection, identity: &Identity) -> Result<(), Refusal> {
+    async fn client(
+        &self,
+        connection: &Connection,
+        identity: &Identity,
+    ) -> Result<(), AcceptError> {
         let principal = Arc::new(Principal {
             name: identity.name.clone(),
             role: match identity.role {
@@ -292,7 +299,7 @@ impl Acceptor {
                     Err(error) => break Some(error),
                 }
                 if answers.backlog() > ANSWER_BYTES_PAUSE {
-                    answers.drained(ANSWER_BYTES_PAUSE).await;
+                    answers.wait_for_backlog(ANSWER_BYTES_PAUSE).await;
                 }
             };
             close_if_garbage(&connection, ended);

@@ -22,13 +22,13 @@ use quorate_core::{
 use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
 use quorate_store::{Durability, Engine, FjallEngine, FjallOptions, Opened, Persist};
 
-use self::{beginning::read, record::Record};
+use self::{beginning::read, record::MembershipFile};
 use super::{
     clock::Clock,
     cut::Cut,
     error::ServeError,
     files::{cluster_key, credentials, endpoint_keys},
-    join::Asker,
+    join::Joiner,
     process,
     random::random,
     token::TokenKey,
@@ -44,12 +44,12 @@ pub(super) struct Booted {
     pub(super) engine: FjallEngine,
     pub(super) credentials: Arc<Credentials>,
     pub(super) ring: Arc<Ring>,
-    /// For a node that can ask other members: it joins, has joined, or knows other founders.
-    pub(super) asker: Option<Asker>,
+    /// Set if the node knows addresses of other members, which it can ask to admit it.
+    pub(super) asker: Option<Joiner>,
     pub(super) me: NodeId,
     pub(super) keys: EndpointKeys,
     pub(super) tokens: TokenKey,
-    pub(super) record: Record,
+    pub(super) record: MembershipFile,
 }
 
 /// Does everything that comes before the first packet.
@@ -62,7 +62,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         .own_member()
         .map_err(|error| ServeError::config(&error))?;
     let credentials = Arc::new(credentials);
-    let asker = Asker {
+    let asker = Joiner {
         credentials: credentials.clone(),
         me: me.clone(),
         through: through(config),
@@ -70,10 +70,9 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
     };
     let (mut engine, opened) = FjallEngine::open(&config.data_dir, store_options(config)?)?;
     report(&config.data_dir, &opened);
-    let mut record = Record::read(config, cluster);
+    let mut record = MembershipFile::read(config, cluster);
     let known = beginning::find(config, &mut engine, cluster, &asker, &record)?;
-    let whose = (cluster, me.id);
-    let identity = identify(config, &mut engine, whose, (&opened, known.writes()))?;
+    let identity = identify(config, &mut engine, cluster, me.id, &opened, known.writes())?;
     if !record.exists() {
         record.note(&asker.through);
     }
@@ -131,7 +130,8 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
 
 fn store_options(config: &NodeConfig) -> Result<FjallOptions, ServeError> {
     let defaults = FjallOptions::default();
-    // Connections and compactions need the other half.
+    // The store's cache of open tables gets half of the file descriptors. Connections and compactions
+    // need the rest.
     let files = usize::try_from(process::raise_open_files()? / 2).unwrap_or(usize::MAX);
     Ok(FjallOptions {
         open_files_max: defaults.open_files_max.min(files),
@@ -152,8 +152,10 @@ fn through(config: &NodeConfig) -> Vec<String> {
 fn identify(
     config: &NodeConfig,
     engine: &mut FjallEngine,
-    (cluster, node): (u128, NodeId),
-    (opened, more): (&Opened, Vec<Write>),
+    cluster: u128,
+    node: NodeId,
+    opened: &Opened,
+    more: Vec<Write>,
 ) -> Result<Identity, ServeError> {
     let lost = opened.amnesia.is_some() || opened.refused.is_some();
     // An unreadable identity is not an absent one. The node gets a new identity, as after any other

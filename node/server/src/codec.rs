@@ -8,7 +8,7 @@ use quorate_core::message::{Message, wire};
 use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, frame::kind};
 
 use super::{
-    lane::{Lane, Refused},
+    lane::{Lane, PushError},
     metrics::Metrics,
 };
 
@@ -28,11 +28,11 @@ pub(super) fn cancelled(frames: &[Frame]) -> BTreeMap<u64, usize> {
 pub(super) fn answer(lane: &Lane, frame: u64, response: &Response) {
     match lane.push(|buffer| response.append_to(buffer, frame)) {
         // The client has disconnected.
-        Ok(()) | Err(Refused::Closed) => {}
+        Ok(()) | Err(PushError::Closed) => {}
         // The client sends requests but does not read the answers. Closing the connection tells it
         // that the outcome of the open requests is unknown.
-        Err(Refused::Full) => lane.give_up(),
-        Err(Refused::Encode(error)) => {
+        Err(PushError::Full) => lane.give_up(),
+        Err(PushError::Encode(error)) => {
             let text = format!("the answer does not fit into a frame: {error}");
             let error = Response::Error(ErrorBody::new(ErrorCode::Internal, text));
             let _ = lane.push(|buffer| error.append_to(buffer, frame));

@@ -25,11 +25,12 @@ use quinn::{
 
 use crate::config::NodeConfig;
 
-/// A node never uses an older reading of the file. So a change holds on all nodes after this time,
-/// also on those that were paused.
+/// How long a node caches the file. After this time, a change of the file applies on all nodes, even on
+/// those that were paused.
 pub const READING_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// The groups of nodes that reach only each other. In the file, a line has the addresses of one.
+/// The groups of nodes that reach only each other. Each line of the file lists the addresses of one
+/// group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sides(pub Vec<Vec<SocketAddr>>);
 

@@ -1,13 +1,14 @@
 //! Reads the files of a node besides its data: configuration, certificate and keys.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{self, Write as _},
-    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use quorate_client::{
     tls::{Credentials, Identity, Role, open_server_config},
     transport::EndpointKeys,
@@ -96,22 +97,10 @@ pub(super) fn cluster_key(path: &Path) -> Result<[u8; CLUSTER_KEY_BYTES], ServeE
     let io = |source| ServeError::io(path, source);
     refuse_open(path)?;
     let text = fs::read_to_string(path).map_err(io)?;
-    let text = text.trim();
-    let mut key = [0; CLUSTER_KEY_BYTES];
-    let digits = text.len() == 2 * CLUSTER_KEY_BYTES && text.is_ascii();
-    let filled = digits
-        && key.iter_mut().enumerate().all(|(at, byte)| {
-            u8::from_str_radix(&text[2 * at..2 * at + 2], 16).is_ok_and(|value| {
-                *byte = value;
-                true
-            })
-        });
-    if filled {
-        Ok(key)
-    } else {
-        let error = io::Error::new(io::ErrorKind::InvalidData, "it does not hold 64 hex digits");
-        Err(io(error))
-    }
+    let key = HEXLOWER_PERMISSIVE.decode(text.trim().as_bytes()).ok();
+    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "it does not hold 64 hex digits");
+    key.and_then(|key| key.try_into().ok())
+        .ok_or_else(|| io(invalid()))
 }
 
 fn refuse_open(path: &Path) -> Result<(), ServeError> {
@@ -149,18 +138,16 @@ pub(super) fn endpoint_keys(path: &Path) -> Result<EndpointKeys, ServeError> {
     }
 }
 
-/// Writes a file that is complete if it exists, and that a power cut does not take back.
+/// Replaces a file atomically and durably: after a power cut, it has either its old or its new content.
 pub(super) fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let draft = path.with_extension("new");
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(mode)
-        .open(&draft)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&draft, path)?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-    File::open(dir.unwrap_or_else(|| Path::new(".")))?.sync_all()
+    let dir = dir.unwrap_or_else(|| Path::new("."));
+    let mut draft = tempfile::Builder::new()
+        .permissions(fs::Permissions::from_mode(mode))
+        .tempfile_in(dir)?;
+    draft.write_all(bytes)?;
+    // Sync the content before the rename, and the directory after it.
+    draft.as_file().sync_all()?;
+    draft.persist(path)?;
+    File::open(dir)?.sync_all()
 }

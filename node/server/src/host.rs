@@ -41,11 +41,11 @@ use super::{
     clients::Clients,
     clock::Clock,
     codec::{answer, cancelled, decode_message, decode_request},
-    feed::{Feed, Names},
     lane::Lane,
     link::Link,
     metrics::{ClusterState, Metrics, Op, Snapshot},
     process,
+    recent_events::{Names, RecentEvents},
     report::report,
     store_thread::Store,
 };
@@ -55,7 +55,7 @@ const GROUPS_MAX: usize = 16;
 
 /// The node, and everything that its outputs need.
 pub(super) struct Host {
-    inner: Mutex<Inner>,
+    inner: Mutex<HostState>,
     /// Notified when the node's next timeout has become earlier.
     sooner: Notify,
     /// Notified when the node wants to read a page of the store.
@@ -64,52 +64,52 @@ pub(super) struct Host {
     writes: Notify,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
-    pub(super) feed: Feed,
+    pub(super) recent_events: RecentEvents,
     pub(super) clients: Clients,
     /// The number of connections from other nodes to this one.
     pub(super) callers: Arc<AtomicUsize>,
     pub(super) cluster: u128,
     pub(super) name: String,
-    disk: Disk,
+    disk: DiskSpace,
     dialler: Dialler,
     /// Cancelled when the node has to stop because its store failed.
     pub(super) failed: CancellationToken,
 }
 
-struct Inner {
+struct HostState {
     node: Node,
     store: Store,
     links: BTreeMap<NodeId, Arc<Link>>,
     /// Pages of the store that the node wants to read.
     scans: VecDeque<Command>,
-    waiting: FxHashMap<u64, Waiting>,
+    waiting: FxHashMap<u64, OpenRequest>,
     next_request: u64,
     /// The instant for which the timer task is set.
     armed: Option<Instant>,
     failure: Option<String>,
 }
 
-impl Inner {
+impl HostState {
     /// Starts a request, and returns its id.
-    fn begin(&mut self, now: Moment, asker: Asker, from: &Principal, request: Request) -> u64 {
+    fn begin(&mut self, now: Moment, asker: Recipient, from: &Principal, request: Request) -> u64 {
         self.next_request += 1;
         let id = self.next_request;
         let (op, since) = (Op::of(&request), now.mono);
-        self.waiting.insert(id, Waiting { asker, op, since });
+        self.waiting.insert(id, OpenRequest { asker, op, since });
         self.node.handle_request(now, RequestId(id), from, request);
         id
     }
 }
 
 /// A request that has no answer yet.
-struct Waiting {
-    asker: Asker,
+struct OpenRequest {
+    asker: Recipient,
     op: Op,
     since: Instant,
 }
 
 /// The receiver of an answer.
-enum Asker {
+enum Recipient {
     Lane {
         lane: Arc<Lane>,
         frame: u64,
@@ -119,8 +119,8 @@ enum Asker {
     Nobody,
 }
 
-impl Asker {
-    /// Whether the request came as one of these frames of this lane.
+impl Recipient {
+    /// Returns true if the request arrived on the lane `of`, with one of these frame ids.
     fn is_among(&self, of: &Arc<Lane>, frames: &BTreeMap<u64, usize>) -> bool {
         match self {
             Self::Lane { lane, frame } => Arc::ptr_eq(lane, of) && frames.contains_key(frame),
@@ -130,13 +130,13 @@ impl Asker {
 }
 
 /// The answer to a request of a task. Dropping it cancels the request.
-pub(super) struct Awaited {
+pub(super) struct PendingResponse {
     host: Arc<Host>,
     id: u64,
     answer: oneshot::Receiver<Response>,
 }
 
-impl Future for Awaited {
+impl Future for PendingResponse {
     /// An error means that the node stopped before it answered.
     type Output = Result<Response, oneshot::error::RecvError>;
 
@@ -145,7 +145,7 @@ impl Future for Awaited {
     }
 }
 
-impl Drop for Awaited {
+impl Drop for PendingResponse {
     fn drop(&mut self) {
         if !self.answer.is_terminated() {
             self.host.cancel(self.id);
@@ -154,7 +154,7 @@ impl Drop for Awaited {
 }
 
 /// The arguments of `Host::new`.
-pub(super) struct Parts {
+pub(super) struct HostParts {
     pub(super) node: Node,
     pub(super) store: Store,
     pub(super) dialler: Dialler,
@@ -162,7 +162,7 @@ pub(super) struct Parts {
     pub(super) metrics: Metrics,
     pub(super) cluster: u128,
     pub(super) name: String,
-    pub(super) disk: Disk,
+    pub(super) disk: DiskSpace,
 }
 
 /// What is needed to make links to other nodes.
@@ -189,25 +189,25 @@ impl Dialler {
 }
 
 /// The path of the data directory, and how many bytes should stay free there.
-pub(super) struct Disk {
+pub(super) struct DiskSpace {
     pub(super) dir: PathBuf,
     pub(super) free_min: u64,
-    /// Whether less was free when it was last checked.
+    /// True if less than `free_min` was free at the last check.
     pub(super) is_low: AtomicBool,
 }
 
-impl Disk {
-    /// The free bytes; none if the system does not tell. The store checks the free space itself,
-    /// too.
+impl DiskSpace {
+    /// Returns the free bytes, or `None` if the system does not report them. The store checks the free
+    /// space separately.
     fn free(&self) -> Option<u64> {
         fs4::available_space(&self.dir).ok()
     }
 }
 
 impl Host {
-    pub(super) fn new(parts: Parts) -> Self {
+    pub(super) fn new(parts: HostParts) -> Self {
         let host = Self {
-            inner: Mutex::new(Inner {
+            inner: Mutex::new(HostState {
                 node: parts.node,
                 store: parts.store,
                 links: BTreeMap::new(),
@@ -222,7 +222,7 @@ impl Host {
             writes: Notify::new(),
             clock: parts.clock,
             metrics: parts.metrics,
-            feed: Feed::default(),
+            recent_events: RecentEvents::default(),
             clients: Clients::default(),
             callers: Arc::default(),
             cluster: parts.cluster,
@@ -231,11 +231,11 @@ impl Host {
             dialler: parts.dialler,
             failed: CancellationToken::new(),
         };
-        host.drain(&mut host.inner());
+        host.finish_input(&mut host.inner());
         host
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, HostState> {
         self.inner.lock().expect("a panic ends the process")
     }
 
@@ -254,30 +254,30 @@ impl Host {
         });
         for (frame, request) in requests {
             let lane = lane.clone();
-            inner.begin(now, Asker::Lane { lane, frame }, from, request);
+            inner.begin(now, Recipient::Lane { lane, frame }, from, request);
             self.carry_out(&mut inner);
         }
         if !cancelled.is_empty() {
             let mut ids = BTreeSet::new();
             for (id, waiting) in &mut inner.waiting {
                 if waiting.asker.is_among(lane, &cancelled) {
-                    waiting.asker = Asker::Nobody;
+                    waiting.asker = Recipient::Nobody;
                     ids.insert(RequestId(*id));
                 }
             }
             self.metrics.cancels.inc_by(ids.len() as u64);
             inner.node.handle_cancel(now, &ids);
         }
-        self.drain(&mut inner);
+        self.finish_input(&mut inner);
     }
 
     /// Passes on a request that did not come over a lane, for example one from HTTP.
-    pub(super) fn ask(self: &Arc<Self>, request: Request, from: &Principal) -> Awaited {
+    pub(super) fn ask(self: &Arc<Self>, request: Request, from: &Principal) -> PendingResponse {
         let (sender, answer) = oneshot::channel();
         let mut inner = self.inner();
-        let id = inner.begin(self.clock.now(), Asker::Task(sender), from, request);
-        self.drain(&mut inner);
-        Awaited {
+        let id = inner.begin(self.clock.now(), Recipient::Task(sender), from, request);
+        self.finish_input(&mut inner);
+        PendingResponse {
             host: self.clone(),
             id,
             answer,
@@ -290,11 +290,11 @@ impl Host {
         let Some(waiting) = inner.waiting.get_mut(&id) else {
             return;
         };
-        waiting.asker = Asker::Nobody;
+        waiting.asker = Recipient::Nobody;
         self.metrics.cancels.inc();
         let ids = BTreeSet::from([RequestId(id)]);
         inner.node.handle_cancel(self.clock.now(), &ids);
-        self.drain(&mut inner);
+        self.finish_input(&mut inner);
     }
 
     /// Passes on the messages of one peer.
@@ -309,7 +309,7 @@ impl Host {
             inner.node.handle_message(now, from, message);
             self.carry_out(&mut inner);
         }
-        self.drain(&mut inner);
+        self.finish_input(&mut inner);
     }
 
     fn completions(&self, groups: &mut Vec<Vec<Completion>>) {
@@ -319,17 +319,18 @@ impl Host {
             inner.node.handle_completion(now, completion);
             self.carry_out(&mut inner);
         }
-        self.drain(&mut inner);
+        self.finish_input(&mut inner);
     }
 
     fn timeout(&self) {
         let mut inner = self.inner();
         inner.node.handle_timeout(self.clock.now());
-        self.drain(&mut inner);
+        self.finish_input(&mut inner);
     }
 
-    /// Carries out all outputs of the node, and wakes the tasks for its writes and its next timeout.
-    fn drain(&self, inner: &mut Inner) {
+    /// Ends a batch of inputs: carries out the node's outputs, and wakes the tasks for its writes and
+    /// its next timeout.
+    fn finish_input(&self, inner: &mut HostState) {
         self.carry_out(inner);
         if inner.store.has_waiting() {
             self.writes.notify_one();
@@ -342,9 +343,9 @@ impl Host {
         }
     }
 
-    /// Carries out all outputs of the node. Between the inputs of a batch, their data is still in the
-    /// processor's cache.
-    fn carry_out(&self, inner: &mut Inner) {
+    /// Carries out all outputs of the node. Called after each input of a batch, while the input's data
+    /// is still in the processor's cache.
+    fn carry_out(&self, inner: &mut HostState) {
         let mut ring_changed = false;
         while let Some(output) = inner.node.poll_output() {
             match output {
@@ -363,12 +364,12 @@ impl Host {
                     if let Some(waiting) = inner.waiting.remove(&id.0) {
                         let took = self.clock.mono().since(waiting.since);
                         match waiting.asker {
-                            Asker::Nobody => self.metrics.cancelled(waiting.op, took),
-                            Asker::Lane { lane, frame } => {
+                            Recipient::Nobody => self.metrics.cancelled(waiting.op, took),
+                            Recipient::Lane { lane, frame } => {
                                 self.metrics.served(waiting.op, &response, took);
                                 answer(&lane, frame, &response);
                             }
-                            Asker::Task(task) => {
+                            Recipient::Task(task) => {
                                 self.metrics.served(waiting.op, &response, took);
                                 // An error means that the task is gone.
                                 drop(task.send(response));
@@ -391,7 +392,7 @@ impl Host {
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
                     let name = |node| inner.node.view().name_of(node);
                     report(&event, &name, &self.metrics);
-                    // Buckets are created in epochs of the ring too.
+                    // Creating a bucket also produces a ring event, so this covers new buckets.
                     if matches!(
                         event,
                         Event::Ready
@@ -408,7 +409,7 @@ impl Host {
                         bucket: &|bucket| inner.node.view().bucket_name(bucket),
                     };
                     let wall_ms = || self.clock.now().wall_ms;
-                    self.feed.tell(&event, &names, &self.name, wall_ms);
+                    self.recent_events.tell(&event, &names, &self.name, wall_ms);
                     if let Event::StoreFailed { reason } = event {
                         inner.failure = Some(reason);
                         self.failed.cancel();
@@ -423,7 +424,7 @@ impl Host {
     }
 
     /// Makes a link to a member, unless there is one to its current address.
-    fn meet(&self, inner: &mut Inner, member: &Member) {
+    fn meet(&self, inner: &mut HostState, member: &Member) {
         let known = inner.links.get(&member.id);
         if known.is_some_and(|link| link.leads_to_member(member)) {
             return;
@@ -470,7 +471,7 @@ impl Host {
     pub(super) fn welcome(&self, member: &Member) -> Result<Welcome, ErrorBody> {
         let mut inner = self.inner();
         let welcome = inner.node.welcome(self.clock.now(), member);
-        self.drain(&mut inner);
+        self.finish_input(&mut inner);
         welcome
     }
 
@@ -478,7 +479,7 @@ impl Host {
     pub(super) fn receive_members(&self, members: &[u8]) {
         let mut inner = self.inner();
         inner.node.handle_members(self.clock.now(), members);
-        self.drain(&mut inner);
+        self.finish_input(&mut inner);
     }
 
     /// Whether this node has a connection to any other node.
@@ -558,7 +559,7 @@ impl Host {
             let gaps = inner.store.reader().gaps();
             inner.node.handle_gaps(gaps);
             inner.node.handle_completion(self.clock.now(), completion);
-            self.drain(&mut inner);
+            self.finish_input(&mut inner);
         }
         true
     }
@@ -614,7 +615,7 @@ impl Host {
             unreachable: failures,
             certificate_expires: first,
         });
-        self.drain(&mut inner);
+        self.finish_input(&mut inner);
     }
 
     /// The cluster's time in unix milliseconds. None until a majority has confirmed it.
@@ -660,10 +661,10 @@ impl Host {
 
     /// Makes the node report that it is not ready. Returns the instant from which it refuses new
     /// requests.
-    pub(super) fn drain_requests(&self) -> tokio::time::Instant {
+    pub(super) fn begin_stop(&self) -> tokio::time::Instant {
         let mut inner = self.inner();
         let refuses = inner.node.drain(self.clock.now());
-        self.drain(&mut inner);
+        self.finish_input(&mut inner);
         self.clock.timer(refuses)
     }
 

@@ -37,7 +37,7 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 const REMIND_EVERY: Duration = Duration::from_secs(10);
 
 /// What a node needs to ask for admission.
-pub(super) struct Asker {
+pub(super) struct Joiner {
     pub(super) credentials: Arc<Credentials>,
     pub(super) me: Member,
     /// The addresses of members, asked in this order.
@@ -69,8 +69,8 @@ enum AskError {
 }
 
 impl AskError {
-    /// Whether another attempt is pointless. If this node was a `member` before, a conflict is not
-    /// final: the cluster may still take it for its previous process, at another address.
+    /// Returns true if another attempt is pointless. If this node was a `member` before, a conflict is
+    /// not final: the cluster may still take it for its previous process, at another address.
     fn is_final(&self, member: bool) -> bool {
         match self {
             Self::Refused(error) if error.code == ErrorCode::Conflict => !member,
@@ -90,8 +90,8 @@ impl AskError {
     }
 }
 
-/// Whether either side has refused the other's certificate. TLS alerts are transport errors with
-/// these numbers (RFC 9001, section 4.8).
+/// Returns true if either side has refused the other's certificate. TLS alerts are transport errors
+/// with these numbers (RFC 9001, section 4.8).
 fn is_of_certificates(error: &quinn::ConnectionError) -> bool {
     let code = match error {
         quinn::ConnectionError::TransportError(error) => u64::from(error.code),
@@ -106,7 +106,7 @@ fn is_of_certificates(error: &quinn::ConnectionError) -> bool {
     (0x100..0x200).contains(&code)
 }
 
-impl Asker {
+impl Joiner {
     /// Asks all members in turn until one answers. Blocks, because the server's runtime does not
     /// exist yet. `member` says that this node was a member before.
     pub(super) fn ask_all(&self, member: bool) -> Result<Welcome, ServeError> {

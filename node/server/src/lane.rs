@@ -1,4 +1,4 @@
-//! A lane: a bounded buffer of frames for one stream.
+//! A lane is a bounded buffer of outgoing frames for one QUIC stream.
 //!
 //! Senders encode frames directly into the buffer. One writer takes everything that has gathered,
 //! and passes it to the stream at once. A frame that does not fit is refused, and the caller
@@ -18,7 +18,7 @@ const BUFFER_BYTES: usize = 32 << 10;
 /// Frames that wait for their stream.
 #[derive(Debug)]
 pub(super) struct Lane {
-    state: Mutex<State>,
+    state: Mutex<LaneState>,
     filled: Notify,
     emptied: Notify,
     given_up: CancellationToken,
@@ -26,7 +26,7 @@ pub(super) struct Lane {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct LaneState {
     buffer: BytesMut,
     /// Bytes that the writer has taken and the stream has not accepted yet.
     taken: usize,
@@ -35,7 +35,7 @@ struct State {
 
 /// Why a frame was refused.
 #[derive(Debug)]
-pub(super) enum Refused {
+pub(super) enum PushError {
     /// There is no stream.
     Closed,
     /// The buffer is full.
@@ -56,7 +56,7 @@ impl Lane {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, LaneState> {
         self.state.lock().expect("a panic ends the process")
     }
 
@@ -64,19 +64,19 @@ impl Lane {
     pub(super) fn push(
         &self,
         encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), PushError> {
         let mut state = self.state();
         if !state.open {
-            return Err(Refused::Closed);
+            return Err(PushError::Closed);
         }
         if self.bytes_max <= state.buffer.len() + state.taken {
-            return Err(Refused::Full);
+            return Err(PushError::Full);
         }
         if state.buffer.capacity() == state.buffer.len() {
             state.buffer.reserve(BUFFER_BYTES);
         }
         let idle = state.buffer.is_empty();
-        encode(&mut state.buffer).map_err(Refused::Encode)?;
+        encode(&mut state.buffer).map_err(PushError::Encode)?;
         drop(state);
         if idle {
             self.filled.notify_one();
@@ -91,7 +91,7 @@ impl Lane {
     }
 
     /// Waits until at most `bytes` are waiting, or the lane is closed.
-    pub(super) async fn drained(&self, bytes: usize) {
+    pub(super) async fn wait_for_backlog(&self, bytes: usize) {
         loop {
             let emptied = self.emptied.notified();
             {
@@ -124,7 +124,7 @@ impl Lane {
 
     /// Discards what is waiting, and refuses further frames until there is a stream again.
     pub(super) fn close(&self) {
-        *self.state() = State::default();
+        *self.state() = LaneState::default();
         self.emptied.notify_waiters();
     }
 
@@ -154,7 +154,7 @@ impl Lane {
 mod tests {
     use super::*;
 
-    fn push(lane: &Lane, bytes: &[u8]) -> Result<(), Refused> {
+    fn push(lane: &Lane, bytes: &[u8]) -> Result<(), PushError> {
         lane.push(|buffer| {
             buffer.extend_from_slice(bytes);
             Ok(())
@@ -164,13 +164,13 @@ mod tests {
     #[test]
     fn frames_pack_until_the_lane_is_full() {
         let lane = Lane::new(4);
-        assert!(matches!(push(&lane, b"ab"), Err(Refused::Closed)));
+        assert!(matches!(push(&lane, b"ab"), Err(PushError::Closed)));
         lane.open();
         push(&lane, b"ab").unwrap();
         push(&lane, b"cd").unwrap();
-        assert!(matches!(push(&lane, b"ef"), Err(Refused::Full)));
+        assert!(matches!(push(&lane, b"ef"), Err(PushError::Full)));
         assert_eq!(lane.take(), &b"abcd"[..]);
-        assert!(matches!(push(&lane, b"ef"), Err(Refused::Full)));
+        assert!(matches!(push(&lane, b"ef"), Err(PushError::Full)));
     }
 
     #[test]
@@ -180,6 +180,6 @@ mod tests {
         push(&lane, b"ab").unwrap();
         lane.close();
         assert_eq!(lane.backlog(), 0);
-        assert!(matches!(push(&lane, b"cd"), Err(Refused::Closed)));
+        assert!(matches!(push(&lane, b"cd"), Err(PushError::Closed)));
     }
 }

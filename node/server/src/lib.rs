@@ -28,7 +28,6 @@ mod codec;
 pub mod config;
 pub mod cut;
 mod error;
-mod feed;
 mod files;
 mod frames;
 mod host;
@@ -40,6 +39,7 @@ mod listener;
 mod metrics;
 mod process;
 mod random;
+mod recent_events;
 mod redis;
 mod reload;
 mod report;
@@ -73,20 +73,20 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
-    accept::Acceptor,
-    boot::{Booted, record::Record},
+    accept::QuicAcceptor,
+    boot::{Booted, record::MembershipFile},
     clock::Clock,
     cut::Cut,
     frames::code,
-    host::{Dialler, Disk, Host, Parts},
+    host::{Dialler, DiskSpace, Host, HostParts},
     http::Web,
-    join::Asker,
+    join::Joiner,
     link::Link,
     metrics::Metrics,
     redis::Front,
-    reload::{Reload, Revoked},
+    reload::Reload,
     store_thread::{StoreJoin, StoreThread},
-    token::TokenKey,
+    token::Tokens,
 };
 use crate::config::NodeConfig;
 
@@ -98,7 +98,7 @@ pub use self::{
 const LOG: &str = "info,fjall=warn,lsm_tree=warn";
 const LOG_VERBOSE: &str = "info,fjall=warn,lsm_tree=warn,quorate_server=debug,quorate_client=debug";
 /// How long a graceful stop waits for requests in progress.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a graceful stop waits for peers and clients to receive the close.
 const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
 const SURROUNDINGS_EVERY: Duration = Duration::from_secs(2);
@@ -107,7 +107,7 @@ const SURROUNDINGS_EVERY: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitReason {
     /// The node answered all requests in progress.
-    Drained,
+    Graceful,
     /// The node stopped before it had answered all requests: after a second signal, or a timeout.
     Cut,
 }
@@ -136,25 +136,25 @@ impl Stop {
 /// SIGTERM or SIGINT, and aborts at a panic.
 pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
     telemetry::init(if verbose { LOG_VERBOSE } else { LOG });
-    run(config, &Stop::default(), Process::Own)
+    run(config, &Stop::default(), ProcessUse::Own)
 }
 
 /// Runs a node within a process that also does other things, until `stop` is used.
 pub fn serve_within(config: &NodeConfig, stop: &Stop) -> Result<ExitReason, ServeError> {
-    run(config, stop, Process::Shared)
+    run(config, stop, ProcessUse::Shared)
 }
 
 /// Whether the node has the process to itself. Only then may it handle signals and panics.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Process {
+enum ProcessUse {
     Own,
     Shared,
 }
 
-fn run(config: &NodeConfig, stop: &Stop, process: Process) -> Result<ExitReason, ServeError> {
+fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
     let booted = boot::boot(config, clock)?;
-    if process == Process::Own {
+    if process == ProcessUse::Own {
         telemetry::abort_on_panic();
     }
     let sockets = Sockets::bind(config)?;
@@ -171,7 +171,7 @@ fn run(config: &NodeConfig, stop: &Stop, process: Process) -> Result<ExitReason,
     Ok(reason)
 }
 
-/// Both sockets, bound before the node sends anything.
+/// The sockets, bound before the node sends anything.
 struct Sockets {
     quic: UdpSocket,
     http: TcpListener,
@@ -217,16 +217,15 @@ struct Server {
     host: Arc<Host>,
     endpoint: Endpoint,
     http: tokio::net::TcpListener,
-    redis: Option<(tokio::net::TcpListener, redis::Settings)>,
+    redis: Option<(tokio::net::TcpListener, redis::RedisSettings)>,
     redis_tls: watch::Sender<TlsAcceptor>,
-    tokens: TokenKey,
-    revoked: Revoked,
+    tokens: Tokens,
     /// The host names under which HTTP requests may address this node.
     names: Vec<String>,
     links: mpsc::UnboundedReceiver<Arc<Link>>,
-    asker: Option<Asker>,
+    asker: Option<Joiner>,
     me: NodeId,
-    record: Record,
+    record: MembershipFile,
     store: StoreThread,
 }
 
@@ -236,13 +235,13 @@ async fn live(
     sockets: Sockets,
     clock: Clock,
     stop: &Stop,
-    process: Process,
+    process: ProcessUse,
 ) -> Result<ExitReason, ServeError> {
     let server = assemble(config, booted, sockets, clock)?;
     let (host, endpoint) = (server.host.clone(), server.endpoint.clone());
     let tasks = TaskTracker::new();
     let ended = CancellationToken::new();
-    if process == Process::Own {
+    if process == ProcessUse::Own {
         tasks.spawn(signals(stop.clone()));
         if let Some(file) = config.file.clone() {
             let reload = Reload {
@@ -251,7 +250,7 @@ async fn live(
                 host: host.clone(),
                 endpoint: endpoint.clone(),
                 redis_tls: server.redis_tls.clone(),
-                revoked: server.revoked.clone(),
+                tokens: server.tokens.clone(),
             };
             tasks.spawn(reload.run(ended.clone()));
         }
@@ -313,7 +312,7 @@ fn assemble(
             let seed = u64::from_le_bytes(random::random()?);
             Some((
                 listener.map_err(ServeError::Start)?,
-                redis::Settings { tls, buckets, seed },
+                redis::RedisSettings { tls, buckets, seed },
             ))
         }
         None => None,
@@ -329,7 +328,7 @@ fn assemble(
     let durability = config.store_durability();
     let (commands, store) = store_thread::start(booted.engine, durability, metrics.syncs.clone())
         .map_err(ServeError::Start)?;
-    let host = Arc::new(Host::new(Parts {
+    let host = Arc::new(Host::new(HostParts {
         node: booted.node,
         store: commands,
         dialler,
@@ -337,7 +336,7 @@ fn assemble(
         metrics,
         cluster,
         name: config.name.clone(),
-        disk: Disk {
+        disk: DiskSpace {
             dir: config.data_dir.clone(),
             free_min: config.disk_free_min,
             is_low: AtomicBool::new(false),
@@ -349,8 +348,7 @@ fn assemble(
         http,
         redis,
         redis_tls,
-        tokens: booted.tokens,
-        revoked: Revoked::new(&config.revoked_tokens),
+        tokens: Tokens::new(booted.tokens, &config.revoked_tokens),
         names: config.http_allowed_hosts.clone(),
         links: made,
         asker: booted.asker,
@@ -361,7 +359,8 @@ fn assemble(
 }
 
 impl Server {
-    /// Starts every task. Returns the two that have to end last.
+    /// Starts every task. Returns the handles of the completions task and the store's thread, which
+    /// must end last.
     fn spawn(self, tasks: &TaskTracker, ended: &CancellationToken) -> (JoinHandle<()>, StoreJoin) {
         let host = self.host;
         let running = run_links(
@@ -374,7 +373,7 @@ impl Server {
         if let Some(asker) = self.asker {
             tasks.spawn(asker.remind(host.clone(), ended.clone()));
         }
-        let acceptor = Acceptor {
+        let acceptor = QuicAcceptor {
             host: host.clone(),
             me: self.me,
             tasks: tasks.clone(),
@@ -383,7 +382,7 @@ impl Server {
             handshakes: Arc::new(AtomicUsize::new(0)),
         };
         tasks.spawn(acceptor.run(self.endpoint));
-        let tokens = (self.tokens, self.revoked);
+        let tokens = self.tokens;
         if let Some((listener, settings)) = self.redis {
             let (tokens, tasks, ended) = (tokens.clone(), tasks.clone(), ended.clone());
             let front = Front::new(host.clone(), tokens, settings, tasks.clone(), ended);
@@ -444,7 +443,7 @@ async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
         () = host.failed.cancelled() => return ExitReason::Cut,
         () = stop.gently.cancelled() => {}
     }
-    let refuses = host.drain_requests();
+    let refuses = host.begin_stop();
     tracing::info!(
         in_flight = host.in_flight(),
         grace_seconds = (refuses - Instant::now()).as_secs_f32().ceil(),
@@ -458,7 +457,7 @@ async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
         () = stop.now.cancelled() => return ExitReason::Cut,
         () = sleep_until(refuses) => {}
     }
-    let drained = async {
+    let answered = async {
         while host.in_flight() != 0 {
             sleep(Duration::from_millis(5)).await;
         }
@@ -469,14 +468,18 @@ async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
         biased;
         () = host.failed.cancelled() => ExitReason::Cut,
         () = stop.now.cancelled() => ExitReason::Cut,
-        drained = timeout(DRAIN_TIMEOUT, drained) => match drained {
-            Ok(()) => ExitReason::Drained,
+        answered = timeout(STOP_TIMEOUT, answered) => match answered {
+            Ok(()) => ExitReason::Graceful,
             Err(_) => ExitReason::Cut,
         },
     }
 }
 
-async fn surroundings_ticker(host: Arc<Host>, mut record: Record, ended: CancellationToken) {
+async fn surroundings_ticker(
+    host: Arc<Host>,
+    mut record: MembershipFile,
+    ended: CancellationToken,
+) {
     let mut ticks = interval(SURROUNDINGS_EVERY);
     while ended.run_until_cancelled(ticks.tick()).await.is_some() {
         host.note_surroundings();

@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
-    lane::{Lane, Refused},
+    lane::{Lane, PushError},
     metrics::Metrics,
 };
 
@@ -158,8 +158,8 @@ impl Link {
         };
         match pushed {
             Ok(()) => drop(metrics.sent.inc()),
-            Err(Refused::Closed | Refused::Full) => metrics.dropped(name),
-            Err(Refused::Encode(error)) => {
+            Err(PushError::Closed | PushError::Full) => metrics.dropped(name),
+            Err(PushError::Encode(error)) => {
                 metrics.dropped(name);
                 tracing::error!(to = self.name, %error, "a message cannot be sent");
             }

@@ -8,8 +8,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The next connection; none once the node stops. `make_room` is called if nobody can be accepted, for
-/// example because no file descriptors are left.
+/// Returns the next connection, or `None` once the node stops. Calls `make_room` if accepting fails,
+/// for example because no file descriptors are left.
 pub(super) async fn accept(
     listener: &TcpListener,
     stop: &CancellationToken,

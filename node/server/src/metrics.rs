@@ -30,12 +30,12 @@ use quorate_core::cluster::hedging::Hedging;
 
 pub(super) use self::cluster::ClusterState;
 use self::{
-    answers::Answers,
+    answers::AnswerMetrics,
     background::Background,
-    cluster::Cluster,
+    cluster::ClusterMetrics,
     family::{Label, family, single},
-    gossip::Gossip,
-    hints::Hints,
+    gossip::GossipMetrics,
+    hints::HintMetrics,
     reads::Reads,
 };
 
@@ -123,7 +123,7 @@ fn outcome(response: &Response) -> usize {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Served {
+struct RequestLabels {
     op: &'static str,
     outcome: &'static str,
 }
@@ -150,11 +150,11 @@ pub(super) struct Metrics {
     pub(super) cancels: Counter,
     pub(super) sent: Counter,
     pub(super) background: Background,
-    pub(super) hints: Hints,
-    answers: Answers,
+    pub(super) hints: HintMetrics,
+    answers: AnswerMetrics,
     reads: Reads,
-    pub(super) gossip: Gossip,
-    pub(super) cluster: Cluster,
+    pub(super) gossip: GossipMetrics,
+    pub(super) cluster: ClusterMetrics,
     repairs: [Counter; 2],
     refusals: Family<Label, Counter>,
     dropped: Family<Label, Counter>,
@@ -222,10 +222,10 @@ impl Metrics {
         let repairs = family::<Counter>(&mut registry, "read_repairs", help);
         let kind = |kind| repairs.get_or_create(&[("kind", kind)]).clone();
         let repair_counters = [kind("async"), kind("sync")];
-        let answers = Answers::new(&mut registry);
+        let answers = AnswerMetrics::new(&mut registry);
         let reads = Reads::new(&mut registry);
-        let gossip = Gossip::new(&mut registry);
-        let cluster = Cluster::new(&mut registry);
+        let gossip = GossipMetrics::new(&mut registry);
+        let cluster = ClusterMetrics::new(&mut registry);
         let mut counter = |name, help| {
             let counter = Counter::default();
             registry.register(name, help, counter.clone());
@@ -301,7 +301,7 @@ impl Metrics {
             ),
             uptime: single(&mut registry, "uptime_seconds", "Time since the start"),
             background: Background::new(&mut registry),
-            hints: Hints::new(&mut registry),
+            hints: HintMetrics::new(&mut registry),
             disk: single(&mut registry, "storage_bytes", "On disk"),
             disk_free: single(&mut registry, "storage_free_bytes", "Free on the disk"),
             registry,
@@ -386,11 +386,11 @@ impl Metrics {
 
 /// Requests by operation and outcome.
 fn requests(registry: &mut Registry) -> [[Series; OUTCOMES.len()]; OPS.len()] {
-    let totals = Family::<Served, Counter>::default();
-    let durations = Family::<Served, Histogram>::new_with_constructor(latency);
+    let totals = Family::<RequestLabels, Counter>::default();
+    let durations = Family::<RequestLabels, Histogram>::new_with_constructor(latency);
     let series = array::from_fn(|op| {
         array::from_fn(|outcome| {
-            let labels = Served {
+            let labels = RequestLabels {
                 op: OPS[op].1,
                 outcome: OUTCOMES[outcome],
             };

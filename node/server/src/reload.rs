@@ -4,15 +4,9 @@
 //! certificates. If a file cannot be used, nothing changes and the error is logged: the node must
 //! not stop because a file is just being replaced.
 
-use std::{
-    collections::BTreeSet,
-    path::PathBuf,
-    sync::{Arc, RwLock},
-    time::Duration,
-};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use quinn::Endpoint;
-use quorate_core::message::Principal;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::watch,
@@ -25,41 +19,8 @@ use super::{
     error::ServeError,
     files::{LoadError, credentials, load_config, redis_tls},
     host::Host,
-    token::{TokenKey, token_id},
+    token::Tokens,
 };
-
-/// The ids of revoked tokens.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Revoked(Arc<RwLock<BTreeSet<String>>>);
-
-impl Revoked {
-    pub(super) fn new(ids: &[String]) -> Self {
-        let revoked = Self::default();
-        revoked.set(ids);
-        revoked
-    }
-
-    /// The principal of a token. The error says why the token is refused.
-    pub(super) fn principal(
-        &self,
-        tokens: &TokenKey,
-        token: &str,
-        now: u64,
-    ) -> Result<Principal, String> {
-        let principal = tokens.open(token, now).map_err(|error| error.to_string())?;
-        // Revocation is checked only for valid tokens, so that an invalid one reveals nothing.
-        let revoked = self.0.read().expect("a panic ends the process");
-        if revoked.contains(&token_id(token)) {
-            return Err("the token has been revoked".to_owned());
-        }
-        Ok(principal)
-    }
-
-    fn set(&self, ids: &[String]) {
-        let ids = ids.iter().map(|id| id.to_ascii_lowercase()).collect();
-        *self.0.write().expect("a panic ends the process") = ids;
-    }
-}
 
 /// What a reload reads, and what it updates.
 pub(super) struct Reload {
@@ -69,7 +30,7 @@ pub(super) struct Reload {
     pub(super) host: Arc<Host>,
     pub(super) endpoint: Endpoint,
     pub(super) redis_tls: watch::Sender<TlsAcceptor>,
-    pub(super) revoked: Revoked,
+    pub(super) tokens: Tokens,
 }
 
 /// Why a reload changed nothing.
@@ -113,7 +74,7 @@ impl Reload {
         self.host.renew(Arc::new(credentials))?;
         self.redis_tls.send_replace(redis);
         self.endpoint.set_server_config(Some(server));
-        self.revoked.set(&config.revoked_tokens);
+        self.tokens.revoke(&config.revoked_tokens);
         Ok(())
     }
 }

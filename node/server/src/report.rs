@@ -230,7 +230,7 @@ fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metr
     }
 }
 
-/// The form in which a key may be logged.
+/// Returns a key's length and hash, which may be logged in its place.
 pub(super) fn mark(key: &Bytes) -> String {
     format!("{} bytes #{:08x}", key.len(), xxh3_64(key) >> 32)
 }

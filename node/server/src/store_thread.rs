@@ -47,7 +47,7 @@ pub(super) fn start(
     let (commands, received) = channel();
     let (done, completions) = mpsc::channel(COMPLETIONS_MAX);
     let reader = engine.reader();
-    let engine = Watched { engine, syncs };
+    let engine = TimedEngine { engine, syncs };
     let thread = thread::Builder::new()
         .name("store".to_owned())
         .spawn(move || {
@@ -133,12 +133,12 @@ impl Store {
 
 /// The engine, with measurements of its syncs.
 #[derive(Debug)]
-struct Watched {
+struct TimedEngine {
     engine: FjallEngine,
     syncs: Histogram,
 }
 
-impl Engine for Watched {
+impl Engine for TimedEngine {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<bytes::Bytes>, Unreadable> {
         self.engine.get(table, key)
     }

@@ -6,6 +6,9 @@
 //! Logging never fails and never blocks, because a separate thread writes the lines. A full disk, a
 //! closed terminal or a stopped reader costs log lines, and nothing else. Warnings and errors that
 //! repeat are limited, so that the log itself does not fill the disk.
+//!
+//! `tracing-appender` would not do: its flush prints to standard output when its queue is full, which
+//! blocks the exit of a node whose two outputs are the same stalled pipe.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -37,22 +40,22 @@ const REPEATS_PERIOD: Duration = Duration::from_mins(1);
 
 /// The number of lines dropped since the last one that was written.
 static LOST: AtomicU64 = AtomicU64::new(0);
-static WRITER: OnceLock<SyncSender<Entry>> = OnceLock::new();
+static WRITER: OnceLock<SyncSender<LogItem>> = OnceLock::new();
 
-enum Entry {
+enum LogItem {
     Line(Vec<u8>),
     /// Answered once all earlier lines have been written.
     Flush(SyncSender<()>),
 }
 
 /// Passes each line to the thread that writes.
-struct Lines;
+struct LogQueue;
 
-impl io::Write for Lines {
+impl io::Write for LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let sent = WRITER
             .get()
-            .is_some_and(|writer| writer.try_send(Entry::Line(line.to_vec())).is_ok());
+            .is_some_and(|writer| writer.try_send(LogItem::Line(line.to_vec())).is_ok());
         LOST.fetch_add(u64::from(!sent), Ordering::Relaxed);
         Ok(line.len())
     }
@@ -120,7 +123,7 @@ pub fn init(usual: &str) {
     let lines = fmt::layer()
         // The subscriber would report errors with a macro that panics if standard error is closed.
         .log_internal_errors(false)
-        .with_writer(|| Lines);
+        .with_writer(|| LogQueue);
     // An error means that another subscriber is installed already, which is fine.
     let _ = if env::var(FORMAT).is_ok_and(|format| format == "json") {
         registry.with(lines.json().flatten_event(true)).try_init()
@@ -131,10 +134,10 @@ pub fn init(usual: &str) {
     };
 }
 
-fn write(entries: &Receiver<Entry>, out: &mut impl io::Write) {
+fn write(entries: &Receiver<LogItem>, out: &mut impl io::Write) {
     while let Ok(entry) = entries.recv() {
         match entry {
-            Entry::Line(line) if out.write_all(&line).is_ok() => {
+            LogItem::Line(line) if out.write_all(&line).is_ok() => {
                 let lines = LOST.swap(0, Ordering::Relaxed);
                 if lines != 0 {
                     tracing::warn!(
@@ -143,11 +146,11 @@ fn write(entries: &Receiver<Entry>, out: &mut impl io::Write) {
                     );
                 }
             }
-            Entry::Line(_) => {
+            LogItem::Line(_) => {
                 LOST.fetch_add(1, Ordering::Relaxed);
             }
             // The receiver is gone if its timeout has passed.
-            Entry::Flush(done) => drop(done.try_send(())),
+            LogItem::Flush(done) => drop(done.try_send(())),
         }
     }
 }
@@ -158,7 +161,7 @@ pub fn flush() {
         return;
     };
     let (done, written) = sync_channel(1);
-    if writer.try_send(Entry::Flush(done)).is_ok() {
+    if writer.try_send(LogItem::Flush(done)).is_ok() {
         let _ = written.recv_timeout(FLUSH_TIMEOUT);
     }
 }
@@ -228,7 +231,7 @@ mod tests {
     fn a_line_that_cannot_be_written_is_lost_and_the_next_one_is_not() {
         let (writer, entries) = sync_channel(4);
         for line in ["one\n", "two\n", "three\n"] {
-            writer.send(Entry::Line(line.into())).unwrap();
+            writer.send(LogItem::Line(line.into())).unwrap();
         }
         drop(writer);
         let mut out = Broken(2, Vec::new());

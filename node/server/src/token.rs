@@ -1,11 +1,15 @@
-//! Bearer tokens for HTTP: who may do what, without a certificate.
+//! Bearer tokens for HTTP and Redis: who may do what, without a certificate.
 //!
 //! A token contains a name, a role and optionally an expiry. It is authenticated with a key that
 //! every node derives from the cluster's secret, so all nodes accept it, and no node stores it.
 //! Therefore every node needs the list of revoked tokens (`revoked_tokens` in node.toml, by id).
 //! Tokens that expire keep this list short.
 
-use std::path::Path;
+use std::{
+    collections::BTreeSet,
+    path::Path,
+    sync::{Arc, RwLock},
+};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use quorate_core::message::{Principal, Role};
@@ -21,7 +25,7 @@ const MAC_BYTES: usize = 32;
 const HEAD_BYTES: usize = 9;
 const TOKEN_CHARS_MAX: usize = 512;
 
-/// The id of a token, 16 hex digits. It does not reveal the token.
+/// Returns the id of a token, 16 hex digits. The id does not reveal the token.
 pub fn token_id(token: &str) -> String {
     let hash = blake3::hash(token.as_bytes()).to_hex();
     hash[..16].to_owned()
@@ -34,10 +38,15 @@ pub struct TokenKey([u8; 32]);
 /// Why a token is refused. Reveals no more than its holder may know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
+    /// The token is malformed, forged, or belongs to another cluster.
     #[error("that is no token of this cluster")]
     Foreign,
+    /// The token's expiry has passed.
     #[error("the token has expired")]
     Expired,
+    /// The token's id is in `revoked_tokens`.
+    #[error("the token has been revoked")]
+    Revoked,
 }
 
 impl TokenKey {
@@ -62,7 +71,7 @@ impl TokenKey {
     }
 
     /// Checks a token, and returns its principal.
-    pub(super) fn open(&self, token: &str, now: u64) -> Result<Principal, BadToken> {
+    fn open(&self, token: &str, now: u64) -> Result<Principal, BadToken> {
         let text = token.strip_prefix(PREFIX).ok_or(BadToken::Foreign)?;
         if text.len() > TOKEN_CHARS_MAX {
             return Err(BadToken::Foreign);
@@ -89,6 +98,41 @@ impl TokenKey {
             name: String::from_utf8(name.to_vec()).map_err(|_| BadToken::Foreign)?,
             role: role.ok_or(BadToken::Foreign)?,
         })
+    }
+}
+
+/// Checks tokens against the cluster's key and this node's list of revoked tokens. Clones share the list.
+#[derive(Clone)]
+pub(super) struct Tokens {
+    key: TokenKey,
+    revoked: Arc<RwLock<BTreeSet<String>>>,
+}
+
+impl Tokens {
+    pub(super) fn new(key: TokenKey, revoked_ids: &[String]) -> Self {
+        let tokens = Self {
+            key,
+            revoked: Arc::default(),
+        };
+        tokens.revoke(revoked_ids);
+        tokens
+    }
+
+    /// Returns the principal of a token that is valid at `now` (Unix seconds).
+    pub(super) fn principal(&self, token: &str, now: u64) -> Result<Principal, BadToken> {
+        let principal = self.key.open(token, now)?;
+        // Revocation is checked only for valid tokens, so that an invalid one reveals nothing.
+        let revoked = self.revoked.read().expect("a panic ends the process");
+        if revoked.contains(&token_id(token)) {
+            return Err(BadToken::Revoked);
+        }
+        Ok(principal)
+    }
+
+    /// Replaces the list of revoked tokens.
+    pub(super) fn revoke(&self, ids: &[String]) {
+        let ids = ids.iter().map(|id| id.to_ascii_lowercase()).collect();
+        *self.revoked.write().expect("a panic ends the process") = ids;
     }
 }
 

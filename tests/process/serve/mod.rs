@@ -114,7 +114,7 @@ async fn three_nodes_store_a_value_and_any_of_them_returns_it() {
     assert!(http(&cluster, 0, "/health/live", "db-1.example").starts_with("HTTP/1.1 200"));
     assert!(http(&cluster, 0, "/", "db-1.example").starts_with("HTTP/1.1 403"));
     for node in nodes {
-        assert_eq!(node.stop().unwrap(), ExitReason::Drained);
+        assert_eq!(node.stop().unwrap(), ExitReason::Graceful);
     }
 }
 
@@ -163,7 +163,7 @@ async fn a_stopped_node_remembers_and_knows_its_ring() {
     write.sloppy = Some(false);
     let reply = written(&mut client, Request::Put(write)).await;
     assert_eq!(reply.durable_on, ["n1"]);
-    assert_eq!(node.stop().unwrap(), ExitReason::Drained);
+    assert_eq!(node.stop().unwrap(), ExitReason::Graceful);
 
     let node = cluster.start(0);
     let mut client = cluster.client(0, Role::Read).await;

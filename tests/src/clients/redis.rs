@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_redis::{
-    command::{Scope, Step, find},
-    env::Env,
-    queue::{Answers, Job, Queue, TIMEOUT_MS},
+    Env,
+    command::{KeyCommand, Scope, find},
+    queue::{KeyQueue, Replies, Submission, TIMEOUT_MS},
     resp::{Reply, Words},
 };
 use quorate_wire::{Request, Response};
@@ -32,7 +32,7 @@ type Waiter = (usize, u32);
 /// The queues of all nodes.
 #[derive(Debug)]
 pub struct Fronts {
-    queues: BTreeMap<(usize, usize), Queue<Waiter>>,
+    queues: BTreeMap<(usize, usize), KeyQueue<Waiter>>,
     env: Env,
     serial: u64,
 }
@@ -85,13 +85,13 @@ fn words(deed: &Deed) -> Words {
     }
 }
 
-fn step(deed: &Deed) -> Step {
+fn step(deed: &Deed) -> KeyCommand {
     let words = words(deed);
     let command = find(&words).expect("the command exists");
     let (Scope::Key(apply) | Scope::Each(apply, ..)) = command.scope else {
         unreachable!("{} is about one key", command.name)
     };
-    Step::new(command, apply, words[2..].to_vec())
+    KeyCommand::new(command, apply, words[2..].to_vec())
 }
 
 /// What an answer means for the order of operations. None if it says nothing.
@@ -126,7 +126,7 @@ impl World {
         if self.processes[node].machine.is_none() {
             return self.strong_end(waiter, None, true);
         }
-        let job = Job {
+        let job = Submission {
             waiter,
             steps: vec![step(&deed)],
             watched: None,
@@ -134,7 +134,7 @@ impl World {
         let mut is_new = false;
         let queue = self.fronts.queues.entry((node, key)).or_insert_with(|| {
             is_new = true;
-            Queue::new(STRONG_BUCKET.to_owned(), name(key), true)
+            KeyQueue::new(STRONG_BUCKET.to_owned(), name(key), true)
         });
         queue.push(job);
         if is_new {
@@ -178,7 +178,7 @@ impl World {
         self.feed(node, Input::Request(Box::new(attempt)));
     }
 
-    fn command_done(&mut self, waiter: Waiter, answers: Answers) {
+    fn command_done(&mut self, waiter: Waiter, answers: Replies) {
         let Some(deed) = self.strong.deed(waiter) else {
             return;
         };

@@ -5,20 +5,17 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{
-    arguments::{integer_of, is, syntax},
-    collections::{draw, of_type, scanned},
-    numbers::{add_decimals, parse_float, parse_integer},
+    Env, Replied, Rest, add_decimals, draw, integer_of, is, of_type, parse_float, parse_integer,
+    scanned, syntax, wrong_type,
 };
 use crate::{
-    entry::{Entry, Outcome, Rest},
-    env::Env,
     resp::Reply,
-    value::Value,
+    value::{KeyState, Value},
 };
 
 type Fields = BTreeMap<Bytes, Bytes>;
 
-fn fields(entry: &Entry) -> Result<Fields, Reply> {
+fn fields(entry: &KeyState) -> Result<Fields, Reply> {
     of_type(entry, |value| match value {
         Value::Hash(fields) => Some(fields.clone()),
         Value::String(_) | Value::Set(_) | Value::Sorted(_) | Value::List(_) => None,
@@ -26,11 +23,19 @@ fn fields(entry: &Entry) -> Result<Fields, Reply> {
 }
 
 /// Sets pairs of fields and values, and counts the new fields.
-fn set(entry: &mut Entry, pairs: Rest<'_>, name: &str) -> Result<usize, Reply> {
+fn set(entry: &mut KeyState, pairs: Rest<'_>, name: &str) -> Result<usize, Reply> {
     if !pairs.len().is_multiple_of(2) {
         return Err(Reply::wrong_number(name));
     }
-    let mut fields = fields(entry)?;
+    // The fields are moved out and back, because a copy would take as long as the hash is large.
+    let mut fields = match entry.value.take() {
+        None => Fields::new(),
+        Some(Value::Hash(fields)) => fields,
+        other @ Some(_) => {
+            entry.value = other;
+            return Err(wrong_type());
+        }
+    };
     let mut new = 0;
     for pair in pairs.chunks_exact(2) {
         new += usize::from(fields.insert(pair[0].clone(), pair[1].clone()).is_none());
@@ -39,60 +44,60 @@ fn set(entry: &mut Entry, pairs: Rest<'_>, name: &str) -> Result<usize, Reply> {
     Ok(new)
 }
 
-pub(crate) fn hset(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hset(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     set(entry, rest, "hset").map(Reply::count)
 }
 
-pub(crate) fn hmset(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hmset(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     set(entry, rest, "hmset").map(|_| Reply::OK)
 }
 
-pub(crate) fn hsetnx(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hsetnx(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     if fields(entry)?.contains_key(&rest[0]) {
         return Ok(Reply::flag(false));
     }
     set(entry, rest, "hsetnx").map(Reply::count)
 }
 
-pub(crate) fn hget(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hget(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::maybe(fields(entry)?.get(&rest[0])))
 }
 
-pub(crate) fn hmget(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hmget(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let fields = fields(entry)?;
     let values = rest.iter().map(|field| Reply::maybe(fields.get(field)));
     Ok(Reply::Array(values.collect()))
 }
 
-pub(crate) fn hgetall(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hgetall(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     let pairs = fields(entry)?.into_iter();
     let pairs = pairs.map(|(field, value)| (Reply::Bulk(field), Reply::Bulk(value)));
     Ok(Reply::Map(pairs.collect()))
 }
 
-pub(crate) fn hkeys(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hkeys(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::strings(fields(entry)?.keys()))
 }
 
-pub(crate) fn hvals(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hvals(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::strings(fields(entry)?.values()))
 }
 
-pub(crate) fn hlen(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hlen(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::count(fields(entry)?.len()))
 }
 
-pub(crate) fn hstrlen(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hstrlen(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::count(
         fields(entry)?.get(&rest[0]).map_or(0, Bytes::len),
     ))
 }
 
-pub(crate) fn hexists(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hexists(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::flag(fields(entry)?.contains_key(&rest[0])))
 }
 
-pub(crate) fn hdel(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hdel(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let mut fields = fields(entry)?;
     let gone = rest.iter().filter(|field| fields.remove(*field).is_some());
     let gone = gone.count();
@@ -102,7 +107,7 @@ pub(crate) fn hdel(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     Ok(Reply::count(gone))
 }
 
-pub(crate) fn hincrby(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hincrby(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let by = integer_of(rest, 1)?;
     let mut fields = fields(entry)?;
     let held = fields.get(&rest[0]);
@@ -115,7 +120,7 @@ pub(crate) fn hincrby(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome
     Ok(Reply::Integer(sum))
 }
 
-pub(crate) fn hincrbyfloat(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hincrbyfloat(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     if parse_float(&rest[1]).is_some_and(f64::is_infinite) {
         return Err(Reply::error("value is NaN or Infinity"));
     }
@@ -126,7 +131,7 @@ pub(crate) fn hincrbyfloat(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Ou
     Ok(Reply::Bulk(sum))
 }
 
-pub(crate) fn hrandfield(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
+pub(crate) fn hrandfield(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
     let all: Vec<(Bytes, Bytes)> = fields(entry)?.into_iter().collect();
     let with_values = match rest {
         [] => {
@@ -146,7 +151,7 @@ pub(crate) fn hrandfield(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Ou
     })
 }
 
-pub(crate) fn hscan(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn hscan(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let pairs = fields(entry)?.into_iter();
     scanned(
         rest,

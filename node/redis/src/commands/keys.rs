@@ -4,22 +4,17 @@ use std::slice::Iter;
 
 use bytes::Bytes;
 
-use super::{
-    arguments::{integer_of, is, syntax},
-    numbers::integer,
-};
+use super::{Env, Replied, Rest, integer, integer_of, is, syntax};
 use crate::{
-    entry::{Entry, Outcome, Rest},
-    env::Env,
     resp::Reply,
-    value::Value,
+    value::{KeyState, Value},
 };
 
 /// When a key expires, from the options `EX`, `PX`, `EXAT` and `PXAT`.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Expiry(Option<u64>);
+pub(crate) struct ExpiryOption(Option<u64>);
 
-impl Expiry {
+impl ExpiryOption {
     pub(crate) const fn is_given(self) -> bool {
         self.0.is_some()
     }
@@ -56,33 +51,35 @@ impl Expiry {
     }
 }
 
-/// A time in unix milliseconds; none if it does not fit 63 bits.
+/// Returns `base + time * factor` in Unix milliseconds, or `None` if that overflows 63 bits.
 fn point(time: i64, factor: i64, base: u64) -> Option<u64> {
     let base = i64::try_from(base).ok()?;
     let at = time.checked_mul(factor)?.checked_add(base)?;
     Some(u64::try_from(at).unwrap_or(0))
 }
 
-pub(crate) fn del(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn del(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::flag(entry.delete()))
 }
 
-pub(crate) fn exists(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn exists(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::flag(entry.value.is_some()))
 }
 
-pub(crate) fn kind(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn kind(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::Simple(
         entry.value.as_ref().map_or("none", Value::kind),
     ))
 }
 
 fn expire_at(
-    entry: &mut Entry,
+    entry: &mut KeyState,
     rest: Rest<'_>,
     env: &Env,
-    (name, factor, is_relative): (&str, i64, bool),
-) -> Outcome {
+    name: &str,
+    factor: i64,
+    is_relative: bool,
+) -> Replied {
     let time = integer_of(rest, 0)?;
     let now_ms = env.now_ms()?;
     let base = if is_relative { now_ms } else { 0 };
@@ -128,24 +125,24 @@ fn expire_at(
     Ok(Reply::flag(true))
 }
 
-pub(crate) fn expire(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
-    expire_at(entry, rest, env, ("expire", 1_000, true))
+pub(crate) fn expire(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
+    expire_at(entry, rest, env, "expire", 1_000, true)
 }
 
-pub(crate) fn pexpire(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
-    expire_at(entry, rest, env, ("pexpire", 1, true))
+pub(crate) fn pexpire(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
+    expire_at(entry, rest, env, "pexpire", 1, true)
 }
 
-pub(crate) fn expireat(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
-    expire_at(entry, rest, env, ("expireat", 1_000, false))
+pub(crate) fn expireat(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
+    expire_at(entry, rest, env, "expireat", 1_000, false)
 }
 
-pub(crate) fn pexpireat(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
-    expire_at(entry, rest, env, ("pexpireat", 1, false))
+pub(crate) fn pexpireat(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
+    expire_at(entry, rest, env, "pexpireat", 1, false)
 }
 
 /// -2 if there is no such key, and -1 if it does not expire.
-fn time_of(entry: &Entry, time: impl Fn(u64) -> u64) -> Outcome {
+fn time_of(entry: &KeyState, time: impl Fn(u64) -> u64) -> Replied {
     let number = match (&entry.value, entry.expires_at_ms) {
         (None, _) => -2,
         (Some(_), None) => -1,
@@ -154,25 +151,25 @@ fn time_of(entry: &Entry, time: impl Fn(u64) -> u64) -> Outcome {
     Ok(Reply::Integer(number))
 }
 
-pub(crate) fn ttl(entry: &mut Entry, _: Rest<'_>, env: &mut Env) -> Outcome {
+pub(crate) fn ttl(entry: &mut KeyState, _: Rest<'_>, env: &mut Env) -> Replied {
     let now_ms = env.now_ms()?;
     time_of(entry, |at| (at.saturating_sub(now_ms) + 500) / 1_000)
 }
 
-pub(crate) fn pttl(entry: &mut Entry, _: Rest<'_>, env: &mut Env) -> Outcome {
+pub(crate) fn pttl(entry: &mut KeyState, _: Rest<'_>, env: &mut Env) -> Replied {
     let now_ms = env.now_ms()?;
     time_of(entry, |at| at.saturating_sub(now_ms))
 }
 
-pub(crate) fn expiretime(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn expiretime(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     time_of(entry, |at| at / 1_000)
 }
 
-pub(crate) fn pexpiretime(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn pexpiretime(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     time_of(entry, |at| at)
 }
 
-pub(crate) fn persist(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn persist(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     let expired = entry.value.is_some() && entry.expires_at_ms.take().is_some();
     entry.changed |= expired;
     Ok(Reply::flag(expired))

@@ -4,16 +4,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::{
-    arguments::{integer_of, is, places, some_count, syntax},
-    collections::of_type,
-    numbers::integer,
-};
+use super::{Env, Replied, Rest, integer, integer_of, is, of_type, places, some_count, syntax};
 use crate::{
-    entry::{Entry, Outcome, Rest},
-    env::Env,
     resp::Reply,
-    value::Value,
+    value::{KeyState, Value},
 };
 
 type Elements = VecDeque<Bytes>;
@@ -46,21 +40,21 @@ impl Side {
     }
 }
 
-fn elements(entry: &Entry) -> Result<Elements, Reply> {
+fn elements(entry: &KeyState) -> Result<Elements, Reply> {
     of_type(entry, |value| match value {
         Value::List(elements) => Some(elements.clone()),
         Value::String(_) | Value::Hash(_) | Value::Set(_) | Value::Sorted(_) => None,
     })
 }
 
-/// The place that an index means, negative ones counted from the end.
+/// Returns the position for a list index. Negative indices count from the end.
 fn place(index: i64, len: usize) -> Option<usize> {
     let length = i64::try_from(len).ok()?;
     let place = if index < 0 { index + length } else { index };
     usize::try_from(place).ok().filter(|place| *place < len)
 }
 
-fn push(entry: &mut Entry, items: Rest<'_>, side: Side) -> Outcome {
+fn push(entry: &mut KeyState, items: Rest<'_>, side: Side) -> Replied {
     let mut elements = elements(entry)?;
     for item in items {
         side.put(&mut elements, item.clone());
@@ -70,30 +64,30 @@ fn push(entry: &mut Entry, items: Rest<'_>, side: Side) -> Outcome {
     Ok(Reply::count(length))
 }
 
-fn push_if_there(entry: &mut Entry, items: Rest<'_>, side: Side) -> Outcome {
+fn push_if_there(entry: &mut KeyState, items: Rest<'_>, side: Side) -> Replied {
     if entry.value.is_none() {
         return Ok(Reply::count(0));
     }
     push(entry, items, side)
 }
 
-pub(crate) fn lpush(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn lpush(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     push(entry, rest, Side::Left)
 }
 
-pub(crate) fn rpush(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn rpush(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     push(entry, rest, Side::Right)
 }
 
-pub(crate) fn lpushx(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn lpushx(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     push_if_there(entry, rest, Side::Left)
 }
 
-pub(crate) fn rpushx(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn rpushx(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     push_if_there(entry, rest, Side::Right)
 }
 
-fn pop(entry: &mut Entry, rest: Rest<'_>, side: Side) -> Outcome {
+fn pop(entry: &mut KeyState, rest: Rest<'_>, side: Side) -> Replied {
     if rest.len() > 1 {
         let name = if side == Side::Left { "lpop" } else { "rpop" };
         return Err(Reply::wrong_number(name));
@@ -114,16 +108,16 @@ fn pop(entry: &mut Entry, rest: Rest<'_>, side: Side) -> Outcome {
     Ok(Reply::strings(&taken))
 }
 
-pub(crate) fn lpop(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn lpop(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     pop(entry, rest, Side::Left)
 }
 
-pub(crate) fn rpop(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn rpop(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     pop(entry, rest, Side::Right)
 }
 
 /// Moves an element within a list.
-fn turn(entry: &mut Entry, from: Side, to: Side) -> Outcome {
+fn turn(entry: &mut KeyState, from: Side, to: Side) -> Replied {
     let mut elements = elements(entry)?;
     let Some(element) = from.take(&mut elements) else {
         return Ok(Reply::Nil);
@@ -133,27 +127,27 @@ fn turn(entry: &mut Entry, from: Side, to: Side) -> Outcome {
     Ok(Reply::Bulk(element))
 }
 
-/// The first argument is the key again.
-pub(crate) fn lmove(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+/// `LMOVE` within one list. The first argument is the destination, which equals the key.
+pub(crate) fn lmove(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     turn(entry, Side::named(&rest[1])?, Side::named(&rest[2])?)
 }
 
-pub(crate) fn rpoplpush(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn rpoplpush(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     turn(entry, Side::Right, Side::Left)
 }
 
-pub(crate) fn llen(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn llen(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::count(elements(entry)?.len()))
 }
 
-pub(crate) fn lindex(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn lindex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let index = integer_of(rest, 0)?;
     let elements = elements(entry)?;
     let place = place(index, elements.len());
     Ok(Reply::maybe(place.and_then(|place| elements.get(place))))
 }
 
-pub(crate) fn lrange(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn lrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let (start, end) = (integer_of(rest, 0)?, integer_of(rest, 1)?);
     let elements = elements(entry)?;
     Ok(Reply::strings(elements.range(places(
@@ -163,7 +157,7 @@ pub(crate) fn lrange(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome 
     ))))
 }
 
-pub(crate) fn ltrim(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn ltrim(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let (start, end) = (integer_of(rest, 0)?, integer_of(rest, 1)?);
     let elements = elements(entry)?;
     let kept = places(start, end, elements.len());
@@ -173,7 +167,7 @@ pub(crate) fn ltrim(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     Ok(Reply::OK)
 }
 
-pub(crate) fn lset(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn lset(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let mut elements = elements(entry)?;
     if elements.is_empty() {
         return Err(Reply::error("no such key"));
@@ -185,7 +179,7 @@ pub(crate) fn lset(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     Ok(Reply::OK)
 }
 
-pub(crate) fn linsert(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn linsert(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let after = is(&rest[0], "after");
     if !after && !is(&rest[0], "before") {
         return Err(syntax());
@@ -203,7 +197,7 @@ pub(crate) fn linsert(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome
     Ok(Reply::count(length))
 }
 
-pub(crate) fn lrem(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn lrem(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let count = integer_of(rest, 0)?;
     let mut elements = elements(entry)?;
     let most = match usize::try_from(count.unsigned_abs()) {
@@ -229,7 +223,7 @@ pub(crate) fn lrem(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     Ok(Reply::count(gone))
 }
 
-pub(crate) fn lpos(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn lpos(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let (mut rank, mut count, mut most) = (1, None, usize::MAX);
     let mut options = rest[1..].iter();
     while let Some(option) = options.next() {
@@ -280,7 +274,7 @@ pub(crate) fn lpos(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::numbers::parse_integer, *};
+    use super::{super::parse_integer, *};
 
     #[test]
     fn negative_places_count_from_the_end() {

@@ -4,21 +4,16 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{
-    arguments::{integer_of, some_count},
-    collections::{draw, of_type, scanned},
-};
+use super::{Env, Replied, Rest, draw, integer_of, of_type, scanned, some_count};
 use crate::{
-    entry::{Entry, Outcome, Rest},
-    env::Env,
     resp::Reply,
-    value::Value,
+    value::{KeyState, Value},
 };
 
 type Members = BTreeSet<Bytes>;
 
 /// The members of a set.
-pub(crate) fn members(entry: &Entry) -> Result<Members, Reply> {
+pub(crate) fn members(entry: &KeyState) -> Result<Members, Reply> {
     of_type(entry, |value| match value {
         Value::Set(members) => Some(members.clone()),
         Value::String(_) | Value::Hash(_) | Value::Sorted(_) | Value::List(_) => None,
@@ -29,7 +24,7 @@ fn all(members: Members) -> Vec<Reply> {
     members.into_iter().map(Reply::Bulk).collect()
 }
 
-pub(crate) fn sadd(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn sadd(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let mut members = members(entry)?;
     let before = members.len();
     members.extend(rest.iter().cloned());
@@ -40,7 +35,7 @@ pub(crate) fn sadd(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     Ok(Reply::count(new))
 }
 
-pub(crate) fn srem(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn srem(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let mut members = members(entry)?;
     let gone = rest.iter().filter(|member| members.remove(*member)).count();
     if gone > 0 {
@@ -49,19 +44,19 @@ pub(crate) fn srem(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     Ok(Reply::count(gone))
 }
 
-pub(crate) fn smembers(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn smembers(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::Set(all(members(entry)?)))
 }
 
-pub(crate) fn scard(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn scard(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::count(members(entry)?.len()))
 }
 
-pub(crate) fn sismember(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn sismember(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::flag(members(entry)?.contains(&rest[0])))
 }
 
-pub(crate) fn smismember(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn smismember(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let members = members(entry)?;
     let flags = rest
         .iter()
@@ -69,7 +64,7 @@ pub(crate) fn smismember(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outc
     Ok(Reply::Array(flags.collect()))
 }
 
-pub(crate) fn spop(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
+pub(crate) fn spop(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
     let count = some_count(rest)?;
     let mut members = members(entry)?;
     let wanted = i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX);
@@ -86,7 +81,7 @@ pub(crate) fn spop(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome 
     Ok(Reply::Set(drawn.into_iter().map(Reply::Bulk).collect()))
 }
 
-pub(crate) fn srandmember(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
+pub(crate) fn srandmember(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
     let all: Vec<Bytes> = members(entry)?.into_iter().collect();
     if rest.is_empty() {
         return Ok(Reply::maybe(draw(all, 1, env)?.first()));
@@ -94,7 +89,7 @@ pub(crate) fn srandmember(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> O
     Ok(Reply::strings(&draw(all, integer_of(rest, 0)?, env)?))
 }
 
-pub(crate) fn sscan(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn sscan(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let members = members(entry)?.into_iter();
     scanned(rest, members.map(|member| (member, None)))
 }

@@ -1,25 +1,22 @@
 //! Sorted sets: members ordered by score, and by their bytes where scores are equal.
 
-use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
+use std::{BTreeMap, cmp::Ordering, ops::Range};
 
 use bytes::Bytes;
 
 use super::{
-    arguments::{integer_of, is, places, some_count, syntax},
-    collections::{draw, of_type, scanned},
-    numbers::{integer, parse_float},
+    Env, Replied, Rest, draw, integer, integer_of, is, of_type, parse_float, places, scanned,
+    some_count, syntax,
 };
 use crate::{
-    entry::{Entry, Outcome, Rest},
-    env::Env,
     resp::Reply,
-    value::Value,
+    value::{KeyState, Value},
 };
 
-type Members = BTreeMap<Bytes, f64>;
+type Scores = BTreeMap<Bytes, f64>;
 type Ordered = Vec<(Bytes, f64)>;
 
-fn members(entry: &Entry) -> Result<Members, Reply> {
+fn members(entry: &KeyState) -> Result<Scores, Reply> {
     of_type(entry, |value| match value {
         Value::Sorted(members) => Some(members.clone()),
         Value::String(_) | Value::Hash(_) | Value::Set(_) | Value::List(_) => None,
@@ -30,7 +27,7 @@ fn compare(a: &(Bytes, f64), b: &(Bytes, f64)) -> Ordering {
     a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0))
 }
 
-fn ordered(members: Members) -> Ordered {
+fn ordered(members: Scores) -> Ordered {
     let mut all: Ordered = members.into_iter().collect();
     // -0 and 0 are the same score.
     all.sort_by(|a, b| {
@@ -76,7 +73,7 @@ impl Adding {
     }
 }
 
-pub(crate) fn zadd(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zadd(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let mut adding = Adding::default();
     let (mut counts_changes, mut increments) = (false, false);
     let mut first = 0;
@@ -145,7 +142,7 @@ pub(crate) fn zadd(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     }))
 }
 
-pub(crate) fn zincrby(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
+pub(crate) fn zincrby(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
     let words = [
         Bytes::from_static(b"incr"),
         rest[0].clone(),
@@ -154,7 +151,7 @@ pub(crate) fn zincrby(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outco
     zadd(entry, &words, env)
 }
 
-pub(crate) fn zrem(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zrem(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let mut members = members(entry)?;
     let gone = rest
         .iter()
@@ -166,16 +163,16 @@ pub(crate) fn zrem(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     Ok(Reply::count(gone))
 }
 
-pub(crate) fn zcard(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zcard(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::count(members(entry)?.len()))
 }
 
-pub(crate) fn zscore(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let score = members(entry)?.get(&rest[0]).copied();
     Ok(score.map_or(Reply::Nil, Reply::Double))
 }
 
-pub(crate) fn zmscore(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zmscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let members = members(entry)?;
     let score = |member| {
         members
@@ -186,7 +183,7 @@ pub(crate) fn zmscore(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome
     Ok(Reply::Array(rest.iter().map(score).collect()))
 }
 
-fn rank(entry: &Entry, rest: Rest<'_>, reverse: bool) -> Outcome {
+fn rank(entry: &KeyState, rest: Rest<'_>, reverse: bool) -> Replied {
     let with_score = match rest {
         [_] => false,
         [_, option] if is(option, "withscore") => true,
@@ -207,15 +204,15 @@ fn rank(entry: &Entry, rest: Rest<'_>, reverse: bool) -> Outcome {
     Ok(rank)
 }
 
-pub(crate) fn zrank(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zrank(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     rank(entry, rest, false)
 }
 
-pub(crate) fn zrevrank(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zrevrank(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     rank(entry, rest, true)
 }
 
-/// How the bounds of a range are meant.
+/// What the bounds of a range refer to: rank, score or member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum By {
     Rank,
@@ -223,8 +220,8 @@ enum By {
     Bytes,
 }
 
-/// The places of a range in the ascending order.
-fn range(all: &Ordered, by: By, (min, max): (&Bytes, &Bytes)) -> Result<Range<usize>, Reply> {
+/// Returns the indices of a range among the members in ascending order.
+fn range(all: &Ordered, by: By, min: &Bytes, max: &Bytes) -> Result<Range<usize>, Reply> {
     let (start, end) = match by {
         By::Rank => {
             return Ok(places(integer(min)?, integer(max)?, all.len()));
@@ -265,8 +262,9 @@ fn range(all: &Ordered, by: By, (min, max): (&Bytes, &Bytes)) -> Result<Range<us
     Ok(start..end.max(start))
 }
 
-/// Carries out all commands that show a range.
-fn show(entry: &Entry, rest: Rest<'_>, (mut by, mut reverse, is_new): (By, bool, bool)) -> Outcome {
+/// Implements `ZRANGE` and its older variants. Only `ZRANGE` itself (`is_new`) takes `REV`, `BYSCORE`
+/// and `BYLEX`.
+fn show(entry: &KeyState, rest: Rest<'_>, mut by: By, mut reverse: bool, is_new: bool) -> Replied {
     let mut with_scores = false;
     let mut limit = None;
     let mut options = rest[2..].iter();
@@ -300,16 +298,16 @@ fn show(entry: &Entry, rest: Rest<'_>, (mut by, mut reverse, is_new): (By, bool,
         if reverse {
             all.reverse();
         }
-        let places = range(&all, by, (&rest[0], &rest[1]))?;
+        let places = range(&all, by, &rest[0], &rest[1])?;
         all[places].to_vec()
     } else {
         // In reverse, the first bound is the greater one.
-        let bounds = if reverse {
+        let (min, max) = if reverse {
             (&rest[1], &rest[0])
         } else {
             (&rest[0], &rest[1])
         };
-        let places = range(&all, by, bounds)?;
+        let places = range(&all, by, min, max)?;
         let mut chosen = all[places].to_vec();
         if reverse {
             chosen.reverse();
@@ -326,46 +324,46 @@ fn show(entry: &Entry, rest: Rest<'_>, (mut by, mut reverse, is_new): (By, bool,
     Ok(shown(chosen, with_scores))
 }
 
-pub(crate) fn zrange(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
-    show(entry, rest, (By::Rank, false, true))
+pub(crate) fn zrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+    show(entry, rest, By::Rank, false, true)
 }
 
-pub(crate) fn zrevrange(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
-    show(entry, rest, (By::Rank, true, false))
+pub(crate) fn zrevrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+    show(entry, rest, By::Rank, true, false)
 }
 
-pub(crate) fn zrangebyscore(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
-    show(entry, rest, (By::Score, false, false))
+pub(crate) fn zrangebyscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+    show(entry, rest, By::Score, false, false)
 }
 
-pub(crate) fn zrevrangebyscore(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
-    show(entry, rest, (By::Score, true, false))
+pub(crate) fn zrevrangebyscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+    show(entry, rest, By::Score, true, false)
 }
 
-pub(crate) fn zrangebylex(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
-    show(entry, rest, (By::Bytes, false, false))
+pub(crate) fn zrangebylex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+    show(entry, rest, By::Bytes, false, false)
 }
 
-pub(crate) fn zrevrangebylex(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
-    show(entry, rest, (By::Bytes, true, false))
+pub(crate) fn zrevrangebylex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+    show(entry, rest, By::Bytes, true, false)
 }
 
-fn count(entry: &Entry, rest: Rest<'_>, by: By) -> Outcome {
+fn count(entry: &KeyState, rest: Rest<'_>, by: By) -> Replied {
     let all = ordered(members(entry)?);
-    Ok(Reply::count(range(&all, by, (&rest[0], &rest[1]))?.len()))
+    Ok(Reply::count(range(&all, by, &rest[0], &rest[1])?.len()))
 }
 
-pub(crate) fn zcount(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zcount(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     count(entry, rest, By::Score)
 }
 
-pub(crate) fn zlexcount(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zlexcount(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     count(entry, rest, By::Bytes)
 }
 
-fn remove(entry: &mut Entry, rest: Rest<'_>, by: By) -> Outcome {
+fn remove(entry: &mut KeyState, rest: Rest<'_>, by: By) -> Replied {
     let mut all = ordered(members(entry)?);
-    let places = range(&all, by, (&rest[0], &rest[1]))?;
+    let places = range(&all, by, &rest[0], &rest[1])?;
     let gone = all.drain(places).count();
     if gone > 0 {
         entry.store(Value::Sorted(all.into_iter().collect()));
@@ -373,19 +371,19 @@ fn remove(entry: &mut Entry, rest: Rest<'_>, by: By) -> Outcome {
     Ok(Reply::count(gone))
 }
 
-pub(crate) fn zremrangebyrank(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zremrangebyrank(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     remove(entry, rest, By::Rank)
 }
 
-pub(crate) fn zremrangebyscore(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zremrangebyscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     remove(entry, rest, By::Score)
 }
 
-pub(crate) fn zremrangebylex(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zremrangebylex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     remove(entry, rest, By::Bytes)
 }
 
-fn pop(entry: &mut Entry, rest: Rest<'_>, greatest: bool) -> Outcome {
+fn pop(entry: &mut KeyState, rest: Rest<'_>, greatest: bool) -> Replied {
     let count = some_count(rest)?;
     let wanted = count.unwrap_or(1);
     let mut all = ordered(members(entry)?);
@@ -405,15 +403,15 @@ fn pop(entry: &mut Entry, rest: Rest<'_>, greatest: bool) -> Outcome {
     }
 }
 
-pub(crate) fn zpopmin(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zpopmin(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     pop(entry, rest, false)
 }
 
-pub(crate) fn zpopmax(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zpopmax(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     pop(entry, rest, true)
 }
 
-pub(crate) fn zrandmember(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
+pub(crate) fn zrandmember(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
     let all = ordered(members(entry)?);
     let with_scores = match rest {
         [] => {
@@ -427,7 +425,7 @@ pub(crate) fn zrandmember(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> O
     Ok(shown(draw(all, integer_of(rest, 0)?, env)?, with_scores))
 }
 
-pub(crate) fn zscan(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn zscan(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let members = members(entry)?.into_iter();
     let shown = |score: f64| Reply::text(crate::resp::double(score));
     scanned(

@@ -3,16 +3,12 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    arguments::{integer_of, is, places, syntax},
-    collections::wrong_type,
-    keys::Expiry,
-    numbers::{add_decimals, integer, parse_integer},
+    Env, Replied, Rest, add_decimals, integer, integer_of, is, keys::Expiry, parse_integer, places,
+    syntax, wrong_type,
 };
 use crate::{
-    entry::{Entry, Outcome, Rest},
-    env::Env,
     resp::{ARGUMENT_BYTES_MAX, Reply},
-    value::Value,
+    value::{KeyState, Value},
 };
 
 fn too_large() -> Reply {
@@ -20,7 +16,7 @@ fn too_large() -> Reply {
 }
 
 /// The string of a key; none if the key does not exist.
-fn string(entry: &Entry) -> Result<Option<&Bytes>, Reply> {
+fn string(entry: &KeyState) -> Result<Option<&Bytes>, Reply> {
     match &entry.value {
         None => Ok(None),
         Some(Value::String(bytes)) => Ok(Some(bytes)),
@@ -30,30 +26,30 @@ fn string(entry: &Entry) -> Result<Option<&Bytes>, Reply> {
     }
 }
 
-fn bytes(entry: &Entry) -> Result<Bytes, Reply> {
+fn bytes(entry: &KeyState) -> Result<Bytes, Reply> {
     Ok(string(entry)?.cloned().unwrap_or_default())
 }
 
-fn replace(entry: &mut Entry, value: &Bytes) {
+fn replace(entry: &mut KeyState, value: &Bytes) {
     entry.store(Value::String(value.clone()));
     entry.expires_at_ms = None;
 }
 
-pub(crate) fn get(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn get(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::maybe(string(entry)?))
 }
 
 /// As `GET`, but a collection counts as missing.
-pub(crate) fn get_any(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn get_any(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(string(entry).map_or(Reply::Nil, Reply::maybe))
 }
 
-pub(crate) fn set_plain(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn set_plain(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     replace(entry, &rest[0]);
     Ok(Reply::OK)
 }
 
-pub(crate) fn set(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
+pub(crate) fn set(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
     let mut expiry = Expiry::default();
     let (mut if_absent, mut if_present, mut keeps, mut gets) = (false, false, false, false);
     let mut options = rest[1..].iter();
@@ -84,7 +80,7 @@ pub(crate) fn set(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
     Ok(before.unwrap_or(Reply::OK))
 }
 
-pub(crate) fn setnx(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn setnx(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let is_new = entry.value.is_none();
     if is_new {
         replace(entry, &rest[0]);
@@ -92,20 +88,21 @@ pub(crate) fn setnx(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
     Ok(Reply::flag(is_new))
 }
 
-pub(crate) fn setex(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
-    expiring(entry, rest, ("ex", "setex"), env)
+pub(crate) fn setex(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
+    expiring(entry, rest, "ex", "setex", env)
 }
 
-pub(crate) fn psetex(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
-    expiring(entry, rest, ("px", "psetex"), env)
+pub(crate) fn psetex(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
+    expiring(entry, rest, "px", "psetex", env)
 }
 
 fn expiring(
-    entry: &mut Entry,
+    entry: &mut KeyState,
     rest: Rest<'_>,
-    (unit, name): (&'static str, &str),
+    unit: &'static str,
+    name: &str,
     env: &Env,
-) -> Outcome {
+) -> Replied {
     let mut expiry = Expiry::default();
     let unit = Bytes::from_static(unit.as_bytes());
     expiry.take(&unit, &mut rest[..1].iter(), name, env)?;
@@ -114,19 +111,19 @@ fn expiring(
     Ok(Reply::OK)
 }
 
-pub(crate) fn getset(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn getset(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let before = Reply::maybe(string(entry)?);
     replace(entry, &rest[0]);
     Ok(before)
 }
 
-pub(crate) fn getdel(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn getdel(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     let before = Reply::maybe(string(entry)?);
     entry.delete();
     Ok(before)
 }
 
-pub(crate) fn getex(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome {
+pub(crate) fn getex(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
     let mut expiry = Expiry::default();
     let mut persists = false;
     let mut options = rest.iter();
@@ -145,7 +142,7 @@ pub(crate) fn getex(entry: &mut Entry, rest: Rest<'_>, env: &mut Env) -> Outcome
     Ok(value)
 }
 
-pub(crate) fn append(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn append(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let held = bytes(entry)?;
     let length = held.len() + rest[0].len();
     if length > ARGUMENT_BYTES_MAX {
@@ -157,11 +154,11 @@ pub(crate) fn append(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome 
     Ok(Reply::count(length))
 }
 
-pub(crate) fn strlen(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn strlen(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::count(bytes(entry)?.len()))
 }
 
-/// As [`places`], but an end before the first place means the first.
+/// Like [`places`], but an end before the start of the string means its first byte, as in `GETRANGE`.
 fn part(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     if start < 0 && end < start {
         return 0..0;
@@ -170,13 +167,13 @@ fn part(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     places(start, end.max(first), len)
 }
 
-pub(crate) fn getrange(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn getrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let (start, end) = (integer_of(rest, 0)?, integer_of(rest, 1)?);
     let held = bytes(entry)?;
     Ok(Reply::Bulk(held.slice(part(start, end, held.len()))))
 }
 
-pub(crate) fn setrange(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn setrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let offset = usize::try_from(integer_of(rest, 0)?);
     let offset = offset.map_err(|_| Reply::error("offset is out of range"))?;
     let held = bytes(entry)?;
@@ -195,7 +192,7 @@ pub(crate) fn setrange(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcom
     Ok(Reply::count(length))
 }
 
-fn add(entry: &mut Entry, by: i64) -> Outcome {
+fn add(entry: &mut KeyState, by: i64) -> Replied {
     let held = string(entry)?.map_or(Ok(0), integer)?;
     let sum = held.checked_add(by);
     let sum = sum.ok_or_else(|| Reply::error("increment or decrement would overflow"))?;
@@ -203,19 +200,19 @@ fn add(entry: &mut Entry, by: i64) -> Outcome {
     Ok(Reply::Integer(sum))
 }
 
-pub(crate) fn incr(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn incr(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     add(entry, 1)
 }
 
-pub(crate) fn decr(entry: &mut Entry, _: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn decr(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     add(entry, -1)
 }
 
-pub(crate) fn incrby(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn incrby(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     add(entry, integer_of(rest, 0)?)
 }
 
-pub(crate) fn decrby(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn decrby(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let by = integer_of(rest, 0)?.checked_neg();
     add(
         entry,
@@ -223,7 +220,7 @@ pub(crate) fn decrby(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome 
     )
 }
 
-pub(crate) fn incrbyfloat(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn incrbyfloat(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let sum = add_decimals(string(entry)?, &rest[0], "value is not a valid float")?;
     entry.store(Value::String(sum.clone()));
     Ok(Reply::Bulk(sum))
@@ -235,7 +232,7 @@ fn bit_offset(text: &Bytes) -> Result<usize, Reply> {
     offset.ok_or_else(|| Reply::error("bit offset is not an integer or out of range"))
 }
 
-pub(crate) fn setbit(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn setbit(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let offset = bit_offset(&rest[0])?;
     let bit = match &rest[1][..] {
         b"0" => 0,
@@ -255,14 +252,14 @@ pub(crate) fn setbit(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome 
     Ok(Reply::Integer(before.into()))
 }
 
-pub(crate) fn getbit(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn getbit(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let offset = bit_offset(&rest[0])?;
     let held = bytes(entry)?;
     let byte = held.get(offset / 8).copied().unwrap_or(0);
     Ok(Reply::Integer((byte >> (7 - offset % 8) & 1).into()))
 }
 
-pub(crate) fn bitcount(entry: &mut Entry, rest: Rest<'_>, _: &mut Env) -> Outcome {
+pub(crate) fn bitcount(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let held = bytes(entry)?;
     let ones = |bytes: &[u8]| {
         bytes

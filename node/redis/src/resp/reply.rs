@@ -1,4 +1,4 @@
-//! Answers.
+//! Replies, and their encoding in RESP 2 and 3.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
@@ -25,15 +25,15 @@ pub enum Reply {
     Set(Vec<Self>),
     /// Pairs. Clients of version 2 get an array of keys and values.
     Map(Vec<(Self, Self)>),
-    /// Pairs in an order of their own. Clients of version 2 get one array with all parts.
+    /// Ordered pairs. Clients of version 2 get one flat array.
     Pairs(Vec<(Self, Self)>),
 }
 
 impl Reply {
-    /// The usual success.
+    /// The reply `OK`.
     pub const OK: Self = Self::Simple("OK");
 
-    /// An error of the general kind.
+    /// Returns an error with the generic prefix `ERR`.
     #[must_use]
     pub fn error(message: &str) -> Self {
         Self::Error(format!("ERR {message}"))
@@ -57,13 +57,13 @@ impl Reply {
         Self::Bulk(text.into().into())
     }
 
-    /// The number of something.
+    /// Returns a count as an integer reply.
     #[must_use]
     pub fn count(count: usize) -> Self {
         Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// 1 for true.
+    /// Returns the integer reply 1 for true, 0 for false.
     #[must_use]
     pub fn flag(yes: bool) -> Self {
         Self::Integer(i64::from(yes))
@@ -86,7 +86,7 @@ impl Reply {
 /// times, so the bytes of a whole answer may not fit into memory.
 #[derive(Debug)]
 pub struct Encoder {
-    /// The parts that are left, the next one last.
+    /// A stack of the parts that are not encoded yet.
     left: Vec<Reply>,
     is_new: bool,
 }
@@ -156,7 +156,7 @@ pub(crate) fn double(number: f64) -> String {
     if number.is_infinite() {
         return if number < 0.0 { "-inf" } else { "inf" }.to_owned();
     }
-    // Exponents begin where they do in Redis.
+    // Switch to exponent notation at the same magnitudes as Redis.
     let text = if number != 0.0 && !(1e-5..1e17).contains(&number.abs()) {
         format!("{number:e}")
     } else {

@@ -18,11 +18,11 @@ use quorate_ring::{ClusterConfig, Member, Partitions, Ring};
 use quorate_store::{Engine as _, FjallEngine, Persist};
 
 use crate::{
-    boot::record::Record,
+    boot::record::MembershipFile,
     config::{MemberConfig, NodeConfig},
     cut::Cut,
     error::ServeError,
-    join::Asker,
+    join::Joiner,
 };
 
 /// The key of the founding ring in [`Table::Meta`].
@@ -34,12 +34,12 @@ const META_NAME_KEY: &[u8] = b"cluster-name";
 pub(super) struct Beginning {
     pub(super) founding: Ring,
     pub(super) cluster_name: String,
-    /// Whether it is already on disk.
+    /// True if the name and the founding ring are already on disk.
     stored: bool,
 }
 
 impl Beginning {
-    /// The writes that make it durable, if it is not yet.
+    /// Returns the writes that store the name and the founding ring; none if they are stored already.
     pub(super) fn writes(&self) -> Vec<Write> {
         if self.stored {
             return Vec::new();
@@ -59,13 +59,14 @@ fn put(key: &'static [u8], value: Bytes) -> Write {
     }
 }
 
-/// Finds out. What another member answers is made durable at once.
+/// Finds the cluster's name and founding ring. If they come from another member, they are made durable
+/// at once.
 pub(super) fn find(
     config: &NodeConfig,
     engine: &mut FjallEngine,
     cluster: u128,
-    asker: &Asker,
-    record: &Record,
+    asker: &Joiner,
+    record: &MembershipFile,
 ) -> Result<Beginning, ServeError> {
     let stored = stored_ring(config, engine)?;
     if stored.is_none() && record.exists() {
@@ -109,15 +110,15 @@ pub(super) fn find(
 fn recover(
     config: &NodeConfig,
     engine: &mut FjallEngine,
-    asker: &Asker,
-    record: &Record,
+    asker: &Joiner,
+    record: &MembershipFile,
 ) -> Result<Beginning, ServeError> {
     let dir = &config.data_dir;
     tracing::warn!(dir = %dir.display(), "the data directory has no store, although this node is a \
         member of the cluster: is the volume mounted? The node is rebuilt from the other members");
     let mut through = asker.through.clone();
     through.extend(record.addresses().filter(|at| !asker.through.contains(at)));
-    let asker = Asker {
+    let asker = Joiner {
         credentials: asker.credentials.clone(),
         me: asker.me.clone(),
         through,
@@ -221,7 +222,7 @@ fn listed(
         cluster_name: config.cluster.name.clone(),
         stored,
     };
-    // Once the ring has changed, the configuration only tells how it began.
+    // After the first ring change, `members` in the configuration describes only the founders.
     let changed = read(config, engine, META_CONFIG_KEY)?.is_some();
     let Some(ring) = stored_ring(config, engine)?.filter(|_| !changed) else {
         return Ok(beginning(founding, changed));

@@ -8,9 +8,9 @@ use std::{fs, path::PathBuf};
 
 use crate::{config::NodeConfig, files::write_durably};
 
-/// What the file says.
+/// The path and content of the membership file.
 #[derive(Debug)]
-pub(crate) struct Record {
+pub(crate) struct MembershipFile {
     /// None for a node without a configuration file.
     path: Option<PathBuf>,
     cluster: u128,
@@ -18,8 +18,8 @@ pub(crate) struct Record {
     text: Option<String>,
 }
 
-impl Record {
-    /// Reads the file. One of another cluster does not count.
+impl MembershipFile {
+    /// Reads the file. A file that names another cluster is treated as absent.
     pub(super) fn read(config: &NodeConfig, cluster: u128) -> Self {
         let path = config.file.as_ref();
         let path = path.map(|file| file.with_extension("joined"));
@@ -48,7 +48,7 @@ impl Record {
         addresses.map(str::to_owned)
     }
 
-    /// Writes the file, if that changes it. Call this only once the data directory says that the
+    /// Writes the file if its content has changed. Call this only once the data directory says that the
     /// node is a member: if a start fails earlier, the next one has to count as the first.
     pub(crate) fn note(&mut self, others: &[String]) {
         let Some(path) = &self.path else {
@@ -65,7 +65,8 @@ impl Record {
         if self.text.as_ref() == Some(&text) {
             return;
         }
-        // After a power cut, this file may be all that a node without its volume has.
+        // Write durably: if the data volume is missing after a power cut, only this file shows that the
+        // node is a member.
         if let Err(error) = write_durably(path, text.as_bytes(), 0o644) {
             let path = path.display();
             tracing::warn!(%path, %error, "cannot record the members of the cluster: without its data \

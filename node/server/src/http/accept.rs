@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, header};
 
 /// The form of the answer to a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum ResponseFormat {
     /// One value unchanged, several as JSON.
     Value,
     /// Always JSON.
@@ -17,7 +17,7 @@ pub(super) enum Wanted {
     Multipart,
 }
 
-impl Wanted {
+impl ResponseFormat {
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let json = quality(headers, "application/json");
         let value =
@@ -65,37 +65,43 @@ mod tests {
     fn a_value_is_answered_as_it_is_unless_json_is_clearly_preferred() {
         for (accept, wanted) in [
             // curl, fetch, requests
-            ("*/*", Wanted::Value),
+            ("*/*", ResponseFormat::Value),
             // axios, Angular
-            ("application/json, text/plain, */*", Wanted::Value),
+            ("application/json, text/plain, */*", ResponseFormat::Value),
             // Spring, for text
             (
                 "text/plain, application/json, application/*+json, */*",
-                Wanted::Value,
+                ResponseFormat::Value,
             ),
             // a browser's address line
-            ("text/html,application/xml;q=0.9,*/*;q=0.8", Wanted::Value),
+            (
+                "text/html,application/xml;q=0.9,*/*;q=0.8",
+                ResponseFormat::Value,
+            ),
             (
                 "application/json;q=0.5, application/octet-stream",
-                Wanted::Value,
+                ResponseFormat::Value,
             ),
-            ("image/png", Wanted::Value),
-            ("application/json", Wanted::Json),
-            ("Application/JSON; charset=utf-8", Wanted::Json),
+            ("image/png", ResponseFormat::Value),
+            ("application/json", ResponseFormat::Json),
+            ("Application/JSON; charset=utf-8", ResponseFormat::Json),
             // HTTPie with --json, jQuery's getJSON
-            ("application/json, */*;q=0.5", Wanted::Json),
+            ("application/json, */*;q=0.5", ResponseFormat::Json),
             (
                 "application/json, text/javascript, */*; q=0.01",
-                Wanted::Json,
+                ResponseFormat::Json,
             ),
-            ("multipart/mixed", Wanted::Multipart),
-            ("multipart/mixed, */*;q=0.1", Wanted::Multipart),
-            ("multipart/mixed;q=0.5, application/json", Wanted::Json),
+            ("multipart/mixed", ResponseFormat::Multipart),
+            ("multipart/mixed, */*;q=0.1", ResponseFormat::Multipart),
+            (
+                "multipart/mixed;q=0.5, application/json",
+                ResponseFormat::Json,
+            ),
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accept.parse().unwrap());
-            assert_eq!(Wanted::of(&headers), wanted, "{accept}");
+            assert_eq!(ResponseFormat::of(&headers), wanted, "{accept}");
         }
-        assert_eq!(Wanted::of(&HeaderMap::new()), Wanted::Value);
+        assert_eq!(ResponseFormat::of(&HeaderMap::new()), ResponseFormat::Value);
     }
 }

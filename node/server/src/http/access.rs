@@ -8,13 +8,13 @@ use axum::{
 };
 use quorate_core::message::Principal;
 
-use super::{refusal::Refusal, web::Web};
+use super::{refusal::HttpError, web::Web};
 
 impl Web {
     /// The principal of the token in a request. The node checks its role.
-    pub(super) fn principal(&self, headers: &HeaderMap) -> Result<Principal, Refusal> {
+    pub(super) fn principal(&self, headers: &HeaderMap) -> Result<Principal, HttpError> {
         let refuse = |message: &str| {
-            let refusal = Refusal::new(StatusCode::UNAUTHORIZED, "denied", message);
+            let refusal = HttpError::new(StatusCode::UNAUTHORIZED, "denied", message);
             Err(refusal.with(header::WWW_AUTHENTICATE, "Bearer realm=\"quorate\""))
         };
         let Some(given) = headers.get(header::AUTHORIZATION) else {
@@ -29,7 +29,10 @@ impl Web {
             return refuse("the only supported authorization scheme is Bearer");
         }
         let now = self.host.clock.now().wall_ms / 1_000;
-        let principal = self.revoked.principal(&self.tokens, token.trim(), now);
+        let principal = self
+            .tokens
+            .principal(token.trim(), now)
+            .map_err(|error| error.to_string());
         principal.or_else(|error| refuse(&error))
     }
 }

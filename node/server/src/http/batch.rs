@@ -22,13 +22,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    refusal::{Refusal, status},
+    refusal::{HttpError, status},
     target,
-    web::{Shared, Web},
+    web::{Web, WebState},
     write::{client_is_there, new_op_id, receive},
 };
 use crate::{
-    host::Awaited,
+    host::PendingResponse,
     text::{hex, parse_duration},
     view,
     view::{
@@ -46,14 +46,14 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Batch {
-    operations: Vec<Operation>,
+struct BatchBody {
+    operations: Vec<BatchOperation>,
     timeout: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Verb {
+enum BatchVerb {
     Get,
     Put,
     Delete,
@@ -65,8 +65,8 @@ enum Verb {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Operation {
-    op: Verb,
+struct BatchOperation {
+    op: BatchVerb,
     bucket: String,
     key: Option<String>,
     key_base64: Option<String>,
@@ -95,18 +95,18 @@ struct Begun {
     key: Bytes,
     op_id: Option<Bytes>,
     is_conditional: bool,
-    answer: Result<Awaited, ErrorBody>,
+    answer: Result<PendingResponse, ErrorBody>,
 }
 
 /// Executes a batch.
-pub(super) async fn run(State(web): Shared, request: Request) -> Result<Response, Refusal> {
+pub(super) async fn run(State(web): WebState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
     let (body, _held) = receive(&web, request).await?;
-    let batch: Batch = serde_json::from_slice(&body)
-        .map_err(|error| Refusal::bad(format!("that is no batch: {error}")))?;
+    let batch: BatchBody = serde_json::from_slice(&body)
+        .map_err(|error| HttpError::bad(format!("that is no batch: {error}")))?;
     if batch.operations.len() > OPERATIONS_MAX {
         web.host.metrics.refused(Limit::BatchOperations);
-        return Err(Refusal::bad(format!(
+        return Err(HttpError::bad(format!(
             "a batch has at most {OPERATIONS_MAX} operations (limit batch_operations), not {}",
             batch.operations.len()
         )));
@@ -206,7 +206,12 @@ fn failed(error: ErrorBody) -> (StatusCode, Value) {
     (status(error.code), error_json(&error))
 }
 
-fn begin(web: &Arc<Web>, principal: &Principal, operation: Operation, timeout_ms: u32) -> Begun {
+fn begin(
+    web: &Arc<Web>,
+    principal: &Principal,
+    operation: BatchOperation,
+    timeout_ms: u32,
+) -> Begun {
     let bucket = operation.bucket.clone();
     let is_conditional =
         operation.if_match.is_some() || operation.if_absent || operation.if_version.is_some();
@@ -257,7 +262,7 @@ fn context(text: &str) -> Result<Bytes, ErrorBody> {
 }
 
 fn request(
-    operation: Operation,
+    operation: BatchOperation,
     key: Bytes,
     timeout_ms: u32,
     time_ms: Option<u64>,
@@ -272,14 +277,14 @@ fn request(
     let exact = [operation.if_absent, operation.if_version.is_some()];
     let conditions = contexts.count() + exact.into_iter().filter(|given| *given).count();
     match (operation.op, operation.by) {
-        (Verb::Increment, by) if value.is_none() => {
+        (BatchVerb::Increment, by) if value.is_none() => {
             value = Some(by.unwrap_or(1).to_string().into());
         }
-        (Verb::Increment, _) => return Err(invalid("an increment has by, and no value")),
+        (BatchVerb::Increment, _) => return Err(invalid("an increment has by, and no value")),
         (_, Some(_)) => return Err(invalid("by is for increments")),
         (_, None) => {}
     }
-    if operation.op == Verb::Get {
+    if operation.op == BatchVerb::Get {
         let writes = value.is_some() || conditions > 0 || operation.op_id.is_some();
         if writes || operation.blind || operation.w.is_some() || operation.ttl.is_some() {
             return Err(invalid("a get takes only bucket, key, r and pr"));
@@ -297,7 +302,7 @@ fn request(
     if operation.r.is_some() || operation.pr.is_some() {
         return Err(invalid("r and pr are for gets"));
     }
-    let deletes = operation.op == Verb::Delete;
+    let deletes = operation.op == BatchVerb::Delete;
     if deletes && (value.is_some() || operation.ttl.is_some()) {
         return Err(invalid("a delete has neither value nor ttl"));
     }
@@ -313,7 +318,7 @@ fn request(
 }
 
 fn write(
-    operation: Operation,
+    operation: BatchOperation,
     key: Bytes,
     value: Option<Bytes>,
     conditions: usize,
@@ -354,9 +359,9 @@ fn write(
         ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
         condition,
         update: match operation.op {
-            Verb::Increment => Update::Increment,
-            Verb::Append => Update::Append,
-            Verb::Get | Verb::Put | Verb::Delete => Update::Set,
+            BatchVerb::Increment => Update::Increment,
+            BatchVerb::Append => Update::Append,
+            BatchVerb::Get | BatchVerb::Put | BatchVerb::Delete => Update::Set,
         },
         if_version: operation.if_version,
         timeout_ms,
@@ -369,7 +374,7 @@ mod tests {
     use super::*;
 
     fn parse(json: &str) -> Result<quorate_wire::Request, ErrorCode> {
-        let operation: Operation = serde_json::from_str(json).unwrap();
+        let operation: BatchOperation = serde_json::from_str(json).unwrap();
         let key = Bytes::from_static(b"k");
         request(operation, key, 7, None).map_err(|error| error.code)
     }

@@ -15,9 +15,9 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    refusal::Refusal,
-    target::Target,
-    web::{Shared, Web},
+    refusal::HttpError,
+    target::KeyPath,
+    web::{Web, WebState},
 };
 use crate::view::{
     self,
@@ -28,20 +28,20 @@ use crate::view::{
 
 const TIMEOUT_MS: u32 = 5_000;
 
-type Answer = Result<Json<Value>, Refusal>;
+type JsonResult = Result<Json<Value>, HttpError>;
 
 async fn ask(
     web: &Web,
     headers: &HeaderMap,
     request: quorate_wire::Request,
-) -> Result<quorate_wire::Response, Refusal> {
+) -> Result<quorate_wire::Response, HttpError> {
     web.ask(request, &web.principal(headers)?).await
 }
 
 /// `/v1/status`: the output of `cluster status`, and the name of this node.
-pub(super) async fn status(State(web): Shared, headers: HeaderMap) -> Answer {
+pub(super) async fn status(State(web): WebState, headers: HeaderMap) -> JsonResult {
     #[derive(Serialize)]
-    struct Answered<'a> {
+    struct StatusBody<'a> {
         #[serde(flatten)]
         status: StatusView<'a>,
         answered_by: &'a str,
@@ -49,9 +49,9 @@ pub(super) async fn status(State(web): Shared, headers: HeaderMap) -> Answer {
     let quorate_wire::Response::Status(reply) =
         ask(&web, &headers, quorate_wire::Request::Status).await?
     else {
-        return Err(Refusal::odd());
+        return Err(HttpError::odd());
     };
-    Ok(Json(view::json(Answered {
+    Ok(Json(view::json(StatusBody {
         status: StatusView::new(&reply),
         answered_by: &web.host.name,
     })))
@@ -59,7 +59,7 @@ pub(super) async fn status(State(web): Shared, headers: HeaderMap) -> Answer {
 
 /// `/v1/repair`: whether replicas agree, as at the end of `repair --wait`. Does not start a
 /// repair.
-pub(super) async fn sync(State(web): Shared, headers: HeaderMap) -> Answer {
+pub(super) async fn sync(State(web): WebState, headers: HeaderMap) -> JsonResult {
     let request = MaintenanceRequest::Repair {
         bucket: None,
         start: false,
@@ -68,14 +68,14 @@ pub(super) async fn sync(State(web): Shared, headers: HeaderMap) -> Answer {
     let quorate_wire::Response::Maintenance(MaintenanceReply::Repair(reply)) =
         ask(&web, &headers, request).await?
     else {
-        return Err(Refusal::odd());
+        return Err(HttpError::odd());
     };
     Ok(Json(view::json(SyncView::new(&reply))))
 }
 
 /// `/v1/ring`: the output of `ring show`, the largest n of any bucket, and the partitions that
 /// move.
-pub(super) async fn ring(State(web): Shared, headers: HeaderMap) -> Answer {
+pub(super) async fn ring(State(web): WebState, headers: HeaderMap) -> JsonResult {
     #[derive(Serialize)]
     struct Shown<'a> {
         #[serde(flatten)]
@@ -86,10 +86,10 @@ pub(super) async fn ring(State(web): Shared, headers: HeaderMap) -> Answer {
     let quorate_wire::Response::Ring(reply) =
         ask(&web, &headers, quorate_wire::Request::Ring).await?
     else {
-        return Err(Refusal::odd());
+        return Err(HttpError::odd());
     };
     let ring = Ring::from_bytes(&reply.ring);
-    let ring = ring.map_err(|error| Refusal::bad(error.to_string()))?;
+    let ring = ring.map_err(|error| HttpError::bad(error.to_string()))?;
     // Preference lists are longer than the number of replicas of any bucket.
     let buckets = list(&web, &headers).await?;
     let n = buckets.iter().map(|bucket| bucket.n).max().unwrap_or(1);
@@ -100,23 +100,23 @@ pub(super) async fn ring(State(web): Shared, headers: HeaderMap) -> Answer {
     })))
 }
 
-async fn list(web: &Web, headers: &HeaderMap) -> Result<Vec<BucketInfo>, Refusal> {
+async fn list(web: &Web, headers: &HeaderMap) -> Result<Vec<BucketInfo>, HttpError> {
     let request = BucketRequest::List.within(TIMEOUT_MS);
     let quorate_wire::Response::Buckets(list) = ask(web, headers, request).await? else {
-        return Err(Refusal::odd());
+        return Err(HttpError::odd());
     };
     Ok(list)
 }
 
 /// `/v1/buckets`: the output of `bucket list`.
-pub(super) async fn buckets(State(web): Shared, headers: HeaderMap) -> Answer {
+pub(super) async fn buckets(State(web): WebState, headers: HeaderMap) -> JsonResult {
     let buckets = &list(&web, &headers).await?;
     Ok(Json(view::json(BucketsView { buckets })))
 }
 
 /// `/v1/explain/BUCKET/KEY`: the output of `explain`.
-pub(super) async fn explain(State(web): Shared, request: Request) -> Answer {
-    let target = Target::of(request.uri(), "/v1/explain/")?;
+pub(super) async fn explain(State(web): WebState, request: Request) -> JsonResult {
+    let target = KeyPath::of(request.uri(), "/v1/explain/")?;
     let key = target.key()?;
     let explain = quorate_wire::Request::Explain(ExplainRequest {
         bucket: target.bucket.clone(),
@@ -125,35 +125,35 @@ pub(super) async fn explain(State(web): Shared, request: Request) -> Answer {
     });
     let quorate_wire::Response::Explained(reply) = ask(&web, request.headers(), explain).await?
     else {
-        return Err(Refusal::odd());
+        return Err(HttpError::odd());
     };
     let explained = ExplainView::new(&target.bucket, &key, &reply);
     Ok(Json(view::json(explained)))
 }
 
 /// `/v1/transfers`: the output of `ring transfers`, and the staged changes.
-pub(super) async fn transfers(State(web): Shared, headers: HeaderMap) -> Answer {
+pub(super) async fn transfers(State(web): WebState, headers: HeaderMap) -> JsonResult {
     #[derive(Serialize)]
-    struct Staged<'a> {
+    struct TransfersBody<'a> {
         #[serde(flatten)]
         transfers: TransfersView<'a>,
         staged: &'a [String],
     }
     let request = RingRequest::Transfers.within(TIMEOUT_MS);
     let quorate_wire::Response::RingChange(answer) = ask(&web, &headers, request).await? else {
-        return Err(Refusal::odd());
+        return Err(HttpError::odd());
     };
-    Ok(Json(view::json(Staged {
+    Ok(Json(view::json(TransfersBody {
         transfers: TransfersView::new(&answer),
         staged: &answer.staged,
     })))
 }
 
 /// `/v1/plan`: the output of `ring plan`.
-pub(super) async fn plan(State(web): Shared, headers: HeaderMap) -> Answer {
+pub(super) async fn plan(State(web): WebState, headers: HeaderMap) -> JsonResult {
     let request = RingRequest::Plan.within(TIMEOUT_MS);
     let quorate_wire::Response::Plan(plan) = ask(&web, &headers, request).await? else {
-        return Err(Refusal::odd());
+        return Err(HttpError::odd());
     };
     Ok(Json(view::json(PlanView::new(&plan))))
 }

@@ -21,10 +21,10 @@ const IDLE_MIN: Duration = Duration::from_secs(1);
 
 /// All open connections.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Connections(Arc<Mutex<Table>>);
+pub(super) struct Connections(Arc<Mutex<ConnectionTable>>);
 
 #[derive(Debug, Default)]
-struct Table {
+struct ConnectionTable {
     next: u64,
     open: BTreeMap<u64, Arc<Activity>>,
 }
@@ -43,21 +43,22 @@ pub(super) struct Activity {
 #[derive(Debug)]
 pub(super) struct Busy(Arc<Activity>);
 
-/// The place of one connection in the table. Dropping it frees the place.
+/// The slot of one connection in the table. Dropping it frees the slot.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct ConnectionSlot {
     connections: Connections,
     number: u64,
     pub(super) activity: Arc<Activity>,
 }
 
 impl Connections {
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, ConnectionTable> {
         self.0.lock().expect("a panic ends the process")
     }
 
-    /// A place for a new connection. None if every connection is busy and the reserve is in use.
-    pub(super) fn admit(&self) -> Option<Place> {
+    /// Returns a slot for a new connection, or `None` if every connection is busy and the reserve is in
+    /// use.
+    pub(super) fn admit(&self) -> Option<ConnectionSlot> {
         let mut table = self.table();
         if table.open.len() >= CONNECTIONS_MAX {
             table.evict(IDLE_MIN);
@@ -73,7 +74,7 @@ impl Connections {
         let (number, reserved) = (table.next, CONNECTIONS_MAX <= open);
         let activity = Arc::new(Activity::new(reserved));
         table.open.insert(number, activity.clone());
-        Some(Place {
+        Some(ConnectionSlot {
             connections: self.clone(),
             number,
             activity,
@@ -86,7 +87,7 @@ impl Connections {
     }
 }
 
-impl Table {
+impl ConnectionTable {
     /// Closes the connection that has been idle longest, if it has been idle for at least
     /// `idle_min`.
     fn evict(&mut self, idle_min: Duration) {
@@ -115,7 +116,7 @@ impl Activity {
         Busy(self.clone())
     }
 
-    /// Waits until the connection has to close for another one.
+    /// Waits until the connection is evicted to make room for a new one.
     pub(super) async fn evicted(&self) {
         self.evicted.cancelled().await;
     }
@@ -137,7 +138,7 @@ impl Drop for Busy {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.connections.table().open.remove(&self.number);
     }
@@ -150,7 +151,7 @@ mod tests {
     #[test]
     fn the_longest_idle_connection_gives_way() {
         let connections = Connections::default();
-        let mut places: Vec<Place> = (0..CONNECTIONS_MAX)
+        let mut places: Vec<ConnectionSlot> = (0..CONNECTIONS_MAX)
             .map(|_| connections.admit().unwrap())
             .collect();
         let _busy = places[0].activity.begin();
@@ -159,7 +160,7 @@ mod tests {
         }
         let new = connections.admit().unwrap();
         assert!(!new.activity.reserved);
-        let evicted = |place: &Place| place.activity.evicted.is_cancelled();
+        let evicted = |place: &ConnectionSlot| place.activity.evicted.is_cancelled();
         let gone: Vec<usize> = (0..places.len())
             .filter(|at| evicted(&places[*at]))
             .collect();

@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::Value;
 
 use super::{
-    accept::Wanted,
+    accept::ResponseFormat,
     headers::{CONTEXT, OP_ID, set, set_context, set_siblings, set_version},
-    refusal::Refusal,
-    target::{Target, bytes_of, query, timeout_ms},
+    refusal::HttpError,
+    target::{KeyPath, bytes_of, query, timeout_ms},
     web::Web,
 };
 use crate::{
@@ -51,26 +51,26 @@ struct GetQuery {
 pub(super) async fn get(
     web: &Web,
     principal: &Principal,
-    target: Target,
+    target: KeyPath,
     request: Request,
-) -> Result<Response, Refusal> {
+) -> Result<Response, HttpError> {
     let query: GetQuery = query(request.uri())?;
     let key = target.key()?;
     let headers = request.headers();
     let got = read(web, principal, &target, &query, brought(headers)?).await?;
-    let wanted = Wanted::of(headers);
+    let wanted = ResponseFormat::of(headers);
     let as_json = |status: StatusCode| {
         let json = view::json(ReadView::new(&target.bucket, &key, &got));
         (status, axum::Json(json)).into_response()
     };
     let mut response = match got.siblings.as_slice() {
         [] => as_json(StatusCode::NOT_FOUND),
-        [one] if wanted != Wanted::Json => single(one),
+        [one] if wanted != ResponseFormat::Json => single(one),
         [_] => as_json(StatusCode::OK),
         _ if headers.get(EXPECT).is_some_and(|expect| expect == "one") => {
             as_json(StatusCode::PRECONDITION_FAILED)
         }
-        many if wanted == Wanted::Multipart => multipart(many),
+        many if wanted == ResponseFormat::Multipart => multipart(many),
         _ => as_json(StatusCode::MULTIPLE_CHOICES),
     };
     let headers = response.headers_mut();
@@ -84,8 +84,8 @@ pub(super) async fn get(
     Ok(response)
 }
 
-/// The contexts that the client sent. It gets nothing older than what they contain.
-fn brought(headers: &HeaderMap) -> Result<Vec<Bytes>, Refusal> {
+/// Returns the contexts in the request's headers. The read must return nothing older than any of them.
+fn brought(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
     let parse = |text: &HeaderValue| {
         let context = text
             .to_str()
@@ -103,10 +103,10 @@ fn brought(headers: &HeaderMap) -> Result<Vec<Bytes>, Refusal> {
 async fn read(
     web: &Web,
     principal: &Principal,
-    target: &Target,
+    target: &KeyPath,
     query: &GetQuery,
     seen: Vec<Bytes>,
-) -> Result<GetReply, Refusal> {
+) -> Result<GetReply, HttpError> {
     let request = quorate_wire::Request::Get(GetRequest {
         bucket: target.bucket.clone(),
         key: target.key()?,
@@ -117,7 +117,7 @@ async fn read(
         background: false,
     });
     let quorate_wire::Response::Got(reply) = web.ask(request, principal).await? else {
-        return Err(Refusal::odd());
+        return Err(HttpError::odd());
     };
     Ok(reply)
 }
@@ -126,8 +126,8 @@ async fn read(
 pub(super) async fn seen(
     web: &Web,
     principal: &Principal,
-    target: &Target,
-) -> Result<GetReply, Refusal> {
+    target: &KeyPath,
+) -> Result<GetReply, HttpError> {
     let query = GetQuery {
         r: None,
         pr: None,
@@ -154,7 +154,7 @@ fn multipart(versions: &[Version]) -> Response {
     for version in versions {
         hash.update(version.value.as_deref().unwrap_or_default());
     }
-    // No value can contain the hash of itself.
+    // The boundary is a hash of the values, so no value can contain it.
     let boundary = format!("quorate-{}", &hash.finalize().to_hex()[..32]);
     let mut body = Vec::new();
     for version in versions {
@@ -196,35 +196,35 @@ pub(super) async fn keys(
     principal: &Principal,
     bucket: String,
     uri: &Uri,
-) -> Result<Response, Refusal> {
+) -> Result<Response, HttpError> {
     let query: KeysQuery = query(uri)?;
     let cursor = URL_SAFE_NO_PAD.decode(&query.cursor);
     let request = quorate_wire::Request::Keys(KeysRequest {
         bucket: bucket.clone(),
         prefix: bytes_of(uri, "prefix")?,
         cursor: cursor
-            .map_err(|_| Refusal::bad("that is not a cursor"))?
+            .map_err(|_| HttpError::bad("that is not a cursor"))?
             .into(),
         limit: query.limit.unwrap_or(KEYS_LIMIT),
         r: None,
         timeout_ms: timeout_ms(query.timeout.as_deref())?,
     });
     let quorate_wire::Response::Keys(reply) = web.ask(request, principal).await? else {
-        return Err(Refusal::odd());
+        return Err(HttpError::odd());
     };
     Ok(axum::Json(page(&bucket, &reply)).into_response())
 }
 
 fn page(bucket: &str, reply: &KeysReply) -> Value {
     #[derive(Serialize)]
-    struct Page<'a> {
+    struct KeysPage<'a> {
         bucket: &'a str,
         items: Vec<KeyView<'a>>,
         cursor: Option<String>,
     }
     let items = reply.items.iter().map(|item| KeyView::new(&item.key));
     let cursor = reply.cursor.as_ref();
-    view::json(Page {
+    view::json(KeysPage {
         bucket,
         items: items.collect(),
         cursor: cursor.map(|cursor| URL_SAFE_NO_PAD.encode(cursor)),

@@ -1,7 +1,7 @@
 //! Streams the node's events as server-sent events.
 //!
-//! Each reader fetches new entries from the feed at most five times per second. Events that repeat
-//! faster arrive as one entry with a count. A reader that stops reading is disconnected.
+//! Each reader fetches new entries at most five times per second. Events that repeat faster arrive as
+//! one entry with a count. A reader that stops reading is disconnected.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -20,22 +20,22 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     connections::Activity,
-    refusal::Refusal,
-    web::{Shared, Web},
+    refusal::HttpError,
+    web::{Web, WebState},
 };
-use crate::feed::Feed;
+use crate::recent_events::RecentEvents;
 
 /// The number of entries that may wait for a reader.
 const QUEUE: usize = 16;
 /// The interval of comments that show both sides that the connection is alive.
 const BEAT: Duration = Duration::from_secs(5);
-/// The pause between two reads of the feed.
+/// The pause between two reads of the recent events.
 const PAUSE: Duration = Duration::from_millis(200);
 /// A reader that accepts no data for this time is disconnected.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Checks that the client may read, by sending a harmless request to the node.
-async fn permit(web: &Web, headers: &HeaderMap) -> Result<(), Refusal> {
+async fn permit(web: &Web, headers: &HeaderMap) -> Result<(), HttpError> {
     let principal = web.principal(headers)?;
     web.ask(quorate_wire::Request::Ring, &principal)
         .await
@@ -43,24 +43,27 @@ async fn permit(web: &Web, headers: &HeaderMap) -> Result<(), Refusal> {
 }
 
 /// `/v1/events`: the latest events.
-pub(super) async fn recent(State(web): Shared, headers: HeaderMap) -> Result<Json<Value>, Refusal> {
+pub(super) async fn recent(
+    State(web): WebState,
+    headers: HeaderMap,
+) -> Result<Json<Value>, HttpError> {
     permit(&web, &headers).await?;
-    let kept = web.host.feed.since(0).into_iter();
+    let kept = web.host.recent_events.since(0).into_iter();
     let entries: Vec<Value> = kept.map(|entry| entry.json).collect();
     Ok(Json(json!({ "events": entries })))
 }
 
 /// `/events`: the latest events, followed by new ones as they happen.
 pub(super) async fn stream(
-    State(web): Shared,
+    State(web): WebState,
     Extension(activity): Extension<Arc<Activity>>,
     headers: HeaderMap,
-) -> Result<Response, Refusal> {
+) -> Result<Response, HttpError> {
     permit(&web, &headers).await?;
     let place = web.streams.clone().try_acquire_owned();
     let Ok(place) = place else {
         web.host.metrics.refused(Limit::HttpEventStreams);
-        return Err(Refusal::overloaded(Limit::HttpEventStreams));
+        return Err(HttpError::overloaded(Limit::HttpEventStreams));
     };
     let after = headers.get("last-event-id");
     let after = after.and_then(|after| after.to_str().ok()?.parse().ok());
@@ -69,7 +72,7 @@ pub(super) async fn stream(
     // The connection must not count as idle while there are no events.
     let busy = activity.begin();
     web.tasks.spawn(async move {
-        let told = Box::pin(tell(sender, &host.feed, after.unwrap_or(0)));
+        let told = Box::pin(tell(sender, &host.recent_events, after.unwrap_or(0)));
         let _ = stop.run_until_cancelled(told).await;
         drop((place, busy));
     });
@@ -78,12 +81,16 @@ pub(super) async fn stream(
 }
 
 /// Sends entries until the reader is gone.
-async fn tell(mut sender: Sender<Bytes, Infallible>, feed: &Feed, mut after: u64) -> Option<()> {
-    let mut news = feed.watch();
+async fn tell(
+    mut sender: Sender<Bytes, Infallible>,
+    recent_events: &RecentEvents,
+    mut after: u64,
+) -> Option<()> {
+    let mut news = recent_events.watch();
     send(&mut sender, "retry: 1000\n\n".to_owned()).await?;
     loop {
         news.mark_unchanged();
-        for entry in feed.since(after) {
+        for entry in recent_events.since(after) {
             after = entry.number;
             let text = format!("id: {after}\ndata: {}\n\n", entry.json);
             send(&mut sender, text).await?;

@@ -38,7 +38,7 @@ use quorate_wire::Limit;
 use tokio::net::TcpListener;
 
 pub(super) use self::web::Web;
-use self::{connections::Activity, refusal::Refusal, target::Target, web::Shared};
+use self::{connections::Activity, refusal::HttpError, target::KeyPath, web::WebState};
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The content security policy: only files from this node are used, no text becomes markup, and no
@@ -82,9 +82,9 @@ fn router(web: Arc<Web>) -> Router {
 }
 
 /// Handles every method on a key or a bucket.
-async fn kv(State(web): Shared, request: Request) -> Result<Response, Refusal> {
+async fn kv(State(web): WebState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
-    let target = Target::of(request.uri(), "/kv/")?;
+    let target = KeyPath::of(request.uri(), "/kv/")?;
     match *request.method() {
         Method::GET | Method::HEAD if target.key.is_none() => {
             data::keys(&web, &principal, target.bucket, request.uri()).await
@@ -96,7 +96,7 @@ async fn kv(State(web): Shared, request: Request) -> Result<Response, Refusal> {
     }
 }
 
-async fn ready(State(web): Shared) -> (StatusCode, &'static str) {
+async fn ready(State(web): WebState) -> (StatusCode, &'static str) {
     if web.host.is_ready() {
         let rebuilding = web.host.is_rebuilding();
         let said = if rebuilding {
@@ -111,7 +111,7 @@ async fn ready(State(web): Shared) -> (StatusCode, &'static str) {
 }
 
 /// Tells a load balancer whether this node is ready and reaches a majority of the ring.
-async fn quorum(State(web): Shared) -> (StatusCode, String) {
+async fn quorum(State(web): WebState) -> (StatusCode, String) {
     if !web.host.is_ready() {
         return (StatusCode::SERVICE_UNAVAILABLE, "not ready\n".to_owned());
     }
@@ -131,48 +131,48 @@ async fn quorum(State(web): Shared) -> (StatusCode, String) {
     (status, said)
 }
 
-async fn metrics(State(web): Shared) -> impl IntoResponse {
+async fn metrics(State(web): WebState) -> impl IntoResponse {
     (
         [(header::CONTENT_TYPE, METRICS_TYPE)],
         web.host.metrics_text(),
     )
 }
 
-async fn nothing() -> Refusal {
-    Refusal::new(StatusCode::NOT_FOUND, "not_found", "there is no such page")
+async fn nothing() -> HttpError {
+    HttpError::new(StatusCode::NOT_FOUND, "not_found", "there is no such page")
 }
 
-async fn wrong_method() -> Refusal {
+async fn wrong_method() -> HttpError {
     not_allowed("GET, HEAD")
 }
 
-fn not_allowed(allowed: &str) -> Refusal {
+fn not_allowed(allowed: &str) -> HttpError {
     let message = format!("this method is not supported here, only {allowed}");
-    Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "invalid_argument", &message)
+    HttpError::new(StatusCode::METHOD_NOT_ALLOWED, "invalid_argument", &message)
         .with(header::ALLOW, allowed)
 }
 
 /// Checks every request except those for health and metrics.
 async fn guard(
-    State(web): Shared,
+    State(web): WebState,
     Extension(activity): Extension<Arc<Activity>>,
     request: Request,
     next: Next,
 ) -> Response {
     if activity.reserved {
         web.host.metrics.refused(Limit::HttpConnections);
-        return Refusal::overloaded(Limit::HttpConnections).into_response();
+        return HttpError::overloaded(Limit::HttpConnections).into_response();
     }
     if !access::is_for_us(&request, &web.names) {
         let message = "this host name is not allowed: use the node's address, or add the name to \
             http_allowed_hosts in node.toml";
-        return Refusal::new(StatusCode::FORBIDDEN, "denied", message).into_response();
+        return HttpError::new(StatusCode::FORBIDDEN, "denied", message).into_response();
     }
     next.run(request).await
 }
 
 /// Adds security headers to every answer. While the node drains, also closes the connection.
-async fn finish(State(web): Shared, request: Request, next: Next) -> Response {
+async fn finish(State(web): WebState, request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
     web.host.metrics.http_response(response.status().as_u16());
     if web.host.is_draining() {

@@ -15,13 +15,13 @@ use crate::view::error::error_json;
 
 /// An error as an HTTP answer.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct HttpError {
     status: StatusCode,
     json: Value,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
-impl Refusal {
+impl HttpError {
     pub(super) fn new(status: StatusCode, code: &str, message: &str) -> Self {
         Self {
             status,
@@ -86,7 +86,7 @@ pub(super) const fn status(code: ErrorCode) -> StatusCode {
     }
 }
 
-impl From<ErrorBody> for Refusal {
+impl From<ErrorBody> for HttpError {
     fn from(error: ErrorBody) -> Self {
         let status = status(error.code);
         let refusal = Self {
@@ -102,7 +102,7 @@ impl From<ErrorBody> for Refusal {
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let mut response = (self.status, axum::Json(self.json)).into_response();
         response.headers_mut().extend(self.headers);

@@ -24,7 +24,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    connections::{Connections, Place},
+    connections::{ConnectionSlot, Connections},
     stall::Impatient,
     web::Web,
 };
@@ -60,7 +60,7 @@ async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     router: Router,
     stop: CancellationToken,
-    place: &Place,
+    place: &ConnectionSlot,
 ) {
     let activity = &place.activity;
     let stream = TokioIo::new(Impatient::new(stream, WRITE_TIMEOUT, activity.clone()));

@@ -9,7 +9,7 @@ use axum::http::Uri;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::refusal::Refusal;
+use super::refusal::HttpError;
 use crate::text::parse_timeout;
 
 const BROKEN: &str = "a % is followed by two hex digits";
@@ -18,32 +18,32 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A bucket, and the key if the path has one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Target {
+pub(super) struct KeyPath {
     pub(super) bucket: String,
     pub(super) key: Option<Bytes>,
 }
 
-impl Target {
+impl KeyPath {
     /// Parses the part of a path after `prefix`.
-    pub(super) fn of(uri: &Uri, prefix: &str) -> Result<Self, Refusal> {
+    pub(super) fn of(uri: &Uri, prefix: &str) -> Result<Self, HttpError> {
         let path = uri.path().strip_prefix(prefix).unwrap_or_default();
         let (bucket, key) = match path.split_once('/') {
             Some((bucket, key)) => (bucket, Some(key)),
             None => (path, None),
         };
-        let broken = || Refusal::bad(BROKEN);
+        let broken = || HttpError::bad(BROKEN);
         let bucket = String::from_utf8(decode(bucket).ok_or_else(broken)?);
         let key = key.map(|key| decode(key).ok_or_else(broken)).transpose()?;
         Ok(Self {
-            bucket: bucket.map_err(|_| Refusal::bad("a bucket's name is text"))?,
+            bucket: bucket.map_err(|_| HttpError::bad("a bucket's name is text"))?,
             key: key.map(Bytes::from),
         })
     }
 
     /// The key. An error if there is none.
-    pub(super) fn key(&self) -> Result<Bytes, Refusal> {
+    pub(super) fn key(&self) -> Result<Bytes, HttpError> {
         let key = self.key.clone();
-        key.ok_or_else(|| Refusal::bad("this needs a key: /kv/BUCKET/KEY"))
+        key.ok_or_else(|| HttpError::bad("this needs a key: /kv/BUCKET/KEY"))
     }
 }
 
@@ -64,27 +64,27 @@ fn decode(text: &str) -> Option<Vec<u8>> {
 }
 
 /// Parses the query parameters. An unknown parameter is an error.
-pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
+pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError> {
     let query = axum::extract::Query::<T>::try_from_uri(uri);
     match query {
         Ok(query) => Ok(query.0),
-        Err(error) => Err(Refusal::bad(error.body_text())),
+        Err(error) => Err(HttpError::bad(error.body_text())),
     }
 }
 
 /// Parses a timeout into milliseconds.
-pub(super) fn timeout_ms(text: Option<&str>) -> Result<u32, Refusal> {
+pub(super) fn timeout_ms(text: Option<&str>) -> Result<u32, HttpError> {
     let timeout = text.map_or(Ok(TIMEOUT), parse_timeout);
-    let timeout = timeout.map_err(Refusal::bad)?;
-    u32::try_from(timeout.as_millis()).map_err(|_| Refusal::bad("that timeout is too long"))
+    let timeout = timeout.map_err(HttpError::bad)?;
+    u32::try_from(timeout.as_millis()).map_err(|_| HttpError::bad("that timeout is too long"))
 }
 
 /// The bytes of a query parameter, in which a `+` is a space. Empty if the parameter is missing.
-pub(super) fn bytes_of(uri: &Uri, name: &str) -> Result<Bytes, Refusal> {
+pub(super) fn bytes_of(uri: &Uri, name: &str) -> Result<Bytes, HttpError> {
     let mut pairs = uri.query().unwrap_or_default().split('&');
     let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
     let text = value.unwrap_or_default().replace('+', " ");
-    let bytes = decode(&text).ok_or_else(|| Refusal::bad(BROKEN))?;
+    let bytes = decode(&text).ok_or_else(|| HttpError::bad(BROKEN))?;
     Ok(bytes.into())
 }
 
@@ -92,8 +92,8 @@ pub(super) fn bytes_of(uri: &Uri, name: &str) -> Result<Bytes, Refusal> {
 mod tests {
     use super::*;
 
-    fn of(path: &str) -> Result<Target, Refusal> {
-        Target::of(&path.parse().unwrap(), "/kv/")
+    fn of(path: &str) -> Result<KeyPath, HttpError> {
+        KeyPath::of(&path.parse().unwrap(), "/kv/")
     }
 
     #[test]

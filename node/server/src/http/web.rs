@@ -7,8 +7,8 @@ use quorate_core::message::Principal;
 use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::refusal::Refusal;
-use crate::{host::Host, reload::Revoked, token::TokenKey};
+use super::refusal::HttpError;
+use crate::{host::Host, token::Tokens};
 
 /// The maximum number of bytes of request bodies in memory, over all connections.
 const BODY_BYTES_BUDGET: usize = 64 << 20;
@@ -18,8 +18,7 @@ const STREAMS_MAX: usize = 32;
 /// The node, and the limits of its HTTP interface.
 pub(crate) struct Web {
     pub(super) host: Arc<Host>,
-    pub(super) tokens: TokenKey,
-    pub(super) revoked: Revoked,
+    pub(super) tokens: Tokens,
     /// The names that are allowed as `Host`.
     pub(super) names: Vec<String>,
     pub(super) tasks: TaskTracker,
@@ -28,12 +27,12 @@ pub(crate) struct Web {
     pub(super) streams: Arc<Semaphore>,
 }
 
-pub(super) type Shared = State<Arc<Web>>;
+pub(super) type WebState = State<Arc<Web>>;
 
 impl Web {
     pub(crate) fn new(
         host: Arc<Host>,
-        (tokens, revoked): (TokenKey, Revoked),
+        tokens: Tokens,
         names: Vec<String>,
         tasks: TaskTracker,
         stop: CancellationToken,
@@ -41,7 +40,6 @@ impl Web {
         Self {
             host,
             tokens,
-            revoked,
             names,
             tasks,
             stop,
@@ -55,11 +53,11 @@ impl Web {
         &self,
         request: quorate_wire::Request,
         from: &Principal,
-    ) -> Result<quorate_wire::Response, Refusal> {
+    ) -> Result<quorate_wire::Response, HttpError> {
         match self.host.ask(request, from).await {
-            Ok(quorate_wire::Response::Error(error)) => Err(Refusal::from(error)),
+            Ok(quorate_wire::Response::Error(error)) => Err(HttpError::from(error)),
             Ok(response) => Ok(response),
-            Err(_) => Err(Refusal::stopping()),
+            Err(_) => Err(HttpError::stopping()),
         }
     }
 }

@@ -23,8 +23,8 @@ use tokio::{sync::OwnedSemaphorePermit, task::yield_now, time::timeout};
 use super::{
     data::seen,
     headers::{CONTEXT, OP_ID, set, set_context, set_siblings, set_version},
-    refusal::Refusal,
-    target::{Target, query, timeout_ms},
+    refusal::HttpError,
+    target::{KeyPath, query, timeout_ms},
     web::Web,
 };
 use crate::{
@@ -56,7 +56,7 @@ struct WriteQuery {
     if_version: Option<u64>,
 }
 
-/// An update that only strong buckets know.
+/// The values of the parameter `op`, which only strong buckets support.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum UpdateName {
@@ -67,20 +67,20 @@ enum UpdateName {
 pub(super) async fn put(
     web: &Web,
     principal: &Principal,
-    target: Target,
+    target: KeyPath,
     request: Request,
-) -> Result<Response, Refusal> {
+) -> Result<Response, HttpError> {
     let query: WriteQuery = query(request.uri())?;
     if query.blind {
-        return Err(Refusal::bad("a put without a context is blind anyway"));
+        return Err(HttpError::bad("a put without a context is blind anyway"));
     }
     if query.op.is_some() && request.method() != Method::POST {
-        return Err(Refusal::bad(
+        return Err(HttpError::bad(
             "op needs POST: a repeated PUT must not change anything",
         ));
     }
     if query.by.is_some() && !matches!(query.op, Some(UpdateName::Increment)) {
-        return Err(Refusal::bad("by is what op=increment adds"));
+        return Err(HttpError::bad("by is what op=increment adds"));
     }
     let mut write = prepare(web, &target, &query, request.headers())?;
     // Keep the memory reserved until the node has answered.
@@ -99,12 +99,12 @@ pub(super) async fn put(
 pub(super) async fn delete(
     web: &Web,
     principal: &Principal,
-    target: Target,
+    target: KeyPath,
     request: Request,
-) -> Result<Response, Refusal> {
+) -> Result<Response, HttpError> {
     let query: WriteQuery = query(request.uri())?;
     if query.ttl.is_some() || query.op.is_some() || query.by.is_some() {
-        return Err(Refusal::bad("a delete has no ttl, op or by"));
+        return Err(HttpError::bad("a delete has no ttl, op or by"));
     }
     let mut write = prepare(web, &target, &query, request.headers())?;
     if write.context.is_none()
@@ -116,7 +116,7 @@ pub(super) async fn delete(
         // In a strong bucket, a delete deletes whatever is there.
         if seen.version.is_none() {
             if write.retry {
-                return Err(Refusal::bad(
+                return Err(HttpError::bad(
                     "a delete with an operation id needs a context, or blind=true: if it is \
                      repeated, it could delete a newer value",
                 ));
@@ -129,20 +129,20 @@ pub(super) async fn delete(
 
 fn prepare(
     web: &Web,
-    target: &Target,
+    target: &KeyPath,
     query: &WriteQuery,
     headers: &HeaderMap,
-) -> Result<WriteRequest, Refusal> {
+) -> Result<WriteRequest, HttpError> {
     let (context, condition) = context(headers)?;
     let named = text(headers, &OP_ID)?;
     let op_id = match named {
         Some(text) => text
             .parse::<OpId>()
-            .map_err(|error| Refusal::bad(error.to_string()))?,
+            .map_err(|error| HttpError::bad(error.to_string()))?,
         None => new_op_id(web.host.time_ms()).map_err(|error| internal(&error))?,
     };
     let ttl = query.ttl.as_deref().map(parse_duration);
-    let ttl = ttl.transpose().map_err(Refusal::bad)?;
+    let ttl = ttl.transpose().map_err(HttpError::bad)?;
     Ok(WriteRequest {
         bucket: target.bucket.clone(),
         key: target.key()?,
@@ -161,26 +161,27 @@ fn prepare(
     })
 }
 
-/// An id that contains the cluster's time, so that a repetition is recognised also on busy strong keys.
+/// Returns a new operation id. It contains the cluster's time, from which a busy strong key can tell
+/// that the operation is new.
 pub(super) fn new_op_id(time_ms: Option<u64>) -> Result<OpId, ServeError> {
     Ok(OpId::from_parts(time_ms.unwrap_or(0), random()?))
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Refusal> {
+fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, HttpError> {
     let value = headers.get(name).map(|value| value.to_str());
     let value = value.transpose();
-    value.map_err(|_| Refusal::bad(format!("the header {name} is not text")))
+    value.map_err(|_| HttpError::bad(format!("the header {name} is not text")))
 }
 
-fn context(headers: &HeaderMap) -> Result<(Option<Bytes>, Condition), Refusal> {
+fn context(headers: &HeaderMap) -> Result<(Option<Bytes>, Condition), HttpError> {
     let parse = |text: &str| {
         let context = Context::from_text(text);
         let context = context.map(|context| context.as_bytes().clone());
         context.map_err(|error| {
-            Refusal::from(ErrorBody::new(ErrorCode::BadContext, error.to_string()))
+            HttpError::from(ErrorBody::new(ErrorCode::BadContext, error.to_string()))
         })
     };
-    // Programs send an empty one for a key that they have not found.
+    // Clients send an empty context for a key that they have not found.
     let plain = text(headers, &CONTEXT)?.filter(|context| !context.is_empty());
     let matching = text(headers, &header::IF_MATCH)?;
     let absent = text(headers, &header::IF_NONE_MATCH)?;
@@ -194,30 +195,30 @@ fn context(headers: &HeaderMap) -> Result<(Option<Bytes>, Condition), Refusal> {
             let tag = tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"');
             let tag = tag.and_then(|tag| tag.strip_suffix('"'));
             let message = "If-Match takes one entity tag, in quotes, as a get has shown it";
-            let tag = tag.ok_or_else(|| Refusal::bad(message))?;
+            let tag = tag.ok_or_else(|| HttpError::bad(message))?;
             Ok((Some(parse(tag)?), Condition::IfMatch))
         }
         (None, None, Some("*")) => Ok((None, Condition::IfAbsent)),
-        (None, None, Some(_)) => Err(Refusal::bad("If-None-Match takes only *")),
-        _ => Err(Refusal::bad(
+        (None, None, Some(_)) => Err(HttpError::bad("If-None-Match takes only *")),
+        _ => Err(HttpError::bad(
             "give one of X-Quorate-Context, If-Match and If-None-Match",
         )),
     }
 }
 
 /// Reserves memory for more bytes of request bodies.
-fn reserve(web: &Web, bytes: usize) -> Result<OwnedSemaphorePermit, Refusal> {
+fn reserve(web: &Web, bytes: usize) -> Result<OwnedSemaphorePermit, HttpError> {
     let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
     let held = web.body_bytes.clone().try_acquire_many_owned(bytes);
     held.map_err(|_| {
         web.host.metrics.refused(Limit::HttpBodyBytes);
-        Refusal::overloaded(Limit::HttpBodyBytes)
+        HttpError::overloaded(Limit::HttpBodyBytes)
     })
 }
 
-fn too_long() -> Refusal {
+fn too_long() -> HttpError {
     let message = format!("a body has at most {BODY_BYTES_MAX} bytes");
-    Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "invalid_argument", &message)
+    HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "invalid_argument", &message)
         .with(header::CONNECTION, "close")
 }
 
@@ -225,7 +226,7 @@ fn too_long() -> Refusal {
 pub(super) async fn receive(
     web: &Web,
     request: Request,
-) -> Result<(Bytes, OwnedSemaphorePermit), Refusal> {
+) -> Result<(Bytes, OwnedSemaphorePermit), HttpError> {
     let length = request.headers().get(header::CONTENT_LENGTH);
     let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
     if length.is_some_and(|length: usize| length > BODY_BYTES_MAX) {
@@ -234,17 +235,17 @@ pub(super) async fn receive(
     let received = timeout(BODY_TIMEOUT, collect(web, request.into_body())).await;
     received.unwrap_or_else(|_| {
         let message = "the body took too long to arrive; nothing was applied";
-        let refusal = Refusal::new(StatusCode::REQUEST_TIMEOUT, "unavailable", message);
+        let refusal = HttpError::new(StatusCode::REQUEST_TIMEOUT, "unavailable", message);
         Err(refusal.with(header::CONNECTION, "close"))
     })
 }
 
 /// Reserves memory for the bytes that have arrived, not for the length that a client announces.
-async fn collect(web: &Web, mut body: Body) -> Result<(Bytes, OwnedSemaphorePermit), Refusal> {
+async fn collect(web: &Web, mut body: Body) -> Result<(Bytes, OwnedSemaphorePermit), HttpError> {
     let mut held = reserve(web, 0)?;
     let mut whole = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|_| Refusal::bad("the body ended early"))?;
+        let frame = frame.map_err(|_| HttpError::bad("the body ended early"))?;
         // Ignore trailers.
         let Ok(data) = frame.into_data() else {
             continue;
@@ -269,8 +270,8 @@ pub(super) async fn client_is_there(web: &Web) {
     let _ = web.tasks.spawn(yield_now()).await;
 }
 
-fn internal(error: &dyn std::fmt::Display) -> Refusal {
-    Refusal::from(ErrorBody::new(ErrorCode::Internal, error.to_string()))
+fn internal(error: &dyn std::fmt::Display) -> HttpError {
+    HttpError::from(ErrorBody::new(ErrorCode::Internal, error.to_string()))
 }
 
 async fn send(
@@ -278,13 +279,13 @@ async fn send(
     principal: &Principal,
     wrap: fn(WriteRequest) -> quorate_wire::Request,
     write: WriteRequest,
-) -> Result<Response, Refusal> {
+) -> Result<Response, HttpError> {
     let op_id = hex(&write.op_id);
     let (bucket, key) = (write.bucket.clone(), write.key.clone());
     let conditional = write.condition != Condition::None || write.if_version.is_some();
     client_is_there(web).await;
     let answer = web.ask(wrap(write), principal).await;
-    let refused = |refusal: Refusal| {
+    let refused = |refusal: HttpError| {
         let refusal = refusal.with(OP_ID, &op_id);
         if conditional {
             refusal.conditional()
@@ -293,7 +294,7 @@ async fn send(
         }
     };
     let quorate_wire::Response::Written(reply) = answer.map_err(refused)? else {
-        return Err(Refusal::odd());
+        return Err(HttpError::odd());
     };
     let json = view::json(WriteView::new(&bucket, &key, &reply));
     let mut response = axum::Json(json).into_response();

@@ -13,13 +13,13 @@ use super::family::single;
 
 /// The series about answers.
 #[derive(Debug)]
-pub(super) struct Answers {
+pub(super) struct AnswerMetrics {
     siblings: Histogram,
     context_bytes: Histogram,
     sloppy: Counter,
 }
 
-impl Answers {
+impl AnswerMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         // 1 to 64 and 16 to 8,192, doubling.
         let siblings = Histogram::new(exponential_buckets(1.0, 2.0, 7));
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn a_write_with_a_fallback_and_a_read_with_siblings_are_counted() {
         let mut registry = Registry::default();
-        let answers = Answers::new(&mut registry);
+        let answers = AnswerMetrics::new(&mut registry);
         let written = WriteReply {
             context: Bytes::from_static(&[0; 20]),
             hinted: 1,

@@ -18,11 +18,11 @@ use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Ring};
 
 use super::family::{Label, family, single};
 
-type Peer = [(&'static str, String); 1];
+type PeerLabel = [(&'static str, String); 1];
 
 /// The series about the node's place in its cluster.
 #[derive(Debug)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterMetrics {
     owned: Family<Label, Gauge>,
     transfers: Gauge,
     transfer_bytes: Counter,
@@ -32,7 +32,7 @@ pub(crate) struct Cluster {
     rebuild_left: Gauge,
     quarantine: [Gauge; 2],
     agreed: Gauge<f64, AtomicU64>,
-    rtt: Family<Peer, Gauge<f64, AtomicU64>>,
+    rtt: Family<PeerLabel, Gauge<f64, AtomicU64>>,
     expiry: Family<Label, Gauge>,
     counted: Mutex<(u64, Placement)>,
 }
@@ -57,7 +57,7 @@ pub(crate) struct ClusterState<'a> {
     pub(crate) expiry: Expiry,
 }
 
-impl Cluster {
+impl ClusterMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let transfers =
             family::<Gauge>(registry, "transfers_active", "Transfers not completed yet");
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn bytes_received_only_rise_and_peers_that_left_are_forgotten() {
         let mut registry = Registry::with_prefix("quorate");
-        let cluster = Cluster::new(&mut registry);
+        let cluster = ClusterMetrics::new(&mut registry);
         let config = ClusterConfig::founding(ring(&["n1"], 64));
         let mut now = ClusterState {
             config: &config,

@@ -12,25 +12,25 @@ use quorate_gossip::Kind;
 const KINDS: [&str; 6] = ["ping", "ack", "ping_request", "nack", "push", "pull"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Said {
+struct GossipLabels {
     kind: &'static str,
     direction: &'static str,
 }
 
 /// The counters of gossip messages.
 #[derive(Debug)]
-pub(crate) struct Gossip {
+pub(crate) struct GossipMetrics {
     sent: [Counter; KINDS.len()],
     received: [Counter; KINDS.len()],
 }
 
-impl Gossip {
+impl GossipMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
-        let all = Family::<Said, Counter>::default();
+        let all = Family::<GossipLabels, Counter>::default();
         let series = |direction| {
             array::from_fn(|place| {
                 let kind = KINDS[place];
-                all.get_or_create(&Said { kind, direction }).clone()
+                all.get_or_create(&GossipLabels { kind, direction }).clone()
             })
         };
         let gossip = Self {
@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn each_kind_is_counted_by_itself() {
         let mut registry = Registry::default();
-        let gossip = Gossip::new(&mut registry);
+        let gossip = GossipMetrics::new(&mut registry);
         gossip.sent(&Kind::Ping(1));
         gossip.received(&Kind::Pull);
         gossip.received(&Kind::Pull);

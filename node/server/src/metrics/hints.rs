@@ -9,31 +9,31 @@ use quorate_ring::NodeId;
 
 use super::family::{family, single};
 
-type Target = [(&'static str, String); 1];
+type OwnerLabel = [(&'static str, String); 1];
 
 /// The series about hints.
 #[derive(Debug)]
-pub(crate) struct Hints {
-    pending: Family<Target, Gauge>,
-    bytes: Family<Target, Gauge>,
-    oldest: Family<Target, Gauge>,
+pub(crate) struct HintMetrics {
+    pending: Family<OwnerLabel, Gauge>,
+    bytes: Family<OwnerLabel, Gauge>,
+    oldest: Family<OwnerLabel, Gauge>,
     most: Gauge,
     stored: Counter,
     replayed: [Counter; 2],
 }
 
-impl Hints {
+impl HintMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let outcomes = family::<Counter>(registry, "hints_replayed", "Hints delivered or lost");
         let outcome = |outcome| outcomes.get_or_create(&[("outcome", outcome)]).clone();
         let mut gauges = |name, help| {
-            let gauges = Family::<Target, Gauge>::default();
+            let gauges = Family::<OwnerLabel, Gauge>::default();
             registry.register(name, help, gauges.clone());
             gauges
         };
         let pending = gauges("hints_pending", "Hints kept, by target");
         let bytes = gauges("hints_pending_bytes", "Size of the hints kept, by target");
-        let oldest = Family::<Target, Gauge>::default();
+        let oldest = Family::<OwnerLabel, Gauge>::default();
         registry.register_with_unit(
             "hint_oldest_age",
             "Age of the oldest hint, as far as known",

@@ -1,16 +1,15 @@
-//! What clients ask about the connection and the server before they begin.
+//! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `INFO`.
 
 use bytes::Bytes;
 use quorate_redis::{
-    command::{COMMANDS, Command, Scope},
-    env::no_time,
-    glob,
+    command::{COMMANDS, CommandSpec, Scope},
+    glob, no_time,
     resp::Reply,
 };
 
 use crate::host::Host;
 
-/// What a client has said of itself.
+/// The id, name, RESP version and selected database of a connection.
 pub(super) struct Who {
     pub(super) id: u64,
     pub(super) name: Bytes,
@@ -19,10 +18,10 @@ pub(super) struct Who {
     pub(super) database: u32,
 }
 
-/// The release of Redis whose answers these are. Clients choose their commands by it.
+/// The Redis release that this interface reports. Client libraries choose their commands by it.
 const REDIS_VERSION: &str = "7.2.0";
 
-/// Settings that clients read.
+/// The settings that `CONFIG GET` reports.
 const SETTINGS: [(&str, &str); 8] = [
     ("appendfsync", "always"),
     ("appendonly", "yes"),
@@ -44,9 +43,10 @@ const ENCODINGS: [&str; 5] = [
     "lazyfree",
 ];
 
-/// The answer to a command that needs no keys; none if this command does.
+/// Returns the reply to a command that needs no keys, or `None` for any other command.
 pub(super) fn answer(
-    (who, host): (&mut Who, &Host),
+    who: &mut Who,
+    host: &Host,
     name: &str,
     rest: &[Bytes],
 ) -> Option<Result<Reply, Reply>> {
@@ -66,7 +66,7 @@ pub(super) fn answer(
         "command" => commands(rest),
         "config" => config(rest),
         "info" => Ok(Reply::text(info(host, rest))),
-        // There are none, so none are left.
+        // No scripts or functions are stored, so flushing them succeeds.
         "function" if rest[0].eq_ignore_ascii_case(b"flush") => Ok(Reply::OK),
         "function" => Err(Reply::error("functions and scripts are not supported")),
         _ => return None,
@@ -110,7 +110,7 @@ fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
             who.name = name.clone();
             Ok(Reply::OK)
         }
-        // The library's name and version, which nobody reads here.
+        // The library's name and version, which are accepted and ignored.
         (b"setinfo", [_, _]) => Ok(Reply::OK),
         (b"info", []) => Ok(Reply::text(described(who))),
         _ => {
@@ -120,7 +120,7 @@ fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
     }
 }
 
-fn described(command: &Command) -> Reply {
+fn described(command: &CommandSpec) -> Reply {
     let (first, last, step) = match command.scope {
         Scope::Key(_) => (1, 1, 1),
         Scope::Each(_, step, _) => (1, -1, i64::try_from(step).unwrap_or(1)),
@@ -188,7 +188,7 @@ fn config(rest: &[Bytes]) -> Result<Reply, Reply> {
     }
 }
 
-/// The sections with these names, or all.
+/// Returns the named sections of `INFO`, or all if none is named.
 fn info(host: &Host, names: &[Bytes]) -> String {
     let all = format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\n\

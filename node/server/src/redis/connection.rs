@@ -1,8 +1,8 @@
-//! One connection: reads commands, and writes the answers in their order.
+//! Serves one Redis connection: reads commands, and writes their replies in the same order.
 //!
-//! Commands on different keys run at the same time. Their answers wait in a channel, which also limits
-//! how far a client may be ahead of what it reads. Nobody knows the size of an answer before it is
-//! there, so it is estimated from earlier ones.
+//! Commands on different keys run concurrently. Their pending replies wait in a bounded channel, which
+//! limits how far a client may pipeline. To bound memory too, the size of a pending reply is estimated
+//! from earlier replies.
 
 use std::{
     future::pending,
@@ -25,22 +25,25 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{awaited::Awaited, front::Front, session::Session, strangers::Stranger};
+use super::{
+    front::{Front, Stranger},
+    session::{PendingReply, RedisSession},
+};
 
-/// The most commands of a connection that may wait for their answers.
+/// The maximum number of commands of one connection that wait for their replies.
 const PIPELINE_MAX: usize = 256;
-/// Answers are written together up to this size.
+/// Replies are collected into one write up to this size.
 const WRITE_BYTES: usize = 64 << 10;
 /// A client that accepts no data for this time is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
-/// How long, and how much, a client may go on sending after its last answer.
+/// How long a closing connection still reads and discards input; `LINGER_BYTES` limits how much.
 const LINGER: Duration = Duration::from_millis(200);
 const LINGER_BYTES: u64 = 4 << 20;
-/// What each connection may keep in memory without asking.
+/// The bytes that a connection may buffer without a share of the node-wide budget.
 const FREE_BYTES: usize = 64 << 10;
-/// Most bytes of commands without an answer, and of their answers, on one connection.
+/// The maximum bytes of unanswered commands, or of their estimated replies, on one connection.
 const AHEAD_BYTES: usize = 16 << 20;
-/// How large the first answers are estimated to be.
+/// The estimated size of a reply, until real replies have been seen.
 const ANSWER_BYTES: usize = 1 << 20;
 
 /// Serves a client until it leaves, or the node stops.
@@ -59,9 +62,9 @@ where
         drop(ends);
     });
     let mut stranger = Some(stranger);
-    // Of commands that may have no answer yet.
+    // The bytes of the commands received since all replies were last complete.
     let mut ahead = 0;
-    let mut session = Session::new(front.clone(), answering);
+    let mut session = RedisSession::new(front.clone(), answering);
     let mut parser = Parser::default();
     let mut large: Option<OwnedSemaphorePermit> = None;
     'connection: loop {
@@ -87,7 +90,7 @@ where
                 Ok(None) => break,
                 Err(error) => {
                     let error = Reply::error(&format!("Protocol error: {error}"));
-                    let _ = session.answer(Awaited::Ready(error)).await;
+                    let _ = session.answer(PendingReply::Ready(error)).await;
                     break 'connection;
                 }
             }
@@ -99,14 +102,14 @@ where
             .as_ref()
             .is_none_or(|held| held.num_permits() < excess)
         {
-            // Twice as much as there is, so that this happens rarely.
+            // Reserve twice the present need, so that a growing command rarely has to reserve again.
             drop(large.take());
             let wanted = u32::try_from(excess * 2).unwrap_or(u32::MAX);
             let Ok(permit) = front.bytes.clone().try_acquire_many_owned(wanted) else {
                 front.host.metrics.refused(Limit::RedisBytes);
                 let message = "TRYAGAIN too many large commands arrive at the same time";
                 let error = Reply::Error(message.to_owned());
-                let _ = session.answer(Awaited::Ready(error)).await;
+                let _ = session.answer(PendingReply::Ready(error)).await;
                 break;
             };
             large = Some(permit);
@@ -132,7 +135,7 @@ where
     }
 }
 
-/// Waits until the connection has to close for another one, which only happens to strangers.
+/// Waits until the connection is evicted. Never returns for an authenticated connection.
 async fn replaced(stranger: Option<&Stranger>) {
     match stranger {
         Some(stranger) => stranger.replaced.cancelled().await,
@@ -140,10 +143,11 @@ async fn replaced(stranger: Option<&Stranger>) {
     }
 }
 
-/// Writes answers as they become known. Several that are known already are written together.
+/// Writes the replies in the order of their commands. Replies that are already complete share one
+/// write.
 async fn write<S: AsyncWrite>(
     mut writer: WriteHalf<S>,
-    mut waiting: mpsc::Receiver<(u8, Awaited)>,
+    mut waiting: mpsc::Receiver<(u8, PendingReply)>,
     answer_bytes: &AtomicUsize,
 ) {
     let mut buffer = BytesMut::new();
@@ -156,7 +160,8 @@ async fn write<S: AsyncWrite>(
                 biased;
                 reply = &mut reply => reply,
                 () = std::future::ready(()), if !buffer.is_empty() => {
-                    // This answer is not there yet: do not let the earlier ones wait for it.
+                    // This reply is not ready. Send the buffered replies now, so that they do not wait
+                    // for it.
                     if !send(&mut writer, &mut buffer).await {
                         return;
                     }
@@ -175,7 +180,8 @@ async fn write<S: AsyncWrite>(
                         return;
                     }
                 }
-                // Large answers are remembered for a while.
+                // The estimate decays slowly, because a client that got one large reply may ask for
+                // more.
                 let estimate = answer_bytes.load(Ordering::Relaxed) / 4 * 3;
                 answer_bytes.store(estimate.max(bytes), Ordering::Relaxed);
             }
@@ -188,7 +194,7 @@ async fn write<S: AsyncWrite>(
     let _ = timeout(WRITE_TIMEOUT, writer.shutdown()).await;
 }
 
-/// False if the client has gone, or accepts nothing.
+/// Writes and clears the buffer. Returns false if the client has disconnected or does not read.
 async fn send<S: AsyncWrite>(writer: &mut WriteHalf<S>, buffer: &mut BytesMut) -> bool {
     let written = timeout(WRITE_TIMEOUT, async {
         writer.write_all(buffer).await?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_client::Context;
 use quorate_redis::{
-    command::{self, Scope, Step},
+    command::{self, KeyCommand, Scope},
     glob,
     queue::{TIMEOUT_MS, conflicting, reply_of},
     resp::Reply,
@@ -15,26 +15,27 @@ use quorate_wire::{
 };
 
 use super::{
-    awaited::one,
     keys::{Database, unexpected},
-    session::Session,
+    session::RedisSession,
+    session::one,
 };
 use crate::config::REDIS_DATABASES;
 
-/// Most keys in one page of a listing.
+/// The maximum number of keys in one page of a listing.
 const PAGE: u32 = 1_000;
-/// Fewest keys in one page. Each page asks all nodes, whatever its size.
+/// The smallest page that is requested. A page costs a request to every node, whatever its size.
 const PAGE_MIN: u32 = 100;
 /// How many keys are deleted or read at the same time.
 const AT_ONCE: usize = 64;
 
-/// Keys in the order of their tokens, and where the next page begins. Zero at the end.
-struct Page {
+/// One page of keys in token order, and the token at which the next page begins; zero after the last
+/// page.
+struct ScanPage {
     keys: Vec<Bytes>,
     next: u64,
 }
 
-/// The position in a listing from this token on, as the cluster knows it.
+/// Returns the cursor of a `KeysRequest` that starts at this token.
 fn cursor(token: u64) -> Bytes {
     let mut cursor = BytesMut::with_capacity(8);
     if token != 0 {
@@ -55,12 +56,12 @@ fn is(option: &[u8], word: &str) -> bool {
     option.eq_ignore_ascii_case(word.as_bytes())
 }
 
-/// How Redis frees the memory of a database, which makes no difference here.
+/// Returns true for the options `SYNC` and `ASYNC` of `FLUSHDB`, which have no effect here.
 fn is_pace(option: &Bytes) -> bool {
     is(option, "async") || is(option, "sync")
 }
 
-impl Session {
+impl RedisSession {
     /// Carries out a command after all earlier ones.
     pub(super) async fn whole(&self, name: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
         let database = self.database().await?;
@@ -91,7 +92,7 @@ impl Session {
         }
     }
 
-    async fn page(&self, database: &Database, from: u64, limit: u32) -> Result<Page, Reply> {
+    async fn page(&self, database: &Database, from: u64, limit: u32) -> Result<ScanPage, Reply> {
         let request = Request::Keys(KeysRequest {
             bucket: database.bucket.clone(),
             cursor: cursor(from),
@@ -112,7 +113,7 @@ impl Session {
                 token.wrapping_add(1)
             })
         };
-        Ok(Page {
+        Ok(ScanPage {
             next: reply.cursor.as_ref().and_then(next).unwrap_or(0),
             keys: reply.items.into_iter().map(|item| item.key).collect(),
         })
@@ -184,7 +185,7 @@ impl Session {
         let mut replies = Vec::with_capacity(keys.len());
         for some in keys.chunks(AT_ONCE) {
             let submit = |key| {
-                let steps = vec![Step::new(command, apply, Vec::new())];
+                let steps = vec![KeyCommand::new(command, apply, Vec::new())];
                 self.front.keys.submit(database, key, steps, None)
             };
             let waiting: Vec<_> = some.iter().map(submit).collect();
@@ -235,7 +236,8 @@ impl Session {
         Ok(reply)
     }
 
-    /// Writes outside of the queues. The error of a condition that does not hold is a zero.
+    /// Sends a write directly to the node, bypassing the key's queue. A failed condition becomes the
+    /// reply 0.
     async fn write(&self, write: WriteRequest) -> Result<Reply, Reply> {
         let write = WriteRequest {
             op_id: self.front.keys.op_id(),

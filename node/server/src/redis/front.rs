@@ -1,7 +1,9 @@
-//! What all connections share.
+//! The state that all Redis connections share: tokens, limits, and the list of unauthenticated
+//! connections.
 
+use std::collections::BTreeMap;
 use std::sync::{
-    Arc,
+    Arc, Mutex, MutexGuard,
     atomic::{AtomicU64, Ordering},
 };
 
@@ -10,16 +12,16 @@ use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{keys::Keys, strangers::Strangers};
-use crate::{host::Host, reload::Revoked, token::TokenKey};
+use super::keys::KeyQueues;
+use crate::{host::Host, token::Tokens};
 
-/// Most connections (`redis_connections`).
+/// The maximum number of connections (limit `redis_connections`).
 const CONNECTIONS_MAX: usize = 10_000;
-/// Most bytes of large commands and transactions that have not fully arrived, over all connections.
+/// The maximum bytes of large, incompletely received commands and transactions, over all connections.
 const BYTES_MAX: usize = 256 << 20;
 
-/// What the Redis interface starts with.
-pub(crate) struct Settings {
+/// The settings of the Redis interface.
+pub(crate) struct RedisSettings {
     /// Changes when the certificates are reloaded.
     pub(crate) tls: watch::Receiver<TlsAcceptor>,
     /// The bucket of each database.
@@ -30,9 +32,8 @@ pub(crate) struct Settings {
 /// The node, and the limits of its Redis interface.
 pub(crate) struct Front {
     pub(super) host: Arc<Host>,
-    pub(super) keys: Arc<Keys>,
-    tokens: TokenKey,
-    revoked: Revoked,
+    pub(super) keys: Arc<KeyQueues>,
+    tokens: Tokens,
     pub(super) tls: watch::Receiver<TlsAcceptor>,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
@@ -45,16 +46,15 @@ pub(crate) struct Front {
 impl Front {
     pub(crate) fn new(
         host: Arc<Host>,
-        (tokens, revoked): (TokenKey, Revoked),
-        Settings { tls, buckets, seed }: Settings,
+        tokens: Tokens,
+        RedisSettings { tls, buckets, seed }: RedisSettings,
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
         Self {
-            keys: Arc::new(Keys::new(host.clone(), tasks.clone(), buckets, seed)),
+            keys: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
             host,
             tokens,
-            revoked,
             tls,
             tasks,
             stop,
@@ -65,14 +65,83 @@ impl Front {
         }
     }
 
-    /// The principal of a token.
+    /// Returns the principal of a token, or `None` if the token is not valid.
     pub(super) fn principal(&self, token: &[u8]) -> Option<Principal> {
         let token = std::str::from_utf8(token).ok()?.trim();
         let now = self.host.clock.now().wall_ms / 1_000;
-        self.revoked.principal(&self.tokens, token, now).ok()
+        self.tokens.principal(token, now).ok()
     }
 
     pub(super) fn next_session(&self) -> u64 {
         self.sessions.fetch_add(1, Ordering::Relaxed) + 1
+    }
+}
+
+/// The connections that have not authenticated yet, oldest first. At the limit of connections, a new
+/// one evicts the oldest of these, so clients without a token cannot keep others out.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Strangers(Arc<Mutex<StrangerTable>>);
+
+#[derive(Debug, Default)]
+struct StrangerTable {
+    next: u64,
+    open: BTreeMap<u64, CancellationToken>,
+}
+
+/// An unauthenticated connection. Dropped when its client authenticates or disconnects.
+#[derive(Debug)]
+pub(super) struct Stranger {
+    all: Strangers,
+    number: u64,
+    /// Cancelled when the connection is evicted to make room for a new one.
+    pub(super) replaced: CancellationToken,
+}
+
+impl Strangers {
+    fn table(&self) -> MutexGuard<'_, StrangerTable> {
+        self.0.lock().expect("a panic ends the process")
+    }
+
+    pub(super) fn admit(&self) -> Stranger {
+        let mut table = self.table();
+        table.next += 1;
+        let (number, replaced) = (table.next, CancellationToken::new());
+        table.open.insert(number, replaced.clone());
+        Stranger {
+            all: self.clone(),
+            number,
+            replaced,
+        }
+    }
+
+    /// Evicts the oldest unauthenticated connection. Returns false if there is none.
+    pub(super) fn replace(&self) -> bool {
+        let oldest = self.table().open.pop_first();
+        oldest.is_some_and(|(_, replaced)| {
+            replaced.cancel();
+            true
+        })
+    }
+}
+
+impl Drop for Stranger {
+    fn drop(&mut self) {
+        self.all.table().open.remove(&self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_gives_way_unless_its_client_is_known() {
+        let strangers = Strangers::default();
+        let [known, oldest, newest] = [(); 3].map(|()| strangers.admit());
+        drop(known);
+        assert!(strangers.replace());
+        assert!(oldest.replaced.is_cancelled() && !newest.replaced.is_cancelled());
+        drop((oldest, newest));
+        assert!(!strangers.replace());
     }
 }

@@ -1,7 +1,8 @@
-//! The queues of all keys that commands wait for.
+//! Runs one task for each key with waiting commands. The task drives the key's `KeyQueue`, and passes
+//! its requests to the node.
 
 use std::{
-    collections::{BTreeMap, HashMap, hash_map::Entry},
+    collections::{BTreeMap, HashMap, hash_map},
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
@@ -9,9 +10,9 @@ use std::{
 use bytes::Bytes;
 use quorate_core::message::{Principal, Role};
 use quorate_redis::{
-    command::Step,
-    env::Env,
-    queue::{Answers, Job, Queue, TIMEOUT_MS, reply_of},
+    Env,
+    command::KeyCommand,
+    queue::{KeyQueue, Replies, Submission, TIMEOUT_MS, reply_of},
     resp::Reply,
 };
 use quorate_wire::{
@@ -27,9 +28,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::host::Host;
 
-/// How long a bucket's settings are believed.
+/// How long a bucket's settings are cached.
 const FRESH: Duration = Duration::from_secs(5);
-/// Most threads that compute for Redis clients at a time.
+/// The maximum number of threads that apply expensive Redis commands at a time.
 const THREADS_MAX: usize = 4;
 
 /// A database, which is a bucket.
@@ -41,41 +42,42 @@ pub(super) struct Database {
     pub(super) has_ttl: bool,
 }
 
-type Place = (Arc<str>, Bytes);
-type Waiter = oneshot::Sender<Answers>;
+type BucketAndKey = (Arc<str>, Bytes);
+type ReplySender = oneshot::Sender<Replies>;
 
-/// The error if the node answers something else than it was asked.
+/// Returns the error for a response that does not fit its request.
 pub(super) fn unexpected() -> Reply {
     Reply::error("the node gave an unexpected answer")
 }
 
 /// The queues, and the databases that clients have used lately.
-pub(super) struct Keys {
+pub(super) struct KeyQueues {
     host: Arc<Host>,
     tasks: TaskTracker,
     /// The bucket of each database.
     names: Vec<String>,
     threads: Semaphore,
-    inner: Mutex<Inner>,
-    /// The queues ask for all clients together, whose roles are checked before.
+    inner: Mutex<QueueTable>,
+    /// The principal of the queues' requests. One request serves several clients, so sessions check
+    /// each client's role first.
     principal: Principal,
 }
 
-struct Inner {
-    /// For each key that has a task: the jobs that the task has not taken yet.
-    arrived: HashMap<Place, Vec<Job<Waiter>>>,
+struct QueueTable {
+    /// For each key that has a task: the submissions that the task has not taken yet.
+    arrived: HashMap<BucketAndKey, Vec<Submission<ReplySender>>>,
     databases: BTreeMap<u32, (Instant, Arc<Database>)>,
     env: Env,
 }
 
-impl Keys {
+impl KeyQueues {
     pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, names: Vec<String>, seed: u64) -> Self {
         Self {
             host,
             tasks,
             names,
             threads: Semaphore::new(THREADS_MAX),
-            inner: Mutex::new(Inner {
+            inner: Mutex::new(QueueTable {
                 arrived: HashMap::new(),
                 databases: BTreeMap::new(),
                 env: Env::new(seed),
@@ -87,11 +89,11 @@ impl Keys {
         }
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, QueueTable> {
         self.inner.lock().expect("a panic ends the process")
     }
 
-    /// Asks the node for all clients.
+    /// Sends a request to the node as the shared principal. The caller has checked the client's role.
     pub(super) async fn ask(&self, request: Request) -> Result<Response, ErrorBody> {
         self.ask_as(&self.principal, request).await
     }
@@ -107,27 +109,28 @@ impl Keys {
         }
     }
 
-    /// Carries out steps on a key together. They begin in the order of these calls.
+    /// Queues commands that are applied to one key atomically. Submissions for a key run in the order
+    /// of these calls.
     pub(super) fn submit(
         self: &Arc<Self>,
         database: &Database,
         key: &Bytes,
-        steps: Vec<Step>,
+        steps: Vec<KeyCommand>,
         watched: Option<u64>,
-    ) -> oneshot::Receiver<Answers> {
+    ) -> oneshot::Receiver<Replies> {
         let (waiter, answers) = oneshot::channel();
-        let job = Job {
+        let job = Submission {
             waiter,
             steps,
             watched,
         };
         let place = (Arc::from(&*database.bucket), key.clone());
         match self.inner().arrived.entry(place) {
-            Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
-            Entry::Vacant(vacant) => {
+            hash_map::Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
+            hash_map::Entry::Vacant(vacant) => {
                 let place = vacant.key().clone();
                 let bucket = database.bucket.clone();
-                let queue = Queue::new(bucket, key.clone(), database.is_strong);
+                let queue = KeyQueue::new(bucket, key.clone(), database.is_strong);
                 vacant.insert(vec![job]);
                 self.tasks.spawn(self.clone().carry_out(place, queue));
             }
@@ -135,7 +138,8 @@ impl Keys {
         answers
     }
 
-    /// Does work that may take long on another thread. The node has only one, and would look dead.
+    /// Runs expensive work on a blocking thread. On the node's only thread, it would delay heartbeats,
+    /// and peers would take the node for dead.
     pub(super) async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -146,8 +150,8 @@ impl Keys {
             .expect("a panic ends the process")
     }
 
-    /// Runs a queue until nobody waits any more.
-    async fn carry_out(self: Arc<Self>, place: Place, mut queue: Queue<Waiter>) {
+    /// Drives a key's queue until no command waits for the key.
+    async fn carry_out(self: Arc<Self>, place: BucketAndKey, mut queue: KeyQueue<ReplySender>) {
         let (mut env, mut answer) = (Env::new(self.random()), None);
         while let Some(jobs) = self.take(&place, answer.is_none()) {
             for job in jobs {
@@ -175,8 +179,9 @@ impl Keys {
         }
     }
 
-    /// The new jobs for a key. None if an idle queue has none: then its task has to end.
-    fn take(&self, place: &Place, is_idle: bool) -> Option<Vec<Job<Waiter>>> {
+    /// Takes the new submissions for a key. Returns `None` if there are none and the queue is idle; the
+    /// key's task must then end.
+    fn take(&self, place: &BucketAndKey, is_idle: bool) -> Option<Vec<Submission<ReplySender>>> {
         let mut inner = self.inner();
         let jobs = std::mem::take(inner.arrived.get_mut(place)?);
         if is_idle && jobs.is_empty() {
@@ -186,8 +191,8 @@ impl Keys {
         Some(jobs)
     }
 
-    /// The bucket of a database. If there is none, it is created as a strong one in the name of
-    /// the user, who needs the role for that.
+    /// Returns the bucket of a database. A missing bucket is created in strong mode, which needs a user
+    /// with the role admin.
     pub(super) async fn database(
         &self,
         user: &Principal,
@@ -211,11 +216,12 @@ impl Keys {
                     .bucket(user, BucketChange::Create(options).of(&name))
                     .await
                 {
-                    // Another client was faster.
+                    // Another client has created the bucket meanwhile.
                     Err(error) if error.code == ErrorCode::Conflict => {
                         self.bucket(user, show()).await
                     }
-                    // Not an empty database: a node that was cut off may only not know of it.
+                    // Do not answer as if the database were empty: the bucket may exist, unknown to a
+                    // node that was cut off.
                     Err(error) if error.code == ErrorCode::Denied => {
                         return Err(Reply::Error(format!(
                             "NOPERM database {number} does not exist yet, and only the role admin \
@@ -239,7 +245,7 @@ impl Keys {
         Ok(database)
     }
 
-    /// The databases that exist.
+    /// Returns the numbers of the databases whose buckets exist.
     pub(super) async fn used(&self) -> Result<Vec<u32>, Reply> {
         let request = BucketRequest::List.within(TIMEOUT_MS);
         let answer = self.ask(request).await.map_err(|error| reply_of(&error))?;
@@ -251,7 +257,7 @@ impl Keys {
         Ok(used.map(|(number, _)| number).collect())
     }
 
-    /// A new operation id.
+    /// Returns a new operation id.
     pub(super) fn op_id(&self) -> Bytes {
         let time_ms = self.host.time_ms();
         let mut inner = self.inner();

@@ -6,25 +6,21 @@
 //! `quorate-redis` knows the protocol and the commands; this module owns the
 //! sockets, and passes requests to the node like those of any other client.
 //!
-//! | part | task |
+//! | module | task |
 //! |---|---|
-//! | `connection` | reads commands, and writes answers in their order |
-//! | `awaited` | answers that are not there yet |
-//! | `session` | what a connection has chosen: its user, database and transaction |
-//! | `strangers` | connections without a token, which give way to others |
-//! | `front` | what all connections share |
-//! | `keys` | one queue for each key in use |
-//! | `database` | commands about all keys, or several |
-//! | `about` | what clients ask about the server |
+//! | `connection` | reads commands, and writes their replies in order |
+//! | `session` | checks and dispatches commands; holds a connection's user, database and transaction |
+//! | `keys` | runs one queue for each key in use, and sends its requests to the node |
+//! | `front` | the limits and tokens that all connections share |
+//! | `database` | commands about several keys, or all |
+//! | `about` | commands about the server, such as `INFO` |
 
 mod about;
-mod awaited;
 mod connection;
 mod database;
 mod front;
 mod keys;
 mod session;
-mod strangers;
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,20 +31,20 @@ use tokio::{
     time::timeout,
 };
 
-pub(super) use self::front::{Front, Settings};
-use self::{connection::converse, strangers::Stranger};
+pub(super) use self::front::{Front, RedisSettings};
+use self::{connection::converse, front::Stranger};
 use super::listener::accept;
 
 /// The first byte of a TLS handshake. No command begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection takes to close for another one.
+/// How long a new connection waits for an evicted one to close.
 const REPLACED_WITHIN: Duration = Duration::from_secs(1);
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
     while let Some(stream) = accept(&listener, &front.stop, || {}).await {
-        let Some(place) = place(&front).await else {
+        let Some(permit) = permit(&front).await else {
             front.host.metrics.refused(Limit::RedisConnections);
             let refusal = b"-ERR max number of clients reached\r\n";
             let _ = stream.try_write(refusal);
@@ -59,25 +55,26 @@ pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
             one.host.metrics.connected("redis", 1);
             Box::pin(greet(&one, stream, stranger)).await;
             one.host.metrics.connected("redis", -1);
-            drop(place);
+            drop(permit);
         });
     }
 }
 
-/// A place for a new connection. None if all are taken by clients that have given a token.
-async fn place(front: &Front) -> Option<OwnedSemaphorePermit> {
-    let places = &front.connections;
-    if let Ok(place) = places.clone().try_acquire_owned() {
-        return Some(place);
+/// Returns a permit for a new connection. At the limit, closes an unauthenticated connection to get
+/// one. Returns `None` if all connections are authenticated.
+async fn permit(front: &Front) -> Option<OwnedSemaphorePermit> {
+    let permits = &front.connections;
+    if let Ok(permit) = permits.clone().try_acquire_owned() {
+        return Some(permit);
     }
     if !front.strangers.replace() {
         return None;
     }
-    let freed = timeout(REPLACED_WITHIN, places.clone().acquire_owned());
+    let freed = timeout(REPLACED_WITHIN, permits.clone().acquire_owned());
     freed.await.ok()?.ok()
 }
 
-/// Finds out whether a client uses TLS.
+/// Detects from the first byte whether a client uses TLS, and then serves the connection.
 async fn greet(front: &Arc<Front>, stream: TcpStream, stranger: Stranger) {
     let mut first = [0];
     let peeked = tokio::select! {

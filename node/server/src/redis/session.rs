@@ -1,4 +1,5 @@
-//! What a connection has chosen: its user, database, protocol and transaction.
+//! Checks and dispatches the commands of one connection, and keeps its user, database, protocol version
+//! and transaction.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,47 +9,107 @@ use quorate_core::{
     request::KEY_BYTES_MAX,
 };
 use quorate_redis::{
-    command::{Command, Scope, Step, find},
-    queue::{TIMEOUT_MS, reply_of},
+    command::{CommandSpec, Joined, KeyCommand, Scope, find, join},
+    queue::{Replies, TIMEOUT_MS, reply_of},
     resp::{Reply, Words, held_by},
 };
 use quorate_wire::{GetRequest, Request, Response};
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 
 use super::{
     about::{self, Who},
-    awaited::{Answering, Awaited},
     front::Front,
     keys::{Database, unexpected},
 };
 use crate::config::REDIS_DATABASES;
 
-/// How long a token is believed.
+/// The interval at which a connection's token is checked again.
 const CHECKED_FOR: Duration = Duration::from_secs(10);
 
-/// The connection is over.
+/// The error that tells the caller to close the connection.
 pub(super) struct Over;
 
-/// A transaction that is being collected.
+/// The reply to a command, or the channels on which it will arrive.
+pub(super) enum PendingReply {
+    Ready(Reply),
+    /// The reply of a command on one key.
+    One(oneshot::Receiver<Replies>),
+    /// The replies for each key of a multi-key command, how to combine them, and whether the command
+    /// writes.
+    Many(Vec<oneshot::Receiver<Replies>>, Joined, bool),
+    /// The replies of an `EXEC`.
+    All(oneshot::Receiver<Replies>),
+    /// Not a reply, but a barrier: the sender is notified once all earlier replies are complete.
+    Settled(oneshot::Sender<()>),
+}
+
+/// The channel to the connection's writer: pending replies, each with its RESP version.
+pub(super) type Answering = mpsc::Sender<(u8, PendingReply)>;
+
+async fn answers(receiver: oneshot::Receiver<Replies>) -> Replies {
+    let gone = || Reply::Error("UNKNOWN the node stops".to_owned());
+    receiver.await.unwrap_or_else(|_| Err(gone()))
+}
+
+/// Waits for the reply to a submission of one command.
+pub(super) async fn one(receiver: oneshot::Receiver<Replies>) -> Reply {
+    match answers(receiver).await {
+        Ok(replies) => replies
+            .and_then(|mut replies| replies.pop())
+            .unwrap_or(Reply::Nil),
+        Err(error) => error,
+    }
+}
+
+impl PendingReply {
+    /// Waits for the reply. Returns `None` for a barrier.
+    pub(super) async fn reply(self) -> Option<Reply> {
+        Some(match self {
+            Self::Ready(reply) => reply,
+            Self::One(receiver) => one(receiver).await,
+            Self::All(receiver) => match answers(receiver).await {
+                Ok(replies) => replies.map_or(Reply::NilArray, Reply::Array),
+                Err(error) => error,
+            },
+            Self::Many(receivers, joined, writes) => {
+                let mut replies = Vec::with_capacity(receivers.len());
+                for receiver in receivers {
+                    replies.push(one(receiver).await);
+                }
+                join(replies, joined, writes)
+            }
+            Self::Settled(waiting) => {
+                // An error means that the reader is gone.
+                let _ = waiting.send(());
+                return None;
+            }
+        })
+    }
+}
+
+/// The commands queued since `MULTI`.
 #[derive(Default)]
 struct Transaction {
     key: Option<Bytes>,
-    steps: Vec<Step>,
-    /// Of all steps together.
+    steps: Vec<KeyCommand>,
+    /// The memory that the queued commands hold.
     bytes: usize,
     /// True if a command was refused.
     is_broken: bool,
 }
 
-/// A key whose change prevents the next transaction.
-struct Watched {
+/// The key of a `WATCH`. If its version changes, the next `EXEC` applies nothing.
+struct WatchedKey {
     database: u32,
     key: Bytes,
     version: u64,
 }
 
-/// One client.
-pub(super) struct Session {
+/// The state of one Redis connection.
+pub(super) struct RedisSession {
     pub(super) front: Arc<Front>,
     answering: Answering,
     who: Who,
@@ -57,7 +118,7 @@ pub(super) struct Session {
     /// When the token was last checked.
     checked: Instant,
     transaction: Option<Transaction>,
-    watched: Option<Watched>,
+    watched: Option<WatchedKey>,
 }
 
 fn error(message: &str) -> Reply {
@@ -72,7 +133,7 @@ fn crossing() -> Reply {
     error("CROSSSLOT Keys in request don't hash to the same slot: only one key changes at a time")
 }
 
-impl Session {
+impl RedisSession {
     pub(super) fn new(front: Arc<Front>, answering: Answering) -> Self {
         Self {
             who: Who {
@@ -91,23 +152,23 @@ impl Session {
         }
     }
 
-    /// The bytes of a transaction that is being collected.
+    /// Returns the memory held by the commands queued since `MULTI`.
     pub(super) fn held(&self) -> usize {
         self.transaction.as_ref().map_or(0, |open| open.bytes)
     }
 
-    /// How many earlier commands have no written answer yet.
+    /// Returns the number of commands whose replies have not been written yet.
     pub(super) fn waiting(&self) -> usize {
         self.answering.max_capacity() - self.answering.capacity()
     }
 
-    /// True once the client has given a token.
+    /// Returns true if the client has authenticated.
     pub(super) const fn is_known(&self) -> bool {
         self.user.is_some()
     }
 
-    /// Lets the writer answer, after all earlier commands.
-    pub(super) async fn answer(&self, awaited: Awaited) -> Result<(), Over> {
+    /// Queues a reply behind those of all earlier commands.
+    pub(super) async fn answer(&self, awaited: PendingReply) -> Result<(), Over> {
         let answer = (self.who.version, awaited);
         self.answering.send(answer).await.map_err(|_| Over)
     }
@@ -115,7 +176,7 @@ impl Session {
     /// Waits until all earlier commands are done.
     pub(super) async fn settle(&self) -> Result<(), Over> {
         let (sender, settled) = oneshot::channel();
-        self.answer(Awaited::Settled(sender)).await?;
+        self.answer(PendingReply::Settled(sender)).await?;
         settled.await.map_err(|_| Over)
     }
 
@@ -130,7 +191,7 @@ impl Session {
             Ok(command) => command,
             Err(refusal) => {
                 self.break_transaction();
-                return self.answer(Awaited::Ready(refusal)).await;
+                return self.answer(PendingReply::Ready(refusal)).await;
             }
         };
         let awaited = if self.transaction.is_some() && !is_immediate(command.name) {
@@ -138,11 +199,11 @@ impl Session {
             if queued.is_err() {
                 self.break_transaction();
             }
-            Awaited::Ready(queued.unwrap_or_else(|refusal| refusal))
+            PendingReply::Ready(queued.unwrap_or_else(|refusal| refusal))
         } else {
             match self.begin(command, words).await? {
                 Ok(awaited) => awaited,
-                Err(refusal) => Awaited::Ready(refusal),
+                Err(refusal) => PendingReply::Ready(refusal),
             }
         };
         self.answer(awaited).await?;
@@ -158,7 +219,7 @@ impl Session {
         }
     }
 
-    fn permitted(&self, command: &'static Command) -> Result<&'static Command, Reply> {
+    fn permitted(&self, command: &'static CommandSpec) -> Result<&'static CommandSpec, Reply> {
         let needs_nothing = matches!(command.name, "auth" | "hello" | "quit" | "reset");
         let host = &self.front.host;
         if !needs_nothing && !host.is_ready() && !host.is_draining() {
@@ -180,16 +241,16 @@ impl Session {
     /// Begins a command outside of a transaction.
     async fn begin(
         &mut self,
-        command: &Command,
+        command: &CommandSpec,
         words: Words,
-    ) -> Result<Result<Awaited, Reply>, Over> {
+    ) -> Result<Result<PendingReply, Reply>, Over> {
         let (apply, step, joined) = match command.scope {
             Scope::Key(apply) => (apply, words.len() - 1, None),
             Scope::Each(apply, step, joined) => (apply, step, Some(joined)),
             Scope::Several => return Ok(Err(crossing())),
             Scope::Server => return self.serve(command.name, words).await,
         };
-        // If one of several keys is refused later, the others have changed.
+        // Check all keys first. If one were refused later, the others would already have changed.
         let is_wrong = |key: &Bytes| key.is_empty() || key.len() > KEY_BYTES_MAX;
         if words[1..].iter().step_by(step).any(is_wrong) {
             let message = format!("a key has 1 to {KEY_BYTES_MAX} bytes");
@@ -204,29 +265,29 @@ impl Session {
             return Ok(Err(Reply::error(&message)));
         }
         let submit = |words: &[Bytes]| {
-            let steps = vec![Step::new(command, apply, words[1..].to_vec())];
+            let steps = vec![KeyCommand::new(command, apply, words[1..].to_vec())];
             self.front.keys.submit(&database, &words[0], steps, None)
         };
         let mut receivers: Vec<_> = words[1..].chunks(step).map(submit).collect();
         Ok(Ok(match joined {
-            Some(joined) => Awaited::Many(receivers, joined, command.writes),
-            None => Awaited::One(receivers.remove(0)),
+            Some(joined) => PendingReply::Many(receivers, joined, command.writes),
+            None => PendingReply::One(receivers.remove(0)),
         }))
     }
 
-    /// The bucket of the chosen database.
+    /// Returns the bucket of the selected database.
     pub(super) async fn database(&self) -> Result<Arc<Database>, Reply> {
         self.numbered(self.who.database).await
     }
 
-    /// The bucket of any database.
+    /// Returns the bucket of the database with this number.
     pub(super) async fn numbered(&self, number: u32) -> Result<Arc<Database>, Reply> {
         let user = self.user.as_ref().ok_or_else(unknown_user)?;
         self.front.keys.database(user, number).await
     }
 
     /// Adds a command to the transaction.
-    fn collect(&mut self, command: &Command, mut words: Words) -> Result<Reply, Reply> {
+    fn collect(&mut self, command: &CommandSpec, mut words: Words) -> Result<Reply, Reply> {
         let apply = match command.scope {
             Scope::Key(apply) => apply,
             Scope::Each(apply, step, _) if words.len() == 1 + step => apply,
@@ -248,12 +309,18 @@ impl Session {
         }
         transaction.key = Some(key);
         transaction.bytes += held_by(&rest);
-        transaction.steps.push(Step::whole(command, apply, rest));
+        transaction
+            .steps
+            .push(KeyCommand::whole(command, apply, rest));
         Ok(Reply::Simple("QUEUED"))
     }
 
     /// Carries out a command that is not about one key.
-    async fn serve(&mut self, name: &str, words: Words) -> Result<Result<Awaited, Reply>, Over> {
+    async fn serve(
+        &mut self,
+        name: &str,
+        words: Words,
+    ) -> Result<Result<PendingReply, Reply>, Over> {
         let rest = &words[1..];
         let reply = match name {
             "exec" => return Ok(self.execute().await),
@@ -288,7 +355,7 @@ impl Session {
                 *self = Self::new(front, answering);
                 Ok(Reply::Simple("RESET"))
             }
-            _ => match about::answer((&mut self.who, &self.front.host), name, rest) {
+            _ => match about::answer(&mut self.who, &self.front.host, name, rest) {
                 Some(reply) => reply,
                 None => {
                     self.settle().await?;
@@ -296,10 +363,10 @@ impl Session {
                 }
             },
         };
-        Ok(reply.map(Awaited::Ready))
+        Ok(reply.map(PendingReply::Ready))
     }
 
-    async fn execute(&mut self) -> Result<Awaited, Reply> {
+    async fn execute(&mut self) -> Result<PendingReply, Reply> {
         let watched = self.watched.take();
         let transaction = self.transaction.take();
         let transaction = transaction.ok_or_else(|| Reply::error("EXEC without MULTI"))?;
@@ -311,12 +378,12 @@ impl Session {
             .key
             .or_else(|| Some(watched.as_ref()?.key.clone()));
         let Some(key) = key else {
-            return Ok(Awaited::Ready(Reply::Array(Vec::new())));
+            return Ok(PendingReply::Ready(Reply::Array(Vec::new())));
         };
         let database = self.database().await?;
         let version = watched.map(|watched| watched.version);
         let keys = &self.front.keys;
-        Ok(Awaited::All(keys.submit(
+        Ok(PendingReply::All(keys.submit(
             &database,
             &key,
             transaction.steps,
@@ -329,7 +396,7 @@ impl Session {
             return Err(Reply::error("WATCH inside MULTI is not allowed"));
         }
         let key = keys[0].clone();
-        let is_other = |w: &Watched| w.key != key || w.database != self.who.database;
+        let is_other = |w: &WatchedKey| w.key != key || w.database != self.who.database;
         if keys.iter().any(|other| *other != key) || self.watched.as_ref().is_some_and(is_other) {
             return Err(crossing());
         }
@@ -347,7 +414,7 @@ impl Session {
             return Err(unexpected());
         };
         let needs = || Reply::error("WATCH needs a bucket in strong mode");
-        self.watched = Some(Watched {
+        self.watched = Some(WatchedKey {
             database: self.who.database,
             version: found.version.ok_or_else(needs)?,
             key,
@@ -410,7 +477,7 @@ impl Session {
     }
 }
 
-/// Whether a command is carried out at once although a transaction is being collected.
+/// Returns true for commands that run at once even after `MULTI`, instead of being queued.
 fn is_immediate(name: &str) -> bool {
     matches!(
         name,

@@ -78,7 +78,7 @@ impl ServeArgs {
             config.cluster.name = name;
         }
         match quorate_server::serve(&config, verbose) {
-            Ok(quorate_server::ExitReason::Drained | quorate_server::ExitReason::Cut) => Ok(0),
+            Ok(quorate_server::ExitReason::Graceful | quorate_server::ExitReason::Cut) => Ok(0),
             Err(error) if error.exit_code() == 2 => Err(Failure::usage(error.to_string())),
             Err(error) => Err(Failure::new(ErrorCode::Internal, error.to_string())),
         }

@@ -4,11 +4,10 @@
 #![no_main]
 
 use quorate_redis::{
-    command::{Scope, Step, find},
-    entry::Entry,
-    env::Env,
+    command::{Scope, KeyCommand, find},
+    Env,
     resp::{Parser, Words},
-    value::Value,
+    value::{KeyState, Value},
 };
 
 /// The commands, and the error that ended the connection.
@@ -30,14 +29,14 @@ fn parse(bytes: &[u8], piece: usize) -> (Vec<Words>, Option<String>) {
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let parsed = parse(bytes, usize::MAX);
     assert_eq!(parsed, parse(bytes, 7));
-    let (mut entry, mut env) = (Entry::default(), Env::new(1));
+    let (mut entry, mut env) = (KeyState::default(), Env::new(1));
     env.time_ms = Some(1_700_000_000_000);
     for words in parsed.0 {
         let Ok(command) = find(&words) else { continue };
         let (Scope::Key(apply) | Scope::Each(apply, ..)) = command.scope else {
             continue;
         };
-        Step::new(command, apply, words[2..].to_vec()).run(&mut entry, &mut env);
+        KeyCommand::new(command, apply, words[2..].to_vec()).run(&mut entry, &mut env);
         if let Some(value) = &entry.value {
             let stored = value.encode();
             if stored.len() > 10_000 {

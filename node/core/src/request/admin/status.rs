@@ -1,7 +1,7 @@
 //! Asks all members for their status, for `cluster status`, and compares bucket catalogues. The
 //! node asks itself like any other.
 //!
-//! Without a client, this is the periodic exchange through which a node that was away learns of
+//! Nodes also run this survey periodically without a client, so that a node that was away learns of
 //! changed buckets.
 
 use std::collections::BTreeMap;
@@ -183,7 +183,7 @@ fn state_of_live(cx: &Cx<'_>, node: NodeId) -> NodeState {
     }
 }
 
-/// The node's share of all places in preference lists, in millionths.
+/// Returns the node's share of the first three replicas of all partitions, in millionths.
 fn owned(cx: &Cx<'_>, node: NodeId) -> u32 {
     let count = cx.cluster.ring.partitions().count();
     let n = cx.cluster.ring.replicas_max().min(3);

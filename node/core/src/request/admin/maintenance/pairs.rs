@@ -35,7 +35,7 @@ pub(crate) struct Roots {
 #[derive(Debug)]
 pub(crate) struct RepairStatus {
     origin: Origin,
-    /// Report only pairs with this placement; all pairs if None.
+    /// If set, only pairs of this placement are reported.
     placement: Option<Placement>,
 }
 

@@ -28,14 +28,14 @@ use crate::{
     storage::RecordKey,
 };
 
-/// How often a page is checked before findings are reported.
+/// How many times a page is checked before findings are reported.
 const LOOKS: u32 = 3;
-/// How often a node is asked for one page.
+/// How many times a silent node is asked in one check.
 const ASKS_MAX: u32 = 2;
 
 /// One node's answer for the page.
 #[derive(Debug)]
-struct Page {
+struct NodePage {
     records: Vec<Seen>,
     bytes: u64,
     next: Bytes,
@@ -47,12 +47,12 @@ type Copied = (NodeId, Option<u64>, bool);
 
 /// The problems with a key, and the copies of all nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Finding {
+struct KeyFinding {
     wrong: Vec<(NodeId, Defect)>,
     held: Vec<Copied>,
 }
 
-type Findings = BTreeMap<RecordKey, Finding>;
+type Findings = BTreeMap<RecordKey, KeyFinding>;
 
 #[derive(Debug)]
 pub(crate) struct VerifyOp {
@@ -64,7 +64,7 @@ pub(crate) struct VerifyOp {
     asked: Vec<NodeId>,
     /// Nodes that are down or silent.
     down: Vec<NodeId>,
-    pages: BTreeMap<NodeId, Page>,
+    pages: BTreeMap<NodeId, NodePage>,
     look: u32,
     /// How often the missing nodes have been asked during this check.
     asks: u32,
@@ -129,7 +129,8 @@ impl VerifyOp {
         }
     }
 
-    /// All nodes have answered, or are considered silent.
+    /// Evaluates one check of the page, once all nodes have answered or timed out. Replies if nothing
+    /// is wrong or this was the last check; otherwise pauses and checks again.
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let ends = self.pages.values().map(|page| &page.next);
         if let Some(end) = ends.filter(|end| !end.is_empty()).min()
@@ -138,7 +139,7 @@ impl VerifyOp {
             self.end = end.clone();
         }
         let found = self.findings(cx);
-        let same = |(place, finding): &(&RecordKey, &Finding)| {
+        let same = |(place, finding): &(&RecordKey, &KeyFinding)| {
             self.look == 1 || self.before.get(place) == Some(finding)
         };
         let stayed = found.iter().filter(same);
@@ -169,7 +170,7 @@ impl VerifyOp {
         for (place, held) in keys {
             let wrong = self.wrong(cx, place, &held);
             if !wrong.is_empty() {
-                findings.insert(place.clone(), Finding { wrong, held });
+                findings.insert(place.clone(), KeyFinding { wrong, held });
             }
         }
         findings
@@ -275,7 +276,7 @@ impl Operation for VerifyOp {
             && !self.resting
             && look == self.look
         {
-            let page = Page {
+            let page = NodePage {
                 records,
                 bytes,
                 next,
@@ -310,8 +311,8 @@ impl Operation for VerifyOp {
     }
 }
 
-/// The state that most owners hold. If several are equally frequent, the first one that is not
-/// absent.
+/// Returns the hash that most owners hold. In a tie, prefers the first hash of a record over an absent
+/// record (hash 0).
 fn usual(states: &[(NodeId, u64)]) -> Option<u64> {
     let count = |hash: u64| states.iter().filter(|(_, other)| *other == hash).count();
     let mut best: Option<(usize, u64)> = None;

@@ -1,10 +1,10 @@
-//! The feed of this node's events for operators, with a bounded number of entries.
+//! Keeps this node's recent events for operators, who read them at `/events`.
 //!
 //! Each entry is a JSON object with an increasing number. If an event repeats an earlier one, the
 //! new entry replaces the old one, and `times` counts the repetitions. So one busy key does not
 //! displace everything else. Readers read the remaining entries at their own pace.
 //!
-//! The feed names keys, unlike the logs: its readers have a token with which they may list keys
+//! The entries name keys, unlike the logs: their readers have a token with which they may list keys
 //! anyway. Events that happen with every request are left out; there are counters for them.
 
 use std::{collections::VecDeque, sync::Mutex};
@@ -25,15 +25,15 @@ const KEPT: usize = 256;
 
 /// An event, perhaps repeated.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(super) struct RecentEvent {
     pub(super) number: u64,
     pub(super) json: Value,
 }
 
-/// The feed of one node.
+/// The recent events of one node.
 #[derive(Debug, Default)]
-pub(super) struct Feed {
-    kept: Mutex<VecDeque<Entry>>,
+pub(super) struct RecentEvents {
+    kept: Mutex<VecDeque<RecentEvent>>,
     /// The number of the newest entry.
     newest: watch::Sender<u64>,
 }
@@ -45,7 +45,7 @@ pub(super) struct Names<'a> {
 }
 
 impl Names<'_> {
-    /// An event about one key.
+    /// Returns the JSON of an event about one key.
     fn of_key(&self, kind: &str, key: &RecordKey) -> Value {
         let mut json = view::json(BucketKeyView::new(&(self.bucket)(key.bucket), &key.key));
         json["kind"] = json!(kind);
@@ -53,7 +53,7 @@ impl Names<'_> {
     }
 }
 
-impl Feed {
+impl RecentEvents {
     /// Adds an entry for an event, if operators want to know of its kind.
     pub(super) fn tell(
         &self,
@@ -77,12 +77,12 @@ impl Feed {
         if kept.len() == KEPT {
             kept.pop_front();
         }
-        kept.push_back(Entry { number, json });
+        kept.push_back(RecentEvent { number, json });
         self.newest.send_replace(number);
     }
 
     /// All entries with a number above `after`.
-    pub(super) fn since(&self, after: u64) -> Vec<Entry> {
+    pub(super) fn since(&self, after: u64) -> Vec<RecentEvent> {
         let kept = self.kept.lock().expect("a panic ends the process");
         let late = kept.iter().filter(|entry| after < entry.number);
         late.cloned().collect()
@@ -178,12 +178,12 @@ mod tests {
     use super::*;
     use quorate_ring::{Phase, RingEpoch};
 
-    fn tell(feed: &Feed, event: &Event) {
+    fn tell(recent_events: &RecentEvents, event: &Event) {
         let names = Names {
             node: &|id| format!("node {id}"),
             bucket: &|_| "carts".to_owned(),
         };
-        feed.tell(event, &names, "n1", || 0);
+        recent_events.tell(event, &names, "n1", || 0);
     }
 
     fn ring(epoch: u64) -> Event {
@@ -196,18 +196,18 @@ mod tests {
 
     #[test]
     fn the_last_entries_are_kept_and_readers_are_told_of_new_ones() {
-        let feed = Feed::default();
+        let recent_events = RecentEvents::default();
         for epoch in 1..=KEPT as u64 + 2 {
-            tell(&feed, &ring(epoch));
+            tell(&recent_events, &ring(epoch));
         }
-        let late = feed.since(3);
+        let late = recent_events.since(3);
         assert_eq!(late.first().unwrap().number, 4);
         assert_eq!(late.len(), KEPT - 1);
-        let mut news = feed.watch();
+        let mut news = recent_events.watch();
         assert!(!news.has_changed().unwrap());
-        tell(&feed, &Event::Ready);
+        tell(&recent_events, &Event::Ready);
         let newest = *news.borrow_and_update();
-        let next = feed.since(newest - 1);
+        let next = recent_events.since(newest - 1);
         let json = &next[0].json;
         assert_eq!(
             (next.len(), &json["kind"], &json["seen_by"]),
@@ -217,18 +217,18 @@ mod tests {
 
     #[test]
     fn a_repeated_event_takes_the_place_of_the_earlier_one_and_names_its_key() {
-        let feed = Feed::default();
+        let recent_events = RecentEvents::default();
         let siblings = |key: &'static [u8], count| Event::ManySiblings {
             key: RecordKey::new(0, BucketId(1), key.into()),
             count,
         };
-        tell(&feed, &siblings(b"busy", 25));
-        tell(&feed, &Event::Ready);
-        tell(&feed, &siblings(b"\xff", 25));
+        tell(&recent_events, &siblings(b"busy", 25));
+        tell(&recent_events, &Event::Ready);
+        tell(&recent_events, &siblings(b"\xff", 25));
         for count in 26..=100 {
-            tell(&feed, &siblings(b"busy", count));
+            tell(&recent_events, &siblings(b"busy", count));
         }
-        let kept = feed.since(0);
+        let kept = recent_events.since(0);
         let kinds: Vec<_> = kept
             .iter()
             .map(|entry| entry.json["kind"].clone())
@@ -245,9 +245,9 @@ mod tests {
 
     #[test]
     fn each_step_of_a_change_of_the_ring_is_told() {
-        let feed = Feed::default();
-        tell(&feed, &ring(7));
-        let json = &feed.since(0)[0].json;
+        let recent_events = RecentEvents::default();
+        tell(&recent_events, &ring(7));
+        let json = &recent_events.since(0)[0].json;
         assert_eq!(
             (&json["kind"], &json["epoch"], &json["state"]),
             (&json!("ring"), &json!(7), &json!("moving"))
@@ -256,13 +256,13 @@ mod tests {
 
     #[test]
     fn what_every_request_causes_is_not_told() {
-        let feed = Feed::default();
+        let recent_events = RecentEvents::default();
         tell(
-            &feed,
+            &recent_events,
             &Event::Refused {
                 limit: quorate_wire::Limit::KeyQueue,
             },
         );
-        assert!(feed.since(0).is_empty());
+        assert!(recent_events.since(0).is_empty());
     }
 }
