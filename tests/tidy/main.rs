@@ -135,6 +135,35 @@ fn check(complaints: &[String]) {
     assert!(complaints.is_empty(), "\n{}", complaints.join("\n"));
 }
 
+/// A node's errors reach HTTP, Redis and libraries unchanged, where a flag such as `--r` means nothing.
+/// Ring changes are exempt, because only the command line can ask for them.
+#[test]
+fn errors_for_clients_name_flags_only_within_commands() {
+    let parts = [
+        "node/core/src/",
+        "node/redis/src/",
+        "node/server/src/http",
+        "node/server/src/redis",
+    ];
+    let mut complaints = Vec::new();
+    for Source { path, text } in sources() {
+        if !parts.iter().any(|part| path.starts_with(part)) || path.contains("/rebalance/") {
+            continue;
+        }
+        let code = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with("//"));
+        let code = code.collect::<Vec<_>>().join("\n");
+        for (at, _) in code.match_indices(" --") {
+            let literal = code[..at].rsplit('"').next().unwrap_or_default();
+            if !literal.contains("quorate ") {
+                complaints.push(format!("{path} names a flag after {literal:?}"));
+            }
+        }
+    }
+    check(&complaints);
+}
+
 #[test]
 fn files_and_lines_are_short() {
     let mut complaints = Vec::new();

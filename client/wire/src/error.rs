@@ -67,7 +67,9 @@ impl ErrorCode {
 pub struct ErrorBody {
     /// What went wrong.
     pub code: ErrorCode,
-    /// For people: what happened, to which node and key, and what to do next.
+    /// For people: what happened, to which node and key, and what to do next. Every interface shows
+    /// the text unchanged. So it calls a parameter by its field name, such as `r`, which HTTP and the
+    /// libraries use too. A flag appears only as part of a whole command for operators.
     pub message: String,
     /// The limit that caused the error. Always set when `code` is `overloaded`.
     #[serde(default)]

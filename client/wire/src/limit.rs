@@ -1,4 +1,4 @@
-//! The limits that refusals name. `node/docs` gives the value of each.
+//! The limits that refusals name.
 
 use super::words::words;
 

@@ -355,6 +355,12 @@ fn a_kill_is_seen_in_events_status_health_and_metrics() {
     let put = web.put("/kv/default/k?w=3", b"w", &[]);
     assert_eq!((put.status, put.code()), (503, "unavailable".to_owned()));
     assert!(put.header("retry-after").is_some());
+    // The advice names the parameter of the URL, not a flag of the command line.
+    let message = put.json()["error"]["message"].to_string();
+    assert!(
+        message.contains("a lower w") && !message.contains("--"),
+        "{message}"
+    );
     let samples = web.metrics();
     assert!(1.0 <= samples["quorate_members{state=\"down\"}"]);
     assert!(samples["process_resident_memory_bytes"] > 1_000_000.0);

@@ -562,7 +562,7 @@ fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
     check_quorum("pw", info.pw, 0, n)?;
     if info.value_bytes_max == 0 || info.value_bytes_max > VALUE_BYTES_MAX {
         return Err(invalid(format!(
-            "value-bytes-max is 1 to {VALUE_BYTES_MAX}, not {}",
+            "value_bytes_max is 1 to {VALUE_BYTES_MAX}, not {}",
             info.value_bytes_max
         )));
     }
@@ -573,7 +573,7 @@ fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
     }
     if info.siblings_max == 0 || info.siblings_max > SIBLINGS_MAX {
         return Err(invalid(format!(
-            "siblings-max is 1 to {SIBLINGS_MAX}, not {}",
+            "siblings_max is 1 to {SIBLINGS_MAX}, not {}",
             info.siblings_max
         )));
     }

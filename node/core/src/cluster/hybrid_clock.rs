@@ -79,7 +79,11 @@ pub(crate) fn no_time() -> ErrorBody {
 }
 
 /// Explains to people why no stamp can be taken, if the limit is one of [`HybridClock::take`].
-pub(crate) fn explain(limit: Limit) -> Option<&'static str> {
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the other limits are not about time"
+)]
+pub(crate) const fn explain(limit: Limit) -> Option<&'static str> {
     match limit {
         Limit::ClocksCompared => Some(WHY_NO_TIME),
         Limit::ClockSkew => Some(

@@ -440,7 +440,7 @@ impl Cluster {
         let all = replicas.len();
         let message = format!(
             "{} reaches {up} of {all} replicas, {what}={needed} needed (out of reach: \
-             {}){outcome}. {}, or ask for fewer with --{what}",
+             {}){outcome}. {}, or ask for fewer with a lower {what}",
             self.name(self.me),
             down.join(", "),
             self.advice(),

@@ -476,7 +476,7 @@ impl ReadOp {
         let others = self.quorum.missing(|node| self.counts(node)).filter(failed);
         let message = format!(
             "{} of {} replicas of key {} answered in time, r={} needed (no usable answer from {}). \
-             Try again, or ask for fewer with --r",
+             Try again, or ask for fewer with a lower r",
             self.replicas_answered(),
             self.quorum.owners().len(),
             show_key(&self.address.key),

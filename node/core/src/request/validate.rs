@@ -104,7 +104,9 @@ pub(crate) fn validate(
     let context = match &request.context {
         Some(sealed) => open(cx, &address, sealed)?,
         None if request.condition == Condition::IfMatch && request.if_version.is_none() => {
-            return Err(invalid("if-match needs a context"));
+            return Err(invalid(
+                "a write on the condition that the key is unchanged needs a context",
+            ));
         }
         None => Context::default(),
     };

@@ -1,6 +1,6 @@
 //! Sorted sets: members ordered by score, and by their bytes where scores are equal.
 
-use std::{BTreeMap, cmp::Ordering, ops::Range};
+use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
 
@@ -447,10 +447,8 @@ mod tests {
             range(
                 &all,
                 by,
-                (
-                    &Bytes::from_static(min.as_bytes()),
-                    &Bytes::from_static(max.as_bytes()),
-                ),
+                &Bytes::from_static(min.as_bytes()),
+                &Bytes::from_static(max.as_bytes()),
             )
         };
         assert_eq!(of(By::Score, "1", "3"), Ok(1..4));

@@ -3,8 +3,8 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    Env, Replied, Rest, add_decimals, integer, integer_of, is, keys::Expiry, parse_integer, places,
-    syntax, wrong_type,
+    Env, Replied, Rest, add_decimals, integer, integer_of, is, keys::ExpiryOption, parse_integer,
+    places, syntax, wrong_type,
 };
 use crate::{
     resp::{ARGUMENT_BYTES_MAX, Reply},
@@ -50,7 +50,7 @@ pub(crate) fn set_plain(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Re
 }
 
 pub(crate) fn set(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
-    let mut expiry = Expiry::default();
+    let mut expiry = ExpiryOption::default();
     let (mut if_absent, mut if_present, mut keeps, mut gets) = (false, false, false, false);
     let mut options = rest[1..].iter();
     while let Some(option) = options.next() {
@@ -103,7 +103,7 @@ fn expiring(
     name: &str,
     env: &Env,
 ) -> Replied {
-    let mut expiry = Expiry::default();
+    let mut expiry = ExpiryOption::default();
     let unit = Bytes::from_static(unit.as_bytes());
     expiry.take(&unit, &mut rest[..1].iter(), name, env)?;
     replace(entry, &rest[1]);
@@ -124,7 +124,7 @@ pub(crate) fn getdel(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied 
 }
 
 pub(crate) fn getex(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
-    let mut expiry = Expiry::default();
+    let mut expiry = ExpiryOption::default();
     let mut persists = false;
     let mut options = rest.iter();
     while let Some(option) = options.next() {

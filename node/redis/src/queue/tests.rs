@@ -376,6 +376,6 @@ fn without_the_time_no_expiry_is_computed() {
     while let Some(request) = turn.ask {
         turn = queue.advance(Some(register.answer(&request)), &mut env);
     }
-    assert_eq!(turn.done, [(0, Ok(Some(vec![crate::env::no_time()])))]);
+    assert_eq!(turn.done, [(0, Ok(Some(vec![crate::no_time()])))]);
     assert_eq!(register.value, None);
 }

@@ -70,7 +70,7 @@ impl<'a> Attempts<'a> {
 /// and has no options for quorums or operation ids.
 fn without_advice(message: &str) -> &str {
     match message.rsplit_once(". ") {
-        Some((cause, last)) if last.contains("with --") || last.starts_with("Retry") => cause,
+        Some((cause, last)) if last.contains("ask for fewer") || last.starts_with("Retry") => cause,
         Some(_) | None => message,
     }
 }
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn the_cause_of_an_error_stays_and_advice_that_cannot_be_followed_goes() {
         for advice in [
-            "Start them, or ask for fewer with --r",
+            "Start them, or ask for fewer with a lower r",
             "Retry with the same operation id",
         ] {
             let message = format!("n2 is down. {advice}");

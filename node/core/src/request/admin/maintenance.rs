@@ -63,7 +63,7 @@ pub(crate) fn begin(
     match request.action {
         MaintenanceRequest::Hints => operations.run(key, AllHints::survey(cx, key, origin)),
         MaintenanceRequest::Scrub { start } => {
-            operations.run(key, Scrubs::survey(cx, key, origin, start))
+            operations.run(key, Scrubs::survey(cx, key, origin, start));
         }
         MaintenanceRequest::Compact { start } => {
             operations.run(key, Compactions::survey(cx, key, origin, start));

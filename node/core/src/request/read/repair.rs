@@ -238,7 +238,7 @@ impl ReadOp {
         troubles.extend(down.map(|node| format!("{}: out of reach", cx.cluster.name(*node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
-             ({}). Try again, or ask for fewer with --r",
+             ({}). Try again, or ask for fewer with a lower r",
             show_key(&self.address.key),
             self.holders_quorum().needed(),
             self.quorum.owners().len(),
