@@ -6,7 +6,7 @@
 use std::{
     env,
     io::{Write as _, stderr, stdout},
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::ExitCode,
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
@@ -15,11 +15,11 @@ use std::{
 use clap::{Parser, Subcommand};
 use quorate_sim::{
     mutation::{
-        Strength, Verdict,
-        mechanical::{Kind, Mechanical, mechanical},
-        strength, table,
+        judge::Judge,
+        mechanical::{Mechanical, mechanical},
+        strength::{Strength, strength},
     },
-    options::{Extras, Generation},
+    options::Extras,
     run::{
         Report,
         replay::Plan,
@@ -67,9 +67,6 @@ enum Verb {
         /// First seed; from the clock if absent.
         #[arg(long)]
         seed: Option<u64>,
-        /// Draw faults from an earlier generation of classes, such as `eighth`.
-        #[arg(long, value_parser = generation)]
-        classes: Option<Generation>,
         /// Leave a failing run as it is.
         #[arg(long)]
         no_shrink: bool,
@@ -107,10 +104,11 @@ enum Verb {
         depth: usize,
     },
     /// Plant bugs in a copy of the sources, one after the other, and check that each is found.
+    /// Writes the results to `tests/mutants/README.md`.
     Strength {
         /// Only these.
         names: Vec<String>,
-        /// Seeds before a bug counts as missed.
+        /// Seeds to try for a bug before the unit tests and scenarios.
         #[arg(long, default_value_t = 500)]
         seeds: u64,
         /// Threads.
@@ -122,9 +120,9 @@ enum Verb {
         /// The workspace.
         #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/.."))]
         source: PathBuf,
-        /// Write the results into the table of this Markdown file.
-        #[arg(long, value_name = "FILE")]
-        table: Option<PathBuf>,
+        /// Skip the bugs that the last run with this directory has found.
+        #[arg(long)]
+        resume: bool,
     },
     /// Flip comparisons and drop conditions in a copy of the core, and check that each change is found.
     Mechanical {
@@ -151,6 +149,9 @@ struct Which {
     /// The source of all random choices.
     #[arg(long)]
     seed: u64,
+    /// Keep the options of the seed, but make other random choices during the run.
+    #[arg(long, default_value_t = 0)]
+    variant: u64,
     /// Simulated seconds with faults, instead of the usual ones.
     #[arg(long, conflicts_with = "minutes")]
     seconds: Option<u64>,
@@ -171,6 +172,7 @@ impl Which {
             seconds: self
                 .seconds
                 .or_else(|| self.minutes.map(|minutes| minutes * 60)),
+            variant: self.variant,
             encode: !self.no_encode,
             extras: Extras::parse(&self.extras)?,
             ..Plan::new(self.seed)
@@ -189,15 +191,8 @@ fn main() -> ExitCode {
             seeds,
             jobs,
             seed,
-            classes,
             no_shrink,
-        } => {
-            let generation = classes.unwrap_or(Generation::Newest);
-            conclude(
-                &run_many(minutes, seeds, jobs, (seed, generation)),
-                !no_shrink,
-            )
-        }
+        } => conclude(&run_many(minutes, seeds, jobs, seed), !no_shrink),
         Verb::Meta { run } => run.plan().map_or_else(unknown_extras, run_twice),
         Verb::Replay { line, trace } => match Plan::from_line(&line.join(" ")) {
             Ok(plan) => run_once(plan, trace, false),
@@ -219,16 +214,17 @@ fn main() -> ExitCode {
             jobs,
             scratch,
             source,
-            table,
+            resume,
         } => {
             let options = Strength {
                 source,
                 scratch: scratch.unwrap_or_else(|| env::temp_dir().join("quorate-strength")),
                 only: names,
+                resume,
                 seeds,
                 jobs: jobs.max(1),
             };
-            plant_bugs(&options, table.as_deref())
+            plant_bugs(&options)
         }
         Verb::Mechanical {
             seed,
@@ -262,16 +258,7 @@ fn run_once(plan: Plan, trace: bool, shrink: bool) -> ExitCode {
     conclude(&summary, shrink)
 }
 
-fn generation(name: &str) -> Result<Generation, String> {
-    Generation::parse(name).ok_or_else(|| "there is no such generation".to_owned())
-}
-
-fn run_many(
-    minutes: Option<u64>,
-    seeds: Option<u64>,
-    jobs: usize,
-    (seed, generation): (Option<u64>, Generation),
-) -> Summary {
+fn run_many(minutes: Option<u64>, seeds: Option<u64>, jobs: usize, seed: Option<u64>) -> Summary {
     let first = seed.unwrap_or_else(|| {
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         since.map_or(0, |since| since.as_secs() * 1_000_000)
@@ -284,7 +271,6 @@ fn run_many(
         seeds: seeds.unwrap_or(u64::MAX),
         jobs: jobs.max(1),
         first,
-        generation,
     };
     soak(options, |report| {
         let runs = runs.fetch_add(1, Ordering::Relaxed) + 1;
@@ -314,43 +300,14 @@ fn run_twice(plan: Plan) -> ExitCode {
     ExitCode::from(1)
 }
 
-fn plant_bugs(options: &Strength, table: Option<&Path>) -> ExitCode {
-    let record = |verdict: Option<&Verdict>| {
-        table.map_or(Ok(()), |file| table::record(file, &options.source, verdict))
-    };
-    // Checks the table before an hour of runs, not after it.
-    if let Err(error) = record(None) {
-        say_error(&error.to_string());
-        return ExitCode::from(2);
-    }
-    let verdicts = strength(options, |verdict| {
-        say(&verdict.to_string());
-        if let Err(error) = record(Some(verdict)) {
-            say_error(&error.to_string());
-        }
-    });
-    let verdicts = match verdicts {
-        Ok(verdicts) => verdicts,
+fn plant_bugs(options: &Strength) -> ExitCode {
+    match strength(options, say) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::from(1),
         Err(error) => {
             say_error(&error.to_string());
-            return ExitCode::from(1);
+            ExitCode::from(1)
         }
-    };
-    let caught = verdicts.iter().filter(|verdict| verdict.ran.caught).count();
-    say(&format!(
-        "caught {caught} of {} planted bugs within {} seeds each",
-        verdicts.len(),
-        options.seeds
-    ));
-    let by_tests = verdicts
-        .iter()
-        .filter(|verdict| verdict.test.is_some())
-        .count();
-    say(&format!("unit tests caught {by_tests} of the others"));
-    if caught + by_tests == verdicts.len() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(1)
     }
 }
 
@@ -362,16 +319,9 @@ fn change_mechanically(options: &Mechanical) -> ExitCode {
             return ExitCode::from(1);
         }
     };
-    let count = |kind: Option<Kind>| {
-        let kinds = fates
-            .iter()
-            .map(|fate| fate.found_by.as_ref().map(|by| by.0));
-        kinds.filter(|found| *found == kind).count()
-    };
-    let [tests, scenarios, seeds] = [Kind::UnitTest, Kind::Scenario, Kind::Seed]
-        .map(Some)
-        .map(count);
-    let survivors = count(None);
+    let finders = || fates.iter().filter_map(|fate| fate.found_by.as_ref());
+    let [tests, scenarios, seeds] = Judge::count(finders());
+    let survivors = fates.len() - finders().count();
     say(&format!(
         "of {} changes, unit tests found {tests}, scenarios {scenarios}, seeds {seeds}; {survivors} survive",
         fates.len()

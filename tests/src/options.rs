@@ -4,19 +4,20 @@
 //! exist. So common faults do not hide rare combinations. No seed damages all copies of a key (see
 //! `nemesis`), so every failure of an oracle is a bug.
 
-mod changes;
+mod basics;
 mod extras;
-mod generation;
-mod moments;
-mod strong;
+mod faults;
+mod features;
+mod focus;
 
 use std::time::Duration;
 
 use quorate_core::{cluster::buckets::DEFAULT_BUCKET, runtime::limits::Limits};
+use quorate_ring::Phase;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use self::{changes::Loss, extras::Extras, generation::Generation, strong::StrongOptions};
-use crate::world::rng::{Rng, nanos};
+pub use self::extras::Extras;
+use crate::world::rng::nanos;
 
 /// The classes of fault a run may contain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -225,6 +226,68 @@ pub struct WorkloadOptions {
     pub timeout: Duration,
 }
 
+/// What clients of strong keys do, and what happens to their votes. Times are in nanoseconds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StrongOptions {
+    /// Clients; each does one operation after the other.
+    pub clients: usize,
+    /// Keys in use at the same time.
+    pub keys: usize,
+    /// Operations on a key, after which clients turn to a new one.
+    pub key_life: u32,
+    /// Mean pause of a client between two operations.
+    pub interval: u64,
+    /// Budget of a request, in milliseconds.
+    pub timeout_ms: u32,
+    /// Deletes among the writes, per million.
+    pub deletes: u32,
+    /// Puts whose values expire, per million.
+    pub mortal: u32,
+    /// Attempts that a client gives up before the node does, per million.
+    pub impatient: u32,
+    /// Attempts without an answer that are repeated, per million.
+    pub retry: u32,
+    /// Longest pause before such a repetition.
+    pub linger: u64,
+    /// Votes and proposals that arrive late, per million.
+    pub late: u32,
+    /// Longest extra delay of these.
+    pub late_max: u64,
+    /// Operations during which the key is damaged on one of its replicas, always the same one, per
+    /// million.
+    pub harm: u32,
+    /// Whether half of the clients speak the Redis protocol.
+    pub redis: bool,
+}
+
+impl StrongOptions {
+    const NONE: Self = Self {
+        clients: 0,
+        keys: 3,
+        key_life: 1_500,
+        interval: 60 * MS,
+        timeout_ms: 1_500,
+        deletes: 150_000,
+        mortal: 0,
+        impatient: 0,
+        retry: 700_000,
+        linger: 0,
+        late: 0,
+        late_max: 0,
+        harm: 0,
+        redis: false,
+    };
+}
+
+/// When a node dies for good.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// At a random moment.
+    AnyTime,
+    /// Just after a ring change has reached this step.
+    In(Phase),
+}
+
 /// How often the nemesis strikes. Times are in nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NemesisOptions {
@@ -232,8 +295,6 @@ pub struct NemesisOptions {
     pub interval: u64,
     /// Longest time a fault lasts.
     pub lasts_max: u64,
-    /// Damage to records that strikes a hot key, per million.
-    pub hot: u32,
 }
 
 /// How often Merkle trees are compared and audited.
@@ -313,281 +374,42 @@ const MS: u64 = 1_000_000;
 const MB: u64 = 1_000_000;
 
 impl Options {
-    /// The options that belong to a seed.
+    /// Draws the options of a seed.
+    ///
+    /// Each step has a random stream of its own, so a new step changes nothing that the others draw.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
-        Self::of(seed, Generation::Newest)
-    }
-
-    /// The options of a seed in an earlier generation.
-    #[must_use]
-    pub fn of(seed: u64, generation: Generation) -> Self {
-        match generation {
-            Generation::First => Self::first_generation(seed).with_plain_reads(),
-            Generation::Second => Self::second_generation(seed).with_plain_reads(),
-            Generation::Third => Self::third_generation(seed).with_plain_reads(),
-            Generation::Fourth => Self::fourth_generation(seed),
-            Generation::Fifth => Self::fourth_generation(seed).with_aimed_faults(),
-            Generation::Sixth => Self::of(seed, Generation::Fifth).with_moments(false),
-            Generation::Seventh => Self::of(seed, Generation::Fifth).with_moments(true),
-            Generation::Eighth => Self::of(seed, Generation::Seventh).with_replacements(),
-            Generation::Ninth => Self::of(seed, Generation::Eighth).with_promptness(),
-            Generation::Tenth => Self::of(seed, Generation::Ninth).with_strong_keys(),
-            Generation::Eleventh => Self::of(seed, Generation::Tenth)
-                .with_duels()
-                .without_late_retries()
-                .with_neighbours(),
-            Generation::Twelfth => Self::of(seed, Generation::Eleventh).with_listings(),
-            Generation::Thirteenth => Self::of(seed, Generation::Twelfth).with_full_keys(),
-            Generation::Fourteenth => Self::of(seed, Generation::Thirteenth).with_lost_joiners(),
-            Generation::Newest => Self::of(seed, Generation::Fourteenth)
-                .with_patient_strong_clients()
-                .with_lost_nodes()
-                .with_small_rings(),
-        }
-    }
-
-    /// In a third of the runs, clients list keys during faults.
-    fn with_listings(mut self) -> Self {
-        self.listing_interval = *Rng::new(self.seed, 0x091f).pick(&[None, None, Some(500 * MS)]);
-        self
-    }
-
-    /// In half of the runs, some keys share leaves.
-    fn with_neighbours(mut self) -> Self {
-        self.workload.neighbours = Rng::new(self.seed, 0x091e).chance(500_000);
-        self
-    }
-
-    /// Reads without hedging and without digests.
-    const fn with_plain_reads(mut self) -> Self {
-        self.limits.hedge_min = self.limits.replica_limit_max;
-        self.limits.full_max = u32::MAX;
-        self
-    }
-
-    fn fourth_generation(seed: u64) -> Self {
-        Self::third_generation(seed)
+        Self::basic(seed)
+            .with_rare_faults()
+            .with_load()
+            // Features come after the faults, because damage to records rules out ring changes.
+            .with_timestamps()
+            .with_ring_changes()
             .with_gc()
             .with_fallbacks()
             .with_client_behaviour()
+            .with_administration()
             .with_digests()
+            .with_neighbours()
+            .with_strong_keys()
+            // Each of these steps may narrow the run, and overrides the steps before it.
             .with_lost_directories()
+            .with_targeted_faults()
+            .with_disk_races()
+            .with_replacements()
+            .with_availability()
+            .with_duels()
+            // These steps come last, because they apply only if the finished run allows them.
+            .without_late_retries()
+            .with_full_keys()
+            .with_lost_joiners()
+            .with_patient_strong_clients()
+            .with_lost_nodes()
+            .with_small_rings()
     }
 
-    /// In many runs, replicas send digests in place of small values too.
-    fn with_digests(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, 0x0a5d);
-        let usual = Limits::default().full_max;
-        self.limits.full_max = *rng.pick(&[usual, usual, 0, 0, 16, 200]);
-        self
-    }
-
-    /// In some runs, one node loses its directory from time to time.
-    fn with_lost_directories(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, 0x0907);
-        if !self.classes.harm_records() && rng.chance(500_000) {
-            self.extras = Extras {
-                wipe: rng.chance(500_000),
-                restore: rng.chance(500_000),
-                damaged_journal: rng.chance(500_000),
-                clone: rng.chance(300_000),
-                lying_disk: false,
-            };
-            if self.extras != Extras::NONE {
-                self.workload.w_min = 2;
-            }
-            // Without other faults, many tombstones are collected between a backup and its restore.
-            if self.extras.restore && rng.chance(400_000) {
-                self.classes = Classes::default();
-                self.ring_interval = None;
-                self.nemesis.interval = self.nemesis.interval.max(3_000 * MS);
-            }
-        }
-        self
-    }
-
-    /// In some runs, faults are aimed at moments that chance rarely meets, mostly without other
-    /// faults.
-    fn with_aimed_faults(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, 0x0917);
-        if rng.chance(500_000) {
-            self.disk.scans = Scans::AtOnce;
-        }
-        if self.classes.harm_records() || !rng.chance(350_000) {
-            return self;
-        }
-        if self.ring_interval.is_some() && rng.chance(200_000) {
-            self.classes.turning = true;
-            return self;
-        }
-        self.classes = Classes::default();
-        self.net.loss = 0;
-        self.nemesis.interval = rng.between(500, 2_500) * MS;
-        self.nemesis.lasts_max = rng.between(1_000, 6_000) * MS;
-        self.extras = Extras::NONE;
-        self.ring_interval = None;
-        match rng.below(5) {
-            0 | 1 => {
-                self.classes.turning = true;
-                self.spare = self.spare.max(1 + rng.index(3));
-                self.ring_interval = Some(rng.between(1_000, 4_000) * MS);
-                self.sloppy |= rng.chance(600_000);
-            }
-            2 | 3 => {
-                self.classes.late_word = true;
-                self.nemesis.interval = rng.between(2_500, 6_000) * MS;
-                self.extras.restore = true;
-                self.workload.w_min = *rng.pick(&[1, 2]);
-                self.workload.own_quorum = 500_000;
-            }
-            _ => self.classes.straggler = true,
-        }
-        let mut options = self.gc_at_once(&mut rng);
-        options.trees.audit_pause = Duration::from_millis(500);
-        if !options.classes.late_word {
-            options.workload.interval = 25 * MS;
-        }
-        options.workload.deletes = 400_000;
-        options.workload.contextual = 950_000;
-        options
-    }
-
-    fn third_generation(seed: u64) -> Self {
-        let mut options = Self::second_generation(seed);
-        let mut rng = Rng::new(seed, 0x0904);
-        options.classes.brownout = rng.chance(250_000);
-        options.net.bandwidth = *rng.pick(&[0, 0, 0, 30 * MB, 3 * MB, MB / 2]);
-        options.workload.impatient = *rng.pick(&[0, 0, 20_000, 200_000]);
-        options.workload.reuse = *rng.pick(&[0, 0, 10_000, 100_000]);
-        options.trees = TreeOptions {
-            interval: Duration::from_secs(*rng.pick(&[1, 2, 4, 8])),
-            audit_pause: Duration::from_millis(*rng.pick(&[2_000, 8_000, 16_000, 16_000])),
-        };
-        // Large values and many siblings cost most of the time and rarely find more.
-        options.workload.value_max = *rng.pick(&[32, 32, 100, 100, 100, 300, 1_000]);
-        options.workload.gets = *rng.pick(&[200_000, 500_000, 500_000, 700_000]);
-        options.workload.contextual = *rng.pick(&[500_000, 800_000, 950_000, 950_000]);
-        let mut rng = Rng::new(seed, 0x0905);
-        options.lww = rng.chance(120_000);
-        options.workload.mortal = *rng.pick(&[0, 0, 0, 20_000, 300_000]);
-        options.workload.ttl_max_ms = *rng.pick(&[10, 1_000, 10_000]);
-        options
-    }
-
-    /// In most runs, tombstones are garbage-collected: in some as soon as no client can retry an
-    /// operation, in others at once, and then clients never retry.
-    fn with_gc(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, 0x0909);
-        let kind = rng.below(10);
-        if kind < 3 {
-            return self;
-        }
-        let work = &mut self.workload;
-        work.deletes = *rng.pick(&[50_000, 300_000, 500_000]);
-        if kind < 6 {
-            let longest = Duration::from_nanos(self.nemesis.lasts_max);
-            self.limits.tombstone_age = work.timeout * 6 + longest + Duration::from_secs(2);
-            return self;
-        }
-        self.gc_at_once(&mut rng)
-    }
-
-    /// Tombstones are collected as soon as all owners agree, and clients never retry.
-    fn gc_at_once(mut self, rng: &mut Rng) -> Self {
-        let work = &mut self.workload;
-        self.limits.tombstone_age = Duration::from_millis(*rng.pick(&[0, 50, 300, 1_000]));
-        self.limits.closed_epochs_min = *rng.pick(&[1, 1, 4, 16]);
-        work.retry = 0;
-        work.needless_retry = 0;
-        work.impatient = 0;
-        work.reuse = 0;
-        self.trees.audit_pause = Duration::from_millis(*rng.pick(&[500, 1_000, 4_000]));
-        work.keys = work.keys.min(work.hot_keys + 30);
-        self
-    }
-
-    /// Clients send contexts with reads and cancel requests; operators drain nodes and change
-    /// buckets.
-    fn with_client_behaviour(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, 0x0916);
-        self.workload.sessions = *rng.pick(&[0, 100_000, 900_000]);
-        self.workload.fickle = *rng.pick(&[0, 0, 10_000, 200_000]);
-        let mut rng = Rng::new(self.seed, 0x0908);
-        let drains = rng.chance(200_000);
-        self.drain_interval = drains.then(|| rng.between(500, 4_000) * MS);
-        let mut rng = Rng::new(self.seed, 0x0b0c);
-        let defines = rng.chance(300_000);
-        self.bucket_interval = defines.then(|| rng.between(300, 5_000) * MS);
-        self
-    }
-
-    /// In many runs, fallbacks keep hints for replicas that are down.
-    fn with_fallbacks(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, 0x0906);
-        self.sloppy = rng.chance(600_000);
-        self.workload.strict = *rng.pick(&[0, 0, 50_000, 300_000]);
-        self.workload.primary = *rng.pick(&[0, 50_000, 300_000]);
-        if self.sloppy && rng.chance(200_000) {
-            self.limits.hint_bytes_max =
-                usize::try_from(rng.between(2_000, 50_000)).expect("small");
-        }
-        self
-    }
-
-    /// Whether this node's wall clock may be wrong. If values expire, the last write wins or keys are
-    /// strong, only the first node's may be, and none while the ring changes: a ring of two could not outvote
-    /// it.
-    #[must_use]
-    pub const fn may_be_wrong(&self, node: usize) -> bool {
-        let needs_time = self.lww || self.workload.mortal > 0 || self.strong.clients > 0;
-        !needs_time || (node == 0 && self.ring_interval.is_none())
-    }
-
-    /// The bucket that clients use.
-    #[must_use]
-    pub const fn bucket(&self) -> &'static str {
-        if self.lww { LWW_BUCKET } else { DEFAULT_BUCKET }
-    }
-
-    fn second_generation(seed: u64) -> Self {
-        let mut options = Self::first_generation(seed);
-        // A separate random stream, so that older seeds keep their meaning.
-        let mut rng = Rng::new(seed, 0x0902);
-        let classes = &mut options.classes;
-        classes.silent_loss = rng.chance(200_000);
-        classes.misdirected = rng.chance(150_000);
-        classes.disk_full = rng.chance(250_000);
-        classes.clog = rng.chance(300_000);
-        classes.odd_partitions = rng.chance(400_000);
-        classes.overload = rng.chance(150_000);
-        if classes.silent_loss || classes.misdirected {
-            options.workload.w_min = 2;
-        }
-        options.net.spread = *rng.pick(&[1, 1, 4, 16]);
-        options.net.busy = *rng.pick(&[0, 0, 0, 20 * US, 200 * US]);
-        options.workload.huge = *rng.pick(&[0, 0, 0, 0, 0, 0, 0, 500]);
-        options.workload.forged = *rng.pick(&[0, 0, 5_000, 50_000]);
-        options.workload.hasty = *rng.pick(&[0, 0, 20_000, 200_000]);
-        options.limits = limits(&mut rng);
-        options.nemesis.hot = 500_000;
-        classes_of_harm(&mut options, &mut rng);
-        options.with_ring_changes()
-    }
-
-    /// In some runs the ring changes.
-    fn with_ring_changes(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, 0x0903);
-        // The key's place decides which replica may be damaged, so owners must not change.
-        if !self.classes.harm_records() && rng.chance(400_000) {
-            self.spare = 1 + rng.index(3);
-            self.ring_interval = Some(rng.between(300, 3_000) * MS);
-        }
-        self
-    }
-
-    /// The same run with faults of whole directories, which strike one node. Other damage to disks
-    /// is switched off, because it could hit the last copy.
+    /// Adds faults of whole directories, which strike one node. Switches off other damage to disks,
+    /// because it could hit the last copy.
     #[must_use]
     pub fn with_extras(mut self, extras: Extras) -> Self {
         if extras != Extras::NONE {
@@ -602,176 +424,41 @@ impl Options {
         self
     }
 
-    fn first_generation(seed: u64) -> Self {
-        let mut rng = Rng::new(seed, 0x0901);
-        let classes = classes(&mut rng);
-        let w_min = if classes.bit_rot { 2 } else { 1 };
-        Self {
-            seed,
-            duration: 30_000 * MS,
-            encode: true,
-            nodes: *rng.pick(&[5, 5, 5, 5, 3, 4, 6, 7]),
-            spare: 0,
-            ring_interval: None,
-            drain_interval: None,
-            listing_interval: None,
-            bucket_interval: None,
-            replicas: 3,
-            classes,
-            net: net(&mut rng),
-            disk: DiskOptions {
-                sync_min: 200 * US,
-                sync_mean: rng.between(100, 900) * US,
-                tail: *rng.pick(&[0, 1_000, 20_000]),
-                tail_max: 60 * MS,
-                group_max: *rng.pick(&[1, 4, 64, 64, 256]),
-                told_mean: 0,
-                scans: Scans::InTurn,
-                reads_at_once: true,
-            },
-            workload: workload(&mut rng, w_min),
-            nemesis: NemesisOptions {
-                interval: rng.between(500, 5_000) * MS,
-                lasts_max: rng.between(500, 8_000) * MS,
-                hot: 0,
-            },
-            trees: TreeOptions {
-                interval: Duration::from_secs(2),
-                audit_pause: Duration::from_secs(2),
-            },
-            limits: Limits::default(),
-            replaces_in_turn: false,
-            wall_shift_ms: 0,
-            lww: false,
-            sloppy: false,
-            extras: Extras::NONE,
-            loss: None,
-            strong: StrongOptions::NONE,
-            muted: Vec::new(),
-        }
-    }
-
-    /// A run without faults, for scripted scenarios.
+    /// Returns true if this node's wall clock may be wrong. If results depend on the time, only the
+    /// first node's clock may be, and none if the ring changes: a ring of two could not outvote it.
     #[must_use]
-    pub fn calm(seed: u64) -> Self {
-        let mut options = Self::first_generation(seed);
-        options.nodes = 5;
-        options.spare = 0;
-        options.ring_interval = None;
-        options.classes = Classes::default();
-        options.net = NetOptions {
-            delay_min: 200 * US,
-            delay_mean: 100 * US,
-            tail: 0,
-            tail_max: 0,
-            loss: 0,
-            duplicate: 0,
-            reorder: false,
-            client_loss: 0,
-            spread: 1,
-            busy: 0,
-            bandwidth: 0,
-        };
-        options.disk.tail = 0;
-        options
+    pub const fn may_be_wrong(&self, node: usize) -> bool {
+        let needs_time = self.lww || self.workload.mortal > 0 || self.strong.clients > 0;
+        !needs_time || (node == 0 && self.ring_interval.is_none())
     }
 
-    /// A hash of all options but `encode`.
+    /// Returns the name of the bucket that clients use.
+    #[must_use]
+    pub const fn bucket(&self) -> &'static str {
+        if self.lww { LWW_BUCKET } else { DEFAULT_BUCKET }
+    }
+
+    /// Returns true if every message arrives soon, unless its link is cut.
+    #[must_use]
+    pub fn delivers_in_time(&self) -> bool {
+        let net = &self.net;
+        let delay = (net.delay_min + net.delay_mean) * net.spread;
+        net.loss == 0 && net.tail == 0 && net.busy == 0 && net.bandwidth == 0 && delay < 20 * MS
+    }
+
+    /// Returns true if nodes have the product's limits. With smaller ones, a read may fail for a limit
+    /// that its error does not name.
+    #[must_use]
+    pub fn has_usual_limits(&self) -> bool {
+        self.limits.replica_keys_max == Limits::default().replica_keys_max
+    }
+
+    /// Returns a hash of all options but `encode`.
     #[must_use]
     pub fn hash(&self) -> u64 {
         let mut same = self.clone();
         same.encode = true;
         xxh3_64(format!("{same:?}").as_bytes())
-    }
-}
-
-fn classes(rng: &mut Rng) -> Classes {
-    let mut on = |per_million| rng.chance(per_million);
-    Classes {
-        crash: on(700_000),
-        power_cut: on(300_000),
-        pause: on(400_000),
-        partition: on(600_000),
-        clock: on(400_000),
-        slow_disk: on(300_000),
-        bit_rot: on(250_000),
-        fsync_error: on(200_000),
-        ..Classes::default()
-    }
-}
-
-fn classes_of_harm(options: &mut Options, rng: &mut Rng) {
-    options.classes.ambush = options.classes.bit_rot && rng.chance(500_000);
-}
-
-/// Mostly the product's limits; sometimes so small that nodes reach them all the time.
-fn limits(rng: &mut Rng) -> Limits {
-    // Caches hide damage to disks, so half of the runs have none. The size is fixed here: another
-    // one would change the kept seeds that have large values.
-    let mut limits = Limits {
-        recent_bytes_max: if rng.chance(500_000) { 0 } else { 64 << 20 },
-        ..Limits::default()
-    };
-    if rng.chance(750_000) {
-        return limits;
-    }
-    let mut small = |least, most| usize::try_from(rng.between(least, most)).expect("small");
-    limits.requests_max = small(8, 64);
-    limits.replica_keys_max = small(16, 64);
-    limits.store_bytes_max = small(4_096, 65_536);
-    limits.key_queue_max = small(4, 32);
-    limits.repairs_max = small(32, 64);
-    limits.recent_bytes_max = small(0, 65_536);
-    limits.listing_records_max = small(1, 32);
-    limits
-}
-
-fn net(rng: &mut Rng) -> NetOptions {
-    NetOptions {
-        delay_min: rng.between(50, 500) * US,
-        delay_mean: rng.between(50, 2_000) * US,
-        tail: *rng.pick(&[0, 1_000, 10_000, 50_000]),
-        tail_max: rng.between(10, 2_000) * MS,
-        loss: *rng.pick(&[0, 0, 1_000, 10_000, 50_000]),
-        duplicate: *rng.pick(&[0, 0, 1_000, 20_000]),
-        reorder: rng.chance(700_000),
-        client_loss: *rng.pick(&[0, 1_000, 20_000]),
-        spread: 1,
-        busy: 0,
-        bandwidth: 0,
-    }
-}
-
-fn workload(rng: &mut Rng, w_min: u8) -> WorkloadOptions {
-    let hot_keys = *rng.pick(&[1, 2, 4, 8]);
-    WorkloadOptions {
-        clients: *rng.pick(&[1, 4, 12, 12, 24]),
-        interval: 10 * MS,
-        hot_keys,
-        keys: hot_keys + rng.index(300),
-        neighbours: false,
-        gets: *rng.pick(&[200_000, 400_000, 500_000, 700_000]),
-        deletes: *rng.pick(&[0, 50_000, 300_000]),
-        contextual: *rng.pick(&[500_000, 800_000, 950_000]),
-        conditional: *rng.pick(&[0, 50_000]),
-        retry: *rng.pick(&[0, 500_000, 900_000]),
-        needless_retry: *rng.pick(&[0, 20_000, 200_000]),
-        own_quorum: *rng.pick(&[0, 100_000, 500_000]),
-        w_min,
-        value_max: *rng.pick(&[32, 100, 1_000, 4_000]),
-        timeout: Duration::from_millis(rng.between(300, 3_000)),
-        huge: 0,
-        forged: 0,
-        hasty: 0,
-        impatient: 0,
-        reuse: 0,
-        strict: 0,
-        primary: 0,
-        mortal: 0,
-        ttl_max_ms: 10_000,
-        sessions: 0,
-        fickle: 0,
-        crowds: 0,
     }
 }
 

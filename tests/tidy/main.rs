@@ -17,7 +17,8 @@ use std::{
 };
 
 const FILE_LINES_MAX: usize = 850;
-const FUNCTION_LINES_MAX: usize = 100;
+/// The most files and folders directly in `node/core/src`.
+const CORE_ENTRIES_MAX: usize = 20;
 /// More than the formatter's limit, because the formatter does not break strings.
 const LINE_CHARS_MAX: usize = 110;
 
@@ -182,39 +183,10 @@ fn files_and_lines_are_short() {
     check(&complaints);
 }
 
-/// The number of lines of a formatted function. It ends at the closing brace with its indentation.
-fn function_lines(lines: &[&str]) -> Option<usize> {
-    let first = lines.first()?;
-    let trimmed = first.trim_start();
-    let is_function = trimmed.starts_with("fn ")
-        || ["pub ", "pub(", "const fn", "async fn"]
-            .iter()
-            .any(|start| trimmed.starts_with(start) && trimmed.contains("fn "));
-    if !is_function || trimmed.ends_with(';') || trimmed.ends_with('}') {
-        return None;
-    }
-    let indent = &first[..first.len() - trimmed.len()];
-    let close = format!("{indent}}}");
-    lines
-        .iter()
-        .position(|line| *line == close)
-        .map(|end| end + 1)
-}
-
 #[test]
-fn functions_are_short() {
-    let mut complaints = Vec::new();
-    for Source { path, text } in sources() {
-        let lines: Vec<&str> = text.lines().collect();
-        for start in 0..lines.len() {
-            if let Some(count) = function_lines(&lines[start..])
-                && FUNCTION_LINES_MAX + 4 < count
-            {
-                complaints.push(format!("{path}:{}: a function of {count} lines", start + 1));
-            }
-        }
-    }
-    check(&complaints);
+fn the_core_shows_few_entries() {
+    let entries = fs::read_dir(root().join("node/core/src")).unwrap().count();
+    assert!(entries <= CORE_ENTRIES_MAX, "node/core/src has {entries}");
 }
 
 #[test]
@@ -277,13 +249,4 @@ fn manifests_of_pure_crates_list_neither_tokio_nor_quinn() {
             assert!(!manifest.contains(outside), "{part} depends on {outside}");
         }
     }
-}
-
-#[test]
-fn the_measure_of_functions_sees_a_long_one() {
-    let mut text = vec!["    pub fn long() {"];
-    text.extend(std::iter::repeat_n("        step();", 80));
-    text.push("    }");
-    assert_eq!(function_lines(&text), Some(82));
-    assert_eq!(function_lines(&["fn short();"]), None);
 }

@@ -123,7 +123,6 @@ pub struct Nemesis {
     nodes: usize,
     keys: usize,
     hot_keys: usize,
-    hot: u32,
     /// The one node whose whole directory may be damaged.
     victim: usize,
     muted: Vec<&'static str>,
@@ -143,7 +142,6 @@ impl Nemesis {
             nodes: options.nodes + options.spare,
             keys: options.workload.keys,
             hot_keys: options.workload.hot_keys,
-            hot: options.nemesis.hot,
             victim: if options.classes.lost_joiner {
                 options.nodes
             } else {
@@ -241,7 +239,7 @@ impl Nemesis {
     }
 
     fn some_key(&mut self) -> usize {
-        let hot = self.rng.chance(self.hot);
+        let hot = self.rng.chance(500_000);
         self.rng.index(if hot { self.hot_keys } else { self.keys })
     }
 

@@ -12,10 +12,9 @@
 //! END
 //! ```
 //!
-//! Lines are found however they are formatted, and must be in the function exactly once. That
-//! survives most refactorings, unlike a diff; what does not survive is noticed by a test.
-//!
-//! A bug that few seeds find names one of them in a line `# Seed: N`. The search begins there.
+//! The lines to find must occur in the function exactly once, in any formatting. Unlike a diff, this
+//! survives most refactorings, and a test names the bugs that do not. Of the lines that begin with `#`,
+//! only `Breaks` is read.
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, io, ops::Range, path::Path};
 
@@ -29,12 +28,6 @@ pub struct Mutant {
     pub name: String,
     /// What it breaks, in a few words.
     pub breaks: String,
-    /// The rows of the list of failures, and the invariants, that it belongs to.
-    pub failures: String,
-    /// The promise that it breaks.
-    pub promise: String,
-    /// The first seed to try.
-    pub seed: u64,
     /// The lines that it replaces.
     pub edits: Vec<Edit>,
 }
@@ -143,13 +136,9 @@ impl Mutant {
         if edits.iter().any(|edit| edit.find.is_empty()) {
             return Err(wrong("nothing to find"));
         }
-        let seed = header("Seed").map_or(Ok(0), |seed| seed.parse());
         Ok(Self {
             name: name.to_owned(),
             breaks: header("Breaks").ok_or_else(|| wrong("no line `# Breaks: `"))?,
-            failures: header("Failures").ok_or_else(|| wrong("no line `# Failures: `"))?,
-            promise: header("Promise").ok_or_else(|| wrong("no line `# Promise: `"))?,
-            seed: seed.map_err(|_| wrong("the seed is no number"))?,
             edits,
         })
     }
@@ -295,7 +284,7 @@ mod tests {
     #[test]
     fn what_is_no_bug_is_refused() {
         assert!(Mutant::parse("x", "").is_err());
-        assert!(Mutant::parse("x", &TEXT.replace("# Promise: P1\n", "")).is_err());
+        assert!(Mutant::parse("x", &TEXT.replace("# Breaks: all\n", "")).is_err());
         assert!(Mutant::parse("x", &TEXT.replace("END\n", "")).is_err());
     }
 }

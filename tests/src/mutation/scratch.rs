@@ -1,18 +1,13 @@
-//! The copy of the sources in which bugs are planted, built and run.
+//! The copy of the sources in which bugs are planted and built.
 
 use std::{
     collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    thread,
-    time::{Duration, Instant},
 };
 
-use super::{
-    StrengthError,
-    mutant::{self, Mutant},
-};
+use super::StrengthError;
 
 /// The parts of the workspace that a build needs.
 const PARTS: [&str; 10] = [
@@ -32,19 +27,6 @@ const PARTS: [&str; 10] = [
 #[derive(Debug)]
 pub struct Scratch {
     root: PathBuf,
-}
-
-/// The result of the runs of one build.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ran {
-    /// Whether a promise was broken.
-    pub caught: bool,
-    /// Seeds run.
-    pub seeds: u64,
-    /// Simulated seconds.
-    pub simulated: u64,
-    /// The broken promise.
-    pub said: String,
 }
 
 impl Scratch {
@@ -93,7 +75,7 @@ impl Scratch {
         let output = cargo
             .arg("--message-format=json-render-diagnostics")
             .output()?;
-        // A test of a package comes with the package's programs, and is the one that is meant.
+        // `cargo test` also builds the package's binaries, which must not be taken for the test.
         let is_test = command.starts_with("test");
         let built = String::from_utf8_lossy(&output.stdout);
         let program = built.lines().find_map(|line| {
@@ -110,90 +92,6 @@ impl Scratch {
             .skip_while(|l| !l.starts_with("error"))
             .collect();
         Err(StrengthError::Build(errors.join("\n")))
-    }
-
-    /// Runs seeds with one bug switched on, or none, until a promise breaks.
-    ///
-    /// # Errors
-    ///
-    /// If the simulator cannot be started.
-    pub fn run(
-        &self,
-        bug: Option<&Mutant>,
-        seeds: u64,
-        jobs: usize,
-        most: Duration,
-    ) -> Result<Ran, StrengthError> {
-        let log = self.root.join("target/strength.log");
-        let (name, seed) = bug.map_or(("", 0), |bug| (&bug.name, bug.seed));
-        let started = Instant::now();
-        let mut child = Command::new(self.target().join("release/quorate-sim"))
-            .args(["soak", "--no-shrink", "--seed", &seed.to_string()])
-            .env(mutant::SWITCH, name)
-            .args(["--seeds", &seeds.to_string()])
-            .args(["--jobs", &jobs.to_string()])
-            .stdin(Stdio::null())
-            .stdout(fs::File::create(&log)?)
-            .stderr(Stdio::null())
-            .spawn()?;
-        let status = loop {
-            if let Some(status) = child.try_wait()? {
-                break Some(status);
-            }
-            if most < started.elapsed() {
-                child.kill()?;
-                child.wait()?;
-                break None;
-            }
-            thread::sleep(Duration::from_millis(50));
-        };
-        let mut ran = Ran::read(&fs::read_to_string(&log)?);
-        ran.caught = status.is_none_or(|status| !status.success());
-        if status.is_none() {
-            ran.said = "no run that does not end".into();
-        } else if ran.caught && ran.said.is_empty() {
-            ran.said = "no death of the simulator".into();
-        }
-        Ok(ran)
-    }
-
-    /// The name of a unit test of the core that fails with this bug, if there is one.
-    ///
-    /// # Errors
-    ///
-    /// If the tests cannot be started.
-    pub fn failing_test(&self, bug: &Mutant) -> Result<Option<String>, StrengthError> {
-        let mut tests = self.cargo(&["test", "-p", "quorate-core", "--lib"]);
-        let output = tests.env(mutant::SWITCH, &bug.name).output()?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        let failed = said
-            .lines()
-            .filter_map(|line| line.strip_suffix(" ... FAILED"))
-            .min();
-        Ok(failed
-            .and_then(|path| path.rsplit("::").next())
-            .map(str::to_owned))
-    }
-}
-
-impl Ran {
-    /// Parses the output of `soak`.
-    fn read(text: &str) -> Self {
-        let number = |after: &str| {
-            let summary = text.lines().find(|line| line.starts_with("seeds "))?;
-            let rest = &summary[summary.find(after)? + after.len()..];
-            rest.split(|c: char| !c.is_ascii_digit())
-                .next()?
-                .parse()
-                .ok()
-        };
-        let said = text.lines().find(|line| line.contains(" broken at "));
-        Self {
-            caught: false,
-            seeds: number("seeds ").unwrap_or(0),
-            simulated: number("simulated ").unwrap_or(0),
-            said: said.unwrap_or_default().to_owned(),
-        }
     }
 }
 
@@ -229,19 +127,4 @@ fn copy(from: &Path, to: &Path, planted: &BTreeMap<PathBuf, String>) -> io::Resu
         copy(&from.join(name), &to.join(name), planted)?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::run::soak::Summary;
-
-    #[test]
-    fn the_summary_of_a_soak_is_understood() {
-        let mut summary = Summary::default();
-        (summary.seeds, summary.simulated) = (12, 345_000_000_000);
-        let ran = Ran::read(&format!("P1 broken at 3.5: gone\n{summary}\nreplay"));
-        assert_eq!((ran.seeds, ran.simulated), (12, 345));
-        assert_eq!(ran.said, "P1 broken at 3.5: gone");
-    }
 }

@@ -1,110 +1,93 @@
-//! The table of planted bugs in a Markdown file: one row for each bug, between two markers.
-//!
-//! A run replaces the rows of the bugs that it planted and keeps the others. Bugs that were never
-//! planted have a row too, so that the table shows what is untested.
+//! The table in `tests/mutants/README.md`, which says for each planted bug what found it last.
 
-use std::{fs, io, path::Path};
+use std::{
+    collections::BTreeMap,
+    fmt::Write as _,
+    fs, io,
+    path::{Path, PathBuf},
+};
 
-use super::{StrengthError, Verdict, mutant, mutant::Mutant};
+use super::mutant::Mutant;
 
-const BEGIN: &str = "<!-- written by `quorate-sim strength --table`: begin -->\n";
-const END: &str = "<!-- end -->";
-const HEAD: &str = "\n| planted bug | what it breaks | seeds | simulated | found by |\n\
-    |---|---|---|---|---|\n";
+const HEAD: &str = "| planted bug | what it breaks | found by | failure |\n|---|---|---|---|\n";
 
-/// Updates the table in `file`: with a result, or only with the list of bugs.
-///
-/// # Errors
-///
-/// If the file has no markers, or files cannot be read or written.
-pub fn record(file: &Path, source: &Path, verdict: Option<&Verdict>) -> Result<(), StrengthError> {
-    let text = fs::read_to_string(file)?;
-    let new = updated(&text, &mutant::all(source)?, verdict).ok_or_else(|| {
-        let message = format!("{} has no markers of a table", file.display());
-        io::Error::new(io::ErrorKind::InvalidData, message)
-    })?;
-    if new != text {
-        fs::write(file, new)?;
+/// The table, with a row for every planted bug.
+#[derive(Debug)]
+pub(super) struct Table {
+    file: PathBuf,
+    /// The text above the table.
+    introduction: String,
+    /// The cells of each row after the first, by the name of the bug.
+    rows: BTreeMap<String, [String; 3]>,
+}
+
+impl Table {
+    /// Reads the table of the workspace at `source`. Adds rows for new bugs, and drops those of bugs
+    /// that are gone.
+    pub(super) fn load(source: &Path, mutants: &[Mutant]) -> io::Result<Self> {
+        let file = source.join("tests/mutants/README.md");
+        let text = fs::read_to_string(&file)?;
+        let (introduction, old) = text.split_once(HEAD).unwrap_or((&text, ""));
+        let row = |mutant: &Mutant| {
+            let start = format!("| `{}` | ", mutant.name);
+            let cells = old.lines().find_map(|line| {
+                let mut cells = line.strip_prefix(&start)?.strip_suffix(" |")?.rsplit(" | ");
+                cells.next().zip(cells.next())
+            });
+            let (failure, finder) = cells.unwrap_or(("not tried yet", "–"));
+            let cells = [mutant.breaks.as_str(), finder, failure];
+            (mutant.name.clone(), cells.map(str::to_owned))
+        };
+        Ok(Self {
+            file,
+            introduction: introduction.to_owned(),
+            rows: mutants.iter().map(row).collect(),
+        })
     }
-    Ok(())
-}
 
-fn updated(text: &str, mutants: &[Mutant], verdict: Option<&Verdict>) -> Option<String> {
-    let (before, rest) = text.split_once(BEGIN)?;
-    let (old, after) = rest.split_once(END)?;
-    let rows = mutants.iter().map(|mutant| {
-        let fresh = verdict.filter(|verdict| verdict.mutant.name == mutant.name);
-        let result = fresh
-            .map(result)
-            .or_else(|| kept(old, &mutant.name))
-            .unwrap_or_else(|| "– | – | not tried yet".to_owned());
-        format!("| `{}` | {} | {result} |\n", mutant.name, mutant.breaks)
-    });
-    let rows: String = rows.collect();
-    Some(format!("{before}{BEGIN}{HEAD}{rows}\n{END}{after}"))
-}
+    /// Returns the name of the judge that found the bug last.
+    pub(super) fn finder(&self, bug: &str) -> String {
+        let [_, finder, _] = &self.rows[bug];
+        finder.clone()
+    }
 
-/// The last three cells of a row.
-fn result(verdict: &Verdict) -> String {
-    let ran = &verdict.ran;
-    let by = match &verdict.test {
-        _ if ran.caught => verdict.oracle().to_owned(),
-        Some(test) => format!("**no seed**; the unit test `{test}`"),
-        None => "**missed**".to_owned(),
-    };
-    let from = match verdict.mutant.seed {
-        0 => String::new(),
-        seed => format!(", from {seed}"),
-    };
-    format!("{}{from} | {} s | {by}", ran.seeds, ran.simulated)
-}
-
-/// The same cells from an earlier run.
-fn kept(old: &str, name: &str) -> Option<String> {
-    let start = format!("| `{name}` | ");
-    let row = old.lines().find_map(|line| line.strip_prefix(&start))?;
-    let (_, result) = row.strip_suffix(" |")?.split_once(" | ")?;
-    Some(result.to_owned())
+    /// Replaces the result of one bug, and writes the file.
+    pub(super) fn record(&mut self, bug: &str, finder: &str, failure: &str) -> io::Result<()> {
+        if let Some([_, old_finder, old_failure]) = self.rows.get_mut(bug) {
+            finder.clone_into(old_finder);
+            failure.clone_into(old_failure);
+        }
+        let mut text = format!("{}{HEAD}", self.introduction);
+        for (name, cells) in &self.rows {
+            let _ = writeln!(text, "| `{name}` | {} |", cells.join(" | "));
+        }
+        fs::write(&self.file, text)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mutation::scratch::Ran;
-
-    fn bug(name: &str, breaks: &str) -> Mutant {
-        Mutant {
-            name: name.to_owned(),
-            breaks: breaks.to_owned(),
-            failures: String::new(),
-            promise: String::new(),
-            seed: 0,
-            edits: Vec::new(),
-        }
-    }
 
     #[test]
-    fn a_run_replaces_its_own_row_and_keeps_the_others() {
-        let bugs = [bug("a", "new words"), bug("b", "bb"), bug("c", "cc")];
-        let ran = Ran {
-            caught: true,
-            seeds: 2,
-            simulated: 70,
-            said: "durability (P1) broken at 3.5 s: gone".to_owned(),
-        };
-        let verdict = Verdict {
-            mutant: bugs[1].clone(),
-            ran,
-            test: None,
-        };
-        let old = "| `a` | old words | 5 | 9 s | age |\n| `b` | bb | 7 | 8 s | x |\n\
-            | `gone` | - | 1 | 1 s | y |\n";
-        let text = format!("before\n{BEGIN}{old}{END}\nafter");
-        let new = updated(&text, &bugs, Some(&verdict)).expect("there are markers");
-        let rows = "| `a` | new words | 5 | 9 s | age |\n| `b` | bb | 2 | 70 s | durability (P1) |\n\
-            | `c` | cc | – | – | not tried yet |\n";
-        assert_eq!(new, format!("before\n{BEGIN}{HEAD}{rows}\n{END}\nafter"));
-        assert_eq!(updated(&new, &bugs, None), Some(new.clone()));
-        assert_eq!(updated("no table", &bugs, None), None);
+    fn a_result_replaces_its_own_row_and_keeps_the_others() {
+        let source = tempfile::tempdir().unwrap();
+        let file = source.path().join("tests/mutants/README.md");
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        let old =
+            "| `a` | old | seed 5 | age |\n| `b` | old | seed 7 | x |\n| `gone` | - | - | - |\n";
+        fs::write(&file, format!("Text\n{HEAD}{old}")).unwrap();
+        let bugs = ["a", "b", "c"].map(|name| Mutant {
+            name: name.to_owned(),
+            breaks: "new".to_owned(),
+            edits: Vec::new(),
+        });
+        let mut table = Table::load(source.path(), &bugs).unwrap();
+        assert_eq!(table.finder("a"), "seed 5");
+        table.record("b", "seed 2", "durability").unwrap();
+        let new = "| `a` | new | seed 5 | age |\n| `b` | new | seed 2 | durability |\n\
+            | `c` | new | – | not tried yet |\n";
+        let written = fs::read_to_string(&file).unwrap();
+        assert_eq!(written, format!("Text\n{HEAD}{new}"));
     }
 }

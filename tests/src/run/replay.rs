@@ -6,7 +6,7 @@
 use std::fmt;
 
 use crate::{
-    options::{Extras, Generation, Options},
+    options::{Extras, Options},
     run::without::Without,
 };
 
@@ -15,12 +15,13 @@ use crate::{
 pub struct Plan {
     /// The seed.
     pub seed: u64,
+    /// Zero for the seed's own run. Any other number keeps the seed's options, and changes all random
+    /// choices during the run.
+    pub variant: u64,
     /// Simulated seconds with faults, if not the usual ones.
     pub seconds: Option<u64>,
     /// Whether messages are encoded.
     pub encode: bool,
-    /// Which classes of fault the seed draws from.
-    pub generation: Generation,
     /// What is removed from the run.
     pub without: Without,
     /// Faults of whole directories, as requested by the caller.
@@ -51,26 +52,19 @@ impl Plan {
     pub const fn new(seed: u64) -> Self {
         Self {
             seed,
+            variant: 0,
             seconds: None,
             encode: true,
-            generation: Generation::Newest,
             without: Without::NOTHING,
             extras: Extras::NONE,
         }
     }
 
-    /// The run of a seed in an earlier generation.
-    #[must_use]
-    pub const fn of(seed: u64, generation: Generation) -> Self {
-        let mut plan = Self::new(seed);
-        plan.generation = generation;
-        plan
-    }
-
     /// The options of this plan.
     #[must_use]
     pub fn options(&self) -> Options {
-        let mut options = Options::of(self.seed, self.generation).with_extras(self.extras);
+        let mut options = Options::from_seed(self.seed).with_extras(self.extras);
+        options.seed ^= self.variant.rotate_right(16);
         self.without.apply(&mut options);
         options.encode = self.encode;
         if let Some(seconds) = self.seconds {
@@ -97,11 +91,7 @@ impl Plan {
                 Some(("seed", value)) => seed = Some(number(value)?),
                 Some(("seconds", value)) => plan.seconds = Some(number(value)?),
                 Some(("encode", value)) => plan.encode = value != "no",
-                Some(("classes", value)) => {
-                    let named = Generation::parse(value);
-                    plan.generation =
-                        named.ok_or_else(|| ReplayError::NotALine(value.to_owned()))?;
-                }
+                Some(("variant", value)) => plan.variant = number(value)?,
                 Some(("without", value)) => {
                     let set = Without::parse(value);
                     plan.without = set.ok_or_else(|| ReplayError::NotALine(value.to_owned()))?;
@@ -139,8 +129,8 @@ impl fmt::Display for Plan {
         if !self.encode {
             write!(f, " encode=no")?;
         }
-        if let Some(name) = self.generation.name() {
-            write!(f, " classes={name}")?;
+        if self.variant > 0 {
+            write!(f, " variant={}", self.variant)?;
         }
         if !self.without.is_empty() {
             write!(f, " without={}", self.without)?;
@@ -161,12 +151,21 @@ mod tests {
         let plan = Plan {
             seconds: Some(7),
             encode: false,
-            generation: Generation::Second,
+            variant: 2,
             without: Without::parse("crash,loss").expect("they exist"),
             extras: Extras::parse("wipe").expect("it exists"),
             ..Plan::new(77)
         };
         assert_eq!(Plan::from_line(&plan.to_string()), Ok(plan));
+    }
+
+    #[test]
+    fn a_variant_keeps_the_options_and_changes_the_random_choices() {
+        let plan = Plan::new(77);
+        let mut options = Plan { variant: 1, ..plan }.options();
+        assert_ne!(options.seed, 77);
+        options.seed = 77;
+        assert_eq!(options, plan.options());
     }
 
     #[test]

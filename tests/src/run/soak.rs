@@ -18,7 +18,6 @@ use std::{
 };
 
 use crate::{
-    options::Generation,
     oracle::{Broken, Excuses},
     run::{Report, replay::Plan},
 };
@@ -186,8 +185,6 @@ pub struct Soak {
     pub jobs: usize,
     /// First seed.
     pub first: u64,
-    /// Which classes of fault the seeds draw from.
-    pub generation: Generation,
 }
 
 /// Runs seed after seed until the time or the seeds are used up, or a promise is broken. `progress`
@@ -206,7 +203,7 @@ pub fn soak(soak: Soak, progress: impl Fn(&Report) + Sync) -> Summary {
                     if soak.seeds <= seed - soak.first {
                         break;
                     }
-                    let plan = Plan::of(seed, soak.generation);
+                    let plan = Plan::new(seed);
                     let report = own.run(plan, false);
                     if plan.seed.is_multiple_of(10) {
                         own.run_plain(plan, &report);

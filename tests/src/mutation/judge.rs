@@ -1,0 +1,122 @@
+//! A judge is one test that may find a planted bug: a unit test of the core, a scenario, or a seed.
+
+use std::{
+    fmt, io,
+    path::{Path, PathBuf},
+    process::{Command, Output, Stdio},
+    time::Duration,
+};
+
+use super::{StrengthError, mutant::SWITCH, scratch::Scratch};
+
+/// A planted bug may allocate without end. A judge fails when it reaches this much memory.
+const MEMORY_KIB_MAX: u64 = 4 << 20;
+
+/// One test. The cheaper kinds sort first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Judge {
+    /// A unit test of the core, by its path.
+    UnitTest(String),
+    /// A scenario, by its path.
+    Scenario(String),
+    /// A run of the simulator.
+    Seed {
+        /// Decides the options of the run.
+        seed: u64,
+        /// See [`Plan::variant`](crate::run::replay::Plan::variant).
+        variant: u64,
+    },
+}
+
+impl Judge {
+    /// Returns the usual run of a seed.
+    #[must_use]
+    pub const fn seed(seed: u64) -> Self {
+        Self::Seed { seed, variant: 0 }
+    }
+
+    /// Counts the unit tests, the scenarios and the seeds among `judges`.
+    pub fn count<'a>(judges: impl Iterator<Item = &'a Self>) -> [usize; 3] {
+        let mut counts = [0; 3];
+        for judge in judges {
+            match judge {
+                Self::UnitTest(_) => counts[0] += 1,
+                Self::Scenario(_) => counts[1] += 1,
+                Self::Seed { .. } => counts[2] += 1,
+            }
+        }
+        counts
+    }
+}
+
+/// Names a test without its module, so that the name survives a move of the test.
+impl fmt::Display for Judge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, path) = match self {
+            Self::UnitTest(path) => ("unit test", path),
+            Self::Scenario(path) => ("scenario", path),
+            Self::Seed { seed, variant: 0 } => return write!(f, "seed {seed}"),
+            Self::Seed { seed, variant } => return write!(f, "seed {seed}, variant {variant}"),
+        };
+        write!(f, "{kind} `{}`", path.rsplit("::").next().unwrap_or(path))
+    }
+}
+
+/// The programs that run the judges, built from a copy with planted bugs.
+#[derive(Debug)]
+pub(super) struct Programs {
+    unit_tests: PathBuf,
+    scenarios: PathBuf,
+    simulator: PathBuf,
+}
+
+impl Programs {
+    pub(super) fn build(scratch: &Scratch) -> Result<Self, StrengthError> {
+        Ok(Self {
+            unit_tests: scratch.build("test --no-run -p quorate-core --lib")?,
+            scenarios: scratch.build("test --no-run -p quorate-sim --test scenarios")?,
+            // With the same features as the scenarios, so that nothing is built twice.
+            simulator: scratch.build("build -p quorate-sim --bin quorate-sim --test scenarios")?,
+        })
+    }
+
+    /// Returns all unit tests, and then all scenarios.
+    pub(super) fn tests(&self) -> io::Result<Vec<Judge>> {
+        let unit_tests = list(&self.unit_tests)?.into_iter().map(Judge::UnitTest);
+        let scenarios = list(&self.scenarios)?.into_iter().map(Judge::Scenario);
+        Ok(unit_tests.chain(scenarios).collect())
+    }
+
+    /// Runs a judge with the named bug switched on; an empty name switches none on. `limit` is
+    /// processor time, so a busy machine does not make a judge fail.
+    pub(super) fn run(&self, judge: &Judge, bug: &str, limit: Duration) -> io::Result<Output> {
+        let (program, arguments) = match judge {
+            Judge::UnitTest(path) => (&self.unit_tests, format!("--exact {path}")),
+            Judge::Scenario(path) => (&self.scenarios, format!("--exact {path}")),
+            Judge::Seed { seed, variant } => (
+                &self.simulator,
+                format!("run --no-encode --seed {seed} --variant {variant}"),
+            ),
+        };
+        let seconds = limit.as_secs();
+        let limits = format!("ulimit -c 0; ulimit -t {seconds}; ulimit -v {MEMORY_KIB_MAX}");
+        Command::new("sh")
+            .args(["-c", &format!("{limits}; exec \"$0\" \"$@\"")])
+            .arg(program)
+            .args(arguments.split(' '))
+            .env(SWITCH, bug)
+            .env("RUST_BACKTRACE", "0")
+            .env("PROPTEST_MAX_SHRINK_ITERS", "0")
+            .env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1")
+            .stdin(Stdio::null())
+            .output()
+    }
+}
+
+/// Returns the paths of the tests in a program.
+fn list(program: &Path) -> io::Result<Vec<String>> {
+    let listed = Command::new(program).arg("--list").output()?;
+    let listed = String::from_utf8_lossy(&listed.stdout);
+    let paths = listed.lines().filter_map(|it| it.strip_suffix(": test"));
+    Ok(paths.map(str::to_owned).collect())
+}

@@ -1,0 +1,219 @@
+//! Searches, for each bug in `tests/mutants`, for a judge that fails with it.
+//!
+//! The search begins with the judge that found the bug last time, which the table of results names.
+//! If that is a seed, its variants come next: a change of the product changes the course of a run,
+//! but the seed's options still suit the bug. Seeds from 0 on follow, then the unit tests and the
+//! scenarios. Each result is written to the table at once.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::PathBuf,
+    process::Output,
+    sync::Mutex,
+    thread,
+    time::Duration,
+};
+
+use super::{
+    StrengthError,
+    judge::{Judge, Programs},
+    mutant::{self, Mutant},
+    scratch::Scratch,
+    table::Table,
+};
+
+/// How many variants of a bug's last seed are tried.
+const VARIANTS: u64 = 10;
+/// A bug may cause an endless loop. A judge fails after this much processor time.
+const TIME_MAX: Duration = Duration::from_mins(1);
+/// The file in the scratch directory that names the bugs found so far, one on each line.
+const FOUND_FILE: &str = "found";
+const POISONED: &str = "no search panics";
+
+/// Which bugs to plant, and how long to search for them.
+#[derive(Clone, Debug)]
+pub struct Strength {
+    /// The workspace whose sources are copied.
+    pub source: PathBuf,
+    /// Directory for the copy and its build. It is kept, so that the next build is faster.
+    pub scratch: PathBuf,
+    /// Names of the bugs to search for; all bugs if empty.
+    pub only: Vec<String>,
+    /// Whether to skip the bugs that the last run has found.
+    pub resume: bool,
+    /// How many seeds from 0 on are tried before the unit tests and scenarios.
+    pub seeds: u64,
+    /// How many bugs are searched for at the same time.
+    pub jobs: usize,
+}
+
+/// The state that the threads of one run share.
+struct BugSearch<'a, Say> {
+    options: &'a Strength,
+    say: Say,
+    programs: Programs,
+    tests: Vec<Judge>,
+    table: Mutex<Table>,
+    /// For each judge that has failed with a bug: whether it passes without one.
+    sound: Mutex<BTreeMap<Judge, bool>>,
+    /// The judges that found the bugs of this run.
+    finders: Mutex<Vec<Judge>>,
+}
+
+/// Plants the bugs and searches for each. Calls `say` with each result. Returns true if all bugs were
+/// found, and no judge failed without a bug.
+///
+/// # Errors
+///
+/// If a bug cannot be planted or built, or a file cannot be read or written.
+pub fn strength(options: &Strength, say: impl Fn(&str) + Sync) -> Result<bool, StrengthError> {
+    let mut mutants = mutant::all(&options.source)?;
+    for name in &options.only {
+        if !mutants.iter().any(|mutant| mutant.name == *name) {
+            return Err(StrengthError::Unknown(name.clone()));
+        }
+    }
+    let table = Table::load(&options.source, &mutants)?;
+    let planted = mutant::plant(&mutants, &options.source)?;
+    let programs = Programs::build(&Scratch::new(&options.source, &options.scratch, planted)?)?;
+    let found_file = options.scratch.join(FOUND_FILE);
+    if !options.resume || !found_file.exists() {
+        fs::write(&found_file, "")?;
+    }
+    let found = fs::read_to_string(&found_file)?;
+    let found: BTreeSet<&str> = found.lines().collect();
+    mutants.retain(|mutant| !found.contains(mutant.name.as_str()));
+    mutants.retain(|mutant| options.only.is_empty() || options.only.contains(&mutant.name));
+    let search = BugSearch {
+        options,
+        say: &say,
+        tests: programs.tests()?,
+        programs,
+        table: Mutex::new(table),
+        sound: Mutex::default(),
+        finders: Mutex::default(),
+    };
+    search.search_all(&mutants)?;
+    let finders = search.finders.into_inner().expect(POISONED);
+    let [tests, scenarios, seeds] = Judge::count(finders.iter());
+    let missed = mutants.len() - finders.len();
+    say(&format!(
+        "of {} planted bugs, seeds found {seeds}, unit tests {tests}, scenarios {scenarios}; \
+         {missed} were missed",
+        mutants.len()
+    ));
+    let sound = search.sound.into_inner().expect(POISONED);
+    Ok(missed == 0 && sound.values().all(|passes| *passes))
+}
+
+impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
+    fn search_all(&self, mutants: &[Mutant]) -> io::Result<()> {
+        let queue = Mutex::new(mutants.iter());
+        let next = || queue.lock().expect(POISONED).next();
+        let work = || std::iter::from_fn(next).try_for_each(|mutant| self.search(&mutant.name));
+        thread::scope(|scope| {
+            let threads: Vec<_> = (0..self.options.jobs).map(|_| scope.spawn(work)).collect();
+            threads
+                .into_iter()
+                .try_for_each(|thread| thread.join().expect(POISONED))
+        })
+    }
+
+    fn search(&self, bug: &str) -> io::Result<()> {
+        let last = self.table.lock().expect(POISONED).finder(bug);
+        for (tries, judge) in (1..).zip(judges(&last, self.options.seeds, &self.tests)) {
+            let output = self.programs.run(&judge, bug, TIME_MAX)?;
+            if output.status.success() || !self.is_sound(&judge)? {
+                continue;
+            }
+            let failure = failure(&output);
+            (self.say)(&format!(
+                "{bug}: found in try {tries} by {judge}: {failure}"
+            ));
+            return self.record(bug, judge, &failure);
+        }
+        (self.say)(&format!("{bug}: MISSED"));
+        // The last judge stays in the table, as the best place to begin the next search.
+        let mut table = self.table.lock().expect(POISONED);
+        table.record(bug, &last, "**missed**")
+    }
+
+    fn record(&self, bug: &str, judge: Judge, failure: &str) -> io::Result<()> {
+        // The table's lock also guards the file of found bugs.
+        let mut table = self.table.lock().expect(POISONED);
+        table.record(bug, &judge.to_string(), failure)?;
+        self.finders.lock().expect(POISONED).push(judge);
+        let file = self.options.scratch.join(FOUND_FILE);
+        fs::write(&file, fs::read_to_string(&file)? + bug + "\n")
+    }
+
+    /// Returns true if the judge passes without a bug. Otherwise its failure proves nothing.
+    fn is_sound(&self, judge: &Judge) -> io::Result<bool> {
+        if let Some(passes) = self.sound.lock().expect(POISONED).get(judge) {
+            return Ok(*passes);
+        }
+        let passes = self.programs.run(judge, "", TIME_MAX)?.status.success();
+        if !passes {
+            (self.say)(&StrengthError::Unsound(judge.to_string()).to_string());
+        }
+        let mut sound = self.sound.lock().expect(POISONED);
+        sound.insert(judge.clone(), passes);
+        Ok(passes)
+    }
+}
+
+/// Returns the judges for one bug in the order in which they are tried. `last` is the name of the
+/// judge that found the bug last time.
+fn judges(last: &str, seeds: u64, tests: &[Judge]) -> Vec<Judge> {
+    let seed = last.strip_prefix("seed ").and_then(|rest| {
+        let number = rest.split(',').next()?;
+        number.parse::<u64>().ok()
+    });
+    let variants = seed
+        .into_iter()
+        .flat_map(|seed| (0..=VARIANTS).map(move |variant| Judge::Seed { seed, variant }));
+    let others = (0..seeds).filter(|other| Some(*other) != seed);
+    let mut judges: Vec<Judge> = variants
+        .chain(others.map(Judge::seed))
+        .chain(tests.iter().cloned())
+        .collect();
+    judges.sort_by_cached_key(|judge| judge.to_string() != last);
+    judges
+}
+
+/// Returns the promise that a failed judge reports as broken, or else how the judge failed.
+fn failure(output: &Output) -> String {
+    let said = String::from_utf8_lossy(&output.stdout);
+    let broken = said.lines().find_map(|line| line.split_once(" broken at "));
+    match (broken, output.status.code()) {
+        (Some((promise, _)), _) => promise.to_owned(),
+        (None, Some(_)) => "an assertion".to_owned(),
+        (None, None) => "the limit of time or memory".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn order(last: &str) -> Vec<String> {
+        let tests = [Judge::UnitTest("a::b".into()), Judge::Scenario("c".into())];
+        let judges = judges(last, 2, &tests);
+        judges.iter().map(Judge::to_string).collect()
+    }
+
+    #[test]
+    fn the_search_begins_with_the_last_finder() {
+        let usual = ["seed 0", "seed 1", "unit test `b`", "scenario `c`"];
+        assert_eq!(order(""), usual);
+        assert_eq!(order("unit test `gone`"), usual);
+        assert_eq!(order("unit test `b`")[..2], ["unit test `b`", "seed 0"]);
+        let order = order("seed 1, variant 2");
+        assert_eq!(
+            order[..3],
+            ["seed 1, variant 2", "seed 1", "seed 1, variant 1"]
+        );
+        assert_eq!(order[11..], ["seed 0", "unit test `b`", "scenario `c`"]);
+    }
+}

@@ -1,0 +1,149 @@
+//! The options that every run begins with: a cluster, its links and disks, clients, and the common faults.
+
+use std::time::Duration;
+
+use quorate_core::runtime::limits::Limits;
+
+use super::{
+    Classes, DiskOptions, Extras, MS, NemesisOptions, NetOptions, Options, Scans, StrongOptions,
+    TreeOptions, US, WorkloadOptions,
+};
+use crate::world::rng::Rng;
+
+impl Options {
+    /// Draws the basic options. All other faults and features are off.
+    pub(super) fn basic(seed: u64) -> Self {
+        let mut rng = Rng::new(seed, 0x0901);
+        let classes = classes(&mut rng);
+        let w_min = if classes.bit_rot { 2 } else { 1 };
+        Self {
+            seed,
+            duration: 30_000 * MS,
+            encode: true,
+            nodes: *rng.pick(&[5, 5, 5, 5, 3, 4, 6, 7]),
+            spare: 0,
+            ring_interval: None,
+            drain_interval: None,
+            listing_interval: None,
+            bucket_interval: None,
+            replicas: 3,
+            classes,
+            net: net(&mut rng),
+            disk: DiskOptions {
+                sync_min: 200 * US,
+                sync_mean: rng.between(100, 900) * US,
+                tail: *rng.pick(&[0, 1_000, 20_000]),
+                tail_max: 60 * MS,
+                group_max: *rng.pick(&[1, 4, 64, 64, 256]),
+                told_mean: 0,
+                scans: Scans::InTurn,
+                reads_at_once: true,
+            },
+            workload: workload(&mut rng, w_min),
+            nemesis: NemesisOptions {
+                interval: rng.between(500, 5_000) * MS,
+                lasts_max: rng.between(500, 8_000) * MS,
+            },
+            trees: TreeOptions {
+                interval: Duration::from_secs(2),
+                audit_pause: Duration::from_secs(2),
+            },
+            limits: Limits::default(),
+            replaces_in_turn: false,
+            wall_shift_ms: 0,
+            lww: false,
+            sloppy: false,
+            extras: Extras::NONE,
+            loss: None,
+            strong: StrongOptions::NONE,
+            muted: Vec::new(),
+        }
+    }
+
+    /// Returns the options of a scenario: five nodes, reliable links, and no faults.
+    #[must_use]
+    pub fn calm(seed: u64) -> Self {
+        let mut options = Self::basic(seed);
+        options.nodes = 5;
+        options.classes = Classes::default();
+        options.net = NetOptions {
+            delay_min: 200 * US,
+            delay_mean: 100 * US,
+            tail: 0,
+            tail_max: 0,
+            loss: 0,
+            duplicate: 0,
+            reorder: false,
+            client_loss: 0,
+            spread: 1,
+            busy: 0,
+            bandwidth: 0,
+        };
+        options.disk.tail = 0;
+        options
+    }
+}
+
+fn classes(rng: &mut Rng) -> Classes {
+    let mut on = |per_million| rng.chance(per_million);
+    Classes {
+        crash: on(700_000),
+        power_cut: on(300_000),
+        pause: on(400_000),
+        partition: on(600_000),
+        clock: on(400_000),
+        slow_disk: on(300_000),
+        bit_rot: on(250_000),
+        fsync_error: on(200_000),
+        ..Classes::default()
+    }
+}
+
+fn net(rng: &mut Rng) -> NetOptions {
+    NetOptions {
+        delay_min: rng.between(50, 500) * US,
+        delay_mean: rng.between(50, 2_000) * US,
+        tail: *rng.pick(&[0, 1_000, 10_000, 50_000]),
+        tail_max: rng.between(10, 2_000) * MS,
+        loss: *rng.pick(&[0, 0, 1_000, 10_000, 50_000]),
+        duplicate: *rng.pick(&[0, 0, 1_000, 20_000]),
+        reorder: rng.chance(700_000),
+        client_loss: *rng.pick(&[0, 1_000, 20_000]),
+        spread: 1,
+        busy: 0,
+        bandwidth: 0,
+    }
+}
+
+fn workload(rng: &mut Rng, w_min: u8) -> WorkloadOptions {
+    let hot_keys = *rng.pick(&[1, 2, 4, 8]);
+    WorkloadOptions {
+        clients: *rng.pick(&[1, 4, 12, 12, 24]),
+        interval: 10 * MS,
+        hot_keys,
+        keys: hot_keys + rng.index(300),
+        neighbours: false,
+        gets: *rng.pick(&[200_000, 400_000, 500_000, 700_000]),
+        deletes: *rng.pick(&[0, 50_000, 300_000]),
+        contextual: *rng.pick(&[500_000, 800_000, 950_000]),
+        conditional: *rng.pick(&[0, 50_000]),
+        retry: *rng.pick(&[0, 500_000, 900_000]),
+        needless_retry: *rng.pick(&[0, 20_000, 200_000]),
+        own_quorum: *rng.pick(&[0, 100_000, 500_000]),
+        w_min,
+        value_max: *rng.pick(&[32, 100, 1_000, 4_000]),
+        timeout: Duration::from_millis(rng.between(300, 3_000)),
+        huge: 0,
+        forged: 0,
+        hasty: 0,
+        impatient: 0,
+        reuse: 0,
+        strict: 0,
+        primary: 0,
+        mortal: 0,
+        ttl_max_ms: 10_000,
+        sessions: 0,
+        fickle: 0,
+        crowds: 0,
+    }
+}

@@ -1,0 +1,136 @@
+//! Draws the faults beyond the common ones, and the sizes at which nodes reach their limits.
+
+use std::time::Duration;
+
+use quorate_core::runtime::limits::Limits;
+use quorate_ring::Phase;
+
+use super::{Classes, Extras, Loss, MB, MS, Options, TreeOptions, US};
+use crate::world::rng::Rng;
+
+impl Options {
+    /// Draws the rarer faults of disks, links and clients, and the limits of the nodes.
+    pub(super) fn with_rare_faults(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0902);
+        let classes = &mut self.classes;
+        classes.silent_loss = rng.chance(200_000);
+        classes.misdirected = rng.chance(150_000);
+        classes.disk_full = rng.chance(250_000);
+        classes.clog = rng.chance(300_000);
+        classes.odd_partitions = rng.chance(400_000);
+        classes.overload = rng.chance(150_000);
+        if classes.harm_records() {
+            self.workload.w_min = 2;
+        }
+        self.net.spread = *rng.pick(&[1, 1, 4, 16]);
+        self.net.busy = *rng.pick(&[0, 0, 0, 20 * US, 200 * US]);
+        self.workload.huge = *rng.pick(&[0, 0, 0, 0, 0, 0, 0, 500]);
+        self.workload.forged = *rng.pick(&[0, 0, 5_000, 50_000]);
+        self.workload.hasty = *rng.pick(&[0, 0, 20_000, 200_000]);
+        self.limits = limits(&mut rng);
+        self.classes.ambush = self.classes.bit_rot && rng.chance(500_000);
+        self
+    }
+
+    /// Draws what loads the cluster: slow disks, narrow links, repeated writes and anti-entropy.
+    pub(super) fn with_load(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0904);
+        self.classes.brownout = rng.chance(250_000);
+        self.net.bandwidth = *rng.pick(&[0, 0, 0, 30 * MB, 3 * MB, MB / 2]);
+        self.workload.impatient = *rng.pick(&[0, 0, 20_000, 200_000]);
+        self.workload.reuse = *rng.pick(&[0, 0, 10_000, 100_000]);
+        self.trees = TreeOptions {
+            interval: Duration::from_secs(*rng.pick(&[1, 2, 4, 8])),
+            audit_pause: Duration::from_millis(*rng.pick(&[2_000, 8_000, 16_000, 16_000])),
+        };
+        // Large values and many siblings cost most of a run's time and rarely find more bugs.
+        self.workload.value_max = *rng.pick(&[32, 32, 100, 100, 100, 300, 1_000]);
+        self.workload.gets = *rng.pick(&[200_000, 500_000, 500_000, 700_000]);
+        self.workload.contextual = *rng.pick(&[500_000, 800_000, 950_000, 950_000]);
+        self
+    }
+
+    /// In some runs, one node loses its directory from time to time.
+    pub(super) fn with_lost_directories(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0907);
+        if !self.classes.harm_records() && rng.chance(500_000) {
+            self.extras = Extras {
+                wipe: rng.chance(500_000),
+                restore: rng.chance(500_000),
+                damaged_journal: rng.chance(500_000),
+                clone: rng.chance(300_000),
+                lying_disk: false,
+            };
+            if self.extras != Extras::NONE {
+                self.workload.w_min = 2;
+            }
+            // Without other faults, many tombstones are collected between a backup and its restore.
+            if self.extras.restore && rng.chance(400_000) {
+                self.classes = Classes::default();
+                self.ring_interval = None;
+                self.nemesis.interval = self.nemesis.interval.max(3_000 * MS);
+            }
+        }
+        self
+    }
+
+    /// In some runs, the limit of bytes for a key is so low that a few siblings reach it.
+    pub(super) fn with_full_keys(mut self) -> Self {
+        // The same limit bounds the expired values that a node with a wrong clock keeps, and how far
+        // one record may exceed the limit of a queue. Runs that depend on that keep the real limit.
+        let usual = Limits::default();
+        let fits = self.workload.huge == 0
+            && self.workload.mortal == 0
+            && self.limits.store_bytes_max == usual.store_bytes_max
+            && self.limits.hint_bytes_max == usual.hint_bytes_max;
+        if fits && Rng::new(self.seed, 0x0924).chance(200_000) {
+            self.limits.siblings_bytes_max = 4 * self.workload.value_max;
+        }
+        self
+    }
+
+    /// In some runs, a joining node that votes on strong keys loses its directory.
+    pub(super) fn with_lost_joiners(mut self) -> Self {
+        let joins = self.ring_interval.is_some() && self.spare > 0 && self.strong.clients > 0;
+        let is_sound = self.extras == Extras::NONE && !self.classes.harm_records();
+        if joins && is_sound && Rng::new(self.seed, 0x0925).chance(400_000) {
+            self.classes.lost_joiner = true;
+            self.extras.wipe = true;
+            self.workload.w_min = 2;
+        }
+        self
+    }
+
+    /// In half of the runs with ring changes, a node dies for good, unless another disk loses data.
+    pub(super) fn with_lost_nodes(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0932);
+        let is_sound = self.extras == Extras::NONE && !self.classes.harm_records();
+        if self.ring_interval.is_some() && is_sound && rng.chance(500_000) {
+            let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(Loss::In);
+            self.loss = Some(*rng.pick(&[&steps[..], &[Loss::AnyTime]].concat()));
+            self.workload.w_min = 2;
+        }
+        self
+    }
+}
+
+/// Returns the product's limits in most runs. In the others, nodes reach their limits all the time.
+fn limits(rng: &mut Rng) -> Limits {
+    let mut limits = Limits::default();
+    // The record cache hides damage to the disk, so half of the runs have none.
+    if rng.chance(500_000) {
+        limits.recent_bytes_max = 0;
+    }
+    if rng.chance(750_000) {
+        return limits;
+    }
+    let mut small = |least, most| usize::try_from(rng.between(least, most)).expect("small");
+    limits.requests_max = small(8, 64);
+    limits.replica_keys_max = small(16, 64);
+    limits.store_bytes_max = small(4_096, 65_536);
+    limits.key_queue_max = small(4, 32);
+    limits.repairs_max = small(32, 64);
+    limits.recent_bytes_max = small(0, 65_536);
+    limits.listing_records_max = small(1, 32);
+    limits
+}

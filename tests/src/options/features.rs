@@ -1,0 +1,131 @@
+//! Draws which features of the product the clients and the operator of a run use.
+
+use std::time::Duration;
+
+use quorate_core::runtime::limits::Limits;
+
+use super::{MS, Options};
+use crate::world::rng::Rng;
+
+impl Options {
+    /// In some runs, the last write wins or values expire. Both depend on the nodes' clocks.
+    pub(super) fn with_timestamps(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0905);
+        self.lww = rng.chance(120_000);
+        self.workload.mortal = *rng.pick(&[0, 0, 0, 20_000, 300_000]);
+        self.workload.ttl_max_ms = *rng.pick(&[10, 1_000, 10_000]);
+        self
+    }
+
+    /// In some runs, the ring changes.
+    pub(super) fn with_ring_changes(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0903);
+        // Damage always strikes the same replica of a key, so its owners must not change.
+        if !self.classes.harm_records() && rng.chance(400_000) {
+            self.spare = 1 + rng.index(3);
+            self.ring_interval = Some(rng.between(300, 3_000) * MS);
+        }
+        self
+    }
+
+    /// In most runs, tombstones are collected: either when no client can retry any more, or at once.
+    pub(super) fn with_gc(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0909);
+        let kind = rng.below(10);
+        if kind < 3 {
+            return self;
+        }
+        let work = &mut self.workload;
+        work.deletes = *rng.pick(&[50_000, 300_000, 500_000]);
+        if kind < 6 {
+            let longest = Duration::from_nanos(self.nemesis.lasts_max);
+            self.limits.tombstone_age = work.timeout * 6 + longest + Duration::from_secs(2);
+            return self;
+        }
+        self.gc_at_once(&mut rng)
+    }
+
+    /// Collects tombstones as soon as all owners agree. Clients never retry in such a run.
+    pub(super) fn gc_at_once(mut self, rng: &mut Rng) -> Self {
+        let work = &mut self.workload;
+        self.limits.tombstone_age = Duration::from_millis(*rng.pick(&[0, 50, 300, 1_000]));
+        self.limits.closed_epochs_min = *rng.pick(&[1, 1, 4, 16]);
+        work.retry = 0;
+        work.needless_retry = 0;
+        work.impatient = 0;
+        work.reuse = 0;
+        self.trees.audit_pause = Duration::from_millis(*rng.pick(&[500, 1_000, 4_000]));
+        work.keys = work.keys.min(work.hot_keys + 30);
+        self
+    }
+
+    /// In many runs, fallbacks keep hints for replicas that are down.
+    pub(super) fn with_fallbacks(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0906);
+        self.sloppy = rng.chance(600_000);
+        self.workload.strict = *rng.pick(&[0, 0, 50_000, 300_000]);
+        self.workload.primary = *rng.pick(&[0, 50_000, 300_000]);
+        if self.sloppy && rng.chance(200_000) {
+            self.limits.hint_bytes_max =
+                usize::try_from(rng.between(2_000, 50_000)).expect("small");
+        }
+        self
+    }
+
+    /// In many runs, clients send contexts with their reads, cancel requests, or list keys.
+    pub(super) fn with_client_behaviour(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0916);
+        self.workload.sessions = *rng.pick(&[0, 100_000, 900_000]);
+        self.workload.fickle = *rng.pick(&[0, 0, 10_000, 200_000]);
+        self.listing_interval = *Rng::new(self.seed, 0x091f).pick(&[None, None, Some(500 * MS)]);
+        self
+    }
+
+    /// In some runs, an operator drains nodes or changes buckets.
+    pub(super) fn with_administration(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0908);
+        let drains = rng.chance(200_000);
+        self.drain_interval = drains.then(|| rng.between(500, 4_000) * MS);
+        let mut rng = Rng::new(self.seed, 0x0b0c);
+        let changes_buckets = rng.chance(300_000);
+        self.bucket_interval = changes_buckets.then(|| rng.between(300, 5_000) * MS);
+        self
+    }
+
+    /// In many runs, replicas send digests in place of small values too.
+    pub(super) fn with_digests(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0a5d);
+        let usual = Limits::default().full_max;
+        self.limits.full_max = *rng.pick(&[usual, usual, 0, 0, 16, 200]);
+        self
+    }
+
+    /// In half of the runs, some keys share a leaf of the Merkle tree.
+    pub(super) fn with_neighbours(mut self) -> Self {
+        self.workload.neighbours = Rng::new(self.seed, 0x091e).chance(500_000);
+        self
+    }
+
+    /// In many runs, some clients use strong keys.
+    pub(super) fn with_strong_keys(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x091c);
+        self.strong.clients = *rng.pick(&[0, 0, 2, 4, 6]);
+        self
+    }
+
+    /// Keeps strong clients from retrying in runs that collect tombstones at once, where a retry may
+    /// find no trace of its first attempt. That excludes Redis clients, for which the nodes retry.
+    /// Nodes also repeat a forwarded request until its deadline, so tombstones live that long.
+    pub(super) fn without_late_retries(mut self) -> Self {
+        if self.limits.tombstone_age <= Duration::from_secs(1) {
+            self.strong.retry = 0;
+            self.strong.redis = false;
+            if self.strong.clients > 0 {
+                self.strong.timeout_ms = self.strong.timeout_ms.min(150);
+                let longest = Duration::from_millis(self.strong.timeout_ms.into());
+                self.limits.tombstone_age = self.limits.tombstone_age.max(longest);
+            }
+        }
+        self
+    }
+}

@@ -1,0 +1,255 @@
+//! Narrows some runs to one situation that chance rarely produces.
+//!
+//! Most of these functions switch off faults that were drawn before, because they would prevent the
+//! situation.
+
+use std::time::Duration;
+
+use quorate_core::runtime::limits::Limits;
+
+use super::{Classes, Extras, MS, Options, Scans, StrongOptions, US};
+use crate::world::rng::Rng;
+
+impl Options {
+    /// Draws when disks answer scans. In some runs, faults target the steps of ring changes, restored
+    /// directories or single links.
+    pub(super) fn with_targeted_faults(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0917);
+        self.disk.scans = *rng.pick(&[Scans::AtOnce, Scans::Later]);
+        if self.classes.harm_records() || !rng.chance(350_000) {
+            return self;
+        }
+        if self.ring_interval.is_some() && rng.chance(200_000) {
+            self.classes.turning = true;
+            return self;
+        }
+        self.classes = Classes::default();
+        self.net.loss = 0;
+        self.nemesis.interval = rng.between(500, 2_500) * MS;
+        self.nemesis.lasts_max = rng.between(1_000, 6_000) * MS;
+        self.extras = Extras::NONE;
+        self.ring_interval = None;
+        match rng.below(5) {
+            0 | 1 => {
+                self.classes.turning = true;
+                self.spare = self.spare.max(1 + rng.index(3));
+                self.ring_interval = Some(rng.between(1_000, 4_000) * MS);
+                self.sloppy |= rng.chance(600_000);
+            }
+            2 | 3 => {
+                self.classes.late_word = true;
+                self.nemesis.interval = rng.between(2_500, 6_000) * MS;
+                self.extras.restore = true;
+                self.workload.w_min = *rng.pick(&[1, 2]);
+                self.workload.own_quorum = 500_000;
+            }
+            _ => self.classes.straggler = true,
+        }
+        let mut options = self.gc_at_once(&mut rng);
+        options.trees.audit_pause = Duration::from_millis(500);
+        if !options.classes.late_word {
+            options.workload.interval = 25 * MS;
+        }
+        options.workload.deletes = 400_000;
+        options.workload.contextual = 950_000;
+        options
+    }
+
+    /// Draws how late nodes hear from their disks. In some runs, a node loses its directory while writes
+    /// wait for another replica, or dies while it quarantines its records.
+    pub(super) fn with_disk_races(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0918);
+        self.disk.reads_at_once = !rng.chance(120_000);
+        let classes = &self.classes;
+        let is_targeted = classes.turning || classes.straggler || classes.late_word;
+        if !classes.harm_records() && !is_targeted && rng.chance(120_000) {
+            self = self.disk_loss(&mut rng);
+        }
+        self.classes.broken_off = self.extras != Extras::NONE && rng.chance(400_000);
+        if rng.chance(300_000) {
+            self.disk.told_mean = *rng.pick(&[50 * US, 500 * US, 5 * MS]);
+        }
+        self
+    }
+
+    /// One node loses its directory again and again, without other faults.
+    fn disk_loss(mut self, rng: &mut Rng) -> Self {
+        self.classes = Classes {
+            disk_loss: true,
+            unheard: true,
+            ..Classes::default()
+        };
+        self.extras = Extras {
+            wipe: true,
+            ..Extras::NONE
+        };
+        self.net.loss = 0;
+        self.ring_interval = None;
+        self.nemesis.interval = rng.between(1_500, 4_000) * MS;
+        self.workload.w_min = 2;
+        self.workload.strict = 0;
+        self.workload.own_quorum = 700_000;
+        self.workload.gets = 200_000;
+        self.workload.timeout = Duration::from_secs(3);
+        self
+    }
+
+    /// In some runs, three members hold all keys, and are replaced one after the other.
+    pub(super) fn with_replacements(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x091a);
+        if self.classes.harm_records() || !rng.chance(60_000) {
+            return self;
+        }
+        self.nodes = 3;
+        self.spare = 1 + rng.index(2);
+        self.ring_interval = Some(rng.between(300, 1_500) * MS);
+        self.replaces_in_turn = true;
+        self
+    }
+
+    /// Draws the conditions that the availability oracle checks. Disks run low, and keys fill with
+    /// siblings. In half of the runs, links are fast and reliable, so requests must succeed whenever
+    /// enough nodes are healthy.
+    pub(super) fn with_availability(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x091b);
+        self.classes.disk_low = true;
+        self.workload.crowds = *rng.pick(&[0, 0, 0, 100_000]);
+        if !rng.chance(500_000) {
+            return self;
+        }
+        self.net.loss = 0;
+        self.net.tail = 0;
+        self.net.busy = 0;
+        self.net.bandwidth = 0;
+        self.net.spread = self.net.spread.min(4);
+        self.workload.timeout = Duration::from_secs(3);
+        self
+    }
+
+    /// Draws what strong clients do. In some runs, they have the cluster almost to themselves: they
+    /// compete for few keys, votes arrive late, and one kind of event comes between the two phases of
+    /// Paxos.
+    pub(super) fn with_duels(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x091d);
+        self.strong.mortal = *rng.pick(&[0, 50_000, 300_000]);
+        self.strong.redis = rng.chance(400_000);
+        if !rng.chance(250_000) {
+            return self;
+        }
+        self.duration = 15_000 * MS;
+        self.classes = Classes {
+            crash: rng.chance(300_000),
+            pause: rng.chance(300_000),
+            partition: rng.chance(200_000),
+            ..Classes::default()
+        };
+        self.extras = Extras::NONE;
+        self.ring_interval = None;
+        self.drain_interval = None;
+        self.bucket_interval = None;
+        self.replaces_in_turn = false;
+        self.limits = Limits::default();
+        self.net.tail = 0;
+        self.net.busy = 0;
+        self.net.bandwidth = 0;
+        self.net.loss = self.net.loss.min(1_000);
+        self.nemesis.interval = rng.between(500, 3_000) * MS;
+        self.nemesis.lasts_max = rng.between(200, 3_000) * MS;
+        self.workload.interval = 200 * MS;
+        self.workload.crowds = 0;
+        // Anti-entropy copies records between the two phases.
+        self.trees.interval = Duration::from_millis(*rng.pick(&[100, 1_000]));
+        self.strong = StrongOptions {
+            clients: *rng.pick(&[3, 5, 8]),
+            keys: *rng.pick(&[1, 2, 3]),
+            key_life: *rng.pick(&[30, 200, 1_000]),
+            interval: *rng.pick(&[2, 5, 20]) * MS,
+            timeout_ms: *rng.pick(&[300, 1_500]),
+            deletes: *rng.pick(&[50_000, 300_000]),
+            impatient: *rng.pick(&[0, 100_000, 500_000]),
+            linger: *rng.pick(&[0, 20, 300]) * MS,
+            late: *rng.pick(&[10_000, 100_000, 300_000]),
+            late_max: *rng.pick(&[10, 100, 1_000]) * MS,
+            ..self.strong
+        };
+        match rng.below(6) {
+            0 => self.with_collected_keys(&mut rng),
+            1 | 2 => {
+                self.spare = 1 + rng.index(3);
+                self.ring_interval = Some(rng.between(200, 1_500) * MS);
+                self.classes.turning = rng.chance(600_000);
+                self.strong.late_max = 1_000 * MS;
+                self.trees.interval = Duration::from_secs(4);
+            }
+            3 => {
+                // Damage is noticed when a record is read from the disk.
+                self.limits.recent_bytes_max = 0;
+                self.strong.harm = *rng.pick(&[5_000, 30_000, 100_000]);
+                self.strong.interval = self.strong.interval.max(5 * MS);
+            }
+            4 => {
+                self.extras.wipe = true;
+                self.workload.w_min = 2;
+                self.nemesis.interval = rng.between(1_500, 4_000) * MS;
+            }
+            _ => {}
+        }
+        self
+    }
+
+    /// Deletes and collects strong keys at once. A late retry would count as a new operation, so
+    /// clients make one attempt only.
+    fn with_collected_keys(&mut self, rng: &mut Rng) {
+        *self = self.clone().gc_at_once(rng);
+        self.limits.tombstone_age = Duration::from_millis(500);
+        self.trees.audit_pause = Duration::from_millis(500);
+        self.strong = StrongOptions {
+            keys: *rng.pick(&[6, 20]),
+            key_life: u32::MAX,
+            interval: *rng.pick(&[20, 100]) * MS,
+            timeout_ms: 150,
+            deletes: 700_000,
+            mortal: 0,
+            retry: 0,
+            ..self.strong
+        };
+    }
+
+    /// If links are fast and reliable, strong clients wait so long that their requests must succeed. In
+    /// some of these runs, the ring changes all the time, and little else goes wrong.
+    pub(super) fn with_patient_strong_clients(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0931);
+        // A short timeout stays: runs that collect tombstones at once need it.
+        let strong = &self.strong;
+        if !self.delivers_in_time() || strong.late > 0 || strong.timeout_ms < 1_500 {
+            return self;
+        }
+        self.strong.timeout_ms = 3_000;
+        if self.strong.clients > 0 && rng.chance(400_000) {
+            self.classes = Classes {
+                crash: rng.chance(500_000),
+                partition: rng.chance(300_000),
+                ..Classes::default()
+            };
+            self.extras = Extras::NONE;
+            self.strong.harm = 0;
+            self.nemesis.interval = rng.between(5_000, 10_000) * MS;
+            self.spare = self.spare.max(1 + rng.index(3));
+            self.ring_interval = Some(rng.between(300, 1_500) * MS);
+        }
+        self
+    }
+
+    /// In some runs, the ring begins with fewer members than a key has replicas, and grows and shrinks.
+    /// No fault destroys data in these runs, because there may be no second copy.
+    pub(super) fn with_small_rings(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0930);
+        let is_sound = self.extras == Extras::NONE && !self.classes.harm_records();
+        let changes = self.ring_interval.is_some() && !self.replaces_in_turn;
+        if changes && is_sound && self.loss.is_none() && rng.chance(500_000) {
+            self.nodes = 1 + rng.index(2);
+            self.spare = 3 - self.nodes + rng.index(2);
+        }
+        self
+    }
+}
