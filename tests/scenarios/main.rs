@@ -13,6 +13,7 @@
 //! | readers behind | `sessions` |
 //! | who answers when some do not | `availability` |
 //! | both sides of a cut | `cuts` |
+//! | paths that few seeds reach | `rare_paths` |
 //! | large values | `reads` |
 //! | strong keys while members join, leave, and are lost | `strong` |
 //! | 8, 30 | no story: oracles W4 and W5 in every run, planted bug `merge_by_overwrite` |
@@ -46,6 +47,7 @@ mod maintenance;
 mod membership;
 mod network;
 mod quarantine;
+mod rare_paths;
 mod reads;
 mod ring;
 mod sessions;

@@ -5,6 +5,7 @@
 
 pub mod admin;
 
+use quorate_core::runtime::event::{Event, Mark};
 use quorate_wire::{Condition, ErrorCode, Response};
 
 use crate::{
@@ -104,7 +105,21 @@ impl Story {
         world.run_until(10_000 * MS);
         let ready = world.processes.iter().all(Process::is_ready);
         assert!(ready, "a calm cluster is ready after ten seconds");
+        world.events = Some(Vec::new());
         Self { world }
+    }
+
+    /// Returns true if the node has reported a matching event since the cluster became ready.
+    #[must_use]
+    pub fn has_reported(&self, node: usize, matches: impl Fn(&Event) -> bool) -> bool {
+        let mut events = self.world.events.iter().flatten();
+        events.any(|(reporter, event)| *reporter == node && matches(event))
+    }
+
+    /// Returns true if the node has taken the path with this mark.
+    #[must_use]
+    pub fn has_reached(&self, node: usize, mark: Mark) -> bool {
+        self.has_reported(node, |event| *event == Event::Reached(mark))
     }
 
     /// The node at a place of a key's preference list.

@@ -22,7 +22,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_core::{
     message::{Message, Principal, Role, wire},
     node::Node,
-    runtime::api::Output,
+    runtime::{api::Output, event::Event as NodeEvent},
     storage::Completion,
 };
 use quorate_ring::{ClusterConfig, Member, NodeId, Ring};
@@ -224,6 +224,8 @@ pub struct World {
     pub backups: BTreeMap<usize, Image>,
     /// What clients received, if the caller asked for it.
     pub heard: Option<BTreeMap<u64, Heard>>,
+    /// The events of all nodes with the index of their node, if the caller asked for them.
+    pub events: Option<Vec<(usize, NodeEvent)>>,
     /// Damage that nodes have reported.
     pub reported: BTreeSet<(usize, Bytes)>,
     /// What a node last answered to `verify`.
@@ -315,6 +317,7 @@ impl World {
             message_oracle: MessageOracle::default(),
             backups: BTreeMap::new(),
             heard: None,
+            events: None,
             reported: BTreeSet::new(),
             verified: None,
             listed: None,
@@ -649,10 +652,7 @@ impl World {
                     self.processes[node].links.remove(&member);
                 }
                 Output::Event(event) => {
-                    if matches!(
-                        event,
-                        quorate_core::runtime::event::Event::RingChanged { .. }
-                    ) {
+                    if matches!(event, NodeEvent::RingChanged { .. }) {
                         self.adopted(node, machine.view().config());
                     }
                     stops |= self.check_event(node, &event);

@@ -104,6 +104,7 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         }
         Event::StoreFailed { reason } => tracing::debug!(reason, "the store has failed"),
         Event::Ready => tracing::info!("ready"),
+        Event::Reached(_) => {}
     }
 }
 

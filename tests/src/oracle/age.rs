@@ -18,7 +18,7 @@ pub fn too_old(node: &str, least: u64, at: u64) -> Broken {
 
 /// A node sends an old state again under a new generation.
 #[must_use]
-pub fn renewed(node: &str, key: u32, (before, now): (u64, u64), at: u64) -> Broken {
+pub fn renewed(node: &str, key: u32, before: u64, now: u64, at: u64) -> Broken {
     let detail = format!(
         "{node} sent a state of key {key} under generation {before:#x} and sends it again under \
          {now:#x}, though it holds another by now"

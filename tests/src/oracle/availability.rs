@@ -53,7 +53,7 @@ pub fn unreadable(node: &str, key: u32, error: &ErrorBody, at: u64) -> Broken {
 }
 
 /// A request that had enough healthy nodes, and no slow one, was answered at this time.
-pub fn stalled((node, key): (&str, u32), began: u64, at: u64) -> Ruling {
+pub fn stalled(node: &str, key: u32, began: u64, at: u64) -> Ruling {
     if at - began <= STALL {
         return Ok(());
     }
@@ -72,7 +72,8 @@ pub fn found(key: u32, reply: &GetReply, at: u64) -> Ruling {
 
 /// A request about a key was refused though so many were healthy.
 pub fn refused(
-    (node, key): (&str, u32),
+    node: &str,
+    key: u32,
     healthy: Count,
     needed: Count,
     error: &ErrorBody,

@@ -221,7 +221,7 @@ impl World {
             }
             Some(error) => {
                 let name = &self.processes[node].name;
-                let ruling = refused((name, key), healthy, needed, error, self.now);
+                let ruling = refused(name, key, healthy, needed, error, self.now);
                 self.rule(ruling);
             }
             None if healthy.suffices(needed) => {
@@ -242,7 +242,7 @@ impl World {
             && !self.network.has_slow_links()
         {
             let name = &self.processes[node].name;
-            self.rule(stalled((name, key), began, self.now));
+            self.rule(stalled(name, key, began, self.now));
         }
     }
 

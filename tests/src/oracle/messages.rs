@@ -187,7 +187,7 @@ impl World {
             Message::Replicated {
                 id,
                 verdict: Verdict::Durable | Verdict::Stored,
-            } => self.receipt(node, machine.view().config(), (to, *id)),
+            } => self.receipt(node, machine.view().config(), to, *id),
             Message::Replicate { .. } => self.sends(node, machine.view().config(), what),
             Message::Fetched {
                 state: ReplicaState::Present(_),
@@ -225,7 +225,8 @@ impl World {
         self.rule(ruling);
     }
 
-    fn receipt(&mut self, node: usize, config: &ClusterConfig, asked: (NodeId, RpcId)) -> Ruling {
+    fn receipt(&mut self, node: usize, config: &ClusterConfig, asker: NodeId, id: RpcId) -> Ruling {
+        let asked = (asker, id);
         self.speaks(node, config, "gives a receipt")?;
         let known = &mut self.message_oracle.life(node).taken;
         let Some(taken) = known.get(&asked).copied() else {
@@ -238,11 +239,7 @@ impl World {
         }
         let name = &self.processes[node].name;
         if taken.known < config.epoch && config.fences(Token::new(taken.token)) {
-            return Err(receipts::across(
-                name,
-                (taken.known, config.epoch),
-                self.now,
-            ));
+            return Err(receipts::across(name, taken.known, config.epoch, self.now));
         }
         match taken.too_old.filter(|_| taken.sound == 0) {
             Some(least) => Err(age::too_old(name, least, self.now)),
@@ -323,7 +320,7 @@ impl World {
             return Ok(());
         }
         let name = &self.processes[node].name;
-        Err(age::renewed(name, number, (first, *generation), self.now))
+        Err(age::renewed(name, number, first, *generation, self.now))
     }
 
     fn says_how_far(&self, node: usize, config: &ClusterConfig, progress: &Progress) -> Ruling {
@@ -344,7 +341,8 @@ impl World {
         Err(outside::holds(
             &process.name,
             progress.epoch,
-            held,
+            held.0,
+            held.1,
             self.now,
         ))
     }

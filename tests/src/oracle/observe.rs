@@ -54,6 +54,9 @@ impl World {
             let name = &self.processes[node].name;
             self.trace.line(self.now, format_args!("{name}: {event:?}"));
         }
+        if let Some(events) = &mut self.events {
+            events.push((node, event.clone()));
+        }
         self.message_oracle.note(node, event, self.now);
         match event {
             NodeEvent::Minted {
@@ -126,6 +129,7 @@ impl World {
             | NodeEvent::WithinReach { .. }
             | NodeEvent::MemberMoved { .. }
             | NodeEvent::MemberForgotten { .. }
+            | NodeEvent::Reached(_)
             | NodeEvent::Ready => false,
         }
     }
@@ -298,9 +302,8 @@ impl World {
                 let seen = self.seen(&listing, reply.context.as_ref());
                 let primaries = reply.answered - reply.fallbacks;
                 self.kept.read += u64::from(reply.fallbacks > 0);
-                let counted = (primaries, reply.fallbacks);
                 self.check_expiry(read.started, &listing, seen.as_ref())?;
-                self.check_read(read, counted, &listing, seen.as_ref())?;
+                self.check_read(read, primaries, reply.fallbacks, &listing, seen.as_ref())?;
                 Ok(seen)
             }
             (Call::Read(_) | Call::List(_) | Call::Write(_) | Call::Reuse(_), _) => {
@@ -332,7 +335,8 @@ impl World {
     fn check_read(
         &mut self,
         read: &Read,
-        (primaries, fallbacks): (u8, u8),
+        primaries: u8,
+        fallbacks: u8,
         listing: &Listing,
         seen: Option<&Seen>,
     ) -> Ruling {

@@ -9,7 +9,7 @@ const PROMISE: &str = "outside (P4, W11)";
 
 /// A node reports itself empty, and is not.
 #[must_use]
-pub fn holds(node: &str, epoch: u64, (records, hints): (usize, usize), at: u64) -> Broken {
+pub fn holds(node: &str, epoch: u64, records: usize, hints: usize, at: u64) -> Broken {
     let detail = format!(
         "{node}, outside of ring {epoch}, says that it holds nothing, and has {records} records \
          and {hints} hints on disk"

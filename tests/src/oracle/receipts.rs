@@ -14,7 +14,7 @@ const PROMISE: &str = "receipts (P1, W8, W9)";
 
 /// A write is acknowledged under a newer ring than that under which it arrived.
 #[must_use]
-pub fn across(node: &str, (known, now): (RingEpoch, RingEpoch), at: u64) -> Broken {
+pub fn across(node: &str, known: RingEpoch, now: RingEpoch, at: u64) -> Broken {
     let detail = format!("{node} gives a receipt under ring {now} for what came under {known}");
     Broken::new(PROMISE, at, detail)
 }

@@ -34,8 +34,10 @@ impl Votes {
     /// If the answer breaks an earlier promise.
     pub fn voted(
         &mut self,
-        (voter, name): (usize, &str),
-        (epoch, ballot): (u64, Ballot),
+        voter: usize,
+        name: &str,
+        epoch: u64,
+        ballot: Ballot,
         vote: &Vote,
         at: u64,
     ) -> Ruling {

@@ -26,7 +26,7 @@ use crate::{
     request::serve::ask_again,
     runtime::{
         context::Cx,
-        event::Event,
+        event::{Event, Mark},
         operation::{Answer, Operations},
         outbox::Then,
     },
@@ -127,6 +127,7 @@ impl RingChange {
         };
         let config = &cx.cluster.config;
         if config.epoch < epoch {
+            cx.out.event(Event::Reached(Mark::RequestPostponed));
             self.postpone(cx, from, message);
             return false;
         }

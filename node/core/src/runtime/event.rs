@@ -225,6 +225,20 @@ pub enum Event {
     },
     /// The node is ready to serve requests.
     Ready,
+    /// The node has taken a rare path. Only tests look at this event.
+    Reached(Mark),
+}
+
+/// A rare path that no other event reveals. A scenario asserts the mark, and so fails if it no longer
+/// reaches the path that it was written for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mark {
+    /// A request from a later configuration waits until this node has adopted that configuration.
+    RequestPostponed,
+    /// A page of a transfer has more records than the node merges at a time.
+    PageMergedInParts,
+    /// A read has asked a fallback, has then reached its quorum of replicas, and waits for a repair.
+    ReadOutranFallback,
 }
 
 /// A step of the agreement on a strong key.

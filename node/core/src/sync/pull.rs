@@ -27,7 +27,7 @@ use crate::{
     replica::{Caller, Done, Job, Merge, OpKey, Refusal},
     runtime::{
         context::Cx,
-        event::Event,
+        event::{Event, Mark},
         governor::{SHARE_ALL, Work},
         notice::{News, Notice},
         operation::{Answer, Flow, Operation, Spawned},
@@ -341,6 +341,9 @@ impl Operation for PullOp {
             bytes += item.record.len() as u64;
         }
         self.empty = items.is_empty() && self.held.is_empty();
+        if items.len() > MERGES_MAX {
+            cx.out.event(Event::Reached(Mark::PageMergedInParts));
+        }
         self.items = items.into();
         self.generations = generations;
         cx.out.tell(News::Received(bytes));

@@ -20,7 +20,7 @@ use crate::{
     request::read_repair::RepairRecord,
     runtime::{
         context::Cx,
-        event::Event,
+        event::{Event, Mark},
         operation::{Flow, Operation as _},
     },
     storage::{format, format::Record},
@@ -70,6 +70,9 @@ impl ReadOp {
             self.repair(cx, node, &merged, &bytes, blocking, recovery);
         }
         if blocking {
+            if !self.fallbacks.is_empty() {
+                cx.out.event(Event::Reached(Mark::ReadOutranFallback));
+            }
             self.phase = ReadPhase::Repairing {
                 merged,
                 holders,

@@ -1,0 +1,182 @@
+//! Paths that few seeds reach, each of which once had a bug. Every scenario asserts an event or a mark
+//! that proves that the path was taken.
+
+use std::time::Duration;
+
+use quorate_core::runtime::event::{Event, Mark};
+use quorate_ring::Phase;
+use quorate_sim::{
+    Options,
+    faults::nemesis::Fault,
+    story::{Story, admin::commit},
+};
+use quorate_store::memory::Image;
+use quorate_wire::{Condition, ErrorCode};
+
+const KEY: u32 = 0;
+const MS: u64 = 1_000_000;
+
+/// Returns five nodes with patient clients, and the three replicas of `KEY`.
+fn begin(seed: u64, sloppy: bool) -> (Story, [usize; 3]) {
+    let mut options = Options::calm(seed);
+    options.sloppy = sloppy;
+    options.workload.timeout = Duration::from_secs(3);
+    let story = Story::with(options);
+    let replicas = [0, 1, 2].map(|place| story.owner(KEY, place));
+    (story, replicas)
+}
+
+fn is_refusal(event: &Event) -> bool {
+    matches!(event, Event::Refused { .. })
+}
+
+#[test]
+fn a_replica_that_refuses_a_copy_for_a_moment_gets_it_again_soon() {
+    let (mut story, [a, b, c]) = begin(600, false);
+    story.world.crash(c, None);
+    story.world.inject(Fault::DiskFull(b, 100 * MS));
+    let began = story.world.now;
+    let (op, answer) = story.put(a, KEY, None);
+    assert!(story.has_reported(b, is_refusal));
+    assert_eq!(answer.ops(), [op]);
+    assert!(story.world.now - began < 500 * MS);
+    story.end();
+}
+
+#[test]
+fn a_replica_that_refuses_a_copy_and_then_dies_gets_a_fallback() {
+    let (mut story, [a, b, c]) = begin(601, true);
+    let uses_fallback = |event: &Event| matches!(event, Event::FallbackUsed { .. });
+    story.world.inject(Fault::DiskFull(b, 100 * MS));
+    story.world.inject(Fault::DiskFull(c, 100 * MS));
+    let op = story.prepare(KEY, false, None, Condition::None);
+    let serial = story.start(a, op);
+    story.wait(40);
+    assert!(story.has_reported(b, is_refusal) && story.has_reported(c, is_refusal));
+    assert!(!story.has_reported(a, uses_fallback));
+    story.world.crash(b, None);
+    story.world.crash(c, None);
+    assert_eq!(story.hear(serial).ops(), [op]);
+    assert!(story.has_reported(a, uses_fallback));
+    story.end();
+}
+
+#[test]
+fn the_last_replica_hands_a_write_to_a_fallback_if_it_has_no_space() {
+    let (mut story, [a, b, c]) = begin(602, true);
+    story.world.crash(b, None);
+    story.world.crash(c, None);
+    story.wait(15_000);
+    story.world.inject(Fault::DiskLow(a, 5_000 * MS));
+    let (op, answer) = story.put(a, KEY, None);
+    assert_eq!(answer.ops(), [op]);
+    let mints = |node: &usize| story.has_reported(*node, |it| matches!(it, Event::Minted { .. }));
+    let coordinator = (0..5).find(mints).expect("the write has a dot");
+    assert!(![a, b, c].contains(&coordinator));
+    story.end();
+}
+
+/// A sloppy read that succeeds while a replica is dead must not fail because that replica has started.
+#[test]
+fn a_fallback_answers_for_a_replica_that_is_back_but_incomplete() {
+    let (mut story, [a, b, c]) = begin(603, true);
+    let (op, _) = story.put(a, KEY, None);
+    story.wait(1_000);
+    story.world.replace_directory(b, None, Image::default());
+    story.world.isolate(c);
+    story.world.start(b);
+    story.wait(5_000);
+    assert_eq!(story.get(a, KEY, 3).ops(), [op]);
+    assert!(story.has_reported(b, |event| matches!(event, Event::Rebuilding { .. })));
+    assert!(!story.has_reported(b, |event| *event == Event::Rebuilt));
+    story.end();
+}
+
+#[test]
+fn an_emptied_directory_answers_no_read_alone_after_a_restart() {
+    let (mut story, [a, b, c]) = begin(604, false);
+    story.put(a, KEY, None);
+    story.wait(1_000);
+    story.world.replace_directory(b, None, Image::default());
+    story.world.crash(a, None);
+    story.world.crash(c, None);
+    story.world.start(b);
+    story.wait(5_000);
+    story.world.crash(b, None);
+    story.world.isolate(b);
+    story.world.start(b);
+    story.wait(15_000);
+    assert!(story.has_reported(b, |event| matches!(event, Event::Rebuilding { .. })));
+    assert_eq!(story.get(b, KEY, 1).code(), Some(ErrorCode::Unavailable));
+    story.end();
+}
+
+/// An answer from a majority of replicas promises that no later read shows less, whoever else was asked.
+#[test]
+fn a_read_that_has_asked_a_fallback_in_vain_waits_for_its_repair() {
+    let (mut story, [a, b, c]) = begin(605, true);
+    story.world.network.set_cut(a, b, true);
+    let (op, _) = story.put(a, KEY, None);
+    story.world.crash(c, None);
+    story.world.network.mend();
+    let now = story.world.now;
+    for node in (0..5).filter(|node| *node != a) {
+        let delay = if node == b { 1_200 } else { 2_500 };
+        story.world.network.clog(node, a, now + delay * MS);
+    }
+    assert_eq!(story.get(a, KEY, 2).ops(), [op]);
+    assert!(story.has_reached(a, Mark::ReadOutranFallback));
+    assert!(story.world.record(b, KEY).is_some());
+    story.end();
+}
+
+#[test]
+fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
+    let mut options = Options::calm(606);
+    options.spare = 1;
+    options.workload.keys = 1_500;
+    options.limits.replica_keys_max = 16;
+    let mut story = Story::with(options);
+    for key in 0..1_500 {
+        story.put(story.owner(key, 0), key, None);
+    }
+    let digest = story.stage(0, &[("join", 5)]);
+    story.ring(0, commit(&digest)).expect("it is agreed on");
+    story.wait(100);
+    story.wait_until_settled();
+    assert!(story.has_reached(5, Mark::PageMergedInParts));
+    story.end();
+}
+
+/// A node that rejoins the ring quarantines what it held before. Writes that reach it before it has
+/// adopted the new ring must be stored after that quarantine.
+#[test]
+fn a_node_that_rejoins_does_not_quarantine_the_writes_that_waited_for_it() {
+    let mut options = Options::calm(607);
+    options.nodes = 4;
+    options.workload.keys = 20;
+    let mut story = Story::with(options);
+    let digest = story.stage(0, &[("leave", 3)]);
+    story.ring(0, commit(&digest)).expect("it is agreed on");
+    story.wait(10_000);
+    story.wait_until_settled();
+    let digest = story.stage(0, &[("join", 3)]);
+    story.world.processes[3].disk.set_slow(true);
+    story.start_ring(0, commit(&digest));
+    let deadline = story.world.now + 1_000 * MS;
+    while story.config().phase != Phase::Moving && story.world.now < deadline {
+        story.world.step();
+    }
+    for key in 0..20 {
+        let op = story.prepare(key, false, None, Condition::None);
+        story.start(0, op);
+    }
+    story.wait(5_000);
+    assert!(story.has_reached(3, Mark::RequestPostponed));
+    assert!(story.has_reported(3, |event| matches!(
+        event,
+        Event::Quarantined { records: 0, .. }
+    )));
+    story.wait_until_settled();
+    story.end();
+}
