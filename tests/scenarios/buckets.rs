@@ -14,7 +14,7 @@ use quorate_sim::{
 };
 use quorate_wire::{BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode};
 
-type Told = Result<BucketInfo, Option<ErrorBody>>;
+type BucketResult = Result<BucketInfo, Option<ErrorBody>>;
 
 /// Five members, spare nodes, and clients that wait for the final answer.
 fn patient(seed: u64, spare: usize) -> Story {
@@ -24,14 +24,14 @@ fn patient(seed: u64, spare: usize) -> Story {
     Story::with(options)
 }
 
-fn code(told: &Told) -> Option<ErrorCode> {
+fn code(told: &BucketResult) -> Option<ErrorCode> {
     match told {
         Err(Some(error)) => Some(error.code),
         Ok(_) | Err(None) => None,
     }
 }
 
-fn replicas(told: &Told) -> Option<u8> {
+fn replicas(told: &BucketResult) -> Option<u8> {
     told.as_ref().ok().map(|info| info.n)
 }
 
@@ -44,7 +44,7 @@ fn create(name: &str, n: u8) -> BucketRequest {
 }
 
 /// What a node knows of a bucket.
-fn shown(story: &mut Story, node: usize, name: &str) -> Told {
+fn shown(story: &mut Story, node: usize, name: &str) -> BucketResult {
     let serial = story.start_bucket(
         node,
         BucketRequest::Show {

@@ -22,7 +22,7 @@ fn sleepy(seed: u64) -> Story {
 fn scrub(story: &mut Story, node: usize) {
     let machine = story.world.processes[node].machine.as_mut();
     let wish = machine.expect("it runs").scrub(true).wished;
-    story.world.drain(node);
+    story.world.handle_outputs(node);
     story.wait(2_000);
     let machine = story.world.processes[node].machine.as_mut();
     let progress = machine.expect("it runs").scrub(false);
@@ -70,7 +70,7 @@ fn a_wish_during_a_pass_begins_anew_and_further_ones_wait() {
     let a = story.owner(KEY, 0);
     let machine = story.world.processes[a].machine.as_mut().expect("it runs");
     let wishes = [(); 3].map(|()| machine.scrub(true).wished);
-    story.world.drain(a);
+    story.world.handle_outputs(a);
     story.wait(2_000);
     let machine = story.world.processes[a].machine.as_mut().expect("it runs");
     assert_eq!(machine.scrub(false).fulfilled, wishes[2]);

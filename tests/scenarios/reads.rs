@@ -1,6 +1,6 @@
 //! Reads of large values, which are sent at most once; listings of them; reads from slow replicas.
 
-use quorate_sim::{Options, oracle::observe::digests::Answers, story::Story};
+use quorate_sim::{Options, oracle::observe::digests::DigestCounts, story::Story};
 
 const KEY: u32 = 0;
 const LARGE: usize = 64 << 10;
@@ -10,11 +10,11 @@ fn begin(seed: u64) -> Story {
 }
 
 /// Runs `what`, and counts the answers of replicas meanwhile.
-fn during<T>(story: &mut Story, what: impl FnOnce(&mut Story) -> T) -> (T, Answers) {
+fn during<T>(story: &mut Story, what: impl FnOnce(&mut Story) -> T) -> (T, DigestCounts) {
     let before = story.world.answers;
     let result = what(story);
     let after = story.world.answers;
-    let answers = Answers {
+    let answers = DigestCounts {
         whole: after.whole - before.whole,
         digest: after.digest - before.digest,
         bytes: after.bytes - before.bytes,

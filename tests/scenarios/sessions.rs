@@ -69,7 +69,7 @@ fn a_write_taken_back_before_it_is_minted_is_not_applied() {
     let op = story.prepare(KEY, false, None, Condition::IfAbsent);
     let serial = story.start(a, op);
     story.wait(20);
-    story.take_back(a, serial);
+    story.cancel(a, serial);
     assert_eq!(story.hear(serial).code(), Some(ErrorCode::Unavailable));
     story.world.network.mend();
     story.wait(5_000);
@@ -87,7 +87,7 @@ fn a_write_taken_back_too_late_is_applied() {
     let op = story.prepare(KEY, false, None, Condition::None);
     let serial = story.start(a, op);
     story.wait(20);
-    story.take_back(a, serial);
+    story.cancel(a, serial);
     story.world.network.mend();
     // The next heartbeat shows that the cut has ended.
     story.wait(1_100);

@@ -17,14 +17,14 @@ use quorate_gossip::{Config, State};
 
 mod world;
 
-use world::World;
+use world::GossipWorld;
 
 const COUNTS: [usize; 3] = [10, 50, 200];
 const THIRTY_PERCENT: f64 = 0.3;
 
 /// Messages and bytes that each node sends per second.
 fn traffic(count: usize, loss: f64) -> (f64, f64) {
-    let mut world = World::new(count, loss, Config::lan(), 5);
+    let mut world = GossipWorld::new(count, loss, Config::lan(), 5);
     // The first updates about all members must have spread.
     world.run(Duration::from_mins(4));
     let before = (world.messages, world.bytes);
@@ -53,7 +53,7 @@ fn what_a_node_sends_does_not_grow_with_the_cluster() {
 
 /// How long after a death half of the others, and all of them, consider the node down.
 fn detection(count: usize, loss: f64) -> (Duration, Option<Duration>) {
-    let mut world = World::new(count, loss, Config::lan(), 7);
+    let mut world = GossipWorld::new(count, loss, Config::lan(), 7);
     world.run(Duration::from_secs(20));
     let (dead, died) = (count / 2, world.now);
     world.kill(dead);
@@ -86,7 +86,7 @@ fn a_death_is_noticed_by_all() {
 #[test]
 fn heavy_loss_leaves_no_live_node_down() {
     for count in COUNTS {
-        let mut world = World::new(count, 0.0, Config::lan(), 7);
+        let mut world = GossipWorld::new(count, 0.0, Config::lan(), 7);
         world.run(Duration::from_mins(2));
         world.loss = THIRTY_PERCENT;
         let mut wrong = 0;
@@ -117,7 +117,7 @@ fn heavy_loss_leaves_no_live_node_down() {
 fn starved_processes(config: Config) -> (usize, usize) {
     const COUNT: usize = 50;
     const SLOW: usize = 5;
-    let mut world = World::new(COUNT, 0.0, config, 11);
+    let mut world = GossipWorld::new(COUNT, 0.0, config, 11);
     world.run(Duration::from_secs(10));
     for slow in 0..SLOW {
         world.starve(slow);
@@ -155,7 +155,7 @@ fn a_process_that_is_starved_itself_makes_few_others_suspect() {
 
 #[test]
 fn a_process_that_stood_still_for_long_takes_nobody_down() {
-    let mut world = World::new(20, 0.0, Config::lan(), 3);
+    let mut world = GossipWorld::new(20, 0.0, Config::lan(), 3);
     world.run(Duration::from_secs(10));
     world.pause(4);
     world.run(Duration::from_secs(40));

@@ -6,7 +6,7 @@
 use quorate_core::versions::Rule;
 use quorate_sim::search::{
     self, Reports, gc,
-    transition::{Change, Need},
+    transition::{OwnerChange, TransitionRule},
 };
 
 /// The length of the shortest history that loses a write without this rule.
@@ -64,7 +64,7 @@ fn a_request_stamped_by_whoever_executes_it_brings_back_what_was_replaced() {
 #[test]
 fn no_history_of_a_ring_change_loses_or_overlooks_an_acknowledged_write() {
     for (r, w) in [(2, 2), (3, 1), (1, 3)] {
-        let change = Change {
+        let change = OwnerChange {
             r,
             w,
             replaced: 1,
@@ -78,9 +78,9 @@ fn no_history_of_a_ring_change_loses_or_overlooks_an_acknowledged_write() {
 
 #[test]
 fn no_rule_of_a_ring_change_can_be_left_out() {
-    let breaks = |need: &Need| {
+    let breaks = |need: &TransitionRule| {
         [(2, 2), (3, 1), (1, 3)].into_iter().any(|(r, w)| {
-            let change = Change {
+            let change = OwnerChange {
                 r,
                 w,
                 replaced: 1,
@@ -90,7 +90,10 @@ fn no_rule_of_a_ring_change_can_be_left_out() {
             change.search().broken.is_some()
         })
     };
-    let needless: Vec<Need> = Need::ALL.into_iter().filter(|need| !breaks(need)).collect();
+    let needless: Vec<TransitionRule> = TransitionRule::ALL
+        .into_iter()
+        .filter(|need| !breaks(need))
+        .collect();
     assert!(needless.is_empty(), "nothing breaks without {needless:?}");
 }
 
@@ -102,7 +105,7 @@ fn no_history_of_a_collected_key_brings_back_what_was_deleted() {
 
 #[test]
 fn no_rule_of_gc_can_be_left_out() {
-    for need in gc::Need::ALL {
+    for need in gc::GcRule::ALL {
         let mut few = 2..=3;
         let found = few.find(|writes| gc::gc(*writes, Some(need)).broken.is_some());
         assert!(found.is_some(), "nothing breaks without {need:?}");

@@ -45,7 +45,7 @@ enum Verb {
     /// Run one seed.
     Run {
         #[command(flatten)]
-        run: Which,
+        run: RunArguments,
         /// Print everything that happens.
         #[arg(long)]
         trace: bool,
@@ -74,7 +74,7 @@ enum Verb {
     /// Run one seed twice and compare.
     Meta {
         #[command(flatten)]
-        run: Which,
+        run: RunArguments,
     },
     /// Repeat a failure from the line that it printed.
     Replay {
@@ -145,7 +145,7 @@ enum Verb {
 }
 
 #[derive(clap::Args)]
-struct Which {
+struct RunArguments {
     /// The source of all random choices.
     #[arg(long)]
     seed: u64,
@@ -166,7 +166,7 @@ struct Which {
     extras: String,
 }
 
-impl Which {
+impl RunArguments {
     fn plan(&self) -> Option<Plan> {
         Some(Plan {
             seconds: self
@@ -355,7 +355,7 @@ fn search_models(depth: usize) -> ExitCode {
     if outcome.broken.is_some() {
         return ExitCode::from(1);
     }
-    for need in search::gc::Need::ALL {
+    for need in search::gc::GcRule::ALL {
         say(&search::gc::gc(3, Some(need)).to_string());
     }
     ExitCode::SUCCESS

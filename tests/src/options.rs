@@ -62,17 +62,17 @@ pub struct Classes {
     /// Several disks become slow, and then their machines lose power with many writes in flight.
     pub brownout: bool,
     /// Faults are aimed at the steps of ring changes.
-    pub turning: bool,
+    pub ring_steps: bool,
     /// Messages from one node to another are late, and no node is down.
     pub straggler: bool,
     /// Disks are slow when a directory is restored, so that its node learns late that it is old.
-    pub late_word: bool,
+    pub slow_restore: bool,
     /// A node loses its directory while writes that it has acknowledged wait for another replica.
     pub disk_loss: bool,
     /// A directory is replaced, and opened twice, while another member is down.
-    pub unheard: bool,
+    pub missed_replacement: bool,
     /// A process dies just when the members agree that its directory is lost.
-    pub broken_off: bool,
+    pub crash_in_quarantine: bool,
     /// The node that loses its directory is no founder, and often loses it while it joins.
     pub lost_joiner: bool,
 }
@@ -94,8 +94,8 @@ impl Classes {
             || self.brownout
             || self.straggler
             || self.disk_loss
-            || self.unheard
-            || self.broken_off
+            || self.missed_replacement
+            || self.crash_in_quarantine
     }
 
     /// Whether single records are damaged or lost, on one replica of each key.
@@ -219,7 +219,7 @@ pub struct WorkloadOptions {
     /// Gets that carry the context their client has of the key, per million.
     pub sessions: u32,
     /// Requests that are cancelled before or just after their answer, per million.
-    pub fickle: u32,
+    pub cancelled: u32,
     /// How often somebody fills a key with siblings, per million faults.
     pub crowds: u32,
     /// Budget of a request.

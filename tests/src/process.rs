@@ -47,7 +47,7 @@ pub enum Input {
     /// The timer that it asked for.
     Timeout,
     /// A client cancels the attempt with this serial number.
-    TakeBack(u64),
+    Cancel(u64),
 }
 
 /// A request that waits for its answer.

@@ -448,7 +448,7 @@ impl World {
             ("crowded_out", net.crowded),
             ("client_lost", net.client_lost),
             ("limits_met", self.refusals),
-            ("answers_owed", self.reach.owed),
+            ("answers_owed", self.health.owed),
             ("strong_answers", self.strong.answered),
             (
                 "strong_answers_owed_in_changes",

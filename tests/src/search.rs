@@ -27,14 +27,14 @@ use std::{fmt, thread};
 
 use quorate_core::versions::Rule;
 
-pub use explore::{Finding, Report};
-pub use setting::{Action, Faults, Stamps};
+pub use explore::{Finding, SearchReport};
+pub use setting::{Action, Faults, StampChoice};
 
 /// The results of the searches for one question.
 #[derive(Debug)]
 pub struct Reports {
     /// One for each family of faults.
-    pub families: Vec<Report>,
+    pub families: Vec<SearchReport>,
 }
 
 impl Reports {
@@ -47,7 +47,7 @@ impl Reports {
     /// The first broken promise of any kind.
     #[must_use]
     pub fn broken(&self) -> Option<&Finding> {
-        self.families.iter().find_map(Report::broken)
+        self.families.iter().find_map(SearchReport::broken)
     }
 }
 
@@ -77,7 +77,7 @@ pub fn minting(depth: usize, rules_off: &[Rule]) -> Reports {
     let families = thread::scope(|scope| {
         let begin = |faults: Faults| scope.spawn(move || one_family(faults, depth, rules_off));
         let running: Vec<_> = families.into_iter().map(begin).collect();
-        let end = |search: thread::ScopedJoinHandle<'_, Report>| search.join();
+        let end = |search: thread::ScopedJoinHandle<'_, SearchReport>| search.join();
         let ended = running.into_iter().map(end);
         ended
             .collect::<Result<_, _>>()
@@ -86,7 +86,7 @@ pub fn minting(depth: usize, rules_off: &[Rule]) -> Reports {
     Reports { families }
 }
 
-fn one_family(faults: Faults, depth: usize, rules_off: &[Rule]) -> Report {
+fn one_family(faults: Faults, depth: usize, rules_off: &[Rule]) -> SearchReport {
     let depth = depth.saturating_sub(faults.shorter);
     explore::explore(&setting::Setting { faults, rules_off }, depth)
 }
@@ -107,7 +107,7 @@ pub fn retries(depth: usize) -> Reports {
 #[must_use]
 pub fn retries_stamped_anew(depth: usize) -> Reports {
     let faults = Faults {
-        stamps: Stamps::OfTheExecution,
+        stamps: StampChoice::OfTheExecution,
         ..Faults::LATEST
     };
     Reports {

@@ -234,8 +234,8 @@ impl Story {
     }
 
     /// A node learns at once that an attempt is cancelled.
-    pub fn take_back(&mut self, node: usize, serial: u64) {
-        self.world.take_back(node, serial);
+    pub fn cancel(&mut self, node: usize, serial: u64) {
+        self.world.cancel(node, serial);
         self.check();
     }
 

@@ -37,8 +37,8 @@ use crate::{
         bucket_changes::BucketChanges,
         history::{History, Seen},
         operator::Operator,
-        redis::Fronts,
-        strong::StrongClients,
+        redis::RedisQueues,
+        strong::{StrongClients, StrongOpId},
         workload::{Attempt, Call, Heard, Workload},
     },
     faults::{
@@ -49,11 +49,11 @@ use crate::{
     oracle::{
         Broken, bounds,
         causality::Causality,
-        health::Reach,
+        health::Health,
         messages::MessageOracle,
         observe::{
-            digests::Answers,
-            hints::{Asked, Counts},
+            digests::DigestCounts,
+            hints::{AskedFallbacks, HintCounts},
         },
         ring::Rings,
         session::Session,
@@ -111,7 +111,7 @@ pub enum Event {
     /// An operator changes the ring.
     Operator,
     /// A node learns that a client cancels an attempt.
-    TakeBack(usize, u64),
+    Cancel(usize, u64),
     /// An operator drains a node, or ends that.
     Drain,
     /// A client creates, changes or drops a bucket.
@@ -119,11 +119,11 @@ pub enum Event {
     /// A client begins an operation on a strong key.
     Strong(usize),
     /// A Redis command for a strong key arrives at a node.
-    Command(usize, usize, (usize, u32)),
+    Command(usize, usize, StrongOpId),
     /// A node, in this run of its process, answers its own queue for a strong key.
     Answer(usize, u32, usize, Box<Response>),
     /// A client no longer waits for the answer to a Redis command.
-    GiveUp((usize, u32)),
+    GiveUp(StrongOpId),
 }
 
 /// A message in flight.
@@ -213,11 +213,11 @@ pub struct World {
     /// How often a node reached one of its limits.
     pub refusals: u64,
     /// Counts full answers and digests of replicas.
-    pub answers: Answers,
+    pub answers: DigestCounts,
     /// Counts hints.
-    pub kept: Counts,
+    pub kept: HintCounts,
     /// The fallbacks that were asked to keep hints.
-    pub asked: Asked,
+    pub asked: AskedFallbacks,
     /// The message oracle.
     pub message_oracle: MessageOracle,
     /// Saved directories, by node.
@@ -241,11 +241,11 @@ pub struct World {
     /// Clients of strong keys.
     pub(crate) strong: StrongClients,
     /// What their Redis commands wait in.
-    pub(crate) fronts: Fronts,
+    pub(crate) redis_queues: RedisQueues,
     /// Whether most clocks were wrong together, so that the cluster's time was.
     pub(crate) clocks_were_wrong: bool,
     /// Who is well, and since when.
-    pub(crate) reach: Reach,
+    pub(crate) health: Health,
     /// Whose disks are nearly full, and when.
     pub(crate) space: Rng,
     /// Whether a key was filled with large values already.
@@ -311,9 +311,9 @@ impl World {
             faulty: true,
             deaths: 0,
             refusals: 0,
-            answers: Answers::default(),
-            kept: Counts::default(),
-            asked: Asked::default(),
+            answers: DigestCounts::default(),
+            kept: HintCounts::default(),
+            asked: AskedFallbacks::default(),
             message_oracle: MessageOracle::default(),
             backups: BTreeMap::new(),
             heard: None,
@@ -325,9 +325,9 @@ impl World {
             node_loss: NodeLoss::new(&options),
             bucket_changes: BucketChanges::new(&options),
             strong: StrongClients::new(&options, layout.strong),
-            fronts: Fronts::new(options.seed),
+            redis_queues: RedisQueues::new(options.seed),
             clocks_were_wrong: false,
-            reach: Reach::new(count),
+            health: Health::new(count),
             space: Rng::new(options.seed, 0x0e35),
             has_large: false,
             turns: Rng::new(options.seed, 0x0e33),
@@ -384,7 +384,7 @@ impl World {
                 }
             }
             Event::Operator => self.operate(),
-            Event::TakeBack(node, serial) => self.take_back(node, serial),
+            Event::Cancel(node, serial) => self.cancel(node, serial),
             Event::List => self.list_some(),
             Event::Drain => self.drain_some(),
             Event::Define => self.define_some(),
@@ -539,7 +539,7 @@ impl World {
                 format_args!("client {client} -> {name}: {serial} {request:?}"),
             );
         }
-        self.plan_take_back(&attempt);
+        self.plan_cancel(&attempt);
         let gives_up = self.now + self.workload.patience();
         self.queue
             .plan(gives_up, Event::Hear(attempt.serial, Heard::Silence));
@@ -583,8 +583,8 @@ impl World {
             }
             *left -= 1;
         }
-        let taken_back = match &input {
-            Input::TakeBack(serial) => self.requests_of(node, *serial),
+        let cancelled = match &input {
+            Input::Cancel(serial) => self.requests_of(node, *serial),
             Input::Request(_) | Input::Message(..) | Input::Completion(_) | Input::Timeout => {
                 BTreeSet::new()
             }
@@ -600,7 +600,7 @@ impl World {
             return;
         };
         match input {
-            Input::TakeBack(_) => machine.handle_cancel(moment, &taken_back),
+            Input::Cancel(_) => machine.handle_cancel(moment, &cancelled),
             Input::Request(attempt) => {
                 process.requests += 1;
                 let id = process.requests;
@@ -622,11 +622,11 @@ impl World {
             }
             Input::Timeout => machine.handle_timeout(moment),
         }
-        self.drain(node);
+        self.handle_outputs(node);
     }
 
     /// Carries out a node's outputs.
-    pub fn drain(&mut self, node: usize) {
+    pub fn handle_outputs(&mut self, node: usize) {
         let Some(mut machine) = self.processes[node].machine.take() else {
             return;
         };

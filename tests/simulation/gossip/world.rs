@@ -20,7 +20,7 @@ enum Due {
 }
 
 /// A cluster of detectors.
-pub(crate) struct World {
+pub(crate) struct GossipWorld {
     pub(crate) now: Instant,
     pub(crate) loss: f64,
     pub(crate) messages: u64,
@@ -45,7 +45,7 @@ fn at(id: NodeId) -> usize {
     usize::try_from(id.get()).unwrap() - 1
 }
 
-impl World {
+impl GossipWorld {
     pub(crate) fn new(count: usize, loss: f64, config: Config, seed: u64) -> Self {
         let node = |at: usize| {
             let process = (NodeUuid::new(at as u128 + 1), 1);

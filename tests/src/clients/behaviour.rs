@@ -22,18 +22,18 @@ use crate::{
 
 impl World {
     /// Some clients cancel a request after a while.
-    pub(crate) fn plan_take_back(&mut self, attempt: &Attempt) {
+    pub(crate) fn plan_cancel(&mut self, attempt: &Attempt) {
         if let Some(pause) = self.workload.take_back_after(attempt) {
-            let event = Event::TakeBack(attempt.target, attempt.serial);
+            let event = Event::Cancel(attempt.target, attempt.serial);
             self.queue.plan(self.now + pause, event);
         }
     }
 
     /// A node learns that a request is cancelled.
-    pub(crate) fn take_back(&mut self, node: usize, serial: u64) {
+    pub(crate) fn cancel(&mut self, node: usize, serial: u64) {
         self.trace.mix(self.now, node as u64, serial);
-        self.reach.take_back(serial);
-        self.feed(node, Input::TakeBack(serial));
+        self.health.cancel(serial);
+        self.feed(node, Input::Cancel(serial));
     }
 
     /// The requests of a node that belong to the attempt with this serial number.
@@ -74,7 +74,7 @@ impl World {
                 .len()
         });
         let owners = owners.min().unwrap_or_default();
-        let answer = covers::Answer {
+        let answer = covers::SessionAnswer {
             key: read.key,
             seen: &seen,
             shown: shown.as_ref(),

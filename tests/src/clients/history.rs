@@ -47,7 +47,7 @@ pub struct Seen {
 
 /// The outcome of a write, as far as an observer can know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum OpStatus {
     /// No attempt has been answered, or one was answered with `unknown_outcome`.
     Unknown,
     /// Every attempt so far was refused for certain.
@@ -114,7 +114,7 @@ pub struct Op {
     /// Attempts that were refused for certain.
     pub refused: u32,
     /// Its outcome so far.
-    pub outcome: Outcome,
+    pub outcome: OpStatus,
     /// Whether its id was used for another write.
     pub reuse: Reuse,
     /// The dots minted for it.

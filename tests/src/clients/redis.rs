@@ -14,7 +14,7 @@ use quorate_wire::{Request, Response};
 
 use crate::{
     clients::{
-        strong::name,
+        strong::{StrongOpId, name},
         workload::{Attempt, Call},
     },
     options::STRONG_BUCKET,
@@ -26,18 +26,15 @@ use crate::{
 /// How long a client waits for the answer to a command, in nanoseconds.
 const PATIENCE: u64 = 6_000_000_000;
 
-/// The client of a command, and the number of its operation.
-type Waiter = (usize, u32);
-
 /// The queues of all nodes.
 #[derive(Debug)]
-pub struct Fronts {
-    queues: BTreeMap<(usize, usize), KeyQueue<Waiter>>,
+pub struct RedisQueues {
+    queues: BTreeMap<(usize, usize), KeyQueue<StrongOpId>>,
     env: Env,
     serial: u64,
 }
 
-impl Fronts {
+impl RedisQueues {
     /// No queues.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -109,7 +106,7 @@ fn told(deed: &Deed, reply: Reply) -> Option<Told> {
 
 impl World {
     /// A client sends an operation as a command to some node.
-    pub(crate) fn send_command(&mut self, waiter: Waiter, key: usize) {
+    pub(crate) fn send_command(&mut self, waiter: StrongOpId, key: usize) {
         let node = self.strong.some_node(self.processes.len());
         if let Some(at) = self.network.client_send(self.now) {
             self.queue.plan(at, Event::Command(node, key, waiter));
@@ -119,7 +116,7 @@ impl World {
     }
 
     /// A command arrives at a node.
-    pub(crate) fn command(&mut self, node: usize, key: usize, waiter: Waiter) {
+    pub(crate) fn command(&mut self, node: usize, key: usize, waiter: StrongOpId) {
         let Some(deed) = self.strong.deed(waiter) else {
             return;
         };
@@ -132,7 +129,7 @@ impl World {
             watched: None,
         };
         let mut is_new = false;
-        let queue = self.fronts.queues.entry((node, key)).or_insert_with(|| {
+        let queue = self.redis_queues.queues.entry((node, key)).or_insert_with(|| {
             is_new = true;
             KeyQueue::new(STRONG_BUCKET.to_owned(), name(key), true)
         });
@@ -148,8 +145,8 @@ impl World {
         let Some(machine) = &process.machine else {
             return;
         };
-        self.fronts.env.time_ms = machine.view().time_ms(process.clock.moment(self.now));
-        let Fronts { queues, env, .. } = &mut self.fronts;
+        self.redis_queues.env.time_ms = machine.view().time_ms(process.clock.moment(self.now));
+        let RedisQueues { queues, env, .. } = &mut self.redis_queues;
         let Some(queue) = queues.get_mut(&(node, key)) else {
             return;
         };
@@ -166,9 +163,9 @@ impl World {
     }
 
     fn ask_for_queue(&mut self, node: usize, key: usize, request: Request) {
-        self.fronts.serial += 1;
+        self.redis_queues.serial += 1;
         let attempt = Attempt {
-            serial: self.fronts.serial,
+            serial: self.redis_queues.serial,
             client: self.options.workload.clients,
             target: node,
             budget: u64::from(TIMEOUT_MS) * 1_000_000,
@@ -178,7 +175,7 @@ impl World {
         self.feed(node, Input::Request(Box::new(attempt)));
     }
 
-    fn command_done(&mut self, waiter: Waiter, answers: Replies) {
+    fn command_done(&mut self, waiter: StrongOpId, answers: Replies) {
         let Some(deed) = self.strong.deed(waiter) else {
             return;
         };

@@ -46,9 +46,18 @@ const DEAF_MAX: u64 = 400_000_000;
 /// First half of every operation id.
 const ID_TAG: u128 = 0x5374_726f_6e67_2121 << 64;
 
+/// Names one operation of a client of strong keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StrongOpId {
+    /// The index of the client.
+    pub client: usize,
+    /// The number of the operation.
+    pub op: u32,
+}
+
 /// An operation that its client waits for.
 #[derive(Clone, Debug)]
-struct Open {
+struct OpenOp {
     op: u32,
     key: usize,
     deed: Deed,
@@ -69,7 +78,7 @@ pub struct StrongClients {
     registers: Vec<Register>,
     /// The keys in use, each with the number of operations that it may still get.
     keys: Vec<(usize, u32)>,
-    open: Vec<Option<Open>>,
+    open: Vec<Option<OpenOp>>,
     /// The version that each client has last seen of each key.
     versions: BTreeMap<(usize, usize), u64>,
     next: u32,
@@ -156,7 +165,7 @@ impl StrongClients {
     }
 
     /// The operation that a client waits for, unless it has another one by now.
-    pub(crate) fn deed(&self, (client, op): (usize, u32)) -> Option<Deed> {
+    pub(crate) fn deed(&self, StrongOpId { client, op }: StrongOpId) -> Option<Deed> {
         let open = self.open[client].as_ref().filter(|open| open.op == op)?;
         Some(open.deed.clone())
     }
@@ -306,7 +315,7 @@ impl World {
         let op = self.strong.next;
         let speaks_redis = self.strong.options.redis && client.is_multiple_of(2) && self.faulty;
         let deed = if speaks_redis { sayable(deed) } else { deed };
-        let open = Open {
+        let open = OpenOp {
             op,
             key,
             deed: deed.clone(),
@@ -320,7 +329,7 @@ impl World {
         self.strong.registers[key].begins(op, deed);
         self.strong.open[client] = Some(open);
         if speaks_redis {
-            self.send_command((client, op), key);
+            self.send_command(StrongOpId { client, op }, key);
         } else {
             self.strong_attempt(client);
         }
@@ -330,7 +339,7 @@ impl World {
     /// that then it had no effect, and will have none.
     pub(crate) fn strong_end(
         &mut self,
-        (client, op): (usize, u32),
+        StrongOpId { client, op }: StrongOpId,
         told: Option<Told>,
         is_certain: bool,
     ) {
@@ -387,7 +396,7 @@ impl World {
     pub(crate) fn check_strong(
         &mut self,
         attempt: &Attempt,
-        (client, op): (usize, u32),
+        StrongOpId { client, op }: StrongOpId,
         response: &Response,
     ) -> Ruling {
         let Some(open) = self.strong.open[client]
@@ -440,7 +449,12 @@ impl World {
     }
 
     /// A client hears of its operation, or gives up waiting.
-    pub(crate) fn strong_heard(&mut self, (client, op): (usize, u32), serial: u64, heard: &Heard) {
+    pub(crate) fn strong_heard(
+        &mut self,
+        StrongOpId { client, op }: StrongOpId,
+        serial: u64,
+        heard: &Heard,
+    ) {
         let Some(open) = self.strong.open[client]
             .as_mut()
             .filter(|open| open.op == op)

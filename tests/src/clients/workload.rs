@@ -14,7 +14,10 @@ use quorate_ring::Token;
 use quorate_wire::{Condition, ErrorCode, GetRequest, Request, Response, Version, WriteRequest};
 
 use crate::{
-    clients::history::{History, Op, OpIndex, Outcome, Reuse, Seen, op_id, place},
+    clients::{
+        history::{History, Op, OpIndex, OpStatus, Reuse, Seen, op_id, place},
+        strong::StrongOpId,
+    },
     options::{Options, WorkloadOptions},
     oracle::session::{Read, Session},
     world::{
@@ -122,7 +125,7 @@ pub struct WorkCounts {
     /// Gets that carried a context.
     pub sessions: u64,
     /// Cancelled requests.
-    pub taken_back: u64,
+    pub cancelled: u64,
 }
 
 impl WorkCounts {
@@ -139,7 +142,7 @@ impl WorkCounts {
             ("huge", self.huge),
             ("uploads", self.uploads),
             ("sessions", self.sessions),
-            ("taken_back", self.taken_back),
+            ("cancelled", self.cancelled),
         ]
     }
 }
@@ -223,9 +226,9 @@ impl Workload {
     }
 
     /// The operation on a strong key behind an attempt that waits.
-    pub(crate) fn strong(&self, serial: u64) -> Option<(usize, u32)> {
+    pub(crate) fn strong(&self, serial: u64) -> Option<StrongOpId> {
         if let Call::Strong(client, op) = self.waiting.get(&serial)?.call {
-            Some((client, op))
+            Some(StrongOpId { client, op })
         } else {
             None
         }
@@ -238,7 +241,7 @@ impl Workload {
         self.options.reuse = 0;
         self.options.forged = 0;
         self.options.huge = 0;
-        self.options.fickle = 0;
+        self.options.cancelled = 0;
     }
 
     /// How long a client waits before it gives up.
@@ -295,10 +298,10 @@ impl Workload {
     /// After how many nanoseconds a client cancels an attempt, if it does.
     pub fn take_back_after(&mut self, attempt: &Attempt) -> Option<u64> {
         let may = matches!(attempt.call, Call::Read(_) | Call::Write(_));
-        if self.options.fickle == 0 || !may || !self.behaviour.chance(self.options.fickle) {
+        if self.options.cancelled == 0 || !may || !self.behaviour.chance(self.options.cancelled) {
             return None;
         }
-        self.counts.taken_back += 1;
+        self.counts.cancelled += 1;
         let longest = *self.behaviour.pick(&[1, 4, 32]);
         Some(self.behaviour.below(longest * 1_000_000))
     }
@@ -476,8 +479,8 @@ impl Workload {
         let op = &mut history.ops[index.at()];
         let retry = op.refused < op.attempts;
         op.attempts += 1;
-        if op.outcome == Outcome::NotApplied {
-            op.outcome = Outcome::Unknown;
+        if op.outcome == OpStatus::NotApplied {
+            op.outcome = OpStatus::Unknown;
         }
         let write = WriteRequest {
             bucket: self.bucket.to_owned(),
@@ -674,7 +677,7 @@ impl Op {
             lent: false,
             attempts: 0,
             refused: 0,
-            outcome: Outcome::Unknown,
+            outcome: OpStatus::Unknown,
             reuse: Reuse::No,
             dots: Vec::new(),
             expires: None,

@@ -23,7 +23,7 @@ const MOURNS: u64 = 1_500 * MS;
 impl World {
     /// A node loses its directory.
     pub(crate) fn lose_disk(&mut self, node: usize) {
-        if self.options.classes.unheard && self.losses.chance(250_000) {
+        if self.options.classes.missed_replacement && self.losses.chance(250_000) {
             self.lose_disk_unheard(node);
         } else {
             self.lose_disk_before_copy(node);
@@ -104,7 +104,7 @@ impl World {
     /// A node has learned that its directory counts as lost. It quarantines what it has stored
     /// since, and may crash while doing so.
     pub(crate) fn break_off(&mut self, node: usize, config: &ClusterConfig) {
-        let aims = self.options.classes.broken_off && self.faulty;
+        let aims = self.options.classes.crash_in_quarantine && self.faulty;
         if !aims || !config.suspends(self.processes[node].id) || !self.losses.chance(600_000) {
             return;
         }

@@ -81,7 +81,7 @@ impl World {
     /// Carries out a fault.
     pub fn inject(&mut self, fault: Fault) {
         self.carry_out(fault);
-        self.note_reach();
+        self.note_health();
     }
 
     fn carry_out(&mut self, fault: Fault) {
@@ -274,7 +274,7 @@ impl World {
         if may && self.is_recognised(node, &image) && self.directories_may_go() {
             self.weaken(node, Session::put_back);
             self.replace_directory(node, Some(lasts), image);
-            if self.options.classes.late_word {
+            if self.options.classes.slow_restore {
                 self.say_it_late(node, lasts);
             }
         } else {
@@ -405,7 +405,7 @@ impl World {
             Relief::Space(node) => self.processes[node].disk.set_full(false),
             Relief::Room(node) => self.processes[node].set_low(false),
         }
-        self.note_reach();
+        self.note_health();
     }
 
     /// Starts a node that is down, unless it is lost for good.
@@ -426,8 +426,8 @@ impl World {
         self.processes[node].start(self.now, &self.ring, &self.options, known);
         self.check_stored_tree(node);
         self.begin_life(node);
-        self.note_reach();
-        self.drain(node);
+        self.note_health();
+        self.handle_outputs(node);
         self.feed(node, Input::Timeout);
     }
 
@@ -440,8 +440,8 @@ impl World {
             .line(self.now, format_args!("n{} dies", node + 1));
         self.deaths += 1;
         let lost = self.processes[node].crash();
-        self.fronts.forget(node);
-        self.note_reach();
+        self.redis_queues.forget(node);
+        self.note_health();
         self.check_hints(node);
         for waiting in lost {
             // The connection breaks, and the client notices soon.
@@ -460,7 +460,7 @@ impl World {
         self.trace
             .line(self.now, format_args!("n{} stands still", node + 1));
         self.processes[node].paused = true;
-        self.note_reach();
+        self.note_health();
     }
 
     /// Lets a paused node continue.
@@ -473,7 +473,7 @@ impl World {
             waiting.deadline = waiting.deadline.max(self.now);
         }
         let backlog = std::mem::take(&mut process.backlog);
-        self.note_reach();
+        self.note_health();
         // In reality timers and queued messages race. Here timers come first.
         self.feed(node, Input::Timeout);
         for input in backlog {
@@ -559,6 +559,6 @@ impl World {
             self.network.set_cut(node, other, true);
             self.network.set_cut(other, node, true);
         }
-        self.note_reach();
+        self.note_health();
     }
 }

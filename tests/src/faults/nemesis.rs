@@ -87,7 +87,7 @@ pub enum Harm {
 
 /// The classes that act through [`Fault`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Class {
+enum FaultClass {
     Crash,
     PowerCut,
     Pause,
@@ -117,7 +117,7 @@ enum Class {
 /// Draws faults.
 #[derive(Debug)]
 pub struct Nemesis {
-    classes: Vec<Class>,
+    classes: Vec<FaultClass>,
     interval: u64,
     lasts_max: u64,
     nodes: usize,
@@ -164,40 +164,40 @@ impl Nemesis {
         let node = self.rng.index(self.nodes);
         let lasts = self.rng.between(self.lasts_max / 20, self.lasts_max);
         let (name, fault) = match class {
-            Class::Crash => ("crash", self.crash(node, lasts)),
-            Class::PowerCut => ("power_cut", Fault::Crash(self.several())),
-            Class::Brownout => {
+            FaultClass::Crash => ("crash", self.crash(node, lasts)),
+            FaultClass::PowerCut => ("power_cut", Fault::Crash(self.several())),
+            FaultClass::Brownout => {
                 let slow = self.rng.between(BROWNOUT_MIN, BROWNOUT_MAX);
                 let requests = u32::try_from(self.rng.below(80)).expect("below 80");
                 ("brownout", Fault::Brownout(self.several(), slow, requests))
             }
-            Class::Pause => ("pause", Fault::Pause(node, lasts)),
-            Class::Partition => ("partition", Fault::Cut(self.cut(node), lasts)),
-            Class::Clock => {
+            FaultClass::Pause => ("pause", Fault::Pause(node, lasts)),
+            FaultClass::Partition => ("partition", Fault::Cut(self.cut(node), lasts)),
+            FaultClass::Clock => {
                 let offset = i64::try_from(self.rng.below(600_000)).expect("a small number");
                 ("clock", Fault::Clock(node, offset - 300_000))
             }
-            Class::SlowDisk => ("slow_disk", Fault::SlowDisk(node, lasts)),
-            Class::FsyncError => ("fsync_error", Fault::FsyncError(node, lasts)),
-            Class::DiskFull => ("disk_full", Fault::DiskFull(node, lasts)),
-            Class::Clog => ("clog", Fault::Clog(self.cut(node), lasts)),
-            Class::Bridge => ("bridge", Fault::Cut(self.bridge(node), lasts)),
-            Class::Swizzle => ("swizzle", self.swizzle()),
-            Class::Overload => {
+            FaultClass::SlowDisk => ("slow_disk", Fault::SlowDisk(node, lasts)),
+            FaultClass::FsyncError => ("fsync_error", Fault::FsyncError(node, lasts)),
+            FaultClass::DiskFull => ("disk_full", Fault::DiskFull(node, lasts)),
+            FaultClass::Clog => ("clog", Fault::Clog(self.cut(node), lasts)),
+            FaultClass::Bridge => ("bridge", Fault::Cut(self.bridge(node), lasts)),
+            FaultClass::Swizzle => ("swizzle", self.swizzle()),
+            FaultClass::Overload => {
                 let requests = u32::try_from(self.rng.between(20, 600)).expect("a small number");
                 ("overload", Fault::Overload(requests))
             }
-            Class::Straggler => ("straggler", self.straggler(node)),
-            Class::DiskLoss => ("disk_loss", Fault::LoseDisk(self.victim)),
-            Class::Ambush => ("ambush", Fault::Ambush(self.some_key(), lasts)),
-            Class::BitRot
-            | Class::SilentLoss
-            | Class::Misdirected
-            | Class::Wipe
-            | Class::Restore
-            | Class::LyingDisk
-            | Class::DamagedJournal
-            | Class::Clone => {
+            FaultClass::Straggler => ("straggler", self.straggler(node)),
+            FaultClass::DiskLoss => ("disk_loss", Fault::LoseDisk(self.victim)),
+            FaultClass::Ambush => ("ambush", Fault::Ambush(self.some_key(), lasts)),
+            FaultClass::BitRot
+            | FaultClass::SilentLoss
+            | FaultClass::Misdirected
+            | FaultClass::Wipe
+            | FaultClass::Restore
+            | FaultClass::LyingDisk
+            | FaultClass::DamagedJournal
+            | FaultClass::Clone => {
                 let (name, harm) = self.harm(class, lasts);
                 (name, Fault::Harm(harm))
             }
@@ -209,21 +209,21 @@ impl Nemesis {
         Some(fault)
     }
 
-    fn harm(&mut self, class: Class, lasts: u64) -> (&'static str, Harm) {
+    fn harm(&mut self, class: FaultClass, lasts: u64) -> (&'static str, Harm) {
         let victim = self.victim;
-        if class == Class::SilentLoss {
+        if class == FaultClass::SilentLoss {
             ("silent_loss", Harm::SilentLoss(self.some_key()))
-        } else if class == Class::Misdirected {
+        } else if class == FaultClass::Misdirected {
             ("misdirected", Harm::Misdirected(self.some_key()))
-        } else if class == Class::Wipe {
+        } else if class == FaultClass::Wipe {
             ("wipe", Harm::Wipe(victim, lasts))
-        } else if class == Class::Restore {
+        } else if class == FaultClass::Restore {
             ("restore", Harm::Restore(victim, lasts))
-        } else if class == Class::LyingDisk {
+        } else if class == FaultClass::LyingDisk {
             ("lying_disk", Harm::LyingDisk(victim))
-        } else if class == Class::DamagedJournal {
+        } else if class == FaultClass::DamagedJournal {
             ("damaged_journal", Harm::DamagedJournal(victim, lasts))
-        } else if class == Class::Clone {
+        } else if class == FaultClass::Clone {
             let other = (victim + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
             ("clone", Harm::Clone(victim, other, lasts))
         } else {
@@ -318,32 +318,32 @@ impl Nemesis {
     }
 }
 
-fn enabled(classes: &Classes, extras: Extras) -> Vec<Class> {
+fn enabled(classes: &Classes, extras: Extras) -> Vec<FaultClass> {
     [
-        (classes.crash, Class::Crash),
-        (classes.power_cut, Class::PowerCut),
-        (classes.pause, Class::Pause),
-        (classes.partition, Class::Partition),
-        (classes.clock, Class::Clock),
-        (classes.slow_disk, Class::SlowDisk),
-        (classes.fsync_error, Class::FsyncError),
-        (classes.bit_rot, Class::BitRot),
-        (classes.silent_loss, Class::SilentLoss),
-        (classes.misdirected, Class::Misdirected),
-        (classes.disk_full, Class::DiskFull),
-        (classes.clog, Class::Clog),
-        (classes.odd_partitions, Class::Bridge),
-        (classes.odd_partitions, Class::Swizzle),
-        (classes.overload, Class::Overload),
-        (classes.ambush, Class::Ambush),
-        (classes.brownout, Class::Brownout),
-        (extras.wipe, Class::Wipe),
-        (extras.restore, Class::Restore),
-        (extras.lying_disk, Class::LyingDisk),
-        (extras.damaged_journal, Class::DamagedJournal),
-        (extras.clone, Class::Clone),
-        (classes.straggler, Class::Straggler),
-        (classes.disk_loss, Class::DiskLoss),
+        (classes.crash, FaultClass::Crash),
+        (classes.power_cut, FaultClass::PowerCut),
+        (classes.pause, FaultClass::Pause),
+        (classes.partition, FaultClass::Partition),
+        (classes.clock, FaultClass::Clock),
+        (classes.slow_disk, FaultClass::SlowDisk),
+        (classes.fsync_error, FaultClass::FsyncError),
+        (classes.bit_rot, FaultClass::BitRot),
+        (classes.silent_loss, FaultClass::SilentLoss),
+        (classes.misdirected, FaultClass::Misdirected),
+        (classes.disk_full, FaultClass::DiskFull),
+        (classes.clog, FaultClass::Clog),
+        (classes.odd_partitions, FaultClass::Bridge),
+        (classes.odd_partitions, FaultClass::Swizzle),
+        (classes.overload, FaultClass::Overload),
+        (classes.ambush, FaultClass::Ambush),
+        (classes.brownout, FaultClass::Brownout),
+        (extras.wipe, FaultClass::Wipe),
+        (extras.restore, FaultClass::Restore),
+        (extras.lying_disk, FaultClass::LyingDisk),
+        (extras.damaged_journal, FaultClass::DamagedJournal),
+        (extras.clone, FaultClass::Clone),
+        (classes.straggler, FaultClass::Straggler),
+        (classes.disk_loss, FaultClass::DiskLoss),
     ]
     .into_iter()
     .filter_map(|(on, class)| on.then_some(class))

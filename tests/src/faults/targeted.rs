@@ -39,7 +39,7 @@ impl World {
         if self.options.classes.lost_joiner && self.faulty {
             self.wipe_joiner(config);
         }
-        if !self.options.classes.turning || !self.faulty {
+        if !self.options.classes.ring_steps || !self.faulty {
             return;
         }
         let Some(old) = &config.old else {

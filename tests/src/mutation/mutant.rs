@@ -56,7 +56,7 @@ pub enum MutantError {
     Form(String, &'static str),
     /// The lines do not occur exactly once.
     #[error("{name}: the lines to replace are in {file} {times} times:\n{lines}")]
-    Place {
+    NotUnique {
         /// The bug.
         name: String,
         /// The file to change.
@@ -107,13 +107,13 @@ impl Mutant {
         };
         let mut edits: Vec<Edit> = Vec::new();
         let mut file = None;
-        let mut part = Part::Outside;
+        let mut part = Section::Outside;
         for line in text.lines() {
             let edit = edits.last_mut();
             match (part, line) {
-                (Part::Outside, _) if line.starts_with('#') || line.is_empty() => {}
-                (Part::Outside, _) if line.starts_with("FILE ") => file = Some(&line[5..]),
-                (Part::Outside, _) if line.starts_with("FIND in ") => {
+                (Section::Outside, _) if line.starts_with('#') || line.is_empty() => {}
+                (Section::Outside, _) if line.starts_with("FILE ") => file = Some(&line[5..]),
+                (Section::Outside, _) if line.starts_with("FIND in ") => {
                     let file = file.ok_or_else(|| wrong("FIND before FILE"))?;
                     let within = line[8..].to_owned();
                     edits.push(Edit {
@@ -121,16 +121,16 @@ impl Mutant {
                         within,
                         ..Edit::default()
                     });
-                    part = Part::Find;
+                    part = Section::Find;
                 }
-                (Part::Find, "REPLACE") => part = Part::Replace,
-                (Part::Replace, "END") => part = Part::Outside,
-                (Part::Find, _) => edit.expect("begun").find.push(line.trim().to_owned()),
-                (Part::Replace, _) => edit.expect("begun").replace.push(line.to_owned()),
-                (Part::Outside, _) => return Err(wrong("a line outside of FIND and REPLACE")),
+                (Section::Find, "REPLACE") => part = Section::Replace,
+                (Section::Replace, "END") => part = Section::Outside,
+                (Section::Find, _) => edit.expect("begun").find.push(line.trim().to_owned()),
+                (Section::Replace, _) => edit.expect("begun").replace.push(line.to_owned()),
+                (Section::Outside, _) => return Err(wrong("a line outside of FIND and REPLACE")),
             }
         }
-        if part != Part::Outside || edits.is_empty() {
+        if part != Section::Outside || edits.is_empty() {
             return Err(wrong("an edit is missing or does not end"));
         }
         if edits.iter().any(|edit| edit.find.is_empty()) {
@@ -147,7 +147,7 @@ impl Mutant {
     fn bodies(&self, file: &str, lines: &[&str]) -> Result<BTreeMap<usize, String>, MutantError> {
         let mut bodies = BTreeMap::new();
         for edit in self.edits.iter().filter(|edit| edit.file == file) {
-            let lost = |times| MutantError::Place {
+            let lost = |times| MutantError::NotUnique {
                 name: self.name.clone(),
                 file: file.to_owned(),
                 times,
@@ -201,7 +201,7 @@ fn planted(mutants: &[Mutant], file: &str, text: &str) -> Result<String, MutantE
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum Section {
     Outside,
     Find,
     Replace,

@@ -76,7 +76,7 @@ impl Options {
     pub(super) fn with_client_behaviour(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0916);
         self.workload.sessions = *rng.pick(&[0, 100_000, 900_000]);
-        self.workload.fickle = *rng.pick(&[0, 0, 10_000, 200_000]);
+        self.workload.cancelled = *rng.pick(&[0, 0, 10_000, 200_000]);
         self.listing_interval = *Rng::new(self.seed, 0x091f).pick(&[None, None, Some(500 * MS)]);
         self
     }

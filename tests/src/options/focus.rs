@@ -20,7 +20,7 @@ impl Options {
             return self;
         }
         if self.ring_interval.is_some() && rng.chance(200_000) {
-            self.classes.turning = true;
+            self.classes.ring_steps = true;
             return self;
         }
         self.classes = Classes::default();
@@ -31,13 +31,13 @@ impl Options {
         self.ring_interval = None;
         match rng.below(5) {
             0 | 1 => {
-                self.classes.turning = true;
+                self.classes.ring_steps = true;
                 self.spare = self.spare.max(1 + rng.index(3));
                 self.ring_interval = Some(rng.between(1_000, 4_000) * MS);
                 self.sloppy |= rng.chance(600_000);
             }
             2 | 3 => {
-                self.classes.late_word = true;
+                self.classes.slow_restore = true;
                 self.nemesis.interval = rng.between(2_500, 6_000) * MS;
                 self.extras.restore = true;
                 self.workload.w_min = *rng.pick(&[1, 2]);
@@ -47,7 +47,7 @@ impl Options {
         }
         let mut options = self.gc_at_once(&mut rng);
         options.trees.audit_pause = Duration::from_millis(500);
-        if !options.classes.late_word {
+        if !options.classes.slow_restore {
             options.workload.interval = 25 * MS;
         }
         options.workload.deletes = 400_000;
@@ -61,11 +61,11 @@ impl Options {
         let mut rng = Rng::new(self.seed, 0x0918);
         self.disk.reads_at_once = !rng.chance(120_000);
         let classes = &self.classes;
-        let is_targeted = classes.turning || classes.straggler || classes.late_word;
+        let is_targeted = classes.ring_steps || classes.straggler || classes.slow_restore;
         if !classes.harm_records() && !is_targeted && rng.chance(120_000) {
             self = self.disk_loss(&mut rng);
         }
-        self.classes.broken_off = self.extras != Extras::NONE && rng.chance(400_000);
+        self.classes.crash_in_quarantine = self.extras != Extras::NONE && rng.chance(400_000);
         if rng.chance(300_000) {
             self.disk.told_mean = *rng.pick(&[50 * US, 500 * US, 5 * MS]);
         }
@@ -76,7 +76,7 @@ impl Options {
     fn disk_loss(mut self, rng: &mut Rng) -> Self {
         self.classes = Classes {
             disk_loss: true,
-            unheard: true,
+            missed_replacement: true,
             ..Classes::default()
         };
         self.extras = Extras {
@@ -177,7 +177,7 @@ impl Options {
             1 | 2 => {
                 self.spare = 1 + rng.index(3);
                 self.ring_interval = Some(rng.between(200, 1_500) * MS);
-                self.classes.turning = rng.chance(600_000);
+                self.classes.ring_steps = rng.chance(600_000);
                 self.strong.late_max = 1_000 * MS;
                 self.trees.interval = Duration::from_secs(4);
             }

@@ -13,7 +13,7 @@ const PROMISE: &str = "sessions (P3)";
 
 /// A reader's contexts, and the answer.
 #[derive(Debug)]
-pub struct Answer<'a> {
+pub struct SessionAnswer<'a> {
     /// The key.
     pub key: u32,
     /// Covers everything that the reader has seen.
@@ -27,7 +27,7 @@ pub struct Answer<'a> {
 }
 
 /// Checks the answer to a read that carried contexts.
-pub fn answered(answer: &Answer<'_>, at: u64) -> Ruling {
+pub fn answered(answer: &SessionAnswer<'_>, at: u64) -> Ruling {
     let all = answer.replicas <= answer.answered;
     let holds = match answer.shown {
         Some(shown) => {

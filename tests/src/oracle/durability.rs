@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use super::{Broken, Ruling};
-use crate::clients::history::{History, OpIndex, Outcome};
+use crate::clients::history::{History, OpIndex, OpStatus};
 
 pub(crate) const PROMISE: &str = "durability (P1, W2)";
 
@@ -81,7 +81,7 @@ pub fn at_the_end(history: &mut History, live: &[OpIndex], at: u64) -> Ruling {
     history.ancestors(live, |_, _| true);
     for (number, op) in (0_u32..).zip(&history.ops) {
         let index = OpIndex(number);
-        if matches!(op.outcome, Outcome::Acknowledged { .. }) && !history.met(index) {
+        if matches!(op.outcome, OpStatus::Acknowledged { .. }) && !history.met(index) {
             let detail = format!(
                 "{index:?} of key {} was acknowledged and is gone; its dots are {:?}",
                 op.key, op.dots

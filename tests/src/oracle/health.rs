@@ -33,7 +33,7 @@ const SIBLINGS_MAX: usize = 100;
 
 /// Since when a node has been well, in three degrees; none if it is not.
 #[derive(Clone, Copy, Debug, Default)]
-struct Wellness {
+struct NodeHealth {
     /// It runs, and its disk is as fast as usual.
     runs: Option<u64>,
     /// Its disk takes what it is given as well.
@@ -46,8 +46,8 @@ struct Wellness {
 
 /// What is known of nodes and links.
 #[derive(Debug)]
-pub struct Reach {
-    nodes: Vec<Wellness>,
+pub struct Health {
+    nodes: Vec<NodeHealth>,
     /// By sender and receiver.
     links: Vec<Vec<Option<u64>>>,
     /// When each node last met one of its limits.
@@ -57,7 +57,7 @@ pub struct Reach {
     /// When the ring last changed.
     ring_changed: u64,
     /// Requests that their clients took back.
-    taken_back: BTreeSet<u64>,
+    cancelled: BTreeSet<u64>,
     /// Answers that were owed, and given.
     pub owed: u64,
 }
@@ -70,7 +70,7 @@ enum Degree {
     HasRoom,
 }
 
-impl Wellness {
+impl NodeHealth {
     const fn since(self, degree: Degree) -> Option<u64> {
         match degree {
             Degree::Runs => self.runs,
@@ -80,17 +80,17 @@ impl Wellness {
     }
 }
 
-impl Reach {
+impl Health {
     /// Nobody has started yet.
     #[must_use]
     pub fn new(nodes: usize) -> Self {
         Self {
-            nodes: vec![Wellness::default(); nodes],
+            nodes: vec![NodeHealth::default(); nodes],
             links: vec![vec![None; nodes]; nodes],
             refused_at: vec![None; nodes],
             changed: 0,
             ring_changed: 0,
-            taken_back: BTreeSet::new(),
+            cancelled: BTreeSet::new(),
             owed: 0,
         }
     }
@@ -101,8 +101,8 @@ impl Reach {
     }
 
     /// A client takes a request back.
-    pub fn take_back(&mut self, serial: u64) {
-        self.taken_back.insert(serial);
+    pub fn cancel(&mut self, serial: u64) {
+        self.cancelled.insert(serial);
     }
 
     /// There is another ring.
@@ -113,7 +113,7 @@ impl Reach {
 
 impl World {
     /// Takes note of who is well; to be called whenever that may have changed.
-    pub(crate) fn note_reach(&mut self) {
+    pub(crate) fn note_health(&mut self) {
         let now = self.now;
         let count = self.processes.len();
         for node in 0..count {
@@ -121,7 +121,7 @@ impl World {
             let runs = process.is_up() && !process.disk.is_slow();
             let stores = runs && !process.disk.is_full();
             let has_room = stores && !process.is_low;
-            let known = &mut self.reach.nodes[node];
+            let known = &mut self.health.nodes[node];
             known.ails_until = if process.is_up() && !has_room {
                 u64::MAX
             } else {
@@ -133,17 +133,17 @@ impl World {
                 (has_room, &mut known.has_room),
             ] {
                 if well != since.is_some() {
-                    self.reach.changed = now;
+                    self.health.changed = now;
                 }
                 *since = well.then(|| since.unwrap_or(now));
             }
             for other in 0..count {
                 let open = self.network.open_from(node, other);
-                let since = &mut self.reach.links[node][other];
+                let since = &mut self.health.links[node][other];
                 let before = *since;
                 *since = open.map(|from| since.unwrap_or(now).max(from));
                 if *since != before {
-                    self.reach.changed = self.reach.changed.max(since.unwrap_or(now));
+                    self.health.changed = self.health.changed.max(since.unwrap_or(now));
                 }
             }
         }
@@ -152,14 +152,14 @@ impl World {
     /// Whether two nodes have heard each other since then.
     fn hear_each_other(&self, one: usize, other: usize, since: u64) -> bool {
         let hears = |from: usize, to: usize| {
-            let open = self.reach.links[from][to];
+            let open = self.health.links[from][to];
             from == to || open.is_some_and(|at| at <= since)
         };
         hears(one, other) && hears(other, one)
     }
 
     fn is_well(&self, node: usize, degree: Degree, since: u64) -> bool {
-        let well = self.reach.nodes[node].since(degree);
+        let well = self.health.nodes[node].since(degree);
         let machine = self.processes[node].machine.as_ref();
         well.is_some_and(|at| at <= since)
             && machine.is_none_or(|machine| {
@@ -225,7 +225,7 @@ impl World {
                 self.rule(ruling);
             }
             None if healthy.suffices(needed) => {
-                self.reach.owed += 1;
+                self.health.owed += 1;
                 self.check_stall(node, key, waiting);
             }
             None => {}
@@ -236,9 +236,9 @@ impl World {
     /// are dead or cut off.
     fn check_stall(&mut self, node: usize, key: u32, waiting: &Waiting) {
         let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
-        let ails = |well: &Wellness| began < well.ails_until;
-        if self.reach.changed + NOTICED <= began
-            && !self.reach.nodes.iter().any(ails)
+        let ails = |well: &NodeHealth| began < well.ails_until;
+        if self.health.changed + NOTICED <= began
+            && !self.health.nodes.iter().any(ails)
             && !self.network.has_slow_links()
         {
             let name = &self.processes[node].name;
@@ -276,7 +276,7 @@ impl World {
             self.options.sloppy && is_member && !owners.contains(other) && answers(*other)
         });
         let away = owners.iter().filter(|owner| self.is_away(node, **owner));
-        let away = away.count() * usize::from(self.reach.changed <= began);
+        let away = away.count() * usize::from(self.health.changed <= began);
         Count {
             nodes: replicas + fallbacks.count().min(away),
             replicas,
@@ -348,13 +348,13 @@ impl World {
         let attempt = &waiting.attempt;
         let began = waiting.deadline.saturating_sub(attempt.budget);
         let newest = self.rings.newest();
-        let settled = newest.phase == Phase::Stable && self.reach.ring_changed + SETTLED < began;
+        let settled = newest.phase == Phase::Stable && self.health.ring_changed + SETTLED < began;
         if !self.options.delivers_in_time()
             || !self.options.has_usual_limits()
             || attempt.budget < BUDGET_MIN
             || began < SETTLED
             || !settled
-            || self.reach.taken_back.contains(&attempt.serial)
+            || self.health.cancelled.contains(&attempt.serial)
         {
             return None;
         }
@@ -371,7 +371,7 @@ impl World {
         };
         let all = self.healthy_around(node, key, since);
         // Overload is no fault: one that met a limit meanwhile may have been needed.
-        let busy = |node: &usize| self.reach.refused_at[*node].is_some_and(|at| began <= at);
+        let busy = |node: &usize| self.health.refused_at[*node].is_some_and(|at| began <= at);
         let mut heard =
             (0..self.processes.len()).filter(|at| self.hear_each_other(node, *at, since));
         if !all.contains(&node) || heard.any(|node| busy(&node)) {
@@ -422,7 +422,7 @@ impl World {
         }
         // A fallback keeps a hint for a replica that is away, but not for one that answers and refuses.
         let is_there = |owner: usize| {
-            self.processes[owner].is_up() && began < self.reach.nodes[owner].ails_until
+            self.processes[owner].is_up() && began < self.health.nodes[owner].ails_until
         };
         let absent = owners.iter().filter(|owner| !all.contains(owner));
         let away = absent.filter(|owner| !is_there(**owner)).count();

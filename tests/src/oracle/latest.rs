@@ -13,14 +13,14 @@ use super::{
     Broken, Listing, Ruling, excuse_if,
     session::{Established, MOOT, Read, Session},
 };
-use crate::clients::history::{History, OpIndex, Outcome, place};
+use crate::clients::history::{History, OpIndex, OpStatus, place};
 
 const PROMISE: &str = "last write wins (P1, P3)";
 
 /// What reads of each key have to reach.
 #[derive(Debug)]
 pub struct Latest {
-    fronts: Vec<Vec<(Stamp, Established)>>,
+    redis_queues: Vec<Vec<(Stamp, Established)>>,
     /// The greatest stamp of a garbage-collected delete.
     collected: Vec<Option<Stamp>>,
 }
@@ -30,7 +30,7 @@ impl Latest {
     #[must_use]
     pub fn new(keys: usize) -> Self {
         Self {
-            fronts: vec![Vec::new(); keys],
+            redis_queues: vec![Vec::new(); keys],
             collected: vec![None; keys],
         }
     }
@@ -50,7 +50,7 @@ impl Latest {
     /// What a read that starts now has to reach.
     #[must_use]
     pub fn front(&self, key: u32) -> Vec<(Stamp, Established)> {
-        self.fronts[place(key)].clone()
+        self.redis_queues[place(key)].clone()
     }
 
     /// A write was acknowledged, or was shown by a read that establishes it.
@@ -59,7 +59,7 @@ impl Latest {
         let Some(stamp) = op.stamps.iter().min().copied() else {
             return;
         };
-        let front = &mut self.fronts[place(op.key)];
+        let front = &mut self.redis_queues[place(op.key)];
         front.retain(|(old, known)| stamp < *old || w < known.w || at < known.at);
         front.push((stamp, Established { op: index, w, at }));
     }
@@ -111,7 +111,7 @@ impl Latest {
 pub fn at_the_end(history: &History, held: impl Fn(u32) -> Option<Stamp>, at: u64) -> Ruling {
     for (number, op) in (0_u32..).zip(&history.ops) {
         let held = held(op.key);
-        if matches!(op.outcome, Outcome::Acknowledged { .. })
+        if matches!(op.outcome, OpStatus::Acknowledged { .. })
             && held < op.stamps.iter().min().copied()
         {
             let detail = format!(

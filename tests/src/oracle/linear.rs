@@ -77,7 +77,7 @@ impl Told {
 
 /// A possible state of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct State {
+struct RegisterState {
     value: Option<Bytes>,
     /// Its version, if `exact`; otherwise it is at least this one.
     version: u64,
@@ -93,12 +93,12 @@ struct Prefix {
     explained: usize,
     /// The operations that have taken effect, and are answered later or never. Sorted.
     early: Vec<u32>,
-    state: State,
+    state: RegisterState,
 }
 
 /// The moment at which a client got an answer.
 #[derive(Debug)]
-struct Answer {
+struct AnswerMoment {
     op: u32,
     at: u64,
     /// The other operations that were in progress.
@@ -111,7 +111,7 @@ pub struct Register {
     /// All operations that may have taken effect.
     deeds: BTreeMap<u32, Deed>,
     told: BTreeMap<u32, Told>,
-    answers: Vec<Answer>,
+    answers: Vec<AnswerMoment>,
     open: BTreeSet<u32>,
     unknown: u32,
     /// The values that were read.
@@ -120,7 +120,7 @@ pub struct Register {
     has_versions: bool,
 }
 
-impl State {
+impl RegisterState {
     fn write(&self, value: Option<Bytes>) -> Self {
         Self {
             // A tombstone may be collected, and the next version is then a much higher one.
@@ -222,7 +222,7 @@ fn number(value: &[u8]) -> Option<i64> {
 }
 
 /// Whether what a client was told is what the order of operations demands. Versions are compared by
-/// [`State::learn`].
+/// [`RegisterState::learn`].
 fn fits(due: &Told, told: &Told) -> bool {
     match (due, told) {
         (Told::Value(due, _), Told::Value(told, _)) => due == told,
@@ -247,7 +247,7 @@ impl Register {
         }
         self.told.insert(op, told);
         let concurrent = self.open.iter().copied().collect();
-        self.answers.push(Answer { op, at, concurrent });
+        self.answers.push(AnswerMoment { op, at, concurrent });
     }
 
     /// An operation has failed. `is_certain` says that it has had no effect, and will have none.
@@ -293,7 +293,7 @@ impl Register {
             }
         }
         let (longest, _) = seen.last_key_value().expect("the empty prefix is there");
-        let Answer { op, at, .. } = self.answers[longest.explained];
+        let AnswerMoment { op, at, .. } = self.answers[longest.explained];
         let (deed, told) = (&self.deeds[&op], &self.told[&op]);
         let detail = format!(
             "operation {op} ({deed:?}) was answered {told:?}, which none of {count} states explains; \
@@ -304,7 +304,7 @@ impl Register {
 
     /// Makes states equal that no answer can tell apart. Otherwise every order of unanswered appends
     /// would be a state of its own.
-    fn blur(&self, state: &mut State) {
+    fn blur(&self, state: &mut RegisterState) {
         if !self.has_versions {
             state.version = 0;
         }
@@ -319,7 +319,7 @@ impl Register {
     }
 
     /// Pushes every prefix that is one step longer, the likeliest one last.
-    fn extend(&self, mut prefix: Prefix, answer: &Answer, stack: &mut Vec<Prefix>) {
+    fn extend(&self, mut prefix: Prefix, answer: &AnswerMoment, stack: &mut Vec<Prefix>) {
         if let Ok(place) = prefix.early.binary_search(&answer.op) {
             prefix.early.remove(place);
             prefix.explained += 1;

@@ -24,7 +24,7 @@ use quorate_wire::Response;
 
 use crate::{
     clients::{
-        history::{OpIndex, Outcome, place},
+        history::{OpIndex, OpStatus, place},
         workload::{Attempt, Call},
     },
     options::Extras,
@@ -211,10 +211,14 @@ impl World {
                 ..
             } => {
                 let name = &self.processes[node].name;
-                let (voter, about) = ((node, &name[..]), (epoch.get(), *ballot));
-                self.message_oracle
-                    .votes
-                    .voted(voter, about, vote, self.now)
+                self.message_oracle.votes.voted(
+                    node,
+                    &name[..],
+                    epoch.get(),
+                    *ballot,
+                    vote,
+                    self.now,
+                )
             }
             Message::Ring {
                 message: RingMessage::Beat(progress),
@@ -337,12 +341,11 @@ impl World {
         if hints == 0 && records == 0 {
             return Ok(());
         }
-        let held = (records, hints);
         Err(outside::holds(
             &process.name,
             progress.epoch,
-            held.0,
-            held.1,
+            records,
+            hints,
             self.now,
         ))
     }
@@ -503,7 +506,7 @@ impl World {
             .filter(|key| owned(*key))
             .collect();
         for (number, op) in (0_u32..).zip(&self.history.ops) {
-            let early = matches!(op.outcome, Outcome::Acknowledged { at } if at < lost.at);
+            let early = matches!(op.outcome, OpStatus::Acknowledged { at } if at < lost.at);
             let index = OpIndex(number);
             // A write that was acknowledged with the help of hints may reach an owner after the
             // rebuild has read that owner.

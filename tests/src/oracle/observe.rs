@@ -23,7 +23,8 @@ use quorate_ring::ClusterConfig;
 
 use crate::{
     clients::{
-        history::{OpIndex, Outcome, Reuse, Seen, place},
+        history::{OpIndex, OpStatus, Reuse, Seen, place},
+        strong::StrongOpId,
         workload::{Attempt, Call, versions},
     },
     options::Extras,
@@ -75,7 +76,7 @@ impl World {
             NodeEvent::StoreFailed { .. } => true,
             NodeEvent::Refused { .. } => {
                 self.refusals += 1;
-                self.reach.refuses(node, self.now);
+                self.health.refuses(node, self.now);
                 false
             }
             NodeEvent::TreeCorrected { leaves } => self.check_corrected(node, *leaves),
@@ -211,7 +212,7 @@ impl World {
         let before = Arc::clone(self.rings.newest());
         match self.rings.adopted(config, self.now) {
             Ok(true) => {
-                self.reach.ring_changed(self.now);
+                self.health.ring_changed(self.now);
                 self.check_named(&before, config);
                 self.check_moved(&before, config);
                 self.message_oracle.decided(config.epoch.get());
@@ -268,7 +269,7 @@ impl World {
                 Ok(None)
             }
             (&Call::Strong(client, op), _) => {
-                self.check_strong(attempt, (client, op), response)?;
+                self.check_strong(attempt, StrongOpId { client, op }, response)?;
                 Ok(None)
             }
             (Call::Define(mark), _) => {
@@ -409,11 +410,11 @@ impl World {
         let op = &mut self.history.ops[index.at()];
         let members = self.rings.fewest_since(op.started);
         let (key, wanted, w) = (op.key, op.w, op.w.min(members));
-        if !matches!(op.outcome, Outcome::Acknowledged { .. }) {
+        if !matches!(op.outcome, OpStatus::Acknowledged { .. }) {
             let owner = self.layout.owners[place(key)].contains(&node);
             op.prompt = op.attempts == 1 && owner && !op.sloppy;
             op.lent = reply.primaries < w;
-            op.outcome = Outcome::Acknowledged { at: self.now };
+            op.outcome = OpStatus::Acknowledged { at: self.now };
             self.stamps.acknowledged(&self.history, index);
         }
         let mut missing = Vec::new();

@@ -6,7 +6,7 @@
 use quorate_wire::ErrorCode;
 
 use super::{Broken, Listing, Ruling};
-use crate::clients::history::{History, OpIndex, Outcome};
+use crate::clients::history::{History, OpIndex, OpStatus};
 
 const PROMISE: &str = "unknown outcome (P6, W17)";
 
@@ -14,10 +14,10 @@ const PROMISE: &str = "unknown outcome (P6, W17)";
 pub fn refused(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) -> Ruling {
     let op = &mut history.ops[index.at()];
     op.refused += 1;
-    if op.refused < op.attempts || op.outcome != Outcome::Unknown {
+    if op.refused < op.attempts || op.outcome != OpStatus::Unknown {
         return Ok(());
     }
-    op.outcome = Outcome::NotApplied;
+    op.outcome = OpStatus::NotApplied;
     if op.dots.is_empty() {
         return Ok(());
     }
@@ -32,7 +32,7 @@ pub fn refused(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) 
 
 /// A dot was minted: the operation must not have been refused.
 pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
-    if history.op(index).outcome == Outcome::NotApplied {
+    if history.op(index).outcome == OpStatus::NotApplied {
         let detail = format!("{index:?} is minted after it was refused for certain");
         return Err(Broken::new(PROMISE, at, detail));
     }
@@ -42,7 +42,7 @@ pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
 /// Checks that an answer lists no refused operation.
 pub fn listed(history: &History, listing: &Listing) -> Ruling {
     for &index in &listing.ops {
-        if history.op(index).outcome == Outcome::NotApplied {
+        if history.op(index).outcome == OpStatus::NotApplied {
             let detail = format!("{index:?} is listed after it was refused for certain");
             return Err(Broken::new(PROMISE, listing.at, detail));
         }

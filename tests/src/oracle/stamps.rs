@@ -9,7 +9,7 @@
 use quorate_core::versions::Stamp;
 
 use super::{Broken, Ruling};
-use crate::clients::history::{History, OpIndex, Outcome, Reuse, place};
+use crate::clients::history::{History, OpIndex, OpStatus, Reuse, place};
 
 const PROMISE: &str = "stamps (P1)";
 /// A write that begins so long after it was sent counts as a late one.
@@ -21,7 +21,7 @@ const ROUNDING_MS: u64 = 10;
 
 /// What is known of each key.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct KeyStamps {
     /// The acknowledged write that was first sent after all others.
     last: Option<OpIndex>,
     /// The greatest stamp.
@@ -31,7 +31,7 @@ struct Known {
 /// The stamps of a run.
 #[derive(Debug)]
 pub struct Stamps {
-    keys: Vec<Known>,
+    keys: Vec<KeyStamps>,
 }
 
 /// A dot that was minted with a stamp.
@@ -54,7 +54,7 @@ impl Stamps {
     #[must_use]
     pub fn new(keys: usize) -> Self {
         Self {
-            keys: vec![Known::default(); keys],
+            keys: vec![KeyStamps::default(); keys],
         }
     }
 
@@ -110,7 +110,7 @@ impl Stamps {
         let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
         let seen = seen.flat_map(|&seen| &history.op(seen).stamps).max();
         if is_late
-            && matches!(other.outcome, Outcome::Acknowledged { .. })
+            && matches!(other.outcome, OpStatus::Acknowledged { .. })
             && winner.is_some_and(|winner| winner < stamp && seen < Some(&winner))
         {
             let detail = format!(

@@ -72,7 +72,7 @@ impl World {
         for node in 0..self.processes.len() {
             let machine = self.processes[node].machine.as_mut();
             if machine.is_some_and(|machine| machine.set_drained(false)) {
-                self.drain(node);
+                self.handle_outputs(node);
             }
         }
     }
@@ -180,7 +180,7 @@ impl World {
     fn wish(&mut self, node: usize) -> u64 {
         let machine = self.processes[node].machine.as_mut();
         let wish = machine.map_or(0, |machine| machine.scrub(true).wished);
-        self.drain(node);
+        self.handle_outputs(node);
         wish
     }
 

@@ -12,32 +12,32 @@ const SECOND: u64 = 1_000_000_000;
 /// The smallest failing run found within `most`, and its report.
 #[must_use]
 pub fn shrink(plan: Plan, report: Report, most: Duration) -> (Plan, Report) {
-    let mut small = Small {
+    let mut shrinker = Shrinker {
         plan,
         report,
         until: Instant::now() + most,
     };
-    small.shorten();
+    shrinker.shorten();
     for knob in Without::each() {
-        let without = small.plan.without.and(knob);
-        if without != small.plan.without {
-            small.attempt(Plan {
+        let without = shrinker.plan.without.and(knob);
+        if without != shrinker.plan.without {
+            shrinker.attempt(Plan {
                 without,
-                ..small.plan
+                ..shrinker.plan
             });
         }
     }
-    small.shorten();
-    (small.plan, small.report)
+    shrinker.shorten();
+    (shrinker.plan, shrinker.report)
 }
 
-struct Small {
+struct Shrinker {
     plan: Plan,
     report: Report,
     until: Instant,
 }
 
-impl Small {
+impl Shrinker {
     /// Adopts another plan if it breaks the same promise.
     fn attempt(&mut self, plan: Plan) -> bool {
         if self.until <= Instant::now() || plan.options() == self.plan.options() {

@@ -30,12 +30,16 @@ const KNOBS: [Knob; 51] = [
     ("overload", |o| o.muted.push("overload")),
     ("ambush", |o| o.muted.push("ambush")),
     ("brownout", |o| o.muted.push("brownout")),
-    ("turning", |o| o.classes.turning = false),
+    ("ring_steps", |o| o.classes.ring_steps = false),
     ("straggler", |o| o.muted.push("straggler")),
-    ("late_word", |o| o.classes.late_word = false),
+    ("slow_restore", |o| o.classes.slow_restore = false),
     ("disk_loss", |o| o.muted.push("disk_loss")),
-    ("unheard", |o| o.classes.unheard = false),
-    ("broken_off", |o| o.classes.broken_off = false),
+    ("missed_replacement", |o| {
+        o.classes.missed_replacement = false
+    }),
+    ("crash_in_quarantine", |o| {
+        o.classes.crash_in_quarantine = false
+    }),
     ("late_reads", |o| o.disk.reads_at_once = true),
     ("late_pages", |o| o.disk.scans = Scans::AtOnce),
     ("late_commits", |o| o.disk.told_mean = 0),

@@ -5,7 +5,7 @@ use std::{fmt, time::Instant};
 use super::{
     pool::{HashedSet, Pool},
     setting::{Action, Setting},
-    world::{Broken, State},
+    world::{ModelState, Violation},
 };
 
 /// A broken promise, and a shortest history that leads to it.
@@ -19,7 +19,7 @@ pub struct Finding {
 
 /// The result of one search.
 #[derive(Debug)]
-pub struct Report {
+pub struct SearchReport {
     /// The fault family.
     pub family: &'static str,
     /// Length of the longest histories searched.
@@ -38,7 +38,7 @@ pub struct Report {
     pub applied_twice: Option<Finding>,
 }
 
-impl Report {
+impl SearchReport {
     /// The first broken promise of any kind.
     #[must_use]
     pub fn broken(&self) -> Option<&Finding> {
@@ -58,7 +58,7 @@ impl fmt::Display for Finding {
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for SearchReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
@@ -74,23 +74,23 @@ impl fmt::Display for Report {
 /// For each state: its predecessor, and the step from there.
 type Origins = Vec<(u32, Action)>;
 
-struct Search<'a> {
+struct Explorer<'a> {
     setting: &'a Setting<'a>,
     pool: Pool,
     seen: HashedSet,
     origins: Origins,
-    report: Report,
+    report: SearchReport,
 }
 
 /// Searches until an acknowledged write is lost, or to the given depth.
-pub(super) fn explore(setting: &Setting<'_>, depth: usize) -> Report {
+pub(super) fn explore(setting: &Setting<'_>, depth: usize) -> SearchReport {
     let started = Instant::now();
-    let mut search = Search {
+    let mut search = Explorer {
         setting,
         pool: Pool::default(),
         seen: HashedSet::default(),
         origins: vec![(0, Action::Sync { node: 0 })],
-        report: Report {
+        report: SearchReport {
             family: setting.faults.name,
             depth: 0,
             states: 1,
@@ -101,8 +101,8 @@ pub(super) fn explore(setting: &Setting<'_>, depth: usize) -> Report {
             applied_twice: None,
         },
     };
-    search.seen.insert(State::new().hash());
-    let mut layer = vec![(0, State::new())];
+    search.seen.insert(ModelState::new().hash());
+    let mut layer = vec![(0, ModelState::new())];
     for level in 1..=depth {
         if search.report.lost.is_some() {
             break;
@@ -115,10 +115,10 @@ pub(super) fn explore(setting: &Setting<'_>, depth: usize) -> Report {
     search.report
 }
 
-impl Search<'_> {
+impl Explorer<'_> {
     /// Returns all new states one step further. `keep` is false for the last layer, which is only
     /// checked.
-    fn deepen(&mut self, layer: &[(u32, State)], keep: bool) -> Vec<(u32, State)> {
+    fn deepen(&mut self, layer: &[(u32, ModelState)], keep: bool) -> Vec<(u32, ModelState)> {
         let mut next = Vec::new();
         let mut actions = Vec::new();
         for (origin, state) in layer {
@@ -132,7 +132,7 @@ impl Search<'_> {
                 }
                 if changed && let Some(broken) = after.broken(self.setting, &mut self.pool) {
                     self.record(broken, *origin, *action);
-                    if broken == Broken::Lost {
+                    if broken == Violation::Lost {
                         return next;
                     }
                 }
@@ -146,11 +146,11 @@ impl Search<'_> {
         next
     }
 
-    fn record(&mut self, broken: Broken, origin: u32, action: Action) {
+    fn record(&mut self, broken: Violation, origin: u32, action: Action) {
         let (slot, what) = match broken {
-            Broken::Lost => (&mut self.report.lost, "acknowledged write lost"),
-            Broken::DotReused => (&mut self.report.dot_reused, "dot minted twice"),
-            Broken::AppliedTwice => (&mut self.report.applied_twice, "request applied twice"),
+            Violation::Lost => (&mut self.report.lost, "acknowledged write lost"),
+            Violation::DotReused => (&mut self.report.dot_reused, "dot minted twice"),
+            Violation::AppliedTwice => (&mut self.report.applied_twice, "request applied twice"),
         };
         if slot.is_some() {
             return;

@@ -24,7 +24,7 @@ use quorate_core::versions::{Container, Coordinated, Minter, OpId, Write, coordi
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::pool::{Events, HashedSet, Id, Pool};
+use super::pool::{HashedSet, Id, Pool, WriteSet};
 
 const NODES: usize = 3;
 const OWNERS: std::ops::Range<u8> = 0..2;
@@ -34,7 +34,7 @@ const MESSAGES: usize = 1;
 
 /// The rules of garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum GcRule {
     /// An owner agrees only if it holds exactly the same state.
     SameState,
     /// All owners must agree.
@@ -53,7 +53,7 @@ pub enum Need {
     SameAtCommit,
 }
 
-impl Need {
+impl GcRule {
     /// All of them.
     pub const ALL: [Self; 8] = [
         Self::SameState,
@@ -70,7 +70,7 @@ impl Need {
 /// One step of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the numbers are nodes and messages")]
-pub enum Step {
+pub enum GcStep {
     Put { node: u8 },
     Delete { node: u8 },
     Send { node: u8, slot: u8 },
@@ -88,14 +88,14 @@ pub enum Step {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Node {
+struct GcNode {
     store: Id,
     /// Number of epochs used.
     epochs: u8,
     fenced: bool,
 }
 
-impl Node {
+impl GcNode {
     /// Stores a new container, if there is one.
     fn take(&mut self, made: Option<(Id, bool)>) {
         if let Some((id, epoch)) = made {
@@ -113,8 +113,8 @@ struct Carried {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct State {
-    nodes: [Node; NODES],
+struct GcState {
+    nodes: [GcNode; NODES],
     messages: [Carried; MESSAGES],
     /// The node that reads, plus one; zero if no read is in progress.
     reader: u8,
@@ -123,7 +123,7 @@ struct State {
     answered: bool,
     writes: u8,
     /// The writes that are values, not deletes.
-    values: Events,
+    values: WriteSet,
     /// The state on which the owners are to agree; zero before the round starts.
     wanted: Id,
     yes: u8,
@@ -132,18 +132,18 @@ struct State {
 
 /// The result of a search.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct GcResult {
     /// The rule that was left out.
-    pub without: Option<Need>,
+    pub without: Option<GcRule>,
     /// Distinct states.
     pub states: usize,
     /// Wall time.
     pub seconds: f64,
     /// A shortest history that breaks a promise, with that promise.
-    pub broken: Option<(&'static str, Vec<Step>)>,
+    pub broken: Option<(&'static str, Vec<GcStep>)>,
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for GcResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} states, {:.1} s", self.states, self.seconds)?;
         if let Some(need) = self.without {
@@ -156,9 +156,9 @@ impl fmt::Display for Outcome {
     }
 }
 
-struct Search {
+struct GcSearch {
     writes: u8,
-    without: Option<Need>,
+    without: Option<GcRule>,
     pool: Pool,
 }
 
@@ -169,17 +169,17 @@ struct Search {
 ///
 /// If there are more than four thousand million states.
 #[must_use]
-pub fn gc(writes: u8, without: Option<Need>) -> Outcome {
+pub fn gc(writes: u8, without: Option<GcRule>) -> GcResult {
     let begun = Instant::now();
-    let mut search = Search {
+    let mut search = GcSearch {
         writes,
         without,
         pool: Pool::default(),
     };
     let mut known = HashedSet::default();
-    known.insert(State::default().name());
-    let mut states = vec![State::default()];
-    let mut origins: Vec<(u32, Step)> = vec![(0, Step::DropHint)];
+    known.insert(GcState::default().name());
+    let mut states = vec![GcState::default()];
+    let mut origins: Vec<(u32, GcStep)> = vec![(0, GcStep::DropHint)];
     let mut at = 0;
     let mut steps = Vec::new();
     let mut broken = None;
@@ -202,7 +202,7 @@ pub fn gc(writes: u8, without: Option<Need>) -> Outcome {
         }
         at += 1;
     }
-    Outcome {
+    GcResult {
         without,
         states: states.len(),
         seconds: begun.elapsed().as_secs_f64(),
@@ -210,29 +210,29 @@ pub fn gc(writes: u8, without: Option<Need>) -> Outcome {
     }
 }
 
-impl Search {
-    fn needs(&self, need: Need) -> bool {
+impl GcSearch {
+    fn needs(&self, need: GcRule) -> bool {
         self.without != Some(need)
     }
 
-    fn steps(&self, state: &State, steps: &mut Vec<Step>) {
+    fn steps(&self, state: &GcState, steps: &mut Vec<GcStep>) {
         steps.clear();
         let held = |node: u8| state.nodes[usize::from(node)].store;
         let fits = |carried: Carried, to: u8| carried.state != 0 && self.takes(state, carried, to);
         for node in OWNERS {
             if state.writes < self.writes {
-                steps.push(Step::Put { node });
+                steps.push(GcStep::Put { node });
                 if held(node) != 0 {
-                    steps.push(Step::Delete { node });
+                    steps.push(GcStep::Delete { node });
                 }
             }
             if held(node) != 0 {
-                steps.extend((0..1).map(|slot| Step::Send { node, slot }));
+                steps.extend((0..1).map(|slot| GcStep::Send { node, slot }));
             }
         }
         for (slot, message) in (0..).zip(state.messages) {
             let to = (0..3).filter(|to| fits(message, *to));
-            steps.extend(to.map(|to| Step::Deliver { slot, to }));
+            steps.extend(to.map(|to| GcStep::Deliver { slot, to }));
         }
         if held(OTHER) != 0 {
             let late = state.nodes[usize::from(OTHER)].fenced;
@@ -242,110 +242,111 @@ impl Search {
                 late,
             };
             let to = OWNERS.filter(|to| fits(hint, *to));
-            steps.extend(to.map(|to| Step::HandOff { to }));
-            steps.push(Step::DropHint);
+            steps.extend(to.map(|to| GcStep::HandOff { to }));
+            steps.push(GcStep::DropHint);
         }
         if state.reader == 0 {
-            steps.extend((0..3).map(|node| Step::Begin { node }));
+            steps.extend((0..3).map(|node| GcStep::Begin { node }));
         } else {
             // The read restarts when its node is fenced, but may still receive answers to its
             // earlier requests.
             let node = state.reader - 1;
             if state.nodes[usize::from(node)].fenced && !state.read.late {
-                steps.push(Step::Begin { node });
+                steps.push(GcStep::Begin { node });
             }
-            steps.extend(OWNERS.map(|from| Step::Fetch { from }));
+            steps.extend(OWNERS.map(|from| GcStep::Fetch { from }));
             if state.answered {
-                steps.push(Step::Take);
+                steps.push(GcStep::Take);
             }
             let to = OWNERS.filter(|to| fits(self.as_sent(state), *to));
-            steps.extend(to.map(|to| Step::Repair { to }));
+            steps.extend(to.map(|to| GcStep::Repair { to }));
         }
         self.agreement(state, steps);
     }
 
-    fn agreement(&self, state: &State, steps: &mut Vec<Step>) {
+    fn agreement(&self, state: &GcState, steps: &mut Vec<GcStep>) {
         let held = |node: u8| state.nodes[usize::from(node)].store;
         if state.wanted == 0 {
             let asks = OWNERS.filter(|node| self.is_dead(held(*node)));
-            steps.extend(asks.map(|node| Step::Ask { node }));
+            steps.extend(asks.map(|node| GcStep::Ask { node }));
             return;
         }
         let says_yes = |node: &u8| {
             let same = held(*node) == state.wanted;
-            state.yes & 1 << node == 0 && (same || !self.needs(Need::SameState))
+            state.yes & 1 << node == 0 && (same || !self.needs(GcRule::SameState))
         };
-        steps.extend(OWNERS.filter(says_yes).map(|node| Step::Vote { node }));
-        let agreed = if self.needs(Need::AllOwners) {
+        steps.extend(OWNERS.filter(says_yes).map(|node| GcStep::Vote { node }));
+        let agreed = if self.needs(GcRule::AllOwners) {
             state.yes == BOTH
         } else {
             state.yes != 0
         };
         let open = |node: &u8| !state.nodes[usize::from(*node)].fenced;
-        if agreed || !self.needs(Need::FenceLast) {
-            let free = |node: &u8| *node != OTHER || held(OTHER) == 0 || !self.needs(Need::NoHints);
+        if agreed || !self.needs(GcRule::FenceLast) {
+            let free =
+                |node: &u8| *node != OTHER || held(OTHER) == 0 || !self.needs(GcRule::NoHints);
             let may = (0..3).filter(|node| open(node) && free(node));
-            steps.extend(may.map(|node| Step::Fence { node }));
+            steps.extend(may.map(|node| GcStep::Fence { node }));
         }
         if agreed && !(0..3).any(|node| open(&node)) {
             let may = |node: &u8| {
-                let same = held(*node) == state.wanted || !self.needs(Need::SameAtCommit);
+                let same = held(*node) == state.wanted || !self.needs(GcRule::SameAtCommit);
                 same && state.committed & 1 << node == 0
             };
-            steps.extend(OWNERS.filter(may).map(|node| Step::Commit { node }));
+            steps.extend(OWNERS.filter(may).map(|node| GcStep::Commit { node }));
         }
     }
 
     /// Whether a node accepts a state that is sent to it.
-    fn takes(&self, state: &State, carried: Carried, to: u8) -> bool {
-        carried.late || !state.nodes[usize::from(to)].fenced || !self.needs(Need::Fence)
+    fn takes(&self, state: &GcState, carried: Carried, to: u8) -> bool {
+        carried.late || !state.nodes[usize::from(to)].fenced || !self.needs(GcRule::Fence)
     }
 
     /// What the read would send as a repair now.
-    fn as_sent(&self, state: &State) -> Carried {
+    fn as_sent(&self, state: &GcState) -> Carried {
         let node = state.nodes[usize::from(state.reader.max(1) - 1)];
-        let late = state.read.late || (node.fenced && !self.needs(Need::OldAsBegun));
+        let late = state.read.late || (node.fenced && !self.needs(GcRule::OldAsBegun));
         Carried { late, ..state.read }
     }
 
     /// Takes a step. Returns what was lost by it, if anything.
-    fn take(&mut self, state: &mut State, step: Step) -> Option<&'static str> {
+    fn take(&mut self, state: &mut GcState, step: GcStep) -> Option<&'static str> {
         match step {
-            Step::Put { node } => self.write(state, node, true),
-            Step::Delete { node } => self.write(state, node, false),
-            Step::Send { node, slot } => {
+            GcStep::Put { node } => self.write(state, node, true),
+            GcStep::Delete { node } => self.write(state, node, false),
+            GcStep::Send { node, slot } => {
                 let node = state.nodes[usize::from(node)];
                 let (held, late) = (node.store, node.fenced);
                 state.messages[usize::from(slot)] = Carried { state: held, late };
             }
-            Step::Deliver { slot, to } => {
+            GcStep::Deliver { slot, to } => {
                 let message = state.messages[usize::from(slot)].state;
                 self.merge(state, to, message);
             }
-            Step::HandOff { to } => {
+            GcStep::HandOff { to } => {
                 let hint = state.nodes[usize::from(OTHER)].store;
                 self.merge(state, to, hint);
             }
-            Step::DropHint => state.nodes[usize::from(OTHER)].store = 0,
-            Step::Begin { node } => {
+            GcStep::DropHint => state.nodes[usize::from(OTHER)].store = 0,
+            GcStep::Begin { node } => {
                 state.reader = node + 1;
                 state.read = Carried {
                     state: 0,
                     late: state.nodes[usize::from(node)].fenced,
                 };
             }
-            Step::Fetch { from } => {
+            GcStep::Fetch { from } => {
                 let node = state.nodes[usize::from(from)];
                 let (held, late) = (node.store, node.fenced);
                 state.answer = Carried { state: held, late };
                 state.answered = true;
             }
-            Step::Take => self.take_answer(state),
-            Step::Repair { to } => self.merge(state, to, state.read.state),
-            Step::Ask { node } => state.wanted = state.nodes[usize::from(node)].store,
-            Step::Vote { node } => state.yes |= 1 << node,
-            Step::Fence { node } => state.nodes[usize::from(node)].fenced = true,
-            Step::Commit { node } => {
+            GcStep::Take => self.take_answer(state),
+            GcStep::Repair { to } => self.merge(state, to, state.read.state),
+            GcStep::Ask { node } => state.wanted = state.nodes[usize::from(node)].store,
+            GcStep::Vote { node } => state.yes |= 1 << node,
+            GcStep::Fence { node } => state.nodes[usize::from(node)].fenced = true,
+            GcStep::Commit { node } => {
                 let store = &mut state.nodes[usize::from(node)].store;
                 let gone = std::mem::take(store);
                 state.committed |= 1 << node;
@@ -355,19 +356,19 @@ impl Search {
         None
     }
 
-    fn take_answer(&mut self, state: &mut State) {
+    fn take_answer(&mut self, state: &mut GcState) {
         let answer = std::mem::take(&mut state.answer);
         state.answered = false;
         let reader = usize::from(state.reader - 1);
         let old = state.nodes[reader].fenced && !answer.late;
-        if old && self.needs(Need::AnswersToo) {
+        if old && self.needs(GcRule::AnswersToo) {
             return;
         }
         let read = self.pool.merge(state.read.state, answer.state);
         state.read.state = read.expect("dots are used once");
     }
 
-    fn merge(&mut self, state: &mut State, to: u8, incoming: Id) {
+    fn merge(&mut self, state: &mut GcState, to: u8, incoming: Id) {
         let node = &mut state.nodes[usize::from(to)];
         let ids = [node.store, incoming];
         let made = self
@@ -383,11 +384,11 @@ impl Search {
     }
 
     /// A delete has seen what its node holds. A value is written without a context.
-    fn write(&mut self, state: &mut State, node: u8, value: bool) {
+    fn write(&mut self, state: &mut GcState, node: u8, value: bool) {
         let at = state.writes;
         state.writes += 1;
         state.values |= u8::from(value) << at;
-        let Node { store, epochs, .. } = state.nodes[usize::from(node)];
+        let GcNode { store, epochs, .. } = state.nodes[usize::from(node)];
         let call = [1, node, epochs, at, value.into(), 0, 0, 0];
         let made = self.pool.make([store, 0], call, |pool| {
             let local = pool.container(store);
@@ -418,7 +419,7 @@ impl Search {
     }
 
     /// The writes whose values are live in a state.
-    fn live(&self, state: Id) -> Events {
+    fn live(&self, state: Id) -> WriteSet {
         self.pool.get(state).map_or(0, |known| known.live)
     }
 
@@ -427,21 +428,21 @@ impl Search {
     }
 
     /// Whether a deleted record had a live value that no other node holds.
-    fn lost(&self, state: &State, gone: Id) -> Option<&'static str> {
+    fn lost(&self, state: &GcState, gone: Id) -> Option<&'static str> {
         let held = state.nodes.iter().map(|node| self.live(node.store));
         let elsewhere = held.fold(0, |all, live| all | live);
         (self.live(gone) & !elsewhere != 0).then_some("a value that nobody deleted is gone")
     }
 
     /// Whether an owner has a live value that was garbage-collected.
-    fn is_back(&self, state: &State) -> bool {
+    fn is_back(&self, state: &GcState) -> bool {
         let collected = self.pool.events(state.wanted);
         let owners = OWNERS.map(|node| self.live(state.nodes[usize::from(node)].store));
         state.committed != 0 && owners.fold(0, |all, live| all | live) & collected != 0
     }
 }
 
-impl State {
+impl GcState {
     /// A hash that identifies the state.
     fn name(&self) -> u64 {
         let mut hasher = Xxh3Default::new();
@@ -460,7 +461,7 @@ fn minter(node: u8, used: u8) -> Minter {
 }
 
 /// The steps to the last state.
-fn way(origins: &[(u32, Step)]) -> Vec<Step> {
+fn way(origins: &[(u32, GcStep)]) -> Vec<GcStep> {
     let mut steps = Vec::new();
     let mut at = origins.len() - 1;
     while at != 0 {

@@ -22,24 +22,24 @@ use xxhash_rust::xxh3::xxh3_128;
 const MERGED: u8 = u8::MAX;
 
 /// A set of writes, by number.
-pub(super) type Events = u8;
+pub(super) type WriteSet = u8;
 
 /// Number of a container in the pool; zero is no container.
 pub(super) type Id = u32;
 
 /// A container, and the writes that it includes according to the model.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct Pooled {
     pub(super) container: Container,
-    pub(super) events: Events,
+    pub(super) events: WriteSet,
     /// The writes whose values are live.
-    pub(super) live: Events,
+    pub(super) live: WriteSet,
     /// True if one write has two versions.
     pub(super) twice: bool,
 }
 
 /// A new container, the writes that it includes, and whether its node used an epoch.
-pub(super) type Made = (Container, Events, bool);
+pub(super) type Made = (Container, WriteSet, bool);
 
 /// Keys are hashes already.
 type Hashes<T> = HashMap<u128, T, BuildHasherDefault<Hashed>>;
@@ -47,13 +47,13 @@ type Hashes<T> = HashMap<u128, T, BuildHasherDefault<Hashed>>;
 /// All containers so far.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
-    known: Vec<Known>,
+    known: Vec<Pooled>,
     ids: Hashes<Id>,
     made: Hashes<Option<(Id, bool)>>,
 }
 
 impl Pool {
-    pub(super) fn get(&self, id: Id) -> Option<&Known> {
+    pub(super) fn get(&self, id: Id) -> Option<&Pooled> {
         let index = usize::try_from(id).expect("ids fit").checked_sub(1)?;
         Some(&self.known[index])
     }
@@ -63,7 +63,7 @@ impl Pool {
     }
 
     /// The writes that a container includes; empty if there is no container.
-    pub(super) fn events(&self, id: Id) -> Events {
+    pub(super) fn events(&self, id: Id) -> WriteSet {
         self.get(id).map_or(0, |known| known.events)
     }
 
@@ -99,7 +99,7 @@ impl Pool {
         merged.map(|(id, _)| id)
     }
 
-    fn add(&mut self, container: Container, events: Events) -> Id {
+    fn add(&mut self, container: Container, events: WriteSet) -> Id {
         let record = Record::of(container);
         let bytes = format::encode(&RecordKey::first(0), &record);
         let hash = xxh3_128(&bytes) ^ u128::from(events);
@@ -113,7 +113,7 @@ impl Pool {
                 met |= write;
                 live |= if version.value.is_some() { write } else { 0 };
             }
-            self.known.push(Known {
+            self.known.push(Pooled {
                 container: record.container,
                 events,
                 live,

@@ -6,7 +6,7 @@ use quorate_core::versions::Rule;
 
 /// How versions are stamped with last-write-wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stamps {
+pub enum StampChoice {
     /// No stamps: concurrent writes become siblings.
     None,
     /// With the time when the request was first sent, which is the same at every coordinator.
@@ -30,7 +30,7 @@ pub struct Faults {
     /// Whether requests are retried at any node.
     pub retries: bool,
     /// Stamps for last-write-wins.
-    pub stamps: Stamps,
+    pub stamps: StampChoice,
     /// The most writes in one history.
     pub writes: u8,
     /// How many steps less than requested its histories have, so that no family takes most of the
@@ -45,7 +45,7 @@ impl Faults {
         losses: 0,
         cuts: 0,
         retries: false,
-        stamps: Stamps::None,
+        stamps: StampChoice::None,
         writes: 4,
         shorter: 1,
     };
@@ -91,7 +91,7 @@ impl Faults {
     /// Retried requests with last-write-wins.
     pub const LATEST: Self = Self {
         name: "requests repeated elsewhere, last write wins",
-        stamps: Stamps::OfTheRequest,
+        stamps: StampChoice::OfTheRequest,
         ..Self::RETRIES
     };
     /// The families that test the minting rules.

@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::pool::HashedSet;
 
 const NODES: usize = 5;
-const OLD: Nodes = 0b00111;
+const OLD: NodeSet = 0b00111;
 const N: u32 = 3;
 const STABLE: u8 = 1;
 const MOVING: u8 = 2;
@@ -33,11 +33,11 @@ const SWITCHED: u8 = 3;
 const SETTLED: u8 = 4;
 
 /// A set of nodes, a bit for each.
-type Nodes = u8;
+type NodeSet = u8;
 
 /// The rules of a ring change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum TransitionRule {
     /// A replica refuses requests of a ring older than its own.
     Fencing,
     /// A new owner pulls the data of N - W + 1 old owners.
@@ -56,7 +56,7 @@ pub enum Need {
     DurableAdoption,
 }
 
-impl Need {
+impl TransitionRule {
     /// All of them.
     pub const ALL: [Self; 8] = [
         Self::Fencing,
@@ -72,7 +72,7 @@ impl Need {
 
 /// What a search varies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct OwnerChange {
     /// Replicas that must answer a read.
     pub r: u32,
     /// Replicas that must confirm a write.
@@ -82,13 +82,13 @@ pub struct Change {
     /// Whether a node may lose its disk.
     pub loss: bool,
     /// The rule that is left out.
-    pub without: Option<Need>,
+    pub without: Option<TransitionRule>,
 }
 
 /// One step of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the numbers are nodes and epochs")]
-pub enum Step {
+pub enum TransitionStep {
     Commit,
     Abort,
     Adopt { node: u8, epoch: u8 },
@@ -103,41 +103,41 @@ pub enum Step {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
-struct State {
+struct TransitionState {
     /// The newest ring that was agreed on.
     chosen: u8,
     aborted: bool,
     /// The ring each node has adopted.
     adopted: [u8; NODES],
     /// The nodes that hold the write.
-    holders: Nodes,
+    holders: NodeSet,
     /// The nodes that have lost their disk.
-    lost: Nodes,
+    lost: NodeSet,
     /// Per node: the old owners from which it has pulled.
-    pulled: [Nodes; NODES],
+    pulled: [NodeSet; NODES],
     /// The ring that the write's coordinator knows; zero before the write begins.
     view: u8,
     /// The nodes that have confirmed the write.
-    acks: Nodes,
+    acks: NodeSet,
     acked: bool,
 }
 
 /// The result of a search.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct TransitionResult {
     /// What was searched.
-    pub change: Change,
+    pub change: OwnerChange,
     /// Distinct states.
     pub states: usize,
     /// Wall time.
     pub seconds: f64,
     /// A shortest history that breaks a promise, with that promise.
-    pub broken: Option<(&'static str, Vec<Step>)>,
+    pub broken: Option<(&'static str, Vec<TransitionStep>)>,
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for TransitionResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Change { r, w, replaced, .. } = self.change;
+        let OwnerChange { r, w, replaced, .. } = self.change;
         write!(
             f,
             "r = {r}, w = {w}, {replaced} of 3 owners replaced: {} states, {:.1} s",
@@ -152,10 +152,10 @@ impl fmt::Display for Outcome {
 
 /// Searches ring changes with the usual quorums. `without` leaves out a rule.
 #[must_use]
-pub fn transitions(without: Option<Need>) -> Vec<Outcome> {
+pub fn transitions(without: Option<TransitionRule>) -> Vec<TransitionResult> {
     let quorums = [(2, 2), (3, 1), (1, 3)];
     let changes = [1, 2].into_iter().flat_map(|replaced| {
-        quorums.into_iter().map(move |(r, w)| Change {
+        quorums.into_iter().map(move |(r, w)| OwnerChange {
             r,
             w,
             replaced,
@@ -166,24 +166,24 @@ pub fn transitions(without: Option<Need>) -> Vec<Outcome> {
     changes.map(|change| change.search()).collect()
 }
 
-impl Change {
+impl OwnerChange {
     /// Searches all histories of one change.
     ///
     /// # Panics
     ///
     /// If there are more than four thousand million states.
     #[must_use]
-    pub fn search(&self) -> Outcome {
+    pub fn search(&self) -> TransitionResult {
         let begun = Instant::now();
-        let first = State {
+        let first = TransitionState {
             chosen: STABLE,
             adopted: [STABLE; NODES],
-            ..State::default()
+            ..TransitionState::default()
         };
         let mut known = HashedSet::default();
         known.insert(first.name());
         let mut states = vec![first];
-        let mut origins: Vec<(u32, Step)> = vec![(0, Step::Commit)];
+        let mut origins: Vec<(u32, TransitionStep)> = vec![(0, TransitionStep::Commit)];
         let mut at = 0;
         let mut steps = Vec::new();
         let mut broken = None;
@@ -205,7 +205,7 @@ impl Change {
             }
             at += 1;
         }
-        Outcome {
+        TransitionResult {
             change: *self,
             states: states.len(),
             seconds: begun.elapsed().as_secs_f64(),
@@ -213,21 +213,21 @@ impl Change {
         }
     }
 
-    fn needs(&self, need: Need) -> bool {
+    fn needs(&self, need: TransitionRule) -> bool {
         self.without != Some(need)
     }
 
-    fn coming(&self) -> Nodes {
+    fn coming(&self) -> NodeSet {
         OLD << self.replaced
     }
 
     /// The owners of the key after the change.
-    fn last(&self, state: &State) -> Nodes {
+    fn last(&self, state: &TransitionState) -> NodeSet {
         if state.aborted { OLD } else { self.coming() }
     }
 
     /// The two sets of owners in which a write needs its quorum under this ring.
-    fn writing(&self, state: &State, epoch: u8) -> (Nodes, Nodes) {
+    fn writing(&self, state: &TransitionState, epoch: u8) -> (NodeSet, NodeSet) {
         match epoch {
             STABLE => (OLD, OLD),
             SWITCHED if state.aborted => (OLD, OLD),
@@ -236,7 +236,7 @@ impl Change {
         }
     }
 
-    fn reading(&self, state: &State, epoch: u8) -> Nodes {
+    fn reading(&self, state: &TransitionState, epoch: u8) -> NodeSet {
         match epoch {
             STABLE | MOVING => OLD,
             SWITCHED if state.aborted => OLD,
@@ -244,70 +244,82 @@ impl Change {
         }
     }
 
-    fn steps(&self, state: &State, steps: &mut Vec<Step>) {
+    fn steps(&self, state: &TransitionState, steps: &mut Vec<TransitionStep>) {
         steps.clear();
         if self.may_commit(state) {
-            steps.push(Step::Commit);
+            steps.push(TransitionStep::Commit);
         }
         if state.chosen == MOVING {
-            steps.push(Step::Abort);
+            steps.push(TransitionStep::Abort);
         }
         for node in each(OLD | self.coming()) {
             let own = state.adopted[usize::from(node)];
-            steps.extend((own + 1..=state.chosen).map(|epoch| Step::Adopt { node, epoch }));
-            if own != STABLE && !self.needs(Need::DurableAdoption) {
-                steps.push(Step::Forget { node });
+            steps.extend(
+                (own + 1..=state.chosen).map(|epoch| TransitionStep::Adopt { node, epoch }),
+            );
+            if own != STABLE && !self.needs(TransitionRule::DurableAdoption) {
+                steps.push(TransitionStep::Forget { node });
             }
             if self.loss && state.lost == 0 {
-                steps.push(Step::Lose { node });
+                steps.push(TransitionStep::Lose { node });
             }
             if self.may_delete(state, node) {
-                steps.push(Step::Delete { node });
+                steps.push(TransitionStep::Delete { node });
             }
         }
         if state.view == 0 {
-            steps.extend((STABLE..=state.chosen).map(|epoch| Step::Begin { epoch }));
+            steps.extend((STABLE..=state.chosen).map(|epoch| TransitionStep::Begin { epoch }));
         } else if !state.acked {
-            steps.extend((state.view + 1..=state.chosen).map(|epoch| Step::Replan { epoch }));
+            steps.extend(
+                (state.view + 1..=state.chosen).map(|epoch| TransitionStep::Replan { epoch }),
+            );
             let (one, other) = self.writing(state, state.view);
             let open = (one | other) & !state.acks;
             let takes = |node: &u8| !self.is_fenced(state, *node, state.view);
-            steps.extend(each(open).filter(takes).map(|node| Step::Write { node }));
+            steps.extend(
+                each(open)
+                    .filter(takes)
+                    .map(|node| TransitionStep::Write { node }),
+            );
         }
         for by in each(self.coming() & !OLD) {
             if state.adopted[usize::from(by)] == MOVING {
                 let ready = |from: &u8| {
                     let adopted = MOVING <= state.adopted[usize::from(*from)];
-                    adopted || !self.needs(Need::PullFromAdopted)
+                    adopted || !self.needs(TransitionRule::PullFromAdopted)
                 };
                 let open = OLD & !state.pulled[usize::from(by)] & !state.lost;
-                steps.extend(each(open).filter(ready).map(|from| Step::Pull { by, from }));
+                steps.extend(
+                    each(open)
+                        .filter(ready)
+                        .map(|from| TransitionStep::Pull { by, from }),
+                );
             }
         }
         self.deliveries(state, steps);
     }
 
     /// A former owner sends its record to the owners that lack it.
-    fn deliveries(&self, state: &State, steps: &mut Vec<Step>) {
+    fn deliveries(&self, state: &TransitionState, steps: &mut Vec<TransitionStep>) {
         let last = self.last(state);
         let over = if state.aborted { SWITCHED } else { SETTLED };
         for from in each(state.holders & !last) {
             if state.adopted[usize::from(from)] == over {
                 let lacking = each(last & !state.holders);
-                steps.extend(lacking.map(|to| Step::Deliver { from, to }));
+                steps.extend(lacking.map(|to| TransitionStep::Deliver { from, to }));
             }
         }
     }
 
-    fn may_commit(&self, state: &State) -> bool {
-        let adopted = |nodes: Nodes, epoch: u8| {
+    fn may_commit(&self, state: &TransitionState) -> bool {
+        let adopted = |nodes: NodeSet, epoch: u8| {
             let nodes = each(nodes).filter(|node| epoch <= state.adopted[usize::from(*node)]);
             u32::try_from(nodes.count()).expect("a few nodes")
         };
         match state.chosen {
             STABLE => true,
             MOVING => {
-                let enough = if self.needs(Need::PullFromEnough) {
+                let enough = if self.needs(TransitionRule::PullFromEnough) {
                     N - self.w + 1
                 } else {
                     0
@@ -317,49 +329,50 @@ impl Change {
             }
             SWITCHED if !state.aborted => {
                 let known = N - self.r < adopted(OLD, SWITCHED);
-                known || !self.needs(Need::AwaitReaders)
+                known || !self.needs(TransitionRule::AwaitReaders)
             }
             _ => false,
         }
     }
 
-    fn may_delete(&self, state: &State, node: u8) -> bool {
+    fn may_delete(&self, state: &TransitionState, node: u8) -> bool {
         let last = self.last(state);
         let bit = 1 << node;
         if state.holders & bit == 0 || last & bit != 0 {
             return false;
         }
-        let over = match (state.aborted, self.needs(Need::DeleteLast)) {
+        let over = match (state.aborted, self.needs(TransitionRule::DeleteLast)) {
             (true, true) => SWITCHED,
             (false, true) => SETTLED,
             (_, false) => MOVING,
         };
         let all_have = last & !state.holders == 0;
-        over <= state.adopted[usize::from(node)] && (all_have || !self.needs(Need::DeliverFirst))
+        over <= state.adopted[usize::from(node)]
+            && (all_have || !self.needs(TransitionRule::DeliverFirst))
     }
 
-    fn is_fenced(&self, state: &State, node: u8, view: u8) -> bool {
-        self.needs(Need::Fencing) && view < state.adopted[usize::from(node)]
+    fn is_fenced(&self, state: &TransitionState, node: u8, view: u8) -> bool {
+        self.needs(TransitionRule::Fencing) && view < state.adopted[usize::from(node)]
     }
 
-    fn take(&self, state: &mut State, step: Step) {
+    fn take(&self, state: &mut TransitionState, step: TransitionStep) {
         match step {
-            Step::Commit => state.chosen += 1,
-            Step::Abort => (state.chosen, state.aborted) = (SWITCHED, true),
-            Step::Adopt { node, epoch } => state.adopted[usize::from(node)] = epoch,
-            Step::Lose { node } => {
+            TransitionStep::Commit => state.chosen += 1,
+            TransitionStep::Abort => (state.chosen, state.aborted) = (SWITCHED, true),
+            TransitionStep::Adopt { node, epoch } => state.adopted[usize::from(node)] = epoch,
+            TransitionStep::Lose { node } => {
                 state.lost |= 1 << node;
                 state.holders &= !(1 << node);
             }
-            Step::Forget { node } => state.adopted[usize::from(node)] = STABLE,
-            Step::Begin { epoch } => state.view = epoch,
-            Step::Replan { epoch } => {
+            TransitionStep::Forget { node } => state.adopted[usize::from(node)] = STABLE,
+            TransitionStep::Begin { epoch } => state.view = epoch,
+            TransitionStep::Replan { epoch } => {
                 state.view = epoch;
                 let (one, other) = self.writing(state, epoch);
                 state.acks &= one | other;
                 self.count(state);
             }
-            Step::Write { node } => {
+            TransitionStep::Write { node } => {
                 // A node with an older ring adopts the coordinator's ring first.
                 let own = &mut state.adopted[usize::from(node)];
                 *own = (*own).max(state.view);
@@ -367,28 +380,28 @@ impl Change {
                 state.acks |= 1 << node;
                 self.count(state);
             }
-            Step::Pull { by, from } => {
+            TransitionStep::Pull { by, from } => {
                 state.pulled[usize::from(by)] |= 1 << from;
                 if state.holders & 1 << from != 0 {
                     state.holders |= 1 << by;
                 }
             }
-            Step::Deliver { to, .. } => state.holders |= 1 << to,
-            Step::Delete { node } => state.holders &= !(1 << node),
+            TransitionStep::Deliver { to, .. } => state.holders |= 1 << to,
+            TransitionStep::Delete { node } => state.holders &= !(1 << node),
         }
     }
 
-    fn count(&self, state: &mut State) {
+    fn count(&self, state: &mut TransitionState) {
         let (one, other) = self.writing(state, state.view);
-        let within = |set: Nodes| self.w <= (state.acks & set).count_ones();
-        state.acked = if self.needs(Need::TwoQuorums) {
+        let within = |set: NodeSet| self.w <= (state.acks & set).count_ones();
+        state.acked = if self.needs(TransitionRule::TwoQuorums) {
             within(one) && within(other)
         } else {
             within(one | other)
         };
     }
 
-    fn check(&self, state: &State) -> Option<&'static str> {
+    fn check(&self, state: &TransitionState) -> Option<&'static str> {
         if !state.acked {
             return None;
         }
@@ -404,7 +417,7 @@ impl Change {
     }
 }
 
-impl State {
+impl TransitionState {
     /// A hash that identifies the state.
     fn name(&self) -> u64 {
         let mut hasher = Xxh3Default::new();
@@ -413,12 +426,12 @@ impl State {
     }
 }
 
-fn each(nodes: Nodes) -> impl Iterator<Item = u8> {
+fn each(nodes: NodeSet) -> impl Iterator<Item = u8> {
     (0..8).filter(move |node| nodes & 1 << node != 0)
 }
 
 /// The steps to the last state.
-fn way(origins: &[(u32, Step)]) -> Vec<Step> {
+fn way(origins: &[(u32, TransitionStep)]) -> Vec<TransitionStep> {
     let mut steps = Vec::new();
     let mut at = origins.len() - 1;
     while at != 0 {

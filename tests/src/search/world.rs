@@ -8,8 +8,8 @@ use quorate_core::versions::{
 use quorate_ring::NodeUuid;
 
 use super::{
-    pool::{Events, Id, Pool},
-    setting::{Action, Faults, Setting, Stamps},
+    pool::{Id, Pool, WriteSet},
+    setting::{Action, Faults, Setting, StampChoice},
 };
 
 /// Three primaries, then the fallback.
@@ -26,7 +26,7 @@ const WRITES_MAX: usize = 6;
 
 /// A broken promise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Broken {
+pub(super) enum Violation {
     /// An acknowledged write is lost.
     Lost,
     /// Two writes have the same dot.
@@ -36,7 +36,7 @@ pub(super) enum Broken {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Node {
+struct ModelNode {
     durable: Id,
     latest: Id,
     boot: u8,
@@ -45,22 +45,22 @@ struct Node {
 
 /// One state of the cluster, its clients, and the history that the model needs.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct State {
-    nodes: [Node; NODES],
+pub(super) struct ModelState {
+    nodes: [ModelNode; NODES],
     /// What each client read last.
     read: [Id; CLIENTS],
     /// Per write, what its author had read: the container, and all writes that it includes.
     context: [Id; WRITES_MAX],
-    past: [Events; WRITES_MAX],
+    past: [WriteSet; WRITES_MAX],
     writes: u8,
-    acked: Events,
+    acked: WriteSet,
     losses: u8,
     cuts: u8,
 }
 
-impl State {
+impl ModelState {
     pub(super) const fn new() -> Self {
-        let node = Node {
+        let node = ModelNode {
             durable: 0,
             latest: 0,
             boot: 1,
@@ -153,7 +153,7 @@ impl State {
         if index == FALLBACK {
             return faults.hand_off;
         }
-        let fresh = |node: &Node| node.latest == 0 && node.next == 1;
+        let fresh = |node: &ModelNode| node.latest == 0 && node.next == 1;
         index == 0 || !fresh(&self.nodes[index]) || !fresh(&self.nodes[index - 1])
     }
 
@@ -240,11 +240,11 @@ impl State {
         let node = self.nodes[at];
         // The model's time is the number of writes.
         let stamp_ms = match setting.faults.stamps {
-            Stamps::None => 0,
-            Stamps::OfTheRequest => small(1 + write),
-            Stamps::OfTheExecution => self.writes,
+            StampChoice::None => 0,
+            StampChoice::OfTheRequest => small(1 + write),
+            StampChoice::OfTheExecution => self.writes,
         };
-        let fixed = setting.faults.stamps != Stamps::OfTheExecution;
+        let fixed = setting.faults.stamps != StampChoice::OfTheExecution;
         let repeated = again && fixed;
         let ids = [node.latest, self.context[write]];
         let past = self.past[write];
@@ -333,7 +333,7 @@ impl State {
 
     fn acknowledge(&mut self, pool: &Pool) {
         for write in 0..self.writes {
-            let has = |node: &Node| u32::from(pool.events(node.durable) >> write & 1);
+            let has = |node: &ModelNode| u32::from(pool.events(node.durable) >> write & 1);
             if self.nodes.iter().map(has).sum::<u32>() >= QUORUM {
                 self.acked |= 1 << write;
             }
@@ -341,7 +341,7 @@ impl State {
     }
 
     /// The promise that is broken in this state, if any.
-    pub(super) fn broken(&self, setting: &Setting<'_>, pool: &mut Pool) -> Option<Broken> {
+    pub(super) fn broken(&self, setting: &Setting<'_>, pool: &mut Pool) -> Option<Violation> {
         let mut union = 0;
         // Merges twice, so that operation ids known to the last node also affect the containers
         // merged first.
@@ -349,7 +349,7 @@ impl State {
         for _ in 0..rounds {
             for node in &self.nodes {
                 let Some(merged) = pool.merge(union, node.latest) else {
-                    return Some(Broken::DotReused);
+                    return Some(Violation::DotReused);
                 };
                 union = merged;
             }
@@ -361,14 +361,14 @@ impl State {
             .filter(known)
             .fold(0, |seen, write| seen | self.past[usize::from(write)]);
         if setting.faults.retries && (union.twice || live & replaced != 0) {
-            return Some(Broken::AppliedTwice);
+            return Some(Violation::AppliedTwice);
         }
-        if setting.faults.stamps != Stamps::None {
+        if setting.faults.stamps != StampChoice::None {
             // Only one of several concurrent writes is kept, so the others are not lost.
             return None;
         }
         let must_live = self.acked & events & !replaced;
-        (must_live & !live != 0).then_some(Broken::Lost)
+        (must_live & !live != 0).then_some(Violation::Lost)
     }
 }
 
@@ -381,7 +381,7 @@ fn uuid(node: usize) -> NodeUuid {
 }
 
 /// The minter of a node, after the epochs that this process has used.
-fn minter(at: usize, node: Node) -> Minter {
+fn minter(at: usize, node: ModelNode) -> Minter {
     let mut minter = Minter::new(uuid(at), node.boot.into(), u64::MAX);
     for _ in node.boot..node.next {
         minter.take().expect("the lease has no end here");
@@ -410,7 +410,7 @@ fn request(write: usize, context: Context) -> Write {
 fn demanded(
     setting: &Setting<'_>,
     at: usize,
-    node: Node,
+    node: ModelNode,
     local: Option<&Clock>,
     context: &Clock,
 ) -> Option<Rule> {

@@ -35,7 +35,7 @@ pub enum Stage {
 }
 
 /// The result for the operator: an answer, an error, or none if there was no answer.
-pub type Told = Result<RingAnswer, Option<ErrorBody>>;
+pub type RingResult = Result<RingAnswer, Option<ErrorBody>>;
 
 impl Story {
     /// Sends an operator's request to a node without waiting. Pass the returned number to
@@ -114,7 +114,7 @@ impl Story {
     }
 
     /// Waits for the answer about the ring.
-    pub fn hear_ring(&mut self, serial: u64) -> Told {
+    pub fn hear_ring(&mut self, serial: u64) -> RingResult {
         match self.hear_operator(serial) {
             Some(Response::RingChange(answer)) => Ok(*answer),
             Some(Response::Error(error)) => Err(Some(error)),
@@ -132,7 +132,7 @@ impl Story {
     }
 
     /// Sends the operator's request to a node, and waits for the answer.
-    pub fn ring(&mut self, node: usize, request: RingRequest) -> Told {
+    pub fn ring(&mut self, node: usize, request: RingRequest) -> RingResult {
         let serial = self.start_ring(node, request);
         self.hear_ring(serial)
     }
@@ -158,8 +158,7 @@ impl Story {
             });
             let mut told = self.ring(by, asked.clone());
             // If messages are lost, not all nodes may have confirmed it in time.
-            let unknown =
-                |told: &Told| matches!(told, Err(Some(e)) if e.code == ErrorCode::UnknownOutcome);
+            let unknown = |told: &RingResult| matches!(told, Err(Some(e)) if e.code == ErrorCode::UnknownOutcome);
             while unknown(&told) {
                 told = self.ring(by, asked.clone());
             }

@@ -48,7 +48,7 @@ impl World {
             return;
         };
         let is_busy = self
-            .reach
+            .health
             .refused_at
             .iter()
             .flatten()
@@ -89,7 +89,7 @@ impl World {
     fn voters_around(&self, node: usize, since: u64) -> Vec<NodeId> {
         let mut healthy: Vec<usize> = Vec::new();
         for other in [node].into_iter().chain(0..self.processes.len()) {
-            let well = self.reach.nodes[other].since(Degree::HasRoom);
+            let well = self.health.nodes[other].since(Degree::HasRoom);
             let hears = |known: &usize| self.hear_each_other(*known, other, since);
             if well.is_some_and(|at| at <= since)
                 && !self.message_oracle.lost_at.contains_key(&other)

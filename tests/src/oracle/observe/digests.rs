@@ -6,7 +6,7 @@ use crate::world::trace::weight;
 
 /// Answers that replicas sent to reads.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Answers {
+pub struct DigestCounts {
     /// With full records.
     pub whole: u64,
     /// Digests: records without values.
@@ -15,7 +15,7 @@ pub struct Answers {
     pub bytes: u64,
 }
 
-impl Answers {
+impl DigestCounts {
     /// Counts a message if it answers a read.
     pub fn note(&mut self, message: &Message) {
         if let Message::Fetched { state, digest, .. } = message {

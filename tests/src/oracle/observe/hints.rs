@@ -21,7 +21,7 @@ const SILENT: u64 = 10_000_000;
 
 /// Counts of hints and fallbacks.
 #[derive(Clone, Debug, Default)]
-pub struct Counts {
+pub struct HintCounts {
     /// Times that a fallback was asked to keep a hint.
     pub asked: u64,
     /// Hints delivered.
@@ -40,12 +40,12 @@ pub struct Counts {
 /// the coordinator, the number of its request, and the replica. `overloaded` also has the time at
 /// which the write was sent again after the last report.
 #[derive(Clone, Debug, Default)]
-pub struct Asked {
+pub struct AskedFallbacks {
     overloaded: BTreeMap<(usize, RpcId, NodeId), Option<u64>>,
     fallbacks_answered: BTreeSet<(usize, RpcId, NodeId)>,
 }
 
-impl Counts {
+impl HintCounts {
     /// Counts an event of a node.
     pub const fn note(&mut self, event: &Event) {
         self.asked += matches!(event, Event::FallbackUsed { .. }) as u64;

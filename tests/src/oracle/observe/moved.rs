@@ -6,7 +6,7 @@ use quorate_core::versions::Clock;
 use quorate_ring::{ClusterConfig, Phase};
 
 use crate::{
-    clients::history::{OpIndex, Outcome, place},
+    clients::history::{OpIndex, OpStatus, place},
     oracle::{Ruling, excuse_if, moved},
     world::World,
 };
@@ -37,7 +37,7 @@ impl World {
             .collect();
         let mut held: BTreeMap<(usize, u32), Option<Clock>> = BTreeMap::new();
         for (number, op) in (0_u32..).zip(&self.history.ops) {
-            let early = matches!(op.outcome, Outcome::Acknowledged { at } if at < began);
+            let early = matches!(op.outcome, OpStatus::Acknowledged { at } if at < began);
             let index = OpIndex(number);
             let (before, after) = &owners[place(op.key)];
             // A write that was acknowledged with hints may reach an old owner only after that owner
