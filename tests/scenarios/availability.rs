@@ -1,4 +1,4 @@
-//! Who answers when some nodes are dead, and when some have no space.
+//! Availability while some nodes are dead, or have no disk space.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ fn owners(story: &Story) -> [usize; 3] {
     [0, 1, 2].map(|place| story.owner(KEY, place))
 }
 
-/// A replica with little space takes no new data from clients; others take it, whoever is asked.
+/// A replica with little disk space coordinates no put. Another replica does, whichever node the client
+/// asks.
 #[test]
 fn a_write_goes_to_a_replica_that_has_space() {
     let mut story = begin(500, 5, false);
@@ -40,7 +41,7 @@ fn a_write_goes_to_a_replica_that_has_space() {
     story.end();
 }
 
-/// All replicas of a key die at the same moment, and nobody has noticed.
+/// All replicas of a key die at the same moment, and the failure detector has not noticed yet.
 #[test]
 fn a_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
     for (seed, nodes) in [(510, 5), (511, 6), (512, 7)] {
@@ -67,7 +68,7 @@ fn a_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
     }
 }
 
-/// The same operation once more, while nobody has noticed yet.
+/// As the previous test, but the client sends the same operation through each remaining node.
 #[test]
 fn a_repeated_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
     let mut story = begin(513, 5, true);

@@ -43,7 +43,7 @@ fn create(name: &str, n: u8) -> BucketRequest {
     .of(name)
 }
 
-/// What a node knows of a bucket.
+/// Returns what a node reports about a bucket.
 fn shown(story: &mut Story, node: usize, name: &str) -> BucketResult {
     let serial = story.start_bucket(
         node,
@@ -168,8 +168,9 @@ fn a_bucket_waits_for_the_end_of_a_ring_change() {
     story.end();
 }
 
-/// Nodes learn of the drop while their scrub reads the bucket's records, one of them at its start. The
-/// sums of these records leave the trees, which is no sign of damage.
+/// Nodes learn that a bucket is dropped while their scrub reads its records; one node learns it when it
+/// starts. The hashes of these records leave the Merkle trees, and the scrub must not report that as
+/// damage.
 #[test]
 fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
     for seed in 380..384 {

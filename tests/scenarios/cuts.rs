@@ -43,8 +43,8 @@ fn owners(story: &Story, key: u32) -> [usize; 3] {
     [0, 1, 2].map(|place| story.owner(key, place))
 }
 
-/// Every node reaches a second one. So it takes every write, and answers every read of a key of
-/// which it reaches a replica. It says of no other key that it has no value.
+/// Every node still reaches one other node. So it accepts every sloppy write, and answers every read of
+/// a key of which it reaches a replica. It never reports any other key as absent.
 #[test]
 fn three_seconds_after_a_cut_no_sloppy_request_fails_or_waits() {
     let cuts = [
@@ -113,7 +113,8 @@ fn fallbacks_with_only_a_tombstone_do_not_know_that_a_key_is_gone() {
     story.end();
 }
 
-/// Without a majority, restarted nodes are not registered. One or both of them are replicas.
+/// Nodes that restart without a majority cannot register their directories, and must answer sloppy
+/// reads nevertheless. One or both of the restarted nodes are replicas.
 #[test]
 fn replicas_that_restart_on_the_small_side_still_show_their_values() {
     let (mut story, old) = begin(617);
@@ -243,8 +244,9 @@ fn a_refused_proposer_does_not_wait_for_an_owner_that_is_out_of_reach() {
     }
 }
 
-/// A node starts with a wrong clock while it is cut off. It hears the others one by one, and is
-/// asked for locks all the while: new ones if it is late, and held ones if it is ahead.
+/// A node starts with a wrong clock while it is cut off, and then hears the other nodes one by one.
+/// Meanwhile clients ask it for locks: for free ones if its clock is behind, and for held ones if it is
+/// ahead.
 #[test]
 fn a_wrong_clock_gives_no_lock_to_two_holders() {
     for (seed, wrong_ms) in [(615, -120_000), (616, 120_000)] {

@@ -16,7 +16,7 @@ fn owners(story: &Story) -> [usize; 3] {
     [0, 1, 2].map(|place| story.owner(KEY, place))
 }
 
-/// The nodes that do not own the key.
+/// Returns the nodes that do not own the key.
 fn others(story: &Story) -> Vec<usize> {
     let owners = owners(story);
     (0..5).filter(|node| !owners.contains(node)).collect()
@@ -172,7 +172,8 @@ fn hints_are_delivered_after_a_restart_without_traffic() {
     story.end();
 }
 
-/// Without fallbacks, too few replicas fail a write; and so do too few for `pw`.
+/// A write that forbids fallbacks fails if too few replicas are up. So does a write with fewer replicas
+/// than its `pw`.
 #[test]
 fn nobody_stands_in_where_that_is_forbidden() {
     let mut story = Story::with(sloppy(118));
@@ -220,7 +221,8 @@ fn a_holder_that_stood_still_deletes_nothing_new() {
 /// node that asks the others about a damaged record asks for hints as well.
 #[test]
 fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
-    // The damage of this seed lets the disk list the key. Otherwise only a reader would notice it.
+    // With this seed, the damaged key can still be listed. Otherwise only a read would notice the
+    // damage.
     let mut options = sloppy(255);
     options.limits.recent_bytes_max = 0; // Read from the disk each time.
     let mut story = Story::with(options);

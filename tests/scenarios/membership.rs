@@ -8,7 +8,7 @@ use quorate_sim::{Options, story::Story};
 
 const KEY: u32 = 0;
 
-/// The members that a node knows.
+/// Returns the members that a node knows.
 fn members(story: &Story, by: usize) -> Vec<Member> {
     let machine = story.world.processes[by].machine.as_ref();
     machine.expect("the story lets it live").view().members()

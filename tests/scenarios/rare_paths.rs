@@ -8,7 +8,10 @@ use quorate_ring::Phase;
 use quorate_sim::{
     Options,
     faults::nemesis::Fault,
-    story::{Story, admin::commit},
+    story::{
+        Story,
+        admin::{Stage, commit},
+    },
 };
 use quorate_store::memory::Image;
 use quorate_wire::{Condition, ErrorCode};
@@ -140,7 +143,7 @@ fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
     for key in 0..1_500 {
         story.put(story.owner(key, 0), key, None);
     }
-    let digest = story.stage(0, &[("join", 5)]);
+    let digest = story.stage(0, &[(Stage::Join, 5)]);
     story.ring(0, commit(&digest)).expect("it is agreed on");
     story.wait(100);
     story.wait_until_settled();
@@ -156,11 +159,11 @@ fn a_node_that_rejoins_does_not_quarantine_the_writes_that_waited_for_it() {
     options.nodes = 4;
     options.workload.keys = 20;
     let mut story = Story::with(options);
-    let digest = story.stage(0, &[("leave", 3)]);
+    let digest = story.stage(0, &[(Stage::Leave, 3)]);
     story.ring(0, commit(&digest)).expect("it is agreed on");
     story.wait(10_000);
     story.wait_until_settled();
-    let digest = story.stage(0, &[("join", 3)]);
+    let digest = story.stage(0, &[(Stage::Join, 3)]);
     story.world.processes[3].disk.set_slow(true);
     story.start_ring(0, commit(&digest));
     let deadline = story.world.now + 1_000 * MS;

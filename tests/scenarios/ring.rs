@@ -134,8 +134,8 @@ fn a_change_goes_on_without_the_node_that_was_told_to_begin_it() {
         let serial = story.start_ring(0, commit(&digest));
         story.wait(after);
         story.world.crash(0, None);
-        // No answer says nothing: the epoch shows whether the change was agreed on. If not, commit
-        // it again.
+        // A missing answer proves nothing: the epoch shows whether the change was agreed on. If it was
+        // not, commit it again.
         let _ = story.hear_ring(serial);
         story.wait(10_000);
         if story.config().epoch.get() == 2 {
@@ -158,7 +158,8 @@ fn a_change_goes_on_without_the_node_that_was_told_to_begin_it() {
     );
 }
 
-/// The same, but the change is aborted through each of the others.
+/// The node through which a change was committed dies. The change can be aborted through any other
+/// node.
 #[test]
 fn a_change_is_taken_back_through_any_other_node_when_the_first_is_dead() {
     for other in 1..5 {
@@ -327,8 +328,8 @@ fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
         let digest = story.stage(0, &[(Stage::Weight, 2)]);
         let before = story.config().epoch.get();
         story.start_ring(0, commit(&digest));
-        // It receives the others' votes, and then they receive nothing more. Each round cuts the
-        // links at another moment.
+        // The proposer receives the votes, and then its links are cut, so no other node learns the
+        // decision. Each round cuts the links at another moment.
         let until = story.world.now + pause * 250_000;
         story.world.run_until(until);
         for other in 1..5 {
@@ -413,7 +414,8 @@ fn join_takes(delay_ms: u64) -> u64 {
     (story.world.now - began) / 1_000_000
 }
 
-/// Round trips are not load: a join between distant zones takes only some of them longer.
+/// Nodes must not take long round trips for load: a join between distant zones takes only a few round
+/// trips longer.
 #[test]
 fn distance_does_not_slow_a_join_down() {
     let (near, far) = (join_takes(0), join_takes(20));

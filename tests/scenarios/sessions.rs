@@ -21,8 +21,8 @@ fn a_reader_is_shown_nothing_older_than_what_it_has_seen() {
     let seen = story.get(a, KEY, 2).seen();
     let (second, written) = story.put(a, KEY, Some(seen));
     let seen = written.seen();
-    // While it is cut off, the replica cannot know better. With the reader's context it reports
-    // that.
+    // The replica is cut off, so it has only its stale copy. The reader's context makes it return an
+    // error.
     assert_eq!(story.get(c, KEY, 1).ops(), [first]);
     let refused = story.get_within(c, KEY, 1, &seen);
     assert_eq!(refused.code(), Some(ErrorCode::Stale));

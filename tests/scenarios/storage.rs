@@ -56,8 +56,8 @@ fn a_lost_block_is_fetched_from_the_other_replicas() {
     story.end();
 }
 
-/// Two replicas have lost the record, and the third is down: the key is never called absent. The gaps
-/// outlast a restart, and close when the third replica is back.
+/// Two replicas have lost the record, and the third is down: no read may report the key as absent. The
+/// two replicas remember the lost blocks across a restart, and refill them when the third is back.
 #[test]
 fn lost_blocks_wait_for_the_replica_that_has_their_records() {
     let mut story = Story::begin(261);
@@ -212,8 +212,8 @@ fn mid_log_damage_is_not_end_of_log() {
     story.end();
 }
 
-/// Row 26: the answers of other replicas repair a damaged record, unless it was written and damaged
-/// again after they were asked.
+/// Row 26: answers of other replicas do not repair a damaged record if that record was written and
+/// damaged again after they were asked.
 #[test]
 fn what_was_said_before_a_second_damage_recovers_nothing() {
     let mut options = Options::calm(26);

@@ -30,7 +30,7 @@ struct Logs {
 }
 
 impl Logs {
-    /// A ring of so many members, and three pending ones. Commits these changes.
+    /// Returns a ring of so many members, and three pending ones. Commits these changes.
     fn change(seed: u64, members: usize, n: u8, changes: &[(Stage, usize)]) -> Self {
         let mut options = Options::calm(seed);
         (options.nodes, options.spare) = (members, 3);
@@ -47,7 +47,7 @@ impl Logs {
         }
     }
 
-    /// Whether a majority of the key's old owners is up, and one of its new owners.
+    /// Returns whether a majority of the key's old owners is up, and one of its new owners.
     fn has_majorities(&self, config: &ClusterConfig, key: &[u8]) -> bool {
         let token = Token::of(config.ring.seed(), BUCKET, key);
         let processes = &self.story.world.processes;
@@ -226,7 +226,7 @@ fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
     for (members, n, stay) in [(3, 3, 1), (5, 5, 3)] {
         let mut options = Options::calm(14);
         options.nodes = members;
-        // Nothing else brings the write.
+        // Anti-entropy must not deliver the write first.
         options.trees.interval = Duration::from_hours(1);
         let mut story = Story::with(options);
         story.fill_bucket(0, BUCKET, n, 0);
@@ -290,8 +290,8 @@ fn the_last_member_of_two_serves_when_the_other_is_given_up() {
     logs.use_all(Phase::Stable);
 }
 
-/// A joining member loses its directory after it has voted. Its new one votes under a new epoch,
-/// pulls everything again, and needs no rebuild after the change.
+/// A joining member loses its directory after it has voted. Its new directory votes under a new epoch,
+/// pulls all data again, and needs no rebuild after the change.
 #[test]
 fn a_joining_member_that_loses_its_directory_is_named_anew() {
     for n in [1, 3] {
@@ -320,13 +320,14 @@ fn a_joining_member_that_loses_its_directory_is_named_anew() {
 /// moves, and completes it after that. No key loses a write, and tombstones can be collected again.
 #[test]
 fn a_node_that_is_lost_during_a_change_is_given_up() {
-    // None of them proposes the switch, so each can die before it has heard of it.
+    // None of these nodes proposes the switch of reads, so each can die before it has heard of the
+    // switch.
     let (stays, leaves, joins) = (3, 4, 5);
     for phase in [Phase::Moving, Phase::Switched, Phase::Stable] {
         for lost in [stays, leaves, joins] {
             let mut logs = Logs::change(9, 5, 3, &[(Stage::Leave, leaves), (Stage::Join, joins)]);
             if phase == Phase::Switched {
-                // With a fast disk, it could be the first to adopt the switch.
+                // With a fast disk, this node could be the first to adopt the switch.
                 logs.story.world.processes[lost].disk.set_slow(true);
                 logs.wait_for_the_switch();
                 logs.story.world.processes[lost].disk.set_slow(false);
@@ -399,10 +400,11 @@ fn members_restart_without_the_nodes_of_the_previous_ring() {
     }
 }
 
-/// The second commit aborts the change that gives the first node up, and must not bring that back.
+/// The second commit aborts the change that removes the first dead node. It must not bring that node
+/// back into the ring.
 #[test]
 fn dead_nodes_are_given_up_one_after_the_other() {
-    // In the smaller ring, the two are half of the members.
+    // In the smaller ring, the two dead nodes are half of the members, so the commit needs force.
     for (members, force) in [(5, false), (4, true)] {
         let mut logs = Logs::change(12, members, 3, &[(Stage::Weight, 0)]);
         logs.story.wait_until_settled();

@@ -46,12 +46,13 @@ fn what_a_node_sends_does_not_grow_with_the_cluster() {
         }
         let [_, (messages, _), (most_messages, most_bytes)] = sent;
         assert!(most_messages <= messages * 1.2);
-        // This holds without news. With news, each message carries as many updates as fit.
+        // This bound holds while no member changes its state. Otherwise each message carries as many
+        // updates as fit.
         assert!(most_bytes <= if loss == 0.0 { 1_000.0 } else { 10_000.0 });
     }
 }
 
-/// How long after a death half of the others, and all of them, consider the node down.
+/// Returns how long after a death half of the others, and all of them, consider the node down.
 fn detection(count: usize, loss: f64) -> (Duration, Option<Duration>) {
     let mut world = GossipWorld::new(count, loss, Config::lan(), 7);
     world.run(Duration::from_secs(20));
@@ -112,8 +113,8 @@ fn heavy_loss_leaves_no_live_node_down() {
     }
 }
 
-/// While one process in ten is starved: the suspicions of healthy nodes, and how many of them
-/// became a false down.
+/// Starves one process in ten. Returns how often healthy nodes were suspected, and how often they were
+/// declared down.
 fn starved_processes(config: Config) -> (usize, usize) {
     const COUNT: usize = 50;
     const SLOW: usize = 5;

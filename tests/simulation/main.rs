@@ -41,7 +41,7 @@ fn rings_with_fewer_members_than_replicas_keep_all_promises() {
     check(&summary);
 }
 
-/// W12: at another hour, nodes mint the same dots and give the same answers. Clocks that differ
+/// W12: shifting all wall clocks by the same amount changes no dot and no answer. Clocks that differ
 /// between nodes are a class of fault, and may change the timing of answers.
 #[test]
 fn the_hour_changes_no_outcome() {

@@ -9,7 +9,7 @@ use quorate_sim::search::{
     transition::{OwnerChange, TransitionRule},
 };
 
-/// The length of the shortest history that loses a write without this rule.
+/// Returns the length of the shortest history that loses a write without this rule.
 fn lost_without(rule: Rule) -> usize {
     let reports = search::minting(9, &[rule]);
     let lost = reports.lost();

@@ -48,7 +48,7 @@ pub struct Classes {
     pub misdirected: bool,
     /// A disk refuses writes for a while.
     pub disk_full: bool,
-    /// Disks are nearly full for a while, each at its time: no new data is taken there.
+    /// Disks are nearly full for a while, each at its own time. Such a node coordinates no puts.
     pub disk_low: bool,
     /// Links hold messages back for a while, and then deliver them all at once.
     pub clog: bool,
@@ -69,16 +69,16 @@ pub struct Classes {
     pub slow_restore: bool,
     /// A node loses its directory while writes that it has acknowledged wait for another replica.
     pub disk_loss: bool,
-    /// A directory is replaced, and opened twice, while another member is down.
+    /// A directory is replaced, and its node starts twice, while another member is down.
     pub missed_replacement: bool,
     /// A process dies just when the members agree that its directory is lost.
     pub crash_in_quarantine: bool,
-    /// The node that loses its directory is no founder, and often loses it while it joins.
+    /// The node that loses its directory is a pending member, and often loses it while it joins.
     pub lost_joiner: bool,
 }
 
 impl Classes {
-    /// Whether a quorum may be out of reach for a while.
+    /// Returns whether a quorum may be out of reach for a while.
     #[must_use]
     pub const fn cuts_off(&self) -> bool {
         self.crash
@@ -98,7 +98,7 @@ impl Classes {
             || self.crash_in_quarantine
     }
 
-    /// Whether single records are damaged or lost, on one replica of each key.
+    /// Returns whether single records are damaged or lost, on one replica of each key.
     #[must_use]
     pub const fn harm_records(&self) -> bool {
         self.bit_rot || self.silent_loss || self.misdirected
@@ -170,15 +170,16 @@ pub enum Scans {
 /// What clients do. Times are in nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkloadOptions {
-    /// Clients.
+    /// The number of clients.
     pub clients: usize,
     /// Mean time between two operations of all clients together.
     pub interval: u64,
     /// Number of keys that get half of the operations.
     pub hot_keys: usize,
-    /// All keys.
+    /// The number of keys.
     pub keys: usize,
-    /// Whether the first keys share leaves of the Merkle trees, which chance never makes them do.
+    /// Whether the first keys are chosen to share leaves of the Merkle tree. Random keys almost never
+    /// do.
     pub neighbours: bool,
     /// Gets among the operations, per million.
     pub gets: u32,
@@ -194,7 +195,7 @@ pub struct WorkloadOptions {
     pub needless_retry: u32,
     /// Requests that choose their own quorum, per million.
     pub own_quorum: u32,
-    /// The smallest `w` that such a request may choose.
+    /// The smallest `w` that a request with its own quorum may choose.
     pub w_min: u8,
     /// Size of the largest ordinary value, in bytes.
     pub value_max: usize,
@@ -222,18 +223,18 @@ pub struct WorkloadOptions {
     pub cancelled: u32,
     /// How often somebody fills a key with siblings, per million faults.
     pub crowds: u32,
-    /// Budget of a request.
+    /// The time that a request allows its node.
     pub timeout: Duration,
 }
 
 /// What clients of strong keys do, and what happens to their votes. Times are in nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StrongOptions {
-    /// Clients; each does one operation after the other.
+    /// The number of clients. Each runs one operation after the other.
     pub clients: usize,
     /// Keys in use at the same time.
     pub keys: usize,
-    /// Operations on a key, after which clients turn to a new one.
+    /// The number of operations on a key, after which clients turn to a new key.
     pub key_life: u32,
     /// Mean pause of a client between two operations.
     pub interval: u64,
@@ -247,11 +248,11 @@ pub struct StrongOptions {
     pub impatient: u32,
     /// Attempts without an answer that are repeated, per million.
     pub retry: u32,
-    /// Longest pause before such a repetition.
+    /// The longest pause before an attempt is repeated.
     pub linger: u64,
     /// Votes and proposals that arrive late, per million.
     pub late: u32,
-    /// Longest extra delay of these.
+    /// The longest extra delay of a late vote or proposal.
     pub late_max: u64,
     /// Operations during which the key is damaged on one of its replicas, always the same one, per
     /// million.
@@ -332,15 +333,15 @@ pub struct Options {
     pub replicas: u8,
     /// Classes of fault.
     pub classes: Classes,
-    /// Links.
+    /// How the links behave.
     pub net: NetOptions,
-    /// Disks.
+    /// How the disks behave.
     pub disk: DiskOptions,
-    /// Clients.
+    /// The number of clients.
     pub workload: WorkloadOptions,
-    /// Faults.
+    /// How often faults strike.
     pub nemesis: NemesisOptions,
-    /// Trees.
+    /// How often anti-entropy runs.
     pub trees: TreeOptions,
     /// Limits of every node.
     pub limits: Limits,
@@ -351,7 +352,7 @@ pub struct Options {
     pub wall_shift_ms: i64,
     /// Whether clients use the last-write-wins bucket.
     pub lww: bool,
-    /// Whether that bucket allows fallbacks.
+    /// Whether the clients' bucket allows fallbacks.
     pub sloppy: bool,
     /// Faults of whole directories.
     pub extras: Extras,
@@ -463,7 +464,7 @@ impl Options {
 }
 
 impl WorkloadOptions {
-    /// How long a client waits for an attempt, in nanoseconds.
+    /// Returns how long a client waits for an attempt, in nanoseconds.
     #[must_use]
     pub fn patience(&self) -> u64 {
         nanos(self.timeout) + nanos(self.timeout) / 4

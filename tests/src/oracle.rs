@@ -1,9 +1,12 @@
 //! The oracles, one file for each promise: they decide whether a run has broken it.
 //!
-//! An oracle knows what clients learn, which dots nodes mint, what nodes say to each other, and,
-//! for promises about disks, what is synced there. It never asks a state machine for its opinion,
-//! except for the ring that it has adopted and the clocks that it has heard. Each oracle is
-//! incremental: the cost of an event does not grow with the length of the run.
+//! An oracle knows what clients learn, which dots nodes mint, what nodes say to each other, and, for
+//! promises about disks, what is synced there. It never asks a state machine for its opinion, except
+//! for the ring that it has adopted and the clocks that it has heard. Each oracle is incremental: the
+//! cost of an event does not grow with the length of the run.
+//!
+//! Labels such as P1 name the promises that `tests/README.md` lists. Labels such as W2 name invariants
+//! behind these promises; each oracle states those that it checks.
 
 pub mod age;
 pub mod availability;

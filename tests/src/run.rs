@@ -66,10 +66,10 @@ const EXPIRY_MAX: u64 = 40 * SECOND;
 /// Maximum time of a listing of all keys, in simulated nanoseconds.
 const LISTING_MAX: u64 = 60 * SECOND;
 
-/// Runs a whole run.
+/// Runs the simulation that the options describe. With `print`, it prints the trace.
 #[must_use]
 pub fn run(options: Options, print: bool) -> Report {
-    // A run that has panicked on this thread has left its counts behind.
+    // Discard the counts that a panicked run may have left on this thread.
     Excuses::take();
     let mut world = World::new(options, print);
     world.queue.plan(SECOND / 10, Event::Operation);
@@ -151,7 +151,7 @@ impl World {
         self.scrub_everything()?;
         self.verify_everything()?;
         self.list_everything()?;
-        // Recoveries end after ten seconds, whoever answers.
+        // The recovery of a damaged record ends after ten seconds, even without answers.
         self.run_until(self.now + 12 * SECOND);
         self.last_words()?;
         Ok(rounds)
@@ -216,7 +216,8 @@ impl World {
         Ok(())
     }
 
-    /// Comparisons never stop, but each is short: every node must be without one from time to time.
+    /// Waits until each node has been without a tree comparison once. Comparisons never stop, but each
+    /// one is short.
     fn finish_comparing(&mut self) -> Ruling {
         let mut busy: Vec<usize> = (0..self.processes.len()).collect();
         for _ in 0..200 {
@@ -243,7 +244,8 @@ impl World {
             if process.paused {
                 self.resume(node);
             }
-            // A planned sync failure is a fault that has begun. It ends with the process.
+            // A process whose next sync is set to fail has to crash, because nothing else ends that
+            // fault.
             if matches!(self.processes[node].doom, Some(Doom::OnStoreFailure(_))) {
                 self.crash(node, None);
             }
@@ -334,7 +336,7 @@ impl World {
         listing::compare(&listed, &must, &may, self.now)
     }
 
-    /// The first key whose replicas differ, and how.
+    /// Returns the first key whose replicas differ, and how.
     pub(crate) fn first_difference(&self) -> Option<(u32, String)> {
         (0_u32..)
             .zip(&self.layout.owners)

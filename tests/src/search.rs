@@ -33,18 +33,18 @@ pub use setting::{Action, Faults, StampChoice};
 /// The results of the searches for one question.
 #[derive(Debug)]
 pub struct Reports {
-    /// One for each family of faults.
+    /// One report for each family of faults.
     pub families: Vec<SearchReport>,
 }
 
 impl Reports {
-    /// The first lost write.
+    /// Returns the first lost write.
     #[must_use]
     pub fn lost(&self) -> Option<&Finding> {
         self.families.iter().find_map(|report| report.lost.as_ref())
     }
 
-    /// The first broken promise of any kind.
+    /// Returns the first broken promise of any kind.
     #[must_use]
     pub fn broken(&self) -> Option<&Finding> {
         self.families.iter().find_map(SearchReport::broken)

@@ -39,7 +39,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// The operations listed, in order.
+    /// Returns the operations listed, in order.
     ///
     /// # Panics
     ///
@@ -56,7 +56,7 @@ impl Answer {
         }
     }
 
-    /// The context, for a later write.
+    /// Returns the context, for a later write.
     ///
     /// # Panics
     ///
@@ -71,7 +71,7 @@ impl Answer {
         }
     }
 
-    /// The code, if it is an error.
+    /// Returns the code, if it is an error.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
@@ -82,7 +82,7 @@ impl Answer {
 }
 
 impl Story {
-    /// Five nodes, all ready.
+    /// Returns a story with five nodes that are ready.
     ///
     /// # Panics
     ///
@@ -92,7 +92,7 @@ impl Story {
         Self::with(Options::calm(seed))
     }
 
-    /// A world with these options, after all nodes are ready.
+    /// Returns a story with these options, after all nodes are ready.
     ///
     /// # Panics
     ///
@@ -122,7 +122,7 @@ impl Story {
         self.has_reported(node, |event| *event == Event::Reached(mark))
     }
 
-    /// The node at a place of a key's preference list.
+    /// Returns the node at a place of a key's preference list.
     #[must_use]
     pub fn owner(&self, key: u32, place: usize) -> usize {
         self.world.layout.owners[crate::clients::history::place(key)][place]
@@ -233,7 +233,7 @@ impl Story {
         self.hear(serial)
     }
 
-    /// A node learns at once that an attempt is cancelled.
+    /// Cancels an attempt at its node, without the delay of the network.
     pub fn cancel(&mut self, node: usize, serial: u64) {
         self.world.cancel(node, serial);
         self.check();

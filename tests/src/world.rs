@@ -88,11 +88,12 @@ pub enum Event {
     Request(Box<Attempt>),
     /// A client receives the answer to one of its attempts, or an error.
     Hear(u64, Heard),
-    /// A node's timer, in the run of the process that set it.
+    /// A node's timer fires. The second field is the run of the process that set it.
     Timer(usize, u32),
-    /// A disk finishes a commit, in the run of the process that began it.
+    /// A node's disk finishes a commit. The second field is the run of the process that began it.
     Disk(usize, u32),
-    /// A node receives completions from its disk, in the run of the process that asked.
+    /// A node receives completions from its disk. The second field is the run of the process that
+    /// asked.
     Told(usize, u32, Vec<Completion>),
     /// A client begins an operation.
     Operation,
@@ -120,7 +121,8 @@ pub enum Event {
     Strong(usize),
     /// A Redis command for a strong key arrives at a node.
     Command(usize, usize, StrongOpId),
-    /// A node, in this run of its process, answers its own queue for a strong key.
+    /// A node answers a request from its own Redis queue: the node, the run of its process, the key,
+    /// and the response.
     Answer(usize, u32, usize, Box<Response>),
     /// A client no longer waits for the answer to a Redis command.
     GiveUp(StrongOpId),
@@ -171,7 +173,7 @@ pub struct World {
     pub history: History,
     /// The session oracle: what reads have to see.
     pub session: Session,
-    /// What writes are stamped with.
+    /// The oracle for the stamps of last-write-wins buckets.
     pub stamps: Stamps,
     /// The causality oracle: earlier clocks of each record.
     pub causality: Causality,
@@ -193,7 +195,7 @@ pub struct World {
     pub deleted: BTreeSet<u32>,
     /// Garbage-collected records (true) and compacted clocks (false).
     pub collected: BTreeMap<bool, u64>,
-    /// Per key: covers every version that was live before the key was garbage-collected.
+    /// Per key: a clock that covers every version that was live before the key was garbage-collected.
     pub dead_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
     /// Nodes whose directory was restored, copied or truncated, and is not quarantined yet.
     pub displaced: BTreeSet<usize>,
@@ -202,7 +204,8 @@ pub struct World {
     pub touched: BTreeSet<usize>,
     /// Per key: the clocks that were garbage-collected. All owners held these states.
     pub collected_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
-    /// The versions that each key had when its clock was last compacted. Their entries stayed.
+    /// Per key: the versions that were live when its clock was last compacted, and so kept their clock
+    /// entries.
     pub kept_dots: BTreeMap<u32, BTreeSet<quorate_core::versions::Dot>>,
     /// Garbage collections for which the messages in flight have been checked.
     pub checked_collections: BTreeSet<(u32, u64, bool)>,
@@ -240,13 +243,13 @@ pub struct World {
     pub(crate) bucket_changes: BucketChanges,
     /// Clients of strong keys.
     pub(crate) strong: StrongClients,
-    /// What their Redis commands wait in.
+    /// The queues in which Redis commands wait on each node.
     pub(crate) redis_queues: RedisQueues,
-    /// Whether most clocks were wrong together, so that the cluster's time was.
+    /// True if a majority of the clocks was wrong at some time, and with them the cluster's time.
     pub(crate) clocks_were_wrong: bool,
-    /// Who is well, and since when.
+    /// Since when each node and link has been healthy.
     pub(crate) health: Health,
-    /// Whose disks are nearly full, and when.
+    /// Random choices for disks that become nearly full.
     pub(crate) space: Rng,
     /// Whether a key was filled with large values already.
     pub(crate) has_large: bool,
@@ -261,7 +264,7 @@ pub struct World {
 }
 
 impl World {
-    /// A world in which every node has just been started for the first time.
+    /// Returns a world in which every node has just been started for the first time.
     #[must_use]
     pub fn new(options: Options, print: bool) -> Self {
         let mut rng = Rng::new(options.seed, 0x3041);
@@ -634,7 +637,7 @@ impl World {
         let mut outputs = 0_u32;
         while let Some(output) = machine.poll_output() {
             outputs += 1;
-            if bounds::OUTPUTS_MAX < outputs {
+            if outputs > bounds::OUTPUTS_MAX {
                 let name = &self.processes[node].name;
                 let broken = bounds::endless(name, self.now);
                 self.rule(Err(broken));
@@ -718,7 +721,7 @@ impl World {
             Some(waiting) => {
                 self.check_counted(node, machine.view().config(), &waiting.attempt, &response);
                 self.check_strong_refusal(node, &waiting, &response);
-                // One that was away when the ring changed does not know who owns what.
+                // A node that was away when the ring changed does not know the owners of keys.
                 let newest = self.rings.newest().epoch;
                 if machine.view().is_authoritative() && machine.view().config().epoch == newest {
                     self.check_refusal_of(node, &waiting, &response);
@@ -770,7 +773,7 @@ fn skew(rng: &mut Rng, options: &Options) -> i64 {
     i64::try_from(rng.below(600_000)).expect("a small number") - 300_000
 }
 
-/// The index of each node in the list.
+/// Returns the index of each node in the list.
 fn indexes(processes: &[Process]) -> BTreeMap<NodeId, usize> {
     let ids = processes.iter().map(|process| process.id);
     ids.zip(0..).collect()

@@ -21,8 +21,8 @@ fn graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
         .collect()
 }
 
-/// The imports from a higher layer, or from a neighbour in the same one. A layer lists paths of modules; the
-/// lowest layer comes first.
+/// Returns the imports from a higher layer, or from a neighbour in the same one. A layer lists paths of
+/// modules; the lowest layer comes first.
 pub(crate) fn upwards(source: &Path, layers: &[&[&str]]) -> Vec<String> {
     let place = |module: &Module| {
         let mut paths = (1..=module.len()).rev().map(|end| module[..end].join("/"));
@@ -44,7 +44,7 @@ pub(crate) fn upwards(source: &Path, layers: &[&[&str]]) -> Vec<String> {
     found
 }
 
-/// The largest set of files in which each imports every other one, directly or indirectly.
+/// Returns the largest set of files in which each imports every other one, directly or indirectly.
 pub(crate) fn largest_circle(source: &Path) -> Vec<String> {
     let imports = graph(source);
     let reach: BTreeMap<&Module, BTreeSet<&Module>> = imports
@@ -95,7 +95,7 @@ fn collect(dir: &Path, at: &mut Module, found: &mut BTreeMap<Module, String>) {
                 .lines()
                 .filter(|line| !line.trim_start().starts_with("//"));
             let code = code.collect::<Vec<_>>().join("\n");
-            // A visibility imports nothing.
+            // `pub(crate)` and `pub(super)` are not imports.
             let code = code.replace("pub(in crate::", "pub(in ");
             // In a module within the file, `super` is the file itself.
             found.insert(module, code.replace("    use super::", "    use inner::"));
@@ -104,7 +104,7 @@ fn collect(dir: &Path, at: &mut Module, found: &mut BTreeMap<Module, String>) {
     }
 }
 
-/// The modules that a module names in its `use` declarations, or by a path from `crate`.
+/// Returns the modules that a module names in its `use` declarations, or by a path from `crate`.
 fn imports(module: &Module, text: &str, known: &BTreeSet<&Module>) -> BTreeSet<Module> {
     let mut found = BTreeSet::new();
     let uses = text
@@ -136,7 +136,7 @@ fn imports(module: &Module, text: &str, known: &BTreeSet<&Module>) -> BTreeSet<M
     found
 }
 
-/// The paths in a tree of imports.
+/// Returns the paths in a tree of imports.
 fn leaves(prefix: &[String], tree: &str) -> Vec<Module> {
     let tree = tree.trim();
     let (head, inner) = match tree.split_once('{') {

@@ -23,7 +23,7 @@ fn documents(dir: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// The lines outside of code blocks.
+/// Returns the lines outside of code blocks.
 fn prose(text: &str) -> Vec<&str> {
     let mut fenced = false;
     let lines = text.lines().filter(|line| {
@@ -34,7 +34,7 @@ fn prose(text: &str) -> Vec<&str> {
     lines.collect()
 }
 
-/// The anchors of headings, as repository browsers create them.
+/// Returns the anchors of headings, as repository browsers create them.
 fn anchors(lines: &[&str]) -> BTreeSet<String> {
     let headings = lines.iter().filter(|line| line.starts_with('#'));
     let anchor = |line: &&str| -> String {
@@ -47,7 +47,7 @@ fn anchors(lines: &[&str]) -> BTreeSet<String> {
     headings.map(anchor).collect()
 }
 
-/// The targets of the inline links and link definitions in a line.
+/// Returns the targets of the inline links and link definitions in a line.
 fn targets(line: &str) -> Vec<&str> {
     let inline = line.split("](").skip(1);
     let inline = inline.filter_map(|rest| rest.split(')').next());
@@ -58,7 +58,7 @@ fn targets(line: &str) -> Vec<&str> {
     inline.chain(defined).collect()
 }
 
-/// The names of links written as `[text][name]`.
+/// Returns the names of links written as `[text][name]`.
 fn names(line: &str) -> impl Iterator<Item = &str> {
     let uses = line.split("][").skip(1);
     uses.filter_map(|rest| rest.split(']').next())

@@ -130,7 +130,7 @@ impl GossipWorld {
     fn deliver(&mut self, from: usize, to: usize, message: Message) {
         if let Some(node) = &mut self.nodes[to] {
             node.handle_message(self.now, id(from), message);
-            self.drain(to);
+            self.handle_outputs(to);
         }
     }
 
@@ -149,14 +149,14 @@ impl GossipWorld {
     /// Sends all outputs and sets the next timer, at most 50 ms ahead, because a message may have
     /// made an earlier one necessary.
     fn flush(&mut self, at: usize) {
-        self.drain(at);
+        self.handle_outputs(at);
         let next = self.nodes[at].as_ref().unwrap().poll_timeout();
         let soonest = self.now + Duration::from_millis(1);
         let latest = self.now + Duration::from_millis(50);
         self.push(next.clamp(soonest, latest), Due::Wake(at));
     }
 
-    fn drain(&mut self, by: usize) {
+    fn handle_outputs(&mut self, by: usize) {
         while let Some(output) = self.nodes[by].as_mut().unwrap().poll_output() {
             match output {
                 Output::Event(Event::Changed(update)) => {
@@ -183,20 +183,20 @@ impl GossipWorld {
         }
     }
 
-    /// How many other nodes consider it down.
+    /// Returns how many other nodes consider it down.
     pub(crate) fn seen_down(&self, about: usize) -> usize {
         let others = self.nodes.iter().enumerate().filter(|(by, _)| *by != about);
         let opinions = others.filter_map(|(_, node)| node.as_ref()?.state(id(about)));
         opinions.filter(|state| *state == State::Down).count()
     }
 
-    /// How many incarnations of a live node others believed to be in this state.
+    /// Returns how many incarnations of a live node others believed to be in this state.
     pub(crate) fn accusations(&self, about: usize, state: State) -> usize {
         let hit = |opinion: &&(usize, u64, State)| opinion.0 == about && opinion.2 == state;
         self.opinions.iter().filter(hit).count()
     }
 
-    /// The same for all nodes.
+    /// Returns the sum of `accusations` over all nodes.
     pub(crate) fn accused(&self, state: State) -> usize {
         let nodes = 0..self.nodes.len();
         nodes.map(|about| self.accusations(about, state)).sum()

@@ -1,8 +1,7 @@
-//! Client behaviour: decides when clients send the contexts they have seen, and when they cancel
-//! requests.
+//! Decides when clients send the contexts that they have seen, and when they cancel requests.
 //!
-//! Both come from a separate random stream, so that older seeds keep their meaning. A cancelled
-//! request is answered and checked like any other: what the node says about it must be true.
+//! A cancelled request is answered and checked like any other: what the node says about it must be
+//! true.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +35,7 @@ impl World {
         self.feed(node, Input::Cancel(serial));
     }
 
-    /// The requests of a node that belong to the attempt with this serial number.
+    /// Returns the requests of a node that belong to the attempt with this serial number.
     pub(crate) fn requests_of(&self, node: usize, serial: u64) -> BTreeSet<RequestId> {
         let waiting = self.processes[node].waiting.iter();
         let same = waiting.filter(|(_, waiting)| waiting.attempt.serial == serial);

@@ -15,7 +15,8 @@ use crate::{
 
 /// How long a node may take to answer, in nanoseconds.
 const BUDGET: u64 = 4_000_000_000;
-/// The marks of changes begin above all ordinary values of the setting.
+/// Each change sets a bucket's setting to a unique number, its mark. Marks begin above all ordinary
+/// values of that setting.
 const FIRST_MARK: u32 = 70_000;
 
 /// Draws the changes, and keeps their history.

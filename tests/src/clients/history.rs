@@ -1,10 +1,10 @@
-//! The history of a run: what clients asked for, and what they may conclude from the answers. Every
-//! oracle checks by it.
+//! The history of a run: what clients asked for, and what they may conclude from the answers. All
+//! oracles use it.
 //!
-//! Operations are numbered, and the number is part of the operation id, so each version can be
-//! traced to its operation. Each write remembers which writes its author had *seen* through its
-//! context. Following that relation back from the live versions shows which writes were rightly
-//! replaced. The product contributes only answers and reports of minted dots.
+//! Operations are numbered, and the number is part of the operation id, so each version can be traced
+//! to its operation. Each write remembers which writes its author had *seen* through its context.
+//! Following that relation back from the live versions shows which writes were rightly replaced. The
+//! product contributes only answers and reports of minted dots.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,14 +23,14 @@ use crate::oracle::session::Established;
 pub struct OpIndex(pub u32);
 
 impl OpIndex {
-    /// As an index into [`History::ops`].
+    /// Returns the index into [`History::ops`].
     #[must_use]
     pub fn at(self) -> usize {
         place(self.0)
     }
 }
 
-/// A key's or operation's number as an index.
+/// Converts the number of a key or an operation to an index.
 #[must_use]
 pub fn place(number: u32) -> usize {
     usize::try_from(number).expect("indexes have at least 32 bits")
@@ -62,9 +62,9 @@ pub enum OpStatus {
 /// Whether an operation id was used for another write too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reuse {
-    /// It names one write.
+    /// The id belongs to one write.
     No,
-    /// It was also sent with another write.
+    /// The id was also sent with another write.
     Tried,
     /// A version under this id may come from that other write.
     Minted,
@@ -86,28 +86,29 @@ pub struct Op {
     pub seen: Option<Seen>,
     /// How long its value lives, in milliseconds; for ever if zero.
     pub ttl_ms: u64,
-    /// Durable replicas it asks for.
+    /// The number of durable copies that the write asks for.
     pub w: u8,
-    /// How many of them must be replicas, not fallbacks.
+    /// How many of these copies must be on replicas, not on fallbacks.
     pub pw: u8,
     /// Whether fallbacks may keep hints for replicas.
     pub sloppy: bool,
     /// Its precondition.
     pub condition: Condition,
-    /// For a conditional write: what was established when it was first sent.
+    /// For a conditional write: the writes that every quorum read had to see when this one was first
+    /// sent.
     pub front: Vec<Established>,
     /// A forged context, issued by no node for this key. A write with one must not happen.
     pub forged: Option<Bytes>,
     /// When it was first sent.
     pub started: u64,
-    /// Crashes before that time.
+    /// The number of crashes before the write was first sent.
     pub deaths: u64,
-    /// Operation ids that its key had received before its first dot.
+    /// The number of operation ids that the key had received before this write's first dot.
     pub ids_before: usize,
     /// True if the first attempt was acknowledged by an owner with a strict quorum, before any
     /// retry.
     pub prompt: bool,
-    /// True if its first acknowledgement counts fewer than `w` replicas, and hints for the rest.
+    /// True if the first acknowledgement counted hints, because fewer than `w` replicas had the write.
     pub lent: bool,
     /// Attempts sent.
     pub attempts: u32,
@@ -123,22 +124,22 @@ pub struct Op {
     pub expires: Option<(u64, u64)>,
     /// In a last-write-wins bucket: the stamps of its versions.
     pub stamps: Vec<Stamp>,
-    /// True once an acknowledged write is known to have replaced it.
+    /// True once an acknowledged write is known to have replaced this one.
     pub settled: bool,
-    /// When the first acknowledged write whose author had seen it was acknowledged, and its `w`.
+    /// The time and the `w` of the first acknowledged write that replaced this one.
     pub replaced: Option<(u64, u8)>,
-    /// Used by searches through the `seen` relation.
+    /// The number of the last search in [`History::ancestors`] that visited this write.
     pub visited: u32,
 }
 
 impl Op {
-    /// Whether answers may leave out its version although nothing has replaced it.
+    /// Returns whether answers may leave out its version although nothing has replaced it.
     #[must_use]
     pub const fn may_hide(&self) -> bool {
         self.delete || self.ttl_ms > 0
     }
 
-    /// Whether it is a delete or its value has expired, so that a coordinator may drop it.
+    /// Returns whether it is a delete or its value has expired, so that a coordinator may drop it.
     #[must_use]
     pub const fn is_over(&self, now: u64) -> bool {
         self.delete || (self.ttl_ms > 0 && self.started + self.ttl_ms * 1_000_000 <= now)
@@ -148,15 +149,15 @@ impl Op {
 /// All operations of a run.
 #[derive(Debug, Default)]
 pub struct History {
-    /// By number.
+    /// All operations, indexed by their number.
     pub ops: Vec<Op>,
     /// Per key, which operation each dot belongs to.
     pub dots: Vec<BTreeMap<Dot, OpIndex>>,
     /// Per key, how many operation ids it has received: those of its writes, and those that their
     /// authors had seen.
     pub ids: Vec<usize>,
-    /// Per key, when its tombstone was last collected, and all operation ids with it, although older
-    /// requests may still be under way.
+    /// Per key: when its tombstone was last collected. The key forgot its operation ids then, although
+    /// older requests may still be in flight.
     pub collected: Vec<u64>,
     /// Garbage-collected deletes and expired values.
     pub collected_ops: BTreeSet<OpIndex>,
@@ -165,11 +166,11 @@ pub struct History {
     search: u32,
 }
 
-/// First half of every operation id, to tell ours from anything else.
+/// The first half of every operation id. It tells the workload's ids from all others.
 const ID_TAG: u128 = 0x5175_6f72_6174_6521 << 64;
 
 impl History {
-    /// For this many keys.
+    /// Returns an empty history for this many keys.
     #[must_use]
     pub fn new(keys: usize) -> Self {
         Self {
@@ -193,16 +194,16 @@ impl History {
         index
     }
 
-    /// An operation.
+    /// Returns the operation with this number.
     #[must_use]
     pub fn op(&self, index: OpIndex) -> &Op {
         &self.ops[index.at()]
     }
 
-    /// Whether a write with this context replaces every version of another operation, even if that
-    /// was minted several times. A context names a limited number of operations, and no deletes or
-    /// expired values. Of these it replaces only what its clock covers, so a later retry leaves
-    /// another tombstone.
+    /// Returns whether a write with this context replaces every version of another operation, even if
+    /// that was minted several times. A context names a limited number of operations, and no deletes or
+    /// expired values. Of these it replaces only what its clock covers, so a later retry leaves another
+    /// tombstone.
     ///
     /// No clock covers a collected tombstone any more, so it may return from a slow replica. It hides
     /// nothing, and [`gc`](crate::oracle::gc) checks that no value returns with it.
@@ -215,8 +216,8 @@ impl History {
             && !self.collected_ops.contains(&other)
     }
 
-    /// Whether the id of an operation that was executed twice may be forgotten. Then a late copy
-    /// brings its value back: it could also be the only copy of an acknowledged write.
+    /// Returns whether replicas may have forgotten the id of an operation that was executed twice. A
+    /// late copy may then bring the value back, because replicas cannot tell it from a new write.
     #[must_use]
     pub fn may_be_forgotten(&self, index: OpIndex, now: u64) -> bool {
         let op = self.op(index);
@@ -226,13 +227,13 @@ impl History {
         op.dots.len() > 1 && (collected || (since > RECENT_MIN && old))
     }
 
-    /// The operation that a wire id names, if it is one of ours.
+    /// Returns the operation that a wire id names, if it is one of ours.
     #[must_use]
     pub fn find(&self, op_id: &[u8]) -> Option<OpIndex> {
         self.find_number(u128::from_be_bytes(op_id.try_into().ok()?))
     }
 
-    /// The operation whose wire id is this number, if it is one of ours.
+    /// Returns the operation whose wire id is this number, if it is one of ours.
     #[must_use]
     pub fn find_number(&self, op_id: u128) -> Option<OpIndex> {
         let index = u32::try_from(op_id.checked_sub(ID_TAG)?).ok()?;
@@ -266,7 +267,7 @@ impl History {
         }
     }
 
-    /// Whether the author of any write had seen it.
+    /// Returns whether the author of any write had seen this operation.
     #[must_use]
     pub fn was_seen(&self, index: OpIndex) -> bool {
         let key = self.op(index).key;
@@ -278,8 +279,8 @@ impl History {
         })
     }
 
-    /// A hash of the dots of every write, of when it was acknowledged, and of what its author had
-    /// seen.
+    /// Returns a hash of the dots of every write, of when it was acknowledged, and of what its author
+    /// had seen.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let mut hash = 0;
@@ -291,20 +292,20 @@ impl History {
         hash
     }
 
-    /// Whether the latest search visited this operation or started from it.
+    /// Returns whether the latest search visited this operation or started from it.
     #[must_use]
     pub fn met(&self, index: OpIndex) -> bool {
         self.op(index).visited == self.search
     }
 }
 
-/// The id that an operation carries on the wire.
+/// Returns the id that an operation carries on the wire.
 #[must_use]
 pub fn op_id(index: OpIndex) -> Bytes {
     Bytes::copy_from_slice(&(ID_TAG + u128::from(index.0)).to_be_bytes())
 }
 
-/// The value that an operation writes: its number, then bytes that follow from it.
+/// Returns the value that an operation writes: its number, then bytes that follow from it.
 #[must_use]
 pub fn value(index: OpIndex, bytes: usize) -> Bytes {
     let mut value = Vec::with_capacity(bytes.max(4));

@@ -44,7 +44,7 @@ impl World {
             .plan(self.now + 1 + rng.exponential(interval), Event::List);
     }
 
-    /// Checks each key that lies within a page and is not listed.
+    /// Checks each key that falls within the range of a page but is missing from it.
     pub(crate) fn check_page(&self, reads: &[Read], page: &KeysReply) -> Ruling {
         for read in reads {
             let name = &self.workload.keys()[place(read.key)];

@@ -11,7 +11,8 @@ use quorate_wire::{Request, Response, RingRequest, StagedChange};
 
 use crate::{options::Options, world::rng::Rng};
 
-/// The fewest members in the ring, unless it was founded with fewer: as many as there are replicas.
+/// The operator keeps at least this many members, one for each replica, unless the ring was founded
+/// with fewer.
 const MEMBERS_MIN: usize = 3;
 /// The time that a node has for a request of the operator.
 const TIMEOUT_MS: u32 = 3_000;
@@ -29,7 +30,7 @@ pub struct Operator {
 }
 
 impl Operator {
-    /// The operator of a run.
+    /// Returns the operator of a run.
     #[must_use]
     pub fn new(options: &Options, names: Vec<String>) -> Self {
         Self {
@@ -41,17 +42,17 @@ impl Operator {
         }
     }
 
-    /// Time until the next request, in nanoseconds.
+    /// Returns the time until the next request, in nanoseconds.
     pub fn pause(&mut self) -> u64 {
         self.rng.exponential(self.interval)
     }
 
-    /// The node that receives the next request.
+    /// Returns the node that receives the next request.
     pub fn target(&mut self) -> usize {
         self.rng.index(self.names.len())
     }
 
-    /// The next request for this configuration, if any.
+    /// Returns the operator's next request under this configuration, if any.
     pub fn ask(&mut self, config: &ClusterConfig) -> Option<Request> {
         if config.phase != Phase::Stable {
             return self
@@ -107,7 +108,7 @@ impl Operator {
         Some(RingRequest::Stage(change).within(TIMEOUT_MS))
     }
 
-    /// The next request to give up a node that is dead for good.
+    /// Returns the next request to give up a node that is dead for good.
     pub fn give_up(&mut self, node: String) -> Request {
         // Changes that were staged before may prevent a plan, or its commit.
         let request = if self.rng.chance(200_000) {
@@ -118,10 +119,11 @@ impl Operator {
         request.within(TIMEOUT_MS)
     }
 
-    /// The next request after this answer, if any.
+    /// Returns the next request after this answer, if any.
     pub fn heard(&mut self, response: &Response) -> Option<Request> {
         if let Response::Plan(plan) = response {
-            // Several staged leaves may add up. A single member would not survive a lost directory.
+            // Several staged leaves may add up to a ring of one member, which would not survive a lost
+            // directory.
             let members = plan.nodes.iter().filter(|node| node.after > 0).count();
             if members == 1 && !self.is_small {
                 return Some(RingRequest::Unstage.within(TIMEOUT_MS));
@@ -134,7 +136,8 @@ impl Operator {
         };
         let gives_up = answer.staged.iter().any(|it| it.starts_with("remove"));
         let wants = gives_up || (answer.state == Phase::Stable && !answer.staged.is_empty());
-        // Not always, so that several changes may come together in one plan.
+        // The operator does not always ask for the plan at once, so that one plan may hold several
+        // changes.
         (wants && self.rng.chance(700_000)).then(|| RingRequest::Plan.within(TIMEOUT_MS))
     }
 }

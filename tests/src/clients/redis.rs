@@ -35,24 +35,25 @@ pub struct RedisQueues {
 }
 
 impl RedisQueues {
-    /// No queues.
+    /// Returns the state of nodes that have no queues yet.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
             queues: BTreeMap::new(),
             env: Env::new(seed),
-            // Other attempts count from one.
+            // The workload numbers its attempts from 1, so these numbers never collide with them.
             serial: 1 << 63,
         }
     }
 
-    /// A node has died, and its queues with it.
+    /// Drops the queues of a node that has died.
     pub(crate) fn forget(&mut self, node: usize) {
         self.queues.retain(|(of, _), _| *of != node);
     }
 }
 
-/// What can be said in the Redis protocol. There, conditions are about the value only.
+/// Reduces an operation to one that the Redis protocol can express. Its conditions cannot name a
+/// version.
 pub(crate) fn sayable(mut deed: Deed) -> Deed {
     match &mut deed {
         Deed::Set(None, _) => return Deed::Drop,
@@ -91,7 +92,8 @@ fn step(deed: &Deed) -> KeyCommand {
     KeyCommand::new(command, apply, words[2..].to_vec())
 }
 
-/// What an answer means for the order of operations. None if it says nothing.
+/// Translates a Redis reply for the linearizability checker. Returns `None` if the reply proves
+/// nothing.
 fn told(deed: &Deed, reply: Reply) -> Option<Told> {
     match (deed, reply) {
         (Deed::Get, Reply::Bulk(value)) => Some(Told::Value(Some(value), None)),
@@ -139,7 +141,7 @@ impl World {
         }
     }
 
-    /// A queue has got an answer from its node, and asks the next question.
+    /// Passes the node's response to the queue of a key, and sends the queue's next request.
     pub(crate) fn advance_queue(&mut self, node: usize, key: usize, answer: Option<Response>) {
         let process = &self.processes[node];
         let Some(machine) = &process.machine else {

@@ -25,7 +25,7 @@ use crate::{
     world::{Event, World, clock::unix_ms, rng::Rng},
 };
 
-/// Errors that do not say whether the operation takes effect, or that it does not.
+/// The errors that a strong request may get under faults.
 const EXPECTED: [ErrorCode; 4] = [
     ErrorCode::Conflict,
     ErrorCode::UnknownOutcome,
@@ -33,15 +33,15 @@ const EXPECTED: [ErrorCode; 4] = [
     ErrorCode::Overloaded,
 ];
 const ATTEMPTS_MAX: u32 = 4;
-/// Keys that are read after all faults.
+/// The number of keys that are read after all faults have ended.
 const LAST_KEYS: usize = 3;
-/// An impatient client waits so long, in nanoseconds.
+/// The shortest and the longest time that an impatient client waits, in nanoseconds.
 const IMPATIENCE: (u64, u64) = (2_000_000, 80_000_000);
 const TTL_MAX_MS: u64 = 300;
-/// The ttl of a lease: longer than any run, and shorter than the error of some wrong clocks. So a
-/// lease that ends is a write that was lost.
+/// The ttl of a lease. It is longer than any run, and shorter than the error of some wrong clocks. So a
+/// lease that expires during a run is a lost write.
 const LEASE_MS: u64 = 240_000;
-/// How long the same nodes hear of votes late, in nanoseconds.
+/// The longest time for which the same nodes receive Paxos messages late, in nanoseconds.
 const DEAF_MAX: u64 = 400_000_000;
 /// First half of every operation id.
 const ID_TAG: u128 = 0x5374_726f_6e67_2121 << 64;
@@ -63,7 +63,7 @@ struct OpenOp {
     deed: Deed,
     request: Request,
     attempts: u32,
-    /// The last attempt.
+    /// The serial number of the last attempt.
     serial: u64,
     /// An attempt may still take effect.
     doubtful: bool,
@@ -90,17 +90,17 @@ pub struct StrongClients {
     target: Option<usize>,
     rng: Rng,
     delays: Rng,
-    /// The nodes that hear of votes late, one bit each, and until when.
+    /// The nodes that receive Paxos messages late, one bit for each.
     deaf: u64,
     deaf_until: u64,
     /// Operations that were answered.
     pub answered: u64,
-    /// Answers that were owed, and given, during ring changes.
+    /// Requests during ring changes that had to succeed, and did.
     pub owed_in_changes: u64,
 }
 
 impl StrongClients {
-    /// The clients of a run; none if it has no strong keys.
+    /// Returns the clients of a run; none if it has no strong keys.
     #[must_use]
     pub fn new(options: &Options, bucket: Option<BucketId>) -> Self {
         let strong = options.strong.clone();
@@ -136,8 +136,8 @@ impl StrongClients {
         self.options.timeout_ms = 1_500;
     }
 
-    /// The extra delay of a message to a node. For a while, the same nodes hear of all votes late, so
-    /// that together they miss what a majority agrees on.
+    /// Returns the extra delay of a message to a node. For a while, the same nodes receive all Paxos
+    /// messages late, so that together they miss what a majority agrees on.
     pub(crate) fn delay(&mut self, now: u64, to: usize, message: &Message) -> u64 {
         let is_ours = if let Message::Fetch { key, .. } = message {
             Some(key.bucket) == self.bucket
@@ -159,31 +159,31 @@ impl StrongClients {
         }
     }
 
-    /// A node for the next command.
+    /// Returns a node for the next command.
     pub(crate) fn some_node(&mut self, count: usize) -> usize {
         self.rng.index(count)
     }
 
-    /// The operation that a client waits for, unless it has another one by now.
+    /// Returns what the operation does, or `None` if its client has moved on to another operation.
     pub(crate) fn deed(&self, StrongOpId { client, op }: StrongOpId) -> Option<Deed> {
         let open = self.open[client].as_ref().filter(|open| open.op == op)?;
         Some(open.deed.clone())
     }
 
-    /// Makes these nodes hear of votes late until then.
+    /// Delays the Paxos messages to these nodes until the given time.
     pub(crate) fn deafen(&mut self, nodes: impl Iterator<Item = usize>, until: u64) {
         self.deaf = nodes.fold(0, |deaf, node| deaf | 1 << (node % 64));
         self.deaf_until = until;
     }
 
-    /// The name of one of the keys in use; none if there are no strong keys.
+    /// Returns the name of one of the keys in use; none if there are no strong keys.
     pub(crate) fn first_key(&self) -> Option<Bytes> {
         let (key, _) = self.keys.first()?;
         self.bucket.map(|_| name(*key))
     }
 
-    /// The key of the next operation. A key with a long history, or one whose order of operations has
-    /// become too uncertain, is replaced by a new one.
+    /// Returns the key of the next operation. A key with a long history, or one whose order of
+    /// operations has become too uncertain, is replaced by a new one.
     fn some_key(&mut self) -> usize {
         let place = self.rng.index(self.keys.len());
         let (key, left) = self.keys[place];
@@ -222,7 +222,7 @@ impl StrongClients {
     }
 }
 
-/// The name of a strong key.
+/// Returns the name of a strong key.
 pub(crate) fn name(key: usize) -> Bytes {
     Bytes::from(format!("strong-{key}"))
 }
@@ -335,8 +335,8 @@ impl World {
         }
     }
 
-    /// A Redis command has ended for its client: it was told something, or nothing. `is_certain` says
-    /// that then it had no effect, and will have none.
+    /// Ends a Redis command for its client. `told` is the answer, if there was one. Without an answer,
+    /// `is_certain` says that the command had no effect and will have none.
     pub(crate) fn strong_end(
         &mut self,
         StrongOpId { client, op }: StrongOpId,
@@ -392,7 +392,7 @@ impl World {
         self.send_request(attempt);
     }
 
-    /// A node answers an operation on a strong key.
+    /// Checks a node's answer to an operation on a strong key.
     pub(crate) fn check_strong(
         &mut self,
         attempt: &Attempt,
@@ -412,7 +412,7 @@ impl World {
                 Told::Value(value, reply.version)
             }
             Response::Written(reply) => Told::Done(reply.version, reply.number),
-            // Of several attempts, only the last one can say that it was refused.
+            // An error counts only for the last attempt, because a later attempt may still take effect.
             Response::Error(error) if error.code == ErrorCode::Conflict && is_last => Told::Refused,
             Response::Error(error) if EXPECTED.contains(&error.code) => return Ok(()),
             Response::Error(error) => {
@@ -438,7 +438,7 @@ impl World {
             self.strong.versions.insert((client, key), version);
         }
         self.strong.answered += 1;
-        // Several Redis commands may be one write, so nobody can say how far versions rise.
+        // A node may combine several Redis commands into one write, so versions rise by unknown steps.
         let told = if self.strong.options.redis {
             told.without_version()
         } else {
@@ -488,7 +488,7 @@ impl World {
         self.queue.plan(self.now + pause, Event::Strong(client));
     }
 
-    /// After all faults, every strong key in use can be read and written.
+    /// Checks that every strong key in use can be read and written after all faults have ended.
     pub(crate) fn read_strong(&mut self) -> Ruling {
         if self.strong.open.is_empty() {
             return Ok(());
@@ -514,8 +514,9 @@ impl World {
         Ok(())
     }
 
-    /// Reads each key of which no owner has a version, on the owner that cannot list its records. A
-    /// promise may have rotted there, and no comparison can tell that node the name of the key.
+    /// Reads each key of which no owner has a version, through the owner that cannot list its records.
+    /// A record that held only a Paxos promise may be damaged there, and anti-entropy cannot find it,
+    /// because no other replica knows the key.
     fn read_unlisted(&mut self) {
         for node in self.strong.harmed.clone() {
             if self.processes[node].disk.objects().is_some() {

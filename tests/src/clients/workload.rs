@@ -33,7 +33,7 @@ const ATTEMPTS_MAX: u32 = 4;
 /// The largest value that the bucket allows.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// Moves the keys to the front that share a leaf of the Merkle trees with another one.
+/// Moves those keys to the front that share a leaf of the Merkle tree with another key.
 fn neighbours_first(keys: &mut [Bytes], bucket: &str) {
     let leaf = |key: &Bytes| leaf_of(Token::of(TOKEN_SEED, bucket, key).get());
     let mut count: BTreeMap<u32, u32> = BTreeMap::new();
@@ -52,11 +52,11 @@ fn neighbours_first(keys: &mut [Bytes], bucket: &str) {
 pub enum Call {
     /// A get.
     Read(Read),
-    /// A listing of keys, with what a read of each key would have to see.
+    /// A listing of keys. For each key, it carries what a read would have to see.
     List(Rc<[Read]>),
     /// A put or delete.
     Write(OpIndex),
-    /// Another put under the operation id of this one, which was acknowledged.
+    /// A different put that reuses the id of this acknowledged operation.
     Reuse(OpIndex),
     /// An operator's request.
     Operate,
@@ -64,7 +64,7 @@ pub enum Call {
     Define(u32),
     /// An operation on a strong key: its client, and its number.
     Strong(usize, u32),
-    /// A question of the queue for a strong key, in this run of its node's process.
+    /// A request from a node's Redis queue: the strong key, and the run of the node's process.
     Queue(usize, u32),
 }
 
@@ -77,7 +77,7 @@ pub struct Attempt {
     pub client: usize,
     /// The node.
     pub target: usize,
-    /// Nanoseconds that the node may take, by the budget in the request.
+    /// The time that the request allows the node, in nanoseconds.
     pub budget: u64,
     /// The operation behind it.
     pub call: Call,
@@ -88,8 +88,8 @@ pub struct Attempt {
 /// How an attempt ends for its client.
 #[derive(Clone, Debug)]
 pub enum Heard {
-    /// The node answered. With a read or an acknowledged write come the operations that the context
-    /// covers.
+    /// The node answered. For a read or an acknowledged write, the second field has the operations that
+    /// the returned context covers.
     Answer(Box<Response>, Option<Seen>),
     /// The node could not be reached, so it certainly did not receive the request.
     Refused,
@@ -160,11 +160,11 @@ pub struct Workload {
     waiting: BTreeMap<u64, Attempt>,
     serial: u64,
     rng: Rng,
-    /// The key of all operations at present, if one is fixed.
+    /// If set, all operations use this key.
     aim: Option<u32>,
-    /// Quorums of writes are drawn from a separate random stream.
+    /// Draws the quorums of writes.
     demands: Rng,
-    /// Sessions and cancelled requests are drawn from a separate random stream too.
+    /// Draws which reads carry a context, and which requests are cancelled.
     behaviour: Rng,
     /// Difference between the cluster's time, which nodes tell to clients, and the true time.
     pub time_offset_ms: i64,
@@ -173,12 +173,12 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Fixes the key of all further operations, or ends that.
+    /// Makes all further operations use this key; `None` ends that.
     pub const fn aim(&mut self, key: Option<u32>) {
         self.aim = key;
     }
 
-    /// The clients of a run.
+    /// Returns the clients of a run.
     #[must_use]
     pub fn new(options: &Options) -> Self {
         let work = options.workload.clone();
@@ -208,13 +208,13 @@ impl Workload {
         }
     }
 
-    /// The bytes of every key.
+    /// Returns the bytes of every key.
     #[must_use]
     pub fn keys(&self) -> &[Bytes] {
         &self.keys
     }
 
-    /// Time until the next operation.
+    /// Returns the time until the next operation.
     pub fn pause(&mut self) -> u64 {
         self.rng.exponential(self.options.interval)
     }
@@ -225,7 +225,7 @@ impl Workload {
         self.waiting.len()
     }
 
-    /// The operation on a strong key behind an attempt that waits.
+    /// Returns the strong operation of a pending attempt, if it has one.
     pub(crate) fn strong(&self, serial: u64) -> Option<StrongOpId> {
         if let Call::Strong(client, op) = self.waiting.get(&serial)?.call {
             Some(StrongOpId { client, op })
@@ -244,13 +244,13 @@ impl Workload {
         self.options.cancelled = 0;
     }
 
-    /// How long a client waits before it gives up.
+    /// Returns how long a client waits before it gives up.
     #[must_use]
     pub fn patience(&self) -> u64 {
         self.options.patience()
     }
 
-    /// The next operation of some client.
+    /// Returns the next operation of some client.
     pub fn next_op(&mut self, now: u64, history: &mut History, session: &Session) -> Attempt {
         self.counts.operations += 1;
         let client = self.rng.index(self.options.clients);
@@ -295,7 +295,7 @@ impl Workload {
         attempt
     }
 
-    /// After how many nanoseconds a client cancels an attempt, if it does.
+    /// Returns after how many nanoseconds a client cancels an attempt, if it does.
     pub fn take_back_after(&mut self, attempt: &Attempt) -> Option<u64> {
         let may = matches!(attempt.call, Call::Read(_) | Call::Write(_));
         if self.options.cancelled == 0 || !may || !self.behaviour.chance(self.options.cancelled) {
@@ -363,7 +363,7 @@ impl Workload {
         op
     }
 
-    /// A put by somebody who has seen nothing of its key.
+    /// Returns a blind put of a value of the given size.
     pub fn upload(&mut self, now: u64, key: u32, bytes: usize, history: &mut History) -> Attempt {
         self.counts.operations += 1;
         self.counts.uploads += 1;
@@ -386,7 +386,7 @@ impl Workload {
         }
     }
 
-    /// After how many nanoseconds a client sends a write to a second node as well, if it does.
+    /// Returns after how many nanoseconds a client sends a write to a second node as well, if it does.
     pub fn impatience(&mut self, attempt: &Attempt) -> Option<u64> {
         let hurries = matches!(attempt.call, Call::Write(_));
         (hurries && self.rng.chance(self.options.impatient))
@@ -425,7 +425,7 @@ impl Workload {
             key: self.key(op.key),
             value: Some(Bytes::from_static(b"another value under the same id")),
             w: (op.w != W_DEFAULT).then_some(op.w),
-            // With fallbacks, the second write might not meet the replicas that hold the first.
+            // With fallbacks, the second write might not reach the replicas that hold the first.
             sloppy: (self.sloppy && !op.sloppy).then_some(false),
             op_id: op_id(index),
             retry: true,
@@ -437,7 +437,7 @@ impl Workload {
         self.attempt(client, target, budget, Call::Reuse(index), request)
     }
 
-    /// A context that no node issued for this key.
+    /// Returns a context that no node issued for this key.
     fn forge(&mut self, client: usize, key: u32, seen: Option<Seen>) -> Bytes {
         let foreign = self.contexts[client].iter().find(|(of, _)| **of != key);
         let foreign = foreign.map(|(_, seen)| seen.context.clone());
@@ -580,7 +580,7 @@ impl Workload {
         Some(next)
     }
 
-    /// Whether a client now uses the operation id for another write. The first must be a put
+    /// Returns whether a client now uses the operation id for another write. The first must be a put
     /// without a context, so that only the values differ.
     fn may_reuse(&mut self, attempt: &Attempt, history: &History) -> bool {
         let Call::Write(index) = attempt.call else {
@@ -628,13 +628,13 @@ impl Workload {
     }
 }
 
-/// What a write carries as its context.
+/// Returns the context that a write carries.
 fn context(op: &Op) -> Option<Bytes> {
     let seen = op.seen.as_ref().map(|seen| seen.context.clone());
     op.forged.clone().or(seen)
 }
 
-/// The versions of an answer, if it has any.
+/// Returns the versions of an answer, if it has any.
 #[must_use]
 pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
     match response {
@@ -654,7 +654,7 @@ pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
 }
 
 impl Op {
-    /// A write that was not sent yet.
+    /// Returns a write that was not sent yet.
     #[must_use]
     pub fn new(key: u32, delete: bool, started: u64) -> Self {
         Self {
@@ -688,7 +688,7 @@ impl Op {
         }
     }
 
-    /// The same write by an author who had seen these operations.
+    /// Sets the context of the write, and the operations that its author had seen.
     #[must_use]
     pub fn having_seen(self, context: Bytes, ops: &[OpIndex]) -> Self {
         let ops = Rc::from(ops);

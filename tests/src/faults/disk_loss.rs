@@ -14,7 +14,7 @@ use crate::{
 };
 
 const MS: u64 = 1_000_000;
-/// Requests for the affected key, and the time between two of them.
+/// The number of requests for the affected key, and the time between two of them.
 const LAST: u64 = 40;
 const LAST_PACE: u64 = MS / 2;
 /// How long the disk is slow after its node has lost the directory.
@@ -63,7 +63,7 @@ impl World {
             .plan(self.now + down + anew, Event::Fault(opened_again));
     }
 
-    /// A key that the node owns, and another owner of it.
+    /// Returns a key that the node owns, and another owner of it.
     fn some_key_of(&mut self, node: usize) -> Option<(usize, usize)> {
         let owned = |key: &usize| self.layout.owners[*key].contains(&node);
         let keys: Vec<usize> = (0..self.layout.owners.len()).filter(owned).collect();
@@ -101,8 +101,8 @@ impl World {
         self.queue.plan(lost + 1, slow);
     }
 
-    /// A node has learned that its directory counts as lost. It quarantines what it has stored
-    /// since, and may crash while doing so.
+    /// Perhaps crashes a node that has just learned that its directory counts as lost, while it
+    /// quarantines its records.
     pub(crate) fn break_off(&mut self, node: usize, config: &ClusterConfig) {
         let aims = self.options.classes.crash_in_quarantine && self.faulty;
         if !aims || !config.suspends(self.processes[node].id) || !self.losses.chance(600_000) {

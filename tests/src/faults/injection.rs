@@ -27,9 +27,10 @@ use crate::{
 
 /// Time between two of the last requests before a power cut.
 const BROWNOUT_PACE: u64 = 500_000;
-/// Disks are cleared by people, who take their time.
+/// The shortest time for which a disk stays nearly full: an operator has to free the space.
 const SPACE_MIN: u64 = 4_000_000_000;
-/// So many blind writes of so many bytes meet the limit of a key's bytes, or of its siblings.
+/// The number and the size of blind writes that fill a key: `LARGE` reaches its limit of bytes, `SMALL`
+/// its limit of siblings.
 const LARGE: (u64, usize) = (10, 1 << 20);
 const SMALL: (u64, usize) = (110, 40);
 const UPLOAD_PACE: u64 = 20_000_000;
@@ -50,7 +51,7 @@ impl World {
         }
     }
 
-    /// Now and then a disk is nearly full, whatever else happens.
+    /// Sometimes makes a disk nearly full, in addition to the other faults.
     fn fill_a_disk(&mut self) {
         if !self.options.classes.disk_low || !self.space.chance(250_000) {
             return;
@@ -61,14 +62,14 @@ impl World {
         self.inject(Fault::DiskLow(node, lasts));
     }
 
-    /// Now and then somebody fills a key with siblings up to a limit, many small or few large ones.
+    /// Sometimes fills a key up to a limit, with many small siblings or a few large ones.
     fn crowd_a_key(&mut self) {
         if !self.space.chance(self.options.workload.crowds) {
             return;
         }
         let key = self.space.index(self.options.workload.hot_keys);
         let key = u32::try_from(key).expect("a run has few keys");
-        // Large ones take long to simulate, and longer on narrow links.
+        // Large values take long to simulate, and longer on narrow links.
         let large = self.options.net.bandwidth == 0 && !self.has_large;
         self.has_large |= large;
         let (count, bytes) = if large { LARGE } else { SMALL };
@@ -187,8 +188,8 @@ impl World {
             self.processes[node].disk.set_slow(true);
             self.queue.plan(at, Event::Relief(Relief::Disk(node)));
         }
-        // Spread over the last commits, so that clients read what others have just written. In
-        // every other brownout, all requests are for one key whose replicas all lose power.
+        // The requests are spread over the last commits, so that clients read what others have just
+        // written. In every other brownout, all requests are for one key whose replicas all lose power.
         let goes = |node: &usize| down.iter().any(|(other, _)| other == node);
         let doomed = |owners: &Vec<usize>| owners.iter().all(goes);
         let key = self.layout.owners.iter().position(doomed);
@@ -282,7 +283,8 @@ impl World {
         }
     }
 
-    /// Whether the other members will recognise this image as an old state of the node's directory.
+    /// Returns whether the other members will recognise this image as an old state of the node's
+    /// directory.
     pub fn is_recognised(&self, node: usize, image: &Image) -> bool {
         let Some(old) = image.meta(META_IDENTITY_KEY) else {
             return false;
@@ -296,8 +298,8 @@ impl World {
             let incarnations = disk.synced(Table::Meta, META_INCARNATIONS_KEY);
             incarnations.is_some_and(|incarnations| knows_better(&incarnations, old))
         };
-        // A process counts once this many others have heard it. One of them must know the newer
-        // incarnation.
+        // A process serves once this many other nodes have registered it. One of them must know the
+        // newer incarnation.
         let heard_by = if is_member(node) {
             members.len() / 2
         } else {
@@ -307,7 +309,7 @@ impl World {
         count - heard_by < others.filter(knows).count()
     }
 
-    /// Whether other nodes hold everything that is on a node's disk.
+    /// Returns whether other nodes hold everything that is on a node's disk.
     fn holds_nothing_alone(&self, node: usize) -> bool {
         let others = |key| {
             let others = (0..self.processes.len()).filter(|other| *other != node);
@@ -322,15 +324,15 @@ impl World {
         })
     }
 
-    /// Whether a node may lose its directory. The configuration must name the directory of every
-    /// member, or nobody could tell that it was replaced; and other nodes must hold copies.
+    /// Returns whether a node may lose its directory. The configuration must name the directory of
+    /// every member, or nobody could tell that it was replaced; and other nodes must hold copies.
     fn directories_may_go(&self) -> bool {
         let newest = self.rings.newest();
         let named = |voter: &Voter| voter.uuid != NodeUuid::ANY;
         self.copies_are_spread() && newest.voters.iter().all(named)
     }
 
-    /// Whether every key has more than one owner. In a ring of one, that node has all copies.
+    /// Returns whether every key has more than one owner. In a ring of one, that node has all copies.
     fn copies_are_spread(&self) -> bool {
         let newest = self.rings.newest();
         let old = newest.old.as_ref();
@@ -350,7 +352,7 @@ impl World {
         }
     }
 
-    /// The one replica of a key that may be damaged; none if it is the only one.
+    /// Returns the one replica of a key that may be damaged, or `None` if the key has no other replica.
     fn damageable(&self, key: usize) -> Option<(usize, u32)> {
         let owners = &self.layout.owners[key];
         let number = u32::try_from(key).expect("a run has few keys");
@@ -372,10 +374,10 @@ impl World {
         self.processes[node].disk.restore(image);
     }
 
-    /// From now on, the oracles expect nothing of what a node's disk holds.
+    /// Tells the oracles that a node may have lost everything on its disk.
     fn distrust(&mut self, node: usize) {
         self.message_oracle.lost(node, self.now);
-        // Includes keys that it no longer owns, or does not own yet.
+        // This includes keys that the node no longer owns, or does not own yet.
         for key in 0..self.layout.owners.len() {
             let key = u32::try_from(key).expect("a run has few keys");
             self.rotted.insert((node, key));
@@ -414,7 +416,7 @@ impl World {
             return;
         }
         if self.processes[node].disk.is_full() {
-            // Without a durable lease, a process cannot start. Try again later.
+            // A process cannot start until its lease of epochs is on disk. Try again later.
             let relief = Event::Relief(Relief::Start(node));
             self.queue.plan(self.now + RESTART, relief);
             return;
@@ -526,7 +528,7 @@ impl World {
         damaged
     }
 
-    /// The bytes of a key on a node's synced disk.
+    /// Returns the bytes of a key on a node's synced disk.
     #[must_use]
     pub fn stored(&self, node: usize, key: u32) -> Option<Bytes> {
         self.bytes(node, key)

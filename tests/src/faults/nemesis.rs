@@ -13,7 +13,7 @@ use crate::{
     world::rng::Rng,
 };
 
-/// How long disks are slow before a power cut: a few slow commits.
+/// The shortest time for which disks are slow before a power cut: a few slow commits.
 const BROWNOUT_MIN: u64 = 10_000_000;
 const BROWNOUT_MAX: u64 = 300_000_000;
 
@@ -48,15 +48,15 @@ pub enum Fault {
     Swizzle(Vec<(usize, u64, u64)>),
     /// So many requests arrive at one instant.
     Overload(u32),
-    /// A value of so many bytes for this key, by somebody who has seen nothing.
+    /// A blind put with a value of this many bytes for this key.
     Upload(u32, usize),
     /// A request for this key.
     Wanted(u32),
-    /// One replica of this key is cut off for so long. When it returns, another is cut off, and the
-    /// record of the third is damaged.
+    /// One replica of this key is cut off for the given time. When it returns, another replica is cut
+    /// off, and the record on the third is damaged.
     Ambush(usize, u64),
-    /// These disks are slow for so long. Then their processes die at once, just after so many
-    /// requests; each restarts after its time.
+    /// These disks are slow for the given time. Then, after the given number of requests, their
+    /// processes die at once. Each restarts after its own time.
     Brownout(Vec<(usize, u64)>, u64, u32),
     /// This node loses its directory at the worst moment.
     LoseDisk(usize),
@@ -69,9 +69,9 @@ pub enum Fault {
 pub enum Harm {
     /// One replica of this key is damaged; which one follows from the key.
     BitRot(usize),
-    /// The same replica of this key silently loses it.
+    /// The damageable replica of this key silently loses its record.
     SilentLoss(usize),
-    /// The same replica of this key holds the record of another key.
+    /// On the damageable replica of this key, the record of another key replaces the key's own.
     Misdirected(usize),
     /// This node restarts with an empty disk.
     Wipe(usize, u64),
@@ -132,7 +132,7 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// The nemesis of a run.
+    /// Returns the nemesis of a run.
     #[must_use]
     pub fn new(options: &Options) -> Self {
         Self {
@@ -153,12 +153,12 @@ impl Nemesis {
         }
     }
 
-    /// Time until the next fault; none if no class is enabled.
+    /// Returns the time until the next fault; none if no class is enabled.
     pub fn pause(&mut self) -> Option<u64> {
         (!self.classes.is_empty()).then(|| self.rng.exponential(self.interval))
     }
 
-    /// The next fault; none if it is muted.
+    /// Returns the next fault; none if it is muted.
     pub fn strike(&mut self) -> Option<Fault> {
         let class = *self.rng.pick(&self.classes);
         let node = self.rng.index(self.nodes);
@@ -231,7 +231,7 @@ impl Nemesis {
         }
     }
 
-    /// One link holds messages back, for longer than garbage collection of a key takes.
+    /// Clogs one link for longer than the garbage collection of a key takes.
     fn straggler(&mut self, node: usize) -> Fault {
         let other = (node + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
         let lasts = self.rng.between(self.lasts_max / 2, self.lasts_max * 2);
@@ -243,7 +243,7 @@ impl Nemesis {
         self.rng.index(if hot { self.hot_keys } else { self.keys })
     }
 
-    /// Two sides, connected only through one node.
+    /// Partitions the nodes into two sides that only one node connects.
     fn bridge(&mut self, node: usize) -> Vec<(usize, usize)> {
         let side: Vec<bool> = (0..self.nodes).map(|_| self.rng.chance(500_000)).collect();
         let pairs = (0..self.nodes).flat_map(|from| (0..self.nodes).map(move |to| (from, to)));
@@ -276,7 +276,7 @@ impl Nemesis {
         }
     }
 
-    /// All nodes or about half of them, each with the time for which it stays down.
+    /// Chooses all nodes or about half of them, each with the time for which it stays down.
     fn several(&mut self) -> Vec<(usize, u64)> {
         let all = self.rng.chance(500_000);
         (0..self.nodes)
@@ -287,7 +287,7 @@ impl Nemesis {
             .collect()
     }
 
-    /// The links of a partition: one node isolated, two sides, one direction only, or a single
+    /// Returns the links of a partition: one node isolated, two sides, one direction only, or a single
     /// link.
     fn cut(&mut self, node: usize) -> Vec<(usize, usize)> {
         let kind = self.rng.below(4);

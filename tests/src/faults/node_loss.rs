@@ -16,7 +16,7 @@ use crate::{
 };
 
 const MS: u64 = 1_000_000;
-/// A smaller ring has no majority without one of its members.
+/// A ring with fewer members has no majority after one of them has died.
 const MEMBERS_MIN: usize = 3;
 
 /// The node that is lost in a run.
@@ -38,7 +38,7 @@ impl NodeLoss {
         }
     }
 
-    /// The counts by name, for the summary.
+    /// Returns the counts by name, for the summary.
     pub(crate) fn named(&self) -> [(&'static str, u64); 3] {
         let count = |phase| u64::from(self.given_up_in == Some(phase));
         [
@@ -50,7 +50,7 @@ impl NodeLoss {
 }
 
 impl World {
-    /// Plans the death of a node, if it dies at any time.
+    /// Plans the death of a node, in runs where it dies at a random moment.
     pub(crate) fn plan_loss(&mut self) {
         if self.options.loss == Some(Loss::AnyTime) {
             let at = self.node_loss.rng.below(self.options.duration);
@@ -58,7 +58,7 @@ impl World {
         }
     }
 
-    /// The first node has adopted a configuration. A node may die in this step of a change.
+    /// Perhaps kills a node for good in the step of a ring change that has just begun.
     pub(crate) fn aim_loss(&mut self, config: &ClusterConfig) {
         let rng = &mut self.node_loss.rng;
         if self.options.loss == Some(Loss::In(config.phase)) && rng.chance(500_000) {
@@ -85,14 +85,15 @@ impl World {
         self.crash(node, None);
     }
 
-    /// The name of the dead node, while the cluster still waits for it.
+    /// Returns the name of the dead node, while the cluster still waits for it.
     pub(crate) fn awaited_dead(&self) -> Option<String> {
         let dead = &self.processes[self.node_loss.dead?];
         let is_awaited = self.rings.newest().concerned().contains(&dead.id);
         is_awaited.then(|| dead.name.clone())
     }
 
-    /// The operator asks to give the dead node up. Returns false if there is no need.
+    /// Sends the operator's request to remove the dead node. Returns false if the cluster waits for no
+    /// dead node.
     pub(crate) fn give_up(&mut self) -> bool {
         let Some(name) = self.awaited_dead() else {
             return false;
@@ -112,7 +113,7 @@ impl World {
         }
     }
 
-    /// The processes that are not lost for good.
+    /// Returns the processes that are not lost for good.
     pub(crate) fn survivors(&self) -> impl Iterator<Item = &Process> {
         let dead = self.node_loss.dead;
         let all = self.processes.iter().enumerate();

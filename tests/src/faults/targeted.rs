@@ -18,22 +18,22 @@ use crate::{
 };
 
 const MS: u64 = 1_000_000;
-/// Requests for the key that gets new owners, before the power cut and after it.
+/// The number of requests for the key that gets new owners, before the power cut and again after it.
 const WANTED: u64 = 60;
 const WANTED_AFTER: u64 = 3_000 * MS;
 /// How long an owner is unreachable, so that other nodes keep hints for it.
 const AWAY: u64 = 2_500 * MS;
 /// How long the other disks are slow after a directory was restored.
 const LATE: u64 = 900 * MS;
-/// Requests for each key that only the restored directory holds, and the time between two.
+/// The number of requests for each key that only the restored directory holds, and the time between
+/// two.
 const HAUNTED: u64 = 12;
 const HAUNTED_PACE: u64 = 15 * MS;
-/// How long an owner hears of votes late after a ring change.
+/// How long an owner receives Paxos messages late after a ring change.
 const DEAF: u64 = 500 * MS;
 
 impl World {
-    /// The first node has adopted a configuration: perhaps aims a fault at this step of a ring
-    /// change.
+    /// Perhaps injects a fault that targets the step of a ring change that has just begun.
     pub(crate) fn turn(&mut self, config: &Arc<ClusterConfig>) {
         self.aim_loss(config);
         if self.options.classes.lost_joiner && self.faulty {
@@ -61,7 +61,7 @@ impl World {
         }
     }
 
-    /// If the first pending node is joining, it may soon lose its directory, and its votes with it.
+    /// If the first pending node is joining, perhaps wipes its directory soon, and its votes with it.
     fn wipe_joiner(&mut self, config: &ClusterConfig) {
         let node = self.options.nodes;
         let id = self.processes[node].id;
@@ -79,15 +79,15 @@ impl World {
         self.processes.iter().position(|process| process.id == id)
     }
 
-    /// The owners of a key in some ring.
+    /// Returns the owners of a key in some ring.
     pub(crate) fn owners_in(&self, ring: &Ring, key: usize) -> Vec<usize> {
         let token = self.layout.record_keys[key].token;
         let owners = ring.owners(Token::new(token), Placement::new(self.options.replicas));
         owners.iter().filter_map(|id| self.number(*id)).collect()
     }
 
-    /// A strong key gets new owners. While it does, all but one of those that will own it hear of votes
-    /// late; then only that one does.
+    /// Delays Paxos messages for a strong key that gets new owners. During the change, all new owners
+    /// but one receive them late. After the change, only that one does.
     fn divide_votes(&mut self, phase: Phase, old: &Ring, new: &Ring) {
         let Some(name) = self.strong.first_key() else {
             return;
@@ -107,8 +107,8 @@ impl World {
         self.strong.deafen(deaf.copied(), self.now + lasts);
     }
 
-    /// A key gets new owners. One owner that stays has a slow disk, so it learns of this late. Then
-    /// it loses power, with the writes that it has accepted meanwhile.
+    /// Slows the disk of an owner that keeps a moving key, so that it adopts the new ring late. Then
+    /// cuts its power, and it loses the writes that it has accepted meanwhile.
     fn overtake(&mut self, old: &Ring, new: &Ring) {
         let first = self.turns.index(self.options.workload.keys);
         for at in 0..self.options.workload.keys {
@@ -141,8 +141,8 @@ impl World {
         }
     }
 
-    /// Cuts an owner off for a while, so that other nodes keep hints for it. Then only the leaving
-    /// member cannot reach it, for long.
+    /// Cuts an owner off for a while, so that other nodes keep hints for it. After that, only the link
+    /// from the leaving member stays cut, for a long time.
     fn keep_apart(&mut self, leaver: usize, old: &Ring, new: &Ring) {
         let mut others: Vec<usize> = (0..self.processes.len()).collect();
         others.retain(|other| *other != leaver && self.takes_nothing(*other, old, new));
@@ -157,7 +157,7 @@ impl World {
         self.queue.plan(self.now + AWAY + 1, apart);
     }
 
-    /// Whether a member needs no data from others before reads switch to the new ring.
+    /// Returns whether a member needs no data from others before reads switch to the new ring.
     fn takes_nothing(&self, node: usize, old: &Ring, new: &Ring) -> bool {
         let id = self.processes[node].id;
         let place = |ring: &Ring, partition| {
@@ -173,9 +173,9 @@ impl World {
             })
     }
 
-    /// A directory was restored. The other nodes have slow disks, so they report late that it is
-    /// old. Meanwhile clients ask for keys that only this directory holds: elsewhere they were
-    /// garbage-collected.
+    /// Slows the disks of the other nodes after a directory was restored, so that they report late that
+    /// it is old. Meanwhile clients ask for keys that only this directory holds, because the other
+    /// nodes have garbage-collected them.
     pub(crate) fn say_it_late(&mut self, node: usize, after: u64) {
         for other in (0..self.processes.len()).filter(|other| *other != node) {
             let slow = Event::Fault(Fault::SlowDisk(other, LATE));

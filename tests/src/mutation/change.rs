@@ -19,14 +19,14 @@ const CORE: &str = "node/core/src";
 /// The modules of the core that are changed.
 const MODULES: [&str; 3] = ["versions", "request", "gc"];
 
-/// If no change is switched on, a process writes this and the name of a change to stderr when that
-/// change would first have made a difference.
+/// While no change is switched on, a process writes this prefix and the name of a change to stderr, the
+/// first time that the change would have made a difference.
 pub(super) const REACHED: &str = "would differ: ";
 
 /// One change of a boolean expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// What switches it on.
+    /// The name by which the change is switched on.
     pub name: String,
     /// Path from the root of the workspace.
     file: String,
@@ -38,8 +38,8 @@ pub struct Change {
     forced: Option<bool>,
 }
 
-/// The `count` changes that a seed chooses, in the order of the sources, and how many there are in
-/// all.
+/// Returns the `count` changes that a seed chooses, in the order of the sources, and how many there are
+/// in all.
 ///
 /// # Errors
 ///
@@ -88,7 +88,7 @@ pub fn plant(changes: &[Change], root: &Path) -> io::Result<BTreeMap<String, Str
     Ok(files)
 }
 
-/// The function through which every changed expression passes its value.
+/// Returns the function through which every changed expression passes its value.
 fn switch() -> String {
     format!(
         r#"
@@ -115,8 +115,9 @@ fn planted<'a>(changes: impl Iterator<Item = &'a Change>, mut text: String) -> S
         insertions.push((change.bytes.start, change.bytes.len(), call));
         insertions.push((change.bytes.end, 0, ")".to_owned()));
     }
-    // Later places come first, so that earlier ones stay where they are. At one place, the inner
-    // expression comes first, and the call of the outer one is inserted before it.
+    // Insertions are applied from the end of the file, so that the remaining offsets stay valid. At
+    // equal offsets, the inner expression comes first, so that the call around the outer one ends up
+    // before it.
     insertions.sort_by(|a, b| b.0.cmp(&a.0).then(a.1.cmp(&b.1)));
     for (at, _, insertion) in insertions {
         text.insert_str(at, &insertion);
@@ -161,7 +162,7 @@ impl Finder {
     }
 }
 
-/// The value with which an operand of `&&` or `||` has no effect.
+/// Returns the value with which an operand of `&&` or `||` has no effect.
 const fn neutral(op: &BinOp) -> Option<bool> {
     if matches!(op, BinOp::And(_) | BinOp::Or(_)) {
         Some(matches!(op, BinOp::And(_)))
@@ -182,7 +183,8 @@ impl<'ast> Visit<'ast> for Finder {
         visit::visit_expr_binary(self, it);
     }
 
-    /// An `if` that leaves early is dropped as a whole. Any other one always runs its block.
+    /// The condition of an `if` that returns early is forced to false. Any other condition is forced to
+    /// true.
     fn visit_expr_if(&mut self, it: &'ast syn::ExprIf) {
         let leaves = matches!(
             it.then_branch.stmts.last(),

@@ -143,7 +143,7 @@ impl Mutant {
         })
     }
 
-    /// The bodies of the functions that it changes in a file, by the line at which they begin.
+    /// Returns the bodies of the functions that it changes in a file, by the line at which they begin.
     fn bodies(&self, file: &str, lines: &[&str]) -> Result<BTreeMap<usize, String>, MutantError> {
         let mut bodies = BTreeMap::new();
         for edit in self.edits.iter().filter(|edit| edit.file == file) {
@@ -208,7 +208,7 @@ enum Section {
 }
 
 impl Edit {
-    /// The text with the lines replaced; or how often they occur, if not once.
+    /// Returns the text with the lines replaced; or how often they occur, if not once.
     fn apply(&self, text: &str) -> Result<String, usize> {
         let lines: Vec<&str> = text.lines().collect();
         let wanted = squeezed(&self.find);
@@ -232,7 +232,7 @@ impl Edit {
     }
 }
 
-/// The code without what a formatter changes: white space, and commas before a closing bracket.
+/// Returns the code without what a formatter changes: white space, and commas before a closing bracket.
 fn squeezed(lines: &[impl AsRef<str>]) -> String {
     let mut text = String::new();
     for char in lines.iter().flat_map(|line| line.as_ref().chars()) {
@@ -246,7 +246,8 @@ fn squeezed(lines: &[impl AsRef<str>]) -> String {
     text
 }
 
-/// The lines between the braces of a formatted function: it ends where its own indentation closes.
+/// Returns the lines between the braces of a formatted function: it ends where its own indentation
+/// closes.
 fn body(lines: &[&str], name: &str) -> Option<Range<usize>> {
     let starts = |line: &&str| {
         line.find(name).is_some_and(|at| {

@@ -31,8 +31,8 @@ impl Extras {
         clone: false,
     };
 
-    /// The names of the enabled classes, as [`parse`](Self::parse) reads them; empty if there are
-    /// none.
+    /// Returns the names of the enabled classes, as [`parse`](Self::parse) reads them; empty if there
+    /// are none.
     #[must_use]
     pub fn names(self) -> String {
         let all = [

@@ -1,11 +1,11 @@
-//! Availability: a read is answered whenever R healthy replicas of its key are reachable from the
-//! node that was asked, and a write whenever W are. In a sloppy bucket, other nodes stand in for
-//! replicas that are dead or cut off; a read needs one replica. Three seconds after a fault, no
-//! request waits for such a replica any more. Only a replica may say that a key has no value.
+//! Availability: a read is answered whenever R healthy replicas of its key are reachable from the node
+//! that was asked, and a write whenever W are. In a sloppy bucket, other nodes stand in for replicas
+//! that are dead or cut off; a read needs one replica. Three seconds after a fault, no request waits
+//! for such a replica any more. Only a replica may say that a key has no value.
 //!
 //! A node is *healthy* if its process runs, and its disk works and has room. It is *reachable* if
-//! messages arrive in both directions. `reach` determines both. A refusal that names a limit counts
-//! as overload, not as a fault. A full disk is no such limit, because other nodes have room.
+//! messages arrive in both directions. `health` determines both. A refusal that names a limit counts as
+//! overload, not as a fault. A full disk is no such limit, because other nodes have room.
 //!
 //! After all faults have ended, every key must be readable, however large its values are.
 
@@ -17,7 +17,7 @@ const PROMISE: &str = "availability";
 /// A request that takes longer than this has waited for a node that does not answer.
 const STALL: u64 = 1_000_000_000;
 
-/// How many there are, or how many have to be.
+/// A number of nodes: either those that are healthy, or those that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Count {
     /// Nodes that answer or store, replicas or not.
@@ -27,14 +27,14 @@ pub struct Count {
 }
 
 impl Count {
-    /// Whether these are enough.
+    /// Returns whether these healthy nodes are at least the `needed` ones.
     #[must_use]
     pub const fn suffices(self, needed: Self) -> bool {
         needed.nodes <= self.nodes && needed.replicas <= self.replicas
     }
 }
 
-/// Whether an error says that too few nodes answered, or that they had no space.
+/// Returns whether an error says that too few nodes answered, or that they had no space.
 #[must_use]
 pub fn is_refusal(error: &ErrorBody) -> bool {
     let no_space = error.limit == Some(Limit::DiskFull);
@@ -44,7 +44,7 @@ pub fn is_refusal(error: &ErrorBody) -> bool {
     ) || (error.code == ErrorCode::Overloaded && no_space)
 }
 
-/// All is well, and a key cannot be read.
+/// Reports that a key cannot be read although all faults have ended.
 #[must_use]
 pub fn unreadable(node: &str, key: u32, error: &ErrorBody, at: u64) -> Broken {
     let (code, message) = (error.code.as_str(), &error.message);
@@ -52,7 +52,8 @@ pub fn unreadable(node: &str, key: u32, error: &ErrorBody, at: u64) -> Broken {
     Broken::new(PROMISE, at, detail)
 }
 
-/// A request that had enough healthy nodes, and no slow one, was answered at this time.
+/// Checks that a request did not wait for an unreachable node. The caller knows that enough nodes were
+/// healthy, and that none was slow.
 pub fn stalled(node: &str, key: u32, began: u64, at: u64) -> Ruling {
     if at - began <= STALL {
         return Ok(());
@@ -61,7 +62,7 @@ pub fn stalled(node: &str, key: u32, began: u64, at: u64) -> Ruling {
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// A read was answered.
+/// Checks that a read reports a key as absent only if a replica has answered.
 pub fn found(key: u32, reply: &GetReply, at: u64) -> Ruling {
     if !reply.siblings.is_empty() || reply.answered > reply.fallbacks {
         return Ok(());
@@ -70,7 +71,7 @@ pub fn found(key: u32, reply: &GetReply, at: u64) -> Ruling {
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// A request about a key was refused though so many were healthy.
+/// Checks that a request was refused only because too few nodes were healthy.
 pub fn refused(
     node: &str,
     key: u32,

@@ -18,7 +18,7 @@ pub const OUTPUTS_MAX: u32 = 100_000;
 /// The most events that may be planned at once. More means that messages multiply.
 const EVENTS_MAX: usize = 200_000;
 
-/// Nodes cause no storm of messages. Without this check, such a run would never end.
+/// Checks that nodes cause no storm of messages. Without this check, such a run would never end.
 pub fn in_flight(events: usize, at: u64) -> Ruling {
     if events <= EVENTS_MAX {
         return Ok(());
@@ -32,13 +32,13 @@ pub fn in_flight(events: usize, at: u64) -> Ruling {
 pub struct Level {
     /// What is counted.
     pub name: &'static str,
-    /// How many there are.
+    /// The present size.
     pub value: usize,
-    /// How many there may be.
+    /// The maximum size.
     pub max: usize,
 }
 
-/// No gauge is above its maximum.
+/// Checks that no table or queue is above its maximum.
 pub fn levels(node: &str, levels: &[Level], at: u64) -> Ruling {
     for level in levels {
         if level.max < level.value {
@@ -52,13 +52,13 @@ pub fn levels(node: &str, levels: &[Level], at: u64) -> Ruling {
     Ok(())
 }
 
-/// A node has hedged more reads than its budget allows.
+/// Reports that a node has hedged more reads than its budget allows.
 #[must_use]
 pub fn above_budget(node: &str, hedging: &Hedging, at: u64) -> Broken {
     Broken::new(PROMISE, at, format!("{node} hedges too much: {hedging:?}"))
 }
 
-/// All tables are empty when nobody asks for anything.
+/// Checks that all tables of an idle node are empty.
 pub fn baseline(node: &str, levels: &[Level], at: u64) -> Ruling {
     for level in levels {
         if level.value != 0 {
@@ -69,21 +69,21 @@ pub fn baseline(node: &str, levels: &[Level], at: u64) -> Ruling {
     Ok(())
 }
 
-/// A node produces outputs without end.
+/// Reports that a node produces outputs without end.
 #[must_use]
 pub fn endless(node: &str, at: u64) -> Broken {
     let detail = format!("{node} wants more than {OUTPUTS_MAX} things done after one input");
     Broken::new(PROMISE, at, detail)
 }
 
-/// A second answer to a request, or an answer to no request.
+/// Reports a second answer to a request, or an answer to no request.
 #[must_use]
 pub fn answered_twice(node: &str, request: u64, at: u64) -> Broken {
     let detail = format!("{node} answered request {request}, which was not waiting");
     Broken::new(PROMISE, at, detail)
 }
 
-/// A request has no answer after its deadline and the slack.
+/// Reports that a request has no answer after its deadline and the slack.
 #[must_use]
 pub fn unanswered(node: &str, request: u64, deadline: u64, at: u64) -> Broken {
     let detail = format!("{node} has not answered request {request}, due at {deadline}");

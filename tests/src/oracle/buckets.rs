@@ -22,7 +22,7 @@ pub struct Wish {
     pub change: BucketChange,
     /// The bucket.
     pub name: String,
-    /// The epoch of the newest change that was confirmed when this one was requested.
+    /// The epoch of the newest confirmed change at the time of this request.
     pub after: u64,
 }
 
@@ -40,20 +40,20 @@ pub struct Buckets {
 }
 
 impl Buckets {
-    /// The newest epoch of a confirmed change.
+    /// Returns the newest epoch of a confirmed change.
     #[must_use]
     pub const fn confirmed(&self) -> u64 {
         self.confirmed
     }
 
-    /// Number of changes agreed on.
+    /// Returns the number of changes agreed on.
     #[must_use]
     pub fn changes(&self) -> u64 {
         let dropped = self.dropped.values().map(BTreeSet::len).sum::<usize>();
         (self.changed.len() + dropped) as u64
     }
 
-    /// A change is requested.
+    /// Records that a change is requested.
     pub fn asked(&mut self, wish: Wish) {
         self.wishes.insert(wish.mark, wish);
     }

@@ -23,7 +23,7 @@ pub struct Causality {
     agreed: BTreeSet<(usize, u32)>,
 }
 
-/// A node has minted a dot.
+/// Records a dot that a node has minted, and checks that no other operation has it.
 pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -> Ruling {
     if let Some(before) = history.dots[place(key)].insert(dot, op) {
         let detail = format!("dot {dot:?} of key {key} minted for {before:?} and for {op:?}");
@@ -39,8 +39,8 @@ pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -
     Ok(())
 }
 
-/// No answer lists a version beside one whose author had seen it, even if it was minted several
-/// times.
+/// Checks that an answer lists no version beside one that replaced it, even if the version was minted
+/// several times.
 pub fn listed(history: &History, listing: &Listing) -> Ruling {
     if listing.ops.len() < 2 {
         return Ok(());
@@ -86,7 +86,7 @@ impl Causality {
         self.agreed.insert((node, key));
     }
 
-    /// A record was damaged, so its clock may start again.
+    /// Forgets the clock of a damaged record, which may start again from zero.
     pub fn forget(&mut self, node: usize, key: u32) {
         self.clocks.remove(&(node, key));
     }

@@ -57,7 +57,7 @@ fn beside(history: &History, session: &Session, index: OpIndex, listing: &Listin
     Ok(())
 }
 
-/// A write was refused: checks that there was a reason.
+/// Checks that a refused conditional write had a reason to be refused.
 pub fn refused(
     history: &mut History,
     session: &Session,
@@ -94,7 +94,8 @@ pub fn refused(
     Ok(())
 }
 
-/// Whether the author had seen every minted write, and each was minted once and cannot be hidden.
+/// Returns whether the author had seen every minted write, and each was minted once and cannot be
+/// hidden.
 fn saw_all(history: &mut History, index: OpIndex) -> bool {
     history.ancestors(&[index], |_, _| true);
     let mut minted = history.dots[place(history.op(index).key)].values();

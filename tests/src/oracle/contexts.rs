@@ -10,7 +10,7 @@ use crate::clients::history::{History, OpIndex};
 
 const PROMISE: &str = "contexts (P1, P2, W20)";
 
-/// A dot was minted: the operation must not carry a forged context.
+/// Checks that an operation that got a dot carries no forged context.
 pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
     if history.op(index).forged.is_none() {
         return Ok(());
@@ -19,7 +19,7 @@ pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// A write was refused: a valid context must not be the reason.
+/// Checks that a write was refused for its context only if that was forged.
 pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> Ruling {
     if code != ErrorCode::BadContext || history.op(index).forged.is_some() {
         return Ok(());

@@ -19,19 +19,19 @@ pub(crate) const PROMISE: &str = "durability (P1, W2)";
 pub struct Ack<'a> {
     /// The write.
     pub op: OpIndex,
-    /// When.
+    /// The time of the acknowledgement.
     pub at: u64,
-    /// Names of the nodes that it counts.
+    /// The names of the nodes that the acknowledgement counts.
     pub durable_on: &'a [String],
     /// Names of the key's owners.
     pub preference: &'a [String],
-    /// Those of `durable_on` whose synced disk does not hold the write.
+    /// The nodes in `durable_on` whose synced disk does not hold the write.
     pub missing: Vec<String>,
     /// Number of fallbacks in `durable_on`.
     pub hinted: u8,
     /// Number of replicas that hold the write.
     pub primaries: u8,
-    /// Members of the smallest ring since the write began.
+    /// The number of members in the smallest ring since the write began.
     pub members: u8,
 }
 

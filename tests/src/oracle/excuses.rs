@@ -15,13 +15,13 @@ thread_local! {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Excuses(BTreeMap<(&'static str, &'static str), u64>);
 
-/// Counts a case in which the oracle of `promise` does not insist.
+/// Counts a case that the oracle of `promise` excuses.
 pub(crate) fn excuse(promise: &'static str, reason: &'static str) {
     COUNTED.with_borrow_mut(|counted| *counted.0.entry((promise, reason)).or_default() += 1);
 }
 
-/// Counts an excuse if it `applies`, and returns that. Ask it last in a condition, so that it counts
-/// only cases that would break the promise.
+/// Counts an excuse if it `applies`, and returns `applies`. Call this last in a condition, so that it
+/// counts only cases that would break the promise.
 pub(crate) fn excuse_if(applies: bool, promise: &'static str, reason: &'static str) -> bool {
     if applies {
         excuse(promise, reason);
@@ -30,7 +30,7 @@ pub(crate) fn excuse_if(applies: bool, promise: &'static str, reason: &'static s
 }
 
 impl Excuses {
-    /// Takes the counts of this thread, which then begin again.
+    /// Returns the counts of this thread, and resets them.
     pub(crate) fn take() -> Self {
         COUNTED.take()
     }

@@ -11,10 +11,11 @@ use super::{Broken, Listing, Ruling, excuse_if};
 use crate::clients::history::{History, Op, OpIndex, Reuse};
 
 const PROMISE: &str = "expiry (P4)";
-/// How late a node may learn of other clocks: as long as it waits for an answer.
+/// The longest delay with which a node learns the clocks of other nodes: the time for which it waits
+/// for an answer.
 const LATE: u64 = 2_000_000_000;
 
-/// Whether a write's value may have expired by that time.
+/// Returns whether a write's value may have expired by that time.
 #[must_use]
 pub fn may_be_over(op: &Op, at: u64) -> bool {
     op.expires

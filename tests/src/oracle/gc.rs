@@ -22,12 +22,12 @@ pub struct Collected<'a> {
     pub state: &'a Container,
     /// True if the record is deleted, false if its clock is compacted.
     pub gone: bool,
-    /// When.
+    /// The time of the collection.
     pub at: u64,
 }
 
 impl Collected<'_> {
-    /// Only a record without values may be deleted.
+    /// Checks that a deleted record had no live value.
     pub fn is_dead(&self) -> Ruling {
         let live = self.state.siblings().find(|(_, s)| s.value.is_some());
         match live {
@@ -39,7 +39,7 @@ impl Collected<'_> {
         }
     }
 
-    /// Checks that another state holds nothing live that was given up here.
+    /// Checks that another state of the key has no live version that this collection has discarded.
     pub fn is_nowhere(&self, held: &Container, place: &str) -> Ruling {
         let kept: BTreeSet<Dot> = self.state.siblings().map(|(dot, _)| dot).collect();
         let clock = self.state.clock();

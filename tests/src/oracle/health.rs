@@ -1,4 +1,5 @@
-//! Since when each node has been well, and each link open: what the promise of answers rests on.
+//! Tracks since when each node has been healthy and each link open, and decides from that whether a
+//! request had to succeed.
 
 mod strong;
 
@@ -20,49 +21,49 @@ use crate::{
     world::World,
 };
 
-/// After so long everybody has learnt that a node is back, or that a link is.
+/// The time within which every node learns that a node or a link is back.
 const SETTLED: u64 = 8_000_000_000;
-/// A request with less time may be refused: it takes a while to notice who is silent.
+/// A request with a shorter timeout may be refused, because a node needs time to notice silent peers.
 const BUDGET_MIN: u64 = 2_500_000_000;
 
-/// After so long every node has learnt whom it cannot reach.
+/// The time within which every node learns which nodes it cannot reach.
 const NOTICED: u64 = 3_000_000_000;
 
-/// What the bucket allows.
+/// The bucket's limit of siblings.
 const SIBLINGS_MAX: usize = 100;
 
-/// Since when a node has been well, in three degrees; none if it is not.
+/// Since when a node has been healthy, in each of three degrees; `None` while it is not.
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeHealth {
-    /// It runs, and its disk is as fast as usual.
+    /// The process runs, and its disk is as fast as usual.
     runs: Option<u64>,
-    /// Its disk takes what it is given as well.
+    /// In addition, its disk accepts writes.
     stores: Option<u64>,
-    /// There is plenty of space.
+    /// In addition, its disk is not nearly full.
     has_room: Option<u64>,
-    /// Until when it was up with a full or slow disk; `u64::MAX` while it is.
+    /// The last time at which the node ran with a full or slow disk; `u64::MAX` while it does.
     ails_until: u64,
 }
 
-/// What is known of nodes and links.
+/// The health of all nodes and links.
 #[derive(Debug)]
 pub struct Health {
     nodes: Vec<NodeHealth>,
-    /// By sender and receiver.
+    /// Since when each link has been open, by sender and receiver.
     links: Vec<Vec<Option<u64>>>,
     /// When each node last met one of its limits.
     refused_at: Vec<Option<u64>>,
-    /// When a node or a link last became well, or ceased to be.
+    /// When the health of a node or a link last changed.
     changed: u64,
     /// When the ring last changed.
     ring_changed: u64,
-    /// Requests that their clients took back.
+    /// The serial numbers of the requests that clients have cancelled.
     cancelled: BTreeSet<u64>,
-    /// Answers that were owed, and given.
+    /// The number of requests that had to succeed, and did.
     pub owed: u64,
 }
 
-/// How well a node has to be.
+/// How healthy a node has to be. The degrees are the fields of `NodeHealth`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Degree {
     Runs,
@@ -81,7 +82,7 @@ impl NodeHealth {
 }
 
 impl Health {
-    /// Nobody has started yet.
+    /// Returns the state before any node has started.
     #[must_use]
     pub fn new(nodes: usize) -> Self {
         Self {
@@ -95,24 +96,24 @@ impl Health {
         }
     }
 
-    /// A node met one of its limits.
+    /// Records that a node has reached one of its limits.
     pub fn refuses(&mut self, node: usize, now: u64) {
         self.refused_at[node] = Some(now);
     }
 
-    /// A client takes a request back.
+    /// Records that a client has cancelled a request.
     pub fn cancel(&mut self, serial: u64) {
         self.cancelled.insert(serial);
     }
 
-    /// There is another ring.
+    /// Records that the ring has changed.
     pub const fn ring_changed(&mut self, now: u64) {
         self.ring_changed = now;
     }
 }
 
 impl World {
-    /// Takes note of who is well; to be called whenever that may have changed.
+    /// Updates the health of all nodes and links. Call this whenever it may have changed.
     pub(crate) fn note_health(&mut self) {
         let now = self.now;
         let count = self.processes.len();
@@ -149,7 +150,7 @@ impl World {
         }
     }
 
-    /// Whether two nodes have heard each other since then.
+    /// Returns whether two nodes could exchange messages ever since the given time.
     fn hear_each_other(&self, one: usize, other: usize, since: u64) -> bool {
         let hears = |from: usize, to: usize| {
             let open = self.health.links[from][to];
@@ -163,14 +164,14 @@ impl World {
         let machine = self.processes[node].machine.as_ref();
         well.is_some_and(|at| at <= since)
             && machine.is_none_or(|machine| {
-                // One that was away when the ring changed does not know who owns what.
+                // A node that was away when the ring changed does not know the owners of keys.
                 machine.view().is_authoritative()
                     && machine.view().config().epoch == self.rings.newest().epoch
             })
     }
 
-    /// Nodes that have been running, and that heard this one and each other, since then; the
-    /// key's replicas before others.
+    /// Returns a group of nodes that have been running and could all reach each other since the given
+    /// time. It is built from `node` outwards, and prefers the key's replicas.
     fn healthy_around(&self, node: usize, key: u32, since: u64) -> Vec<usize> {
         let owners = &self.layout.owners[place(key)];
         let others = (0..self.processes.len()).filter(|other| !owners.contains(other));
@@ -191,7 +192,7 @@ impl World {
         healthy
     }
 
-    /// A node answers a request: may it refuse, if it does?
+    /// Checks a node's answer: a request may be refused only if too few nodes were healthy.
     pub(crate) fn check_refusal_of(&mut self, node: usize, waiting: &Waiting, response: &Response) {
         let is_read = matches!(waiting.attempt.call, Call::Read(_));
         let error = if let Response::Error(error) = response {
@@ -232,8 +233,8 @@ impl World {
         }
     }
 
-    /// A request was answered. If nothing has changed for a while, it has not waited for nodes that
-    /// are dead or cut off.
+    /// Checks that a request did not wait for dead or unreachable nodes, unless their health changed
+    /// recently.
     fn check_stall(&mut self, node: usize, key: u32, waiting: &Waiting) {
         let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
         let ails = |well: &NodeHealth| began < well.ails_until;
@@ -246,15 +247,15 @@ impl World {
         }
     }
 
-    /// Whether a replica cannot answer a node, because it is dead or cut off in
-    /// either direction.
+    /// Returns whether a replica cannot answer a node, because it is dead or cut off in either
+    /// direction.
     fn is_away(&self, node: usize, replica: usize) -> bool {
         let is_cut = |from, to| self.network.is_cut(from, to);
         !self.processes[replica].is_up() || is_cut(node, replica) || is_cut(replica, node)
     }
 
-    /// The nodes that a read can count on: replicas that this node hears, whether or not they hear
-    /// each other, and in a sloppy bucket one other member for each replica that is away.
+    /// Returns the nodes that a read can count on: replicas that this node hears, whether or not they
+    /// hear each other, and in a sloppy bucket one other member for each replica that is away.
     fn readers(&self, node: usize, read: &Read, began: u64) -> Count {
         let since = began - SETTLED;
         // A read of a majority brings replicas up to date before it answers.
@@ -283,9 +284,9 @@ impl World {
         }
     }
 
-    /// Whether a write meets a limit of its key: it would be one sibling too many, which is *unknown*
-    /// if another coordinator is silent; or so many were written since it was first sent that nobody
-    /// remembers whether it was applied.
+    /// Returns whether a write failed for a limit of its key. Either it would be one sibling too many,
+    /// which is reported as an unknown outcome if another coordinator is silent. Or the key got so many
+    /// writes since the first attempt that no replica remembers whether this one was applied.
     fn is_lost_in_a_crowd(&self, call: &Call, error: &ErrorBody) -> bool {
         let Call::Write(index) = call else {
             return false;
@@ -296,7 +297,7 @@ impl World {
         error.code == ErrorCode::UnknownOutcome && (since > WINDOW || self.is_crowded(key))
     }
 
-    /// Whether a replica of a key holds so many siblings, or so large ones, that another may be
+    /// Returns whether a replica of a key holds so many siblings, or so large ones, that another may be
     /// refused.
     fn is_crowded(&self, key: u32) -> bool {
         let mut owners = self.layout.owners[place(key)].iter();
@@ -313,8 +314,8 @@ impl World {
         })
     }
 
-    /// All faults are over, and a key was not read. One of which a copy was damaged or lost may need
-    /// to be asked for before anybody notices.
+    /// Checks a read that failed after all faults have ended. A key with a damaged or lost copy is
+    /// exempt, because its repair may begin only with this read.
     fn check_unread(&mut self, node: usize, waiting: &Waiting, error: &ErrorBody) {
         let Call::Read(read) = &waiting.attempt.call else {
             return;
@@ -322,10 +323,10 @@ impl World {
         let is_auditor = waiting.attempt.client == self.options.workload.clients;
         let owners = &self.layout.owners[place(read.key)];
         let harmed = |node: &usize| self.rotted.contains(&(*node, read.key));
-        // Nodes do not connect again in the moment when a partition ends.
+        // Nodes need time to reconnect after a partition has ended.
         let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
         let hears = |owner: &usize| self.hear_each_other(node, *owner, began);
-        // A node outside the ring is not known to all members in the moment when it starts.
+        // A node outside the ring is unknown to some members just after it starts.
         let id = self.processes[node].id;
         let is_member = self.rings.newest().ring.member(id).is_some();
         let may_refuse = !self.options.has_usual_limits();
@@ -342,8 +343,8 @@ impl World {
         }
     }
 
-    /// The nodes that were healthy during a request, and how many an answer needs. None if no answer
-    /// is promised.
+    /// Returns the key of a request, the nodes that were healthy during it, and the nodes that it
+    /// needs. Returns `None` if the request may fail whatever their health.
     fn promised(&self, node: usize, waiting: &Waiting) -> Option<(u32, Count, Count)> {
         let attempt = &waiting.attempt;
         let began = waiting.deadline.saturating_sub(attempt.budget);
@@ -370,7 +371,7 @@ impl World {
             | Call::Queue(..) => return None,
         };
         let all = self.healthy_around(node, key, since);
-        // Overload is no fault: one that met a limit meanwhile may have been needed.
+        // Overload may cause refusals, and the request may have needed the overloaded node.
         let busy = |node: &usize| self.health.refused_at[*node].is_some_and(|at| began <= at);
         let mut heard =
             (0..self.processes.len()).filter(|at| self.hear_each_other(node, *at, since));
@@ -403,7 +404,7 @@ impl World {
         };
         let op = self.history.op(index);
         if op.condition != Condition::None {
-            // Whether it holds is asked of a quorum, which takes time.
+            // A precondition needs an additional quorum read, for which the time may not suffice.
             return None;
         }
         let [w, pw] = [op.w.max(op.pw), op.pw].map(|count| owners.len().min(count.into()));

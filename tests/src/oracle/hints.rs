@@ -18,9 +18,9 @@ pub struct Gone<'a> {
     pub owner: &'a str,
     /// Its key.
     pub key: u32,
-    /// When.
+    /// The time of the deletion.
     pub at: u64,
-    /// Whether the nodes that must have its contents have them on disk.
+    /// Whether the hint's contents are on the disks of the nodes that must have them.
     pub covered: bool,
 }
 
@@ -40,14 +40,14 @@ pub fn gone(gone: &Gone<'_>) -> Ruling {
     Err(Broken::new(PROMISE, *at, detail))
 }
 
-/// A fallback was used for a replica that answers.
+/// Reports that a fallback was used for a replica that answers.
 #[must_use]
 pub fn for_overload(coordinator: &str, at: u64) -> Broken {
     let detail = format!("{coordinator} used a fallback for a replica that is overloaded");
     Broken::new(PROMISE, at, detail)
 }
 
-/// A node still keeps hints although all faults have ended.
+/// Reports that a node still keeps hints although all faults have ended.
 #[must_use]
 pub fn left(holder: &str, count: usize, at: u64) -> Broken {
     let detail = format!("{holder} still keeps {count} hints");

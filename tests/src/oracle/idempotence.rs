@@ -17,10 +17,10 @@ pub(crate) const PROMISE: &str = "idempotence (P6, W5)";
 /// remembers twice as many.
 pub const WINDOW: usize = 32;
 
-/// The excuse for a replaced value that is back.
+/// The excuse for a replaced value that has come back.
 pub(super) const FORGOTTEN: &str = "the id of a write that was applied twice may be forgotten";
 
-/// A write was refused because its operation id belongs to another write.
+/// Checks that a write is refused for a reused operation id only if the id was reused.
 pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> Ruling {
     if code != ErrorCode::OpIdReused || history.op(index).reuse != Reuse::No {
         return Ok(());
@@ -29,9 +29,9 @@ pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> R
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// A second write under the id of an acknowledged one was acknowledged too. That is excused if a
-/// process died since, if the id may be forgotten, or if replicas only know that the id was seen:
-/// then they take the write for a retry. `deaths` counts the crashes so far.
+/// Checks a second write that was acknowledged under the id of an earlier one. That is excused if a
+/// process has died since, if the id may be forgotten, or if replicas know only the id of the first
+/// write, and so take the second for a retry. `deaths` counts the crashes so far.
 pub fn reused(history: &History, index: OpIndex, deaths: u64, at: u64) -> Ruling {
     let op = history.op(index);
     let since = history.ids[place(op.key)] - op.ids_before;
@@ -61,7 +61,7 @@ pub fn reused(history: &History, index: OpIndex, deaths: u64, at: u64) -> Ruling
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// No answer lists two siblings of one operation, unless the id was used for two writes.
+/// Checks that an answer lists no two siblings of one operation, unless the id was used for two writes.
 pub fn listed(history: &History, listing: &Listing) -> Ruling {
     let ops = listing.ops.iter().copied();
     let mut ops: Vec<_> = ops

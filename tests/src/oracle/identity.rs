@@ -7,7 +7,7 @@ use super::Broken;
 
 const PROMISE: &str = "identity (P1)";
 
-/// A node was fenced although its directory was never restored, copied or truncated.
+/// Reports that a node was fenced although its directory was never restored, copied or truncated.
 #[must_use]
 pub fn refused(node: &str, at: u64) -> Broken {
     let detail = format!("{node} is fenced, and goes on from its last life");

@@ -17,7 +17,7 @@ use crate::clients::history::{History, OpIndex, OpStatus, place};
 
 const PROMISE: &str = "last write wins (P1, P3)";
 
-/// What reads of each key have to reach.
+/// The stamps that reads of each key must show at least.
 #[derive(Debug)]
 pub struct Latest {
     redis_queues: Vec<Vec<(Stamp, Established)>>,
@@ -26,7 +26,7 @@ pub struct Latest {
 }
 
 impl Latest {
-    /// For this many keys.
+    /// Returns the oracle for this many keys.
     #[must_use]
     pub fn new(keys: usize) -> Self {
         Self {
@@ -35,25 +35,26 @@ impl Latest {
         }
     }
 
-    /// A delete was garbage-collected, and with it everything that it had replaced.
+    /// Records that a delete was garbage-collected, and with it everything that it had replaced.
     pub fn collected(&mut self, key: u32, stamp: Stamp) {
         let collected = &mut self.collected[place(key)];
         *collected = Some(stamp).max(*collected);
     }
 
-    /// The greatest stamp of a garbage-collected delete of a key.
+    /// Returns the greatest stamp of a garbage-collected delete of a key.
     #[must_use]
     pub fn forgotten(&self, key: u32) -> Option<Stamp> {
         self.collected[place(key)]
     }
 
-    /// What a read that starts now has to reach.
+    /// Returns the stamps that a read must show at least if it starts now.
     #[must_use]
     pub fn front(&self, key: u32) -> Vec<(Stamp, Established)> {
         self.redis_queues[place(key)].clone()
     }
 
-    /// A write was acknowledged, or was shown by a read that establishes it.
+    /// Records a write that later quorum reads must see: it was acknowledged, or a quorum read has
+    /// returned it.
     pub fn established(&mut self, history: &History, index: OpIndex, w: u8, at: u64) {
         let op = history.op(index);
         let Some(stamp) = op.stamps.iter().min().copied() else {

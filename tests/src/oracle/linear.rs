@@ -13,10 +13,10 @@ use super::{Broken, Ruling};
 
 const PROMISE: &str = "linearizability (strong keys)";
 const STATES_MAX: usize = 2_000_000;
-/// Each write that is never answered doubles the states. A key gets no new operations after so many.
+/// Each unanswered write doubles the states to search. A key with this many gets no new operations.
 const UNKNOWN_MAX: u32 = 8;
 
-/// When an operation takes effect.
+/// The condition under which a write takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
     /// Always.
@@ -64,7 +64,7 @@ impl Told {
         }
     }
 
-    /// The same for a client that does not learn the version.
+    /// Returns the answer as a client sees it that learns no versions.
     #[must_use]
     pub fn without_version(self) -> Self {
         match self {
@@ -79,7 +79,7 @@ impl Told {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct RegisterState {
     value: Option<Bytes>,
-    /// Its version, if `exact`; otherwise it is at least this one.
+    /// The key's version if `exact` is set, and otherwise a lower bound for it.
     version: u64,
     exact: bool,
     /// The value may expire at any time.
@@ -89,7 +89,7 @@ struct RegisterState {
 /// The beginning of an order of operations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Prefix {
-    /// The number of answers that it explains.
+    /// The number of answers that this order explains.
     explained: usize,
     /// The operations that have taken effect, and are answered later or never. Sorted.
     early: Vec<u32>,
@@ -123,7 +123,7 @@ pub struct Register {
 impl RegisterState {
     fn write(&self, value: Option<Bytes>) -> Self {
         Self {
-            // A tombstone may be collected, and the next version is then a much higher one.
+            // After a tombstone is collected, the key's next version is higher by an unknown amount.
             exact: self.exact && self.value.is_some() && value.is_some(),
             version: self.version + 1,
             value,
@@ -131,7 +131,7 @@ impl RegisterState {
         }
     }
 
-    /// The states in which a deed can leave this one, and what its client is told.
+    /// Returns the possible states after an operation, each with the answer that its client must get.
     fn after(&self, deed: &Deed) -> Vec<(Self, Told)> {
         let mut ends = self.at_once(deed);
         if self.mortal {
@@ -140,7 +140,7 @@ impl RegisterState {
         ends
     }
 
-    /// The same, if the value has not expired.
+    /// Like `after`, but assumes that the value has not expired.
     fn at_once(&self, deed: &Deed) -> Vec<(Self, Told)> {
         let done = |state: Self, number| {
             let told = Told::Done(Some(state.version), number);
@@ -183,7 +183,7 @@ impl RegisterState {
         }
     }
 
-    /// A write that keeps the expiry of the value.
+    /// Returns the state after a write that keeps the expiry of the value.
     fn change(&self, value: Bytes) -> Self {
         Self {
             mortal: self.mortal,
@@ -191,7 +191,7 @@ impl RegisterState {
         }
     }
 
-    /// Whether a condition may hold, and whether it certainly does.
+    /// Returns whether a condition may hold, and whether it certainly does.
     fn meets(&self, wanted: Wanted) -> (bool, bool) {
         let lives = self.value.is_some();
         match wanted {
@@ -204,7 +204,7 @@ impl RegisterState {
         }
     }
 
-    /// Learns the version from an answer. False if it contradicts the state.
+    /// Narrows the version by an answer. Returns false if the answer contradicts the state.
     fn learn(&mut self, version: u64) -> bool {
         let fits = if self.exact {
             version == self.version
@@ -221,8 +221,8 @@ fn number(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-/// Whether what a client was told is what the order of operations demands. Versions are compared by
-/// [`RegisterState::learn`].
+/// Returns whether a client's answer is the one that the order of operations demands. Versions are
+/// compared by [`RegisterState::learn`].
 fn fits(due: &Told, told: &Told) -> bool {
     match (due, told) {
         (Told::Value(due, _), Told::Value(told, _)) => due == told,
@@ -232,13 +232,13 @@ fn fits(due: &Told, told: &Told) -> bool {
 }
 
 impl Register {
-    /// A client sends an operation.
+    /// Records that a client sends an operation.
     pub fn begins(&mut self, op: u32, deed: Deed) {
         self.deeds.insert(op, deed);
         self.open.insert(op);
     }
 
-    /// A client is told what has become of an operation.
+    /// Records the answer to an operation.
     pub fn told(&mut self, op: u32, told: Told, at: u64) {
         self.open.remove(&op);
         self.has_versions |= told.version().is_some();
@@ -250,7 +250,8 @@ impl Register {
         self.answers.push(AnswerMoment { op, at, concurrent });
     }
 
-    /// An operation has failed. `is_certain` says that it has had no effect, and will have none.
+    /// Records that an operation has failed. `is_certain` says that it has had no effect, and will have
+    /// none.
     pub fn failed(&mut self, op: u32, is_certain: bool) {
         if is_certain || self.deeds[&op] == Deed::Get {
             self.open.remove(&op);
@@ -260,7 +261,8 @@ impl Register {
         }
     }
 
-    /// True if so many outcomes are unknown that more operations would make the search too long.
+    /// Returns true if so many outcomes are unknown that more operations would make the search too
+    /// long.
     #[must_use]
     pub const fn is_uncertain(&self) -> bool {
         UNKNOWN_MAX <= self.unknown
@@ -268,7 +270,8 @@ impl Register {
 
     /// Searches for an order of the operations that explains all answers.
     pub fn check(&self) -> Ruling {
-        // For each prefix without its unanswered operations: the sets of them that it was tried with.
+        // Maps each visited prefix, without its unanswered operations, to the sets of unanswered
+        // operations that were tried with it.
         let mut seen: BTreeMap<Prefix, Vec<Vec<u32>>> = BTreeMap::new();
         let mut count = 0;
         let mut stack = vec![Prefix::default()];
@@ -282,7 +285,8 @@ impl Register {
                 .extract_if(.., |op| !self.told.contains_key(op));
             let used: Vec<u32> = used.collect();
             let tried = seen.entry(answered).or_default();
-            // An unanswered operation need never take effect, so using up more of them gains nothing.
+            // An unanswered operation need never take effect, so a prefix that uses more of them
+            // explains nothing new.
             if !tried
                 .iter()
                 .any(|fewer| fewer.iter().all(|op| used.contains(op)))
@@ -302,8 +306,8 @@ impl Register {
         Err(Broken::new(PROMISE, at, detail))
     }
 
-    /// Makes states equal that no answer can tell apart. Otherwise every order of unanswered appends
-    /// would be a state of its own.
+    /// Merges states that no answer can tell apart. Otherwise every order of unanswered appends would
+    /// be a state of its own.
     fn blur(&self, state: &mut RegisterState) {
         if !self.has_versions {
             state.version = 0;

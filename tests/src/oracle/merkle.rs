@@ -9,7 +9,7 @@ use crate::{oracle::bounds::Level, process::Process};
 
 pub(crate) const PROMISE: &str = "merkle truth (P5, W15)";
 
-/// The first difference between the trees of two replicas; none if all agree.
+/// Returns the first difference between the trees of two replicas; none if all agree.
 #[must_use]
 pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Option<String> {
     let processes: Vec<&Process> = processes.into_iter().collect();
@@ -93,14 +93,14 @@ fn is_ours(level: &Level) -> bool {
     level.name.starts_with("tree_")
 }
 
-/// Whether a comparison is in progress.
+/// Returns whether a comparison is in progress.
 #[must_use]
 pub fn is_comparing(process: &Process) -> bool {
     let mut levels = process.levels().into_iter();
     levels.any(|level| is_ours(&level) && level.value != 0)
 }
 
-/// The levels of all tables, except those that are never empty for long: comparisons and GC
+/// Returns the levels of all tables, except those that are never empty for long: comparisons and GC
 /// candidates.
 #[must_use]
 pub fn without(process: &Process) -> Vec<Level> {

@@ -38,8 +38,8 @@ struct Taken {
     /// The newest epoch that the sender or the receiver knew at that time.
     known: RingEpoch,
     token: u64,
-    /// Set if the directory was being rebuilt and the write was older than this generation, the
-    /// least that it may accept.
+    /// Set if the node was being rebuilt and had to refuse the write as too old: the lowest write
+    /// generation that the node may accept.
     too_old: Option<u64>,
     /// How often the write arrived and was acceptable, minus the acknowledgements sent.
     sound: u32,
@@ -49,9 +49,9 @@ struct Taken {
 #[derive(Debug, Default)]
 struct Life {
     began: u64,
-    /// Another node has answered its announcement.
+    /// True once another node has answered this process's announcement.
     heard: bool,
-    /// It started on a directory whose quarantine is not finished.
+    /// True if the process started on a directory whose quarantine is not finished.
     quarantining: bool,
     taken: BTreeMap<(NodeId, RpcId), Taken>,
     /// The latest generation under which each request was sent.
@@ -74,18 +74,18 @@ impl MessageOracle {
         self.lives.entry(node).or_default()
     }
 
-    /// A node has lost its directory, or the identity in it.
+    /// Records that a node has lost its directory, or the identity in it.
     pub fn lost(&mut self, node: usize, at: u64) {
         self.lost_at.insert(node, at);
     }
 
-    /// A node has minted a version for an operation.
+    /// Records that a node has minted a version for an operation.
     pub fn minted(&mut self, node: usize, index: OpIndex) {
         let minter = self.minters.entry(index).or_insert(Some(node));
         *minter = minter.filter(|known| *known == node);
     }
 
-    /// An epoch is decided: older votes no longer matter.
+    /// Forgets old votes when an epoch is decided.
     pub fn decided(&mut self, epoch: u64) {
         self.votes.decided(epoch);
     }
@@ -102,7 +102,7 @@ impl MessageOracle {
 }
 
 impl World {
-    /// A process starts.
+    /// Records that a process starts.
     pub(crate) fn begin_life(&mut self, node: usize) {
         let disk = &self.processes[node].disk;
         let life = Life {
@@ -113,7 +113,7 @@ impl World {
         self.message_oracle.lives.insert(node, life);
     }
 
-    /// A node receives a message.
+    /// Records a message that a node receives.
     pub(crate) fn note_told(&mut self, node: usize, from: NodeId, message: &Message) {
         if let Message::Announced { .. } = message {
             self.message_oracle.life(node).heard = true;
@@ -165,13 +165,13 @@ impl World {
         taken.sound += u32::from(least.is_none());
     }
 
-    /// A node has adopted a cluster configuration.
+    /// Records and checks a cluster configuration that a node has adopted.
     pub(crate) fn adopted(&mut self, node: usize, config: &Arc<ClusterConfig>) {
         self.check_ring(config);
         self.break_off(node, config);
     }
 
-    /// A node sends a message: check it, then put it on the network.
+    /// Checks a message that a node sends, and then puts it on the network.
     pub(crate) fn say(&mut self, from: usize, machine: &Node, to: NodeId, message: Message) {
         self.check_said(from, machine, to, &message);
         self.send(from, to, message);
@@ -251,7 +251,7 @@ impl World {
         }
     }
 
-    /// Checks that this process may acknowledge anything yet.
+    /// Checks that this process is registered and outside of a quarantine, so that it may acknowledge.
     fn speaks(&mut self, node: usize, config: &ClusterConfig, what: &str) -> Ruling {
         let me = self.processes[node].id;
         let life = self.message_oracle.life(node);
@@ -451,8 +451,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether the configuration says that a node's directory is lost, and it was not lost again
-    /// since.
+    /// Returns whether the configuration says that a node's directory is lost, and it was not lost
+    /// again since.
     fn is_lost(&self, config: &ClusterConfig, node: usize) -> bool {
         let id = self.processes[node].id;
         let again = self.message_oracle.lost_at.get(&node);
@@ -461,8 +461,8 @@ impl World {
         once && config.suspends(id)
     }
 
-    /// Whether a node's synced disk covers an operation by a record or a hint, or the operation was
-    /// garbage-collected.
+    /// Returns whether a node's synced disk covers an operation by a record or a hint, or the operation
+    /// was garbage-collected.
     pub(crate) fn covers(&self, node: usize, index: OpIndex) -> bool {
         let op = self.history.op(index);
         let record = self.record(node, op.key);
@@ -473,7 +473,7 @@ impl World {
         covers || self.is_kept(node, index) || self.was_collected(index)
     }
 
-    /// A configuration names new directories in place of lost ones. They must have been rebuilt.
+    /// Checks that the directories that a configuration names in place of lost ones have been rebuilt.
     pub(crate) fn check_named(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
         for node in 0..self.processes.len() {
             let id = self.processes[node].id;

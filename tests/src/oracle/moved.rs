@@ -8,7 +8,7 @@ use crate::clients::history::OpIndex;
 
 pub(crate) const PROMISE: &str = "moved (P1, W8)";
 
-/// Reads have switched to a new owner that lacks a write.
+/// Reports that reads have switched to a new owner that lacks a write.
 #[must_use]
 pub fn lacks(node: &str, key: u32, op: OpIndex, other: &str, at: u64) -> Broken {
     let detail =

@@ -99,14 +99,14 @@ impl World {
                 false
             }
             NodeEvent::Fenced { .. } => self.check_fenced(node),
-            // The operator gives no node up, so one that leaves the ring has to deliver all its records.
-            // Only a restored directory can have some again.
+            // A node that leaves the ring delivers all its records, so it has none to quarantine when
+            // it rejoins. Only a restored directory can have some.
             NodeEvent::Quarantined { records: 1.., why }
                 if *why == QuarantineReason::Away.as_str() && !self.displaced.contains(&node) =>
             {
                 self.never("handover (P1, W7)", event)
             }
-            // The old state that was restored is out of the way now.
+            // The records of a restored directory can do no harm any more.
             NodeEvent::Quarantined { .. } | NodeEvent::Rebuilt => {
                 self.displaced.remove(&node);
                 false
@@ -135,7 +135,7 @@ impl World {
         }
     }
 
-    /// Whether damage to its disk excuses a node whose tree differs from its store.
+    /// Returns whether damage to its disk excuses a node whose tree differs from its store.
     fn excuses_tree(&self, node: usize) -> bool {
         let is_harmed = self.rotted.iter().any(|(harmed, _)| *harmed == node)
             || self.strong.harmed.contains(&node)
@@ -143,7 +143,7 @@ impl World {
         excuse_if(is_harmed, merkle::PROMISE, "the disk was damaged")
     }
 
-    /// A node has started. The tree that it loads must match its store.
+    /// Checks that the Merkle tree that a starting node loads matches its store.
     pub(crate) fn check_stored_tree(&mut self, node: usize) {
         let ruling = merkle::stored_truth(&self.processes[node], self.now);
         if ruling.is_err() && !self.excuses_tree(node) {
@@ -160,7 +160,7 @@ impl World {
         false
     }
 
-    /// A node was fenced because its directory looks old. That must be true.
+    /// Checks that a node is fenced for an old directory only if the directory may be old.
     fn check_fenced(&mut self, node: usize) -> bool {
         if !self.touched.contains(&node) {
             let name = &self.processes[node].name;
@@ -169,7 +169,7 @@ impl World {
         false
     }
 
-    /// An event that must never happen.
+    /// Reports an event that must never happen.
     fn never(&mut self, promise: &'static str, event: &NodeEvent) -> bool {
         self.rule(Err(Broken::new(promise, self.now, format!("{event:?}"))));
         false
@@ -207,7 +207,7 @@ impl World {
         self.rule(ruling);
     }
 
-    /// A node has adopted a cluster configuration.
+    /// Checks a cluster configuration that a node has adopted.
     pub(crate) fn check_ring(&mut self, config: &Arc<ClusterConfig>) {
         let before = Arc::clone(self.rings.newest());
         match self.rings.adopted(config, self.now) {
@@ -226,7 +226,7 @@ impl World {
         }
     }
 
-    /// A node answers a request.
+    /// Checks a node's answer to a request.
     pub(crate) fn check_reply(&mut self, node: usize, attempt: &Attempt, response: Response) {
         if self.trace.prints() {
             let (name, serial) = (&self.processes[node].name, attempt.serial);
@@ -368,30 +368,30 @@ impl World {
         Ok(())
     }
 
-    /// Whether so many replicas are all members of a stable ring. They promise as much as any quorum
-    /// of a larger ring, also after the ring has grown.
+    /// Returns whether this many replicas are all the members of a stable ring. Their answer promises
+    /// as much as a quorum of a larger ring, also after the ring has grown.
     fn is_whole_ring(&self, replicas: u8) -> bool {
         self.rings.is_stable() && self.rings.newest().ring.members().len() <= replicas.into()
     }
 
-    /// Whether a replica's disk was damaged, and does not hold this operation again yet. The
-    /// replica's cache may still show the operation, so a quorum read of it does not prove that W
-    /// disks hold it.
+    /// Returns whether a replica's disk was damaged, and does not hold this operation again yet. The
+    /// replica's cache may still show the operation, so a quorum read of it does not prove that W disks
+    /// hold it.
     fn is_forgotten(&self, key: u32, index: OpIndex) -> bool {
         let mut owners = self.layout.owners[place(key)].iter();
         owners.any(|&node| self.rotted.contains(&(node, key)) && !self.covers(node, index))
     }
 
-    /// Whether damage excuses a node that lacks something of a key.
+    /// Returns whether damage to its disk excuses a node that lacks a version of a key.
     pub(crate) fn excuses_copy(&self, promise: &'static str, node: usize, key: u32) -> bool {
         let is_damaged = self.rotted.contains(&(node, key));
         excuse_if(is_damaged, promise, "a copy was damaged")
     }
 
-    /// Whether replicas must remember the latest operation ids of a key. They need not if one of
-    /// them lost its record, or drops what it has in memory because its disk is full. They need not
-    /// if a quorum may be out of reach either: a retried write then proceeds without one. And while
-    /// the ring changes, a former replica forwards writes, which may arrive late.
+    /// Returns whether replicas must remember the latest operation ids of a key. They need not if one
+    /// of them lost its record, or drops what it has in memory because its disk is full. They need not
+    /// if a quorum may be out of reach either: a retried write then proceeds without one. And while the
+    /// ring changes, a former replica forwards writes, which may arrive late.
     fn remembers_operations(&self, key: u32) -> bool {
         let classes = &self.options.classes;
         let damaged = |node| self.rotted.contains(&(node, key));
@@ -448,8 +448,8 @@ impl World {
             }
         }
         let holders = u8::try_from(holders).unwrap_or(u8::MAX);
-        // A copy may have been damaged between its sync and this answer. Then later reads can meet
-        // one copy less.
+        // A copy may have been damaged between its sync and this answer. Then later reads can rely on
+        // one copy fewer.
         let w = w.min(holders).min(reply.primaries);
         // If the only replica loses its directory or this record, only fallbacks hold the write,
         // and reads need not ask those.
@@ -477,8 +477,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether a node's synced disk covers an operation. Replicas mostly hold the same bytes, so
-    /// `last` caches the record that was decoded last.
+    /// Returns whether a node's synced disk covers an operation. Replicas mostly hold the same bytes,
+    /// so `last` caches the record that was decoded last.
     fn is_on_disk(
         &mut self,
         node: usize,
@@ -514,7 +514,7 @@ impl World {
         covered
     }
 
-    /// Whether an operation was garbage-collected, itself or with what replaced it.
+    /// Returns whether an operation was garbage-collected, itself or with what replaced it.
     pub(crate) fn was_collected(&self, index: OpIndex) -> bool {
         let op = self.history.op(index);
         let seen = self.collected_clocks.get(&op.key);
@@ -522,7 +522,7 @@ impl World {
         covered || self.history.collected_ops.contains(&index)
     }
 
-    /// The record of a key on a node's synced disk, if it exists and is readable.
+    /// Returns the record of a key on a node's synced disk, if it exists and is readable.
     #[must_use]
     pub fn record(&self, node: usize, key: u32) -> Option<Record> {
         let bytes = self.bytes(node, key)?;
@@ -538,9 +538,9 @@ impl World {
         format::decode(&self.layout.record_keys[place(key)], bytes).ok()
     }
 
-    /// The operations that a context covers: the versions listed beside it, and deletes and expired
-    /// values, which are never listed. The context names some of the latter. Others were dropped by
-    /// a coordinator, or were too many: they follow from the context's clock.
+    /// Returns the operations that a context covers: the versions listed beside it, and deletes and
+    /// expired values, which are never listed. The context names some of the latter. Others were
+    /// dropped by a coordinator, or were too many: they follow from the context's clock.
     fn seen(&self, listing: &Listing, context: Option<&Bytes>) -> Option<Seen> {
         let context = context?;
         let mut ops = listing.ops.clone();
@@ -579,7 +579,7 @@ impl World {
         })
     }
 
-    /// A request certainly did not reach a node.
+    /// Records that a request certainly did not reach its node.
     pub(crate) fn check_refusal(&mut self, attempt: &Attempt) {
         if let Call::Write(index) = attempt.call {
             let code = ErrorCode::Unavailable;
@@ -588,7 +588,7 @@ impl World {
         }
     }
 
-    /// A node answers a request that it has answered already.
+    /// Reports that a node has answered a request twice.
     pub(crate) fn check_second_reply(&mut self, node: usize, request: u64) {
         let name = &self.processes[node].name;
         let broken = bounds::answered_twice(name, request, self.now);

@@ -10,7 +10,8 @@ use crate::clients::history::{History, OpIndex, OpStatus};
 
 const PROMISE: &str = "unknown outcome (P6, W17)";
 
-/// An attempt was answered with an error other than `unknown_outcome`.
+/// Records an attempt that was answered with an error other than `unknown_outcome`, and checks that a
+/// refused operation has no dot.
 pub fn refused(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) -> Ruling {
     let op = &mut history.ops[index.at()];
     op.refused += 1;
@@ -30,7 +31,7 @@ pub fn refused(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) 
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// A dot was minted: the operation must not have been refused.
+/// Checks that an operation that got a dot was not refused.
 pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
     if history.op(index).outcome == OpStatus::NotApplied {
         let detail = format!("{index:?} is minted after it was refused for certain");

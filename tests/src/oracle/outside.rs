@@ -7,7 +7,7 @@ use super::Broken;
 
 const PROMISE: &str = "outside (P4, W11)";
 
-/// A node reports itself empty, and is not.
+/// Reports a node that claims to be empty, and is not.
 #[must_use]
 pub fn holds(node: &str, epoch: u64, records: usize, hints: usize, at: u64) -> Broken {
     let detail = format!(

@@ -44,7 +44,7 @@ pub fn recognise(
     }
 }
 
-/// An answer never lists a write that no node has minted.
+/// Checks that an answer lists no write that no node has minted.
 pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
     if history.op(index).dots.is_empty() {
         let detail = format!("{index:?} is listed, and no node has minted it");

@@ -11,7 +11,7 @@ use crate::clients::history::OpIndex;
 
 pub(crate) const PROMISE: &str = "rebuilt (P3)";
 
-/// A rebuilt directory is named, and lacks a write.
+/// Reports a rebuilt directory that counts again, but lacks a write.
 #[must_use]
 pub fn lacks(node: &str, key: u32, op: OpIndex, other: &str, at: u64) -> Broken {
     let detail =

@@ -1,10 +1,10 @@
-//! P1, W8, W9: an acknowledgement between nodes stands for a copy that lasts.
+//! P1, W8, W9: a node acknowledges a copy to another node only if that copy will last.
 //!
-//! If a ring moves a key, a node does not acknowledge writes to it that arrived under an older
+//! If a new ring moves a key, a node does not acknowledge writes to it that arrived under an older
 //! ring: the coordinator would count the wrong owners. A node acknowledges nothing before another
-//! member has noted its process, because an old directory would be quarantined with everything in
-//! it. A coordinator that knows of a lost directory does not count what that one acknowledged, nor
-//! what it has quarantined itself.
+//! member has registered its process, because an old directory would be quarantined with everything in
+//! it. A coordinator that knows of a lost directory does not count what that directory acknowledged,
+//! nor what it has quarantined itself.
 
 use quorate_ring::RingEpoch;
 
@@ -12,21 +12,21 @@ use super::Broken;
 
 const PROMISE: &str = "receipts (P1, W8, W9)";
 
-/// A write is acknowledged under a newer ring than that under which it arrived.
+/// Reports that a write is acknowledged under a newer ring than that under which it arrived.
 #[must_use]
 pub fn across(node: &str, known: RingEpoch, now: RingEpoch, at: u64) -> Broken {
     let detail = format!("{node} gives a receipt under ring {now} for what came under {known}");
     Broken::new(PROMISE, at, detail)
 }
 
-/// An acknowledgement or a vote of a process that no member has noted.
+/// Reports an acknowledgement or a vote from a process that no member has registered.
 #[must_use]
 pub fn unheard(node: &str, what: &str, at: u64) -> Broken {
     let detail = format!("{node} {what} before any member has taken note of its process");
     Broken::new(PROMISE, at, detail)
 }
 
-/// A client's acknowledgement counts a copy that was lost with its directory.
+/// Reports that a client's acknowledgement counts a copy that was lost with its directory.
 #[must_use]
 pub fn lost(coordinator: &str, key: u32, holder: &str, at: u64) -> Broken {
     let detail = format!(

@@ -28,9 +28,9 @@ pub struct Rings {
 /// The members agree that a member's directory is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lost {
-    /// The epoch that says so.
+    /// The epoch of the configuration that declares the loss.
     pub epoch: u64,
-    /// When the first node adopted it.
+    /// When the first node adopted that configuration.
     pub at: u64,
     /// The hash of the ring at that time.
     pub ring: u128,
@@ -39,7 +39,7 @@ pub struct Lost {
 }
 
 impl Rings {
-    /// A history that begins with this configuration.
+    /// Returns a history that begins with this configuration.
     #[must_use]
     pub fn new(founding: ClusterConfig) -> Self {
         Self {
@@ -52,26 +52,26 @@ impl Rings {
         }
     }
 
-    /// The newest configuration that any node has adopted.
+    /// Returns the newest configuration that any node has adopted.
     #[must_use]
     pub const fn newest(&self) -> &Arc<ClusterConfig> {
         &self.newest
     }
 
-    /// Every configuration that has been the newest one since then.
+    /// Returns every configuration that has been the newest one since the given time.
     pub fn since(&self, at: u64) -> impl Iterator<Item = &Arc<ClusterConfig>> {
         let earlier = self.earlier.iter().rev();
         let earlier = earlier.take_while(move |(_, replaced)| *replaced >= at);
         earlier.map(|(config, _)| config).chain([&self.newest])
     }
 
-    /// Whether no ring change is in progress.
+    /// Returns whether no ring change is in progress.
     #[must_use]
     pub fn is_stable(&self) -> bool {
         self.newest.phase == Phase::Stable
     }
 
-    /// The members of the smallest ring that quorums were counted in, from that time until now.
+    /// Returns the number of members in the smallest ring in force since the given time.
     #[must_use]
     pub fn fewest_since(&self, at: u64) -> u8 {
         let least = self.since(at).map(|config| fewest(config)).min();
@@ -92,13 +92,13 @@ impl Rings {
         self.moving_since
     }
 
-    /// The loss of a member's directory, while it counts as lost.
+    /// Returns the loss of a member's directory, while it counts as lost.
     #[must_use]
     pub fn lost(&self, node: NodeId) -> Option<&Lost> {
         self.lost.get(&node).filter(|lost| lost.now)
     }
 
-    /// The latest loss of a member's directory, even if a new one has replaced it.
+    /// Returns the latest loss of a member's directory, even if a new one has replaced it.
     #[must_use]
     pub fn lost_before(&self, node: NodeId) -> Option<&Lost> {
         self.lost.get(&node)
@@ -152,7 +152,7 @@ impl Rings {
     }
 }
 
-/// The members of the smaller one of the rings in force.
+/// Returns the number of members in the smaller ring of a configuration.
 fn fewest(config: &ClusterConfig) -> usize {
     let old = config.old.iter().filter(|_| config.phase != Phase::Stable);
     let sizes = old.map(|ring| ring.members().len());
@@ -174,7 +174,7 @@ fn covered(config: &ClusterConfig, at: u64) -> Ruling {
     Ok(())
 }
 
-/// A node holds a record that it does not own after all changes have ended.
+/// Reports that a node holds a record that it does not own after all changes have ended.
 #[must_use]
 pub fn stray(node: &str, key: u32, at: u64) -> Broken {
     let detail = format!("{node} still holds key {key}, which it does not own");

@@ -15,7 +15,7 @@ use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "session (P3, P4)";
 
-/// The excuse for a request that proves nothing.
+/// The excuse for a request during which a replica lost the key.
 pub(super) const MOOT: &str = "a replica lost the key during the request";
 
 /// A write that every later quorum read has to see.
@@ -38,7 +38,7 @@ pub struct Session {
     lost_at: Vec<Option<u64>>,
     /// Per key: when the directory of one of its replicas was last restored to an earlier state.
     put_back_at: Vec<Option<u64>>,
-    /// Replaces the fronts in a last-write-wins bucket.
+    /// In a last-write-wins bucket, this oracle is used in place of the fronts.
     pub latest: Option<Latest>,
 }
 
@@ -51,14 +51,14 @@ pub struct Read {
     pub r: u8,
     /// When the client sent it.
     pub started: u64,
-    /// The front at that time.
+    /// The writes that the read has to see: the key's front when the read started.
     pub front: Vec<Established>,
-    /// In a last-write-wins bucket: the stamps that it has to reach.
+    /// In a last-write-wins bucket: the stamps that the read must show at least.
     pub latest: Vec<(Stamp, Established)>,
 }
 
 impl Session {
-    /// For this many keys with `n` replicas each.
+    /// Returns the oracle for this many keys with `n` replicas each.
     #[must_use]
     pub fn new(keys: usize, n: u8, lww: bool) -> Self {
         Self {
@@ -70,7 +70,7 @@ impl Session {
         }
     }
 
-    /// A client starts to read.
+    /// Returns what a read has to see if it starts now.
     #[must_use]
     pub fn read(&self, key: u32, r: u8, started: u64) -> Read {
         Read {
@@ -85,8 +85,8 @@ impl Session {
         }
     }
 
-    /// One replica of a key, always the same, has lost it without knowing. Everything established
-    /// before has one holder less.
+    /// Records that the damageable replica of a key has silently lost it. Every write established
+    /// before has one holder fewer.
     pub fn weakened(&mut self, key: u32, at: u64) {
         self.lost_at[place(key)] = Some(at);
     }
@@ -97,7 +97,7 @@ impl Session {
         self.put_back_at[place(key)] = Some(at);
     }
 
-    /// Whether any `r` replicas include one that holds this write.
+    /// Returns whether any `r` replicas include one that holds this write.
     #[must_use]
     pub(super) fn reaches(&self, key: u32, r: u8, known: &Established) -> bool {
         let reaches = self.n < r + self.left(key, r, known.w, known.at);
@@ -110,21 +110,22 @@ impl Session {
         reaches
     }
 
-    /// Number of replicas of every key.
+    /// Returns the number of replicas of every key.
     #[must_use]
     pub(super) const fn n(&self) -> u8 {
         self.n
     }
 
-    /// How many of the `w` replicas that held a write at that time still hold it, for a read of
-    /// `r`.
+    /// Returns how many of the `w` replicas that held a write at the given time still count for a read
+    /// of `r`.
     fn left(&self, key: u32, r: u8, w: u8, at: u64) -> u8 {
         let lost = self.lost_at[place(key)].is_some_and(|lost| at <= lost);
         let put_back = self.put_back_at[place(key)].is_some_and(|back| at <= back);
         w.saturating_sub(u8::from(lost) + u8::from(r == 1 && put_back))
     }
 
-    /// A write was acknowledged, or was returned by a read that establishes it.
+    /// Records a write that later quorum reads must see: it was acknowledged, or a quorum read has
+    /// returned it.
     pub fn established(&mut self, history: &mut History, index: OpIndex, w: u8, at: u64) {
         if let Some(latest) = &mut self.latest {
             return latest.established(history, index, w, at);
@@ -144,25 +145,25 @@ impl Session {
         }
     }
 
-    /// Whether a replica lost the key while a read was in progress. Such a read proves nothing.
+    /// Returns whether a replica lost the key while a read was in progress. Such a read proves nothing.
     #[must_use]
     pub fn is_moot(&self, read: &Read) -> bool {
         self.forgot_since(read.key, read.started)
     }
 
-    /// Whether a replica has lost a key since then.
+    /// Returns whether a replica has lost a key since then.
     #[must_use]
     pub(super) fn forgot_since(&self, key: u32, at: u64) -> bool {
         self.lost_at[place(key)].is_some_and(|lost| at <= lost)
     }
 
-    /// An acknowledged write replaces everything that its author had seen.
+    /// Records that an acknowledged write replaces everything that its author had seen.
     pub fn replaces(&mut self, history: &mut History, index: OpIndex, w: u8, now: u64) {
         let Some(seen) = history.op(index).seen.clone() else {
             return;
         };
-        // A context does not name all operations. A late copy of one that it does not name may
-        // stay.
+        // A context names a limited number of operations. A late copy of an unnamed operation may stay
+        // live.
         let named = seen.ops.len() < SEEN_MAX;
         for parent in seen.ops.iter().filter(|_| named) {
             let parent = &mut history.ops[parent.at()];

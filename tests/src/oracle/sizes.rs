@@ -9,7 +9,7 @@ use quorate_wire::{Version, WriteReply};
 use super::{Broken, Ruling};
 use crate::clients::history::Op;
 
-/// A write was acknowledged.
+/// Checks that an acknowledged write has not taken its key beyond the limit of bytes.
 pub fn acknowledged(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> Ruling {
     // Only the attempt that created the version lists it without its value.
     let is_new = |version: &Version| version.value.is_none() && !version.tombstone;
@@ -17,7 +17,7 @@ pub fn acknowledged(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> R
     if op.seen.is_some() || !reply.siblings.iter().any(is_new) {
         return Ok(());
     }
-    // The coordinator may have taken other values for expired.
+    // Values with a ttl do not count, because the coordinator may have considered them expired.
     let lasting = reply
         .siblings
         .iter()

@@ -12,11 +12,12 @@ use super::{Broken, Ruling};
 use crate::clients::history::{History, OpIndex, OpStatus, Reuse, place};
 
 const PROMISE: &str = "stamps (P1)";
-/// A write that begins so long after it was sent counts as a late one.
+/// A write counts as late if a node begins it this long after it was sent.
 const PROMPT: u64 = 250_000_000;
-/// A node learns late what the clocks of others show: by as long as it waits for an answer.
+/// The longest delay with which a node learns the clocks of other nodes: the time for which it waits
+/// for an answer.
 const LATE: u64 = 2_000_000_000;
-/// Stamps are in milliseconds, and many may be taken in one.
+/// The tolerance for stamps, which count in milliseconds and may run ahead in a burst.
 const ROUNDING_MS: u64 = 10;
 
 /// What is known of each key.
@@ -37,20 +38,19 @@ pub struct Stamps {
 /// A dot that was minted with a stamp.
 #[derive(Clone, Copy, Debug)]
 pub struct Minted {
-    /// Whose it is.
+    /// The operation that got the dot.
     pub op: OpIndex,
     /// Its stamp.
     pub stamp: Stamp,
-    /// The time by right clocks, in unix milliseconds; none if its node cannot know it.
+    /// The true time in unix milliseconds; `None` if the node cannot know it.
     pub time_ms: Option<u64>,
-    /// Whether the write asked a majority for the latest stamp, or for the state that its condition is
-    /// about, and no other attempt has been carried out before. Such a write may take effect whenever
-    /// it gets its answers.
+    /// True if the write first read a majority, for the latest stamp or for its precondition, and no
+    /// earlier attempt was executed. Such a write may take effect whenever that read ends.
     pub asks_first: bool,
 }
 
 impl Stamps {
-    /// For this many keys.
+    /// Returns the oracle for this many keys.
     #[must_use]
     pub fn new(keys: usize) -> Self {
         Self {
@@ -58,7 +58,7 @@ impl Stamps {
         }
     }
 
-    /// A write was acknowledged.
+    /// Records that a write was acknowledged.
     pub fn acknowledged(&mut self, history: &History, index: OpIndex) {
         let op = history.op(index);
         let last = &mut self.keys[place(op.key)].last;
@@ -67,7 +67,7 @@ impl Stamps {
         }
     }
 
-    /// A node has stamped a write.
+    /// Checks the stamp that a node has given to a write.
     pub fn minted(&mut self, history: &History, minted: &Minted, at: u64) -> Ruling {
         let Minted {
             op: index, stamp, ..
@@ -97,7 +97,7 @@ impl Stamps {
             );
             return Err(Broken::new(PROMISE, at, detail));
         }
-        // Another write under the same id has a time of its own.
+        // A write that reuses an id was sent at another time than the recorded one.
         let Some(last) = known
             .last
             .filter(|last| *last != index && op.reuse == Reuse::No)

@@ -2,8 +2,8 @@
 //! healthy and reachable from the node that was asked.
 //!
 //! A ring change is no excuse. While it lasts, a majority of the old owners and one of the new owners
-//! must be healthy, but it does not matter how many of them join or leave, or how many steps the
-//! change takes during the request. `reach` determines who is healthy.
+//! must be healthy, but it does not matter how many of them join or leave, or how many steps the change
+//! takes during the request. `health` determines who is healthy.
 
 use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
 use quorate_wire::ErrorBody;
@@ -12,8 +12,8 @@ use super::Broken;
 
 pub(crate) const PROMISE: &str = "availability (strong keys)";
 
-/// Whether the `healthy` nodes include a majority of the owners in each ring of a configuration. A
-/// member that is being rebuilt does not vote.
+/// Returns whether the `healthy` nodes include a majority of the owners in each ring of a
+/// configuration. A member that is being rebuilt does not vote.
 #[must_use]
 pub fn has_majorities(config: &ClusterConfig, token: Token, n: u8, healthy: &[NodeId]) -> bool {
     let votes = |node: &&NodeId| healthy.contains(node) && !config.suspends(**node);
@@ -27,7 +27,7 @@ pub fn has_majorities(config: &ClusterConfig, token: Token, n: u8, healthy: &[No
     })
 }
 
-/// A request was refused although its majorities were healthy.
+/// Reports that a request was refused although its majorities were healthy.
 #[must_use]
 pub fn refused(
     node: &str,
@@ -48,7 +48,7 @@ pub fn refused(
     Broken::new(PROMISE, at, detail)
 }
 
-/// A key does not answer after all faults have ended.
+/// Reports that a key does not answer after all faults have ended.
 #[must_use]
 pub fn silent(key: usize, at: u64) -> Broken {
     let detail = format!("strong key {key} does not answer after all faults");

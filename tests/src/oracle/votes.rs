@@ -61,7 +61,7 @@ impl Votes {
         Ok(())
     }
 
-    /// An epoch is decided: older votes no longer matter.
+    /// Forgets old votes when an epoch is decided.
     pub fn decided(&mut self, epoch: u64) {
         // A voter that has not heard of the decision may still be asked, so some epochs are kept.
         self.said = self.said.split_off(&(epoch.saturating_sub(8), 0));

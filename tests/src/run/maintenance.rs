@@ -19,7 +19,7 @@ use crate::{
 };
 
 const SECOND: u64 = 1_000_000_000;
-/// Records damaged, at most.
+/// The most records that are damaged before the final scrub.
 const DAMAGED_MAX: usize = 6;
 
 /// An operator who drains nodes, and ends that again.
@@ -103,7 +103,8 @@ impl World {
                 }
             }
             for &(_, key) in damaged.iter().filter(|(struck, _)| *struck == node) {
-                // If the node still has the record in memory, the damage is written over instead.
+                // If the node still has the record in its cache, it overwrites the damage without a
+                // report.
                 let soon = self.now + 5 * SECOND;
                 while self.is_overlooked(node, key) {
                     if soon < self.now {
@@ -128,8 +129,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether a damaged record is there and was not reported. It may be gone, if it was
-    /// garbage-collected or its clock compacted.
+    /// Returns whether a damaged record still exists and was not reported. Garbage collection or the
+    /// compaction of its clock may have replaced it.
     fn is_overlooked(&self, node: usize, key: u32) -> bool {
         let name = &self.workload.keys()[place(key)];
         let is_there = self.bytes(node, key).is_some() && self.record(node, key).is_none();
@@ -140,7 +141,7 @@ impl World {
     /// be read at all, and are found by comparing replicas.
     fn damage_some(&mut self) -> BTreeSet<(usize, u32)> {
         let mut rng = Rng::new(self.options.seed, 0x5c0b);
-        // A separate random stream, so that older seeds keep their meaning.
+        // Draws the keys of which a second copy is damaged.
         let mut second = Rng::new(self.options.seed, 0x5c0c);
         let (mut damaged, mut struck) = (BTreeSet::new(), BTreeSet::new());
         for _ in 0..DAMAGED_MAX {
@@ -168,8 +169,9 @@ impl World {
         damaged
     }
 
-    /// Whether a copy cannot be garbage-collected. If the third copy disappeared while two are
-    /// damaged, nobody could know what they held, and they would stay damaged.
+    /// Returns whether a key has a value that does not expire, so that it cannot be garbage-collected.
+    /// Only such keys get two damaged copies: if the third copy disappeared, they could never be
+    /// repaired.
     fn keeps_a_value(&self, node: usize, key: u32) -> bool {
         self.record(node, key).is_some_and(|record| {
             let mut siblings = record.container.siblings();
@@ -205,8 +207,9 @@ impl World {
             let Some(page) = self.verify_page(after.clone()) else {
                 continue;
             };
-            // A repaired record is a suspect until all replicas have answered.
-            // And a replica may miss the round that settles a strong key before it is collected.
+            // Some differences are temporary: a repaired record is suspect until all replicas have
+            // answered, and a replica may miss the last Paxos round of a strong key before its
+            // collection.
             let mut found = page.differences.iter();
             let waits =
                 found.any(|found| found.what == Defect::Suspect || found.bucket == STRONG_BUCKET);

@@ -31,7 +31,7 @@ pub struct Plan {
 /// Why a line cannot be replayed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplayError {
-    /// No `seed=` in it, or something that is not a number.
+    /// The line has no `seed=`, or a malformed value.
     #[error("not a replay line: {0}")]
     NotALine(String),
     /// This build draws other options from the seed.
@@ -47,7 +47,7 @@ pub enum ReplayError {
 }
 
 impl Plan {
-    /// The usual run of a seed.
+    /// Returns the usual run of a seed.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self {
@@ -60,7 +60,7 @@ impl Plan {
         }
     }
 
-    /// The options of this plan.
+    /// Returns the options of this plan.
     #[must_use]
     pub fn options(&self) -> Options {
         let mut options = Options::from_seed(self.seed).with_extras(self.extras);

@@ -222,7 +222,7 @@ pub fn soak(soak: Soak, progress: impl Fn(&Report) + Sync) -> Summary {
     total
 }
 
-/// The hash of each seed's run, in order of seeds.
+/// Returns the hash of each seed's run, in order of seeds.
 #[must_use]
 pub fn hashes(seeds: Range<u64>, jobs: usize) -> BTreeMap<u64, u64> {
     let next = AtomicU64::new(seeds.start);

@@ -1,13 +1,13 @@
-//! What can be removed from a run by name, to see whether it still fails.
+//! Names the faults that can be removed from a run, to see whether it still fails.
 //!
-//! A class of fault is muted, not removed: the nemesis draws it as before and then does nothing, so
-//! that the rest of the run changes as little as possible.
+//! The nemesis still draws a removed class of fault, and then does nothing. So the rest of the run
+//! changes as little as possible.
 
 use std::fmt;
 
 use crate::options::{Options, Scans};
 
-/// One thing that can be removed from a run.
+/// The name of a fault, and the function that removes it from the options.
 type Knob = (&'static str, fn(&mut Options));
 
 /// All knobs, in the order in which they are tried.
@@ -79,18 +79,18 @@ impl Without {
     /// The complete run.
     pub const NOTHING: Self = Self(0);
 
-    /// Each thing that can be removed, by itself.
+    /// Returns one set for each single fault.
     pub fn each() -> impl Iterator<Item = Self> {
         (0..KNOBS.len()).map(|place| Self(1 << place))
     }
 
-    /// Both sets together.
+    /// Returns the union of both sets.
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// True if nothing is removed.
+    /// Returns true if nothing is removed.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.0 == 0

@@ -39,7 +39,7 @@ pub struct SearchReport {
 }
 
 impl SearchReport {
-    /// The first broken promise of any kind.
+    /// Returns the first broken promise of any kind.
     #[must_use]
     pub fn broken(&self) -> Option<&Finding> {
         let other = self.dot_reused.as_ref().or(self.applied_twice.as_ref());

@@ -41,20 +41,21 @@ pub enum GcRule {
     AllOwners,
     /// A member that holds a hint does not agree.
     NoHints,
-    /// Nodes refuse what is older than the fence.
+    /// Nodes refuse states that were read before the fence, the point at which all members raise their
+    /// write generation.
     Fence,
     /// The fence begins after all owners have agreed.
     FenceLast,
-    /// What an operation sends is as old as the operation's start, not its end.
+    /// A state that an operation sends carries the generation of the operation's start, not of its end.
     OldAsBegun,
-    /// An operation ignores answers that are too old for its node.
+    /// An operation ignores answers that were read before its node's fence.
     AnswersToo,
-    /// An owner deletes only exactly the same state.
+    /// An owner deletes its record only if that is still the agreed state.
     SameAtCommit,
 }
 
 impl GcRule {
-    /// All of them.
+    /// All rules.
     pub const ALL: [Self; 8] = [
         Self::SameState,
         Self::AllOwners,
@@ -297,12 +298,12 @@ impl GcSearch {
         }
     }
 
-    /// Whether a node accepts a state that is sent to it.
+    /// Returns whether a node accepts a state that is sent to it.
     fn takes(&self, state: &GcState, carried: Carried, to: u8) -> bool {
         carried.late || !state.nodes[usize::from(to)].fenced || !self.needs(GcRule::Fence)
     }
 
-    /// What the read would send as a repair now.
+    /// Returns the state that the read would send as a repair now.
     fn as_sent(&self, state: &GcState) -> Carried {
         let node = state.nodes[usize::from(state.reader.max(1) - 1)];
         let late = state.read.late || (node.fenced && !self.needs(GcRule::OldAsBegun));
@@ -383,7 +384,7 @@ impl GcSearch {
         node.take(made);
     }
 
-    /// A delete has seen what its node holds. A value is written without a context.
+    /// Writes at a node. A delete carries the context of the node's state, and a put carries none.
     fn write(&mut self, state: &mut GcState, node: u8, value: bool) {
         let at = state.writes;
         state.writes += 1;
@@ -418,7 +419,7 @@ impl GcSearch {
         state.nodes[usize::from(node)].take(made);
     }
 
-    /// The writes whose values are live in a state.
+    /// Returns the writes whose values are live in a state.
     fn live(&self, state: Id) -> WriteSet {
         self.pool.get(state).map_or(0, |known| known.live)
     }
@@ -427,14 +428,14 @@ impl GcSearch {
         state != 0 && self.live(state) == 0
     }
 
-    /// Whether a deleted record had a live value that no other node holds.
+    /// Returns whether a deleted record had a live value that no other node holds.
     fn lost(&self, state: &GcState, gone: Id) -> Option<&'static str> {
         let held = state.nodes.iter().map(|node| self.live(node.store));
         let elsewhere = held.fold(0, |all, live| all | live);
         (self.live(gone) & !elsewhere != 0).then_some("a value that nobody deleted is gone")
     }
 
-    /// Whether an owner has a live value that was garbage-collected.
+    /// Returns whether an owner has a live value that was garbage-collected.
     fn is_back(&self, state: &GcState) -> bool {
         let collected = self.pool.events(state.wanted);
         let owners = OWNERS.map(|node| self.live(state.nodes[usize::from(node)].store));
@@ -443,7 +444,7 @@ impl GcSearch {
 }
 
 impl GcState {
-    /// A hash that identifies the state.
+    /// Returns a hash that identifies the state.
     fn name(&self) -> u64 {
         let mut hasher = Xxh3Default::new();
         self.hash(&mut hasher);
@@ -451,7 +452,7 @@ impl GcState {
     }
 }
 
-/// The minter of a node that has used this many epochs.
+/// Returns the minter of a node that has used this many epochs.
 fn minter(node: u8, used: u8) -> Minter {
     let mut minter = Minter::new(NodeUuid::new(1 + u128::from(node)), 1, 100);
     for _ in 0..used {
@@ -460,7 +461,7 @@ fn minter(node: u8, used: u8) -> Minter {
     minter
 }
 
-/// The steps to the last state.
+/// Returns the steps to the last state.
 fn way(origins: &[(u32, GcStep)]) -> Vec<GcStep> {
     let mut steps = Vec::new();
     let mut at = origins.len() - 1;

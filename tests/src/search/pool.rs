@@ -18,7 +18,7 @@ use quorate_core::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Distinguishes merges from what nodes do.
+/// The tag of a merge in the cache of results. Other tags are steps of nodes.
 const MERGED: u8 = u8::MAX;
 
 /// A set of writes, by number.
@@ -41,7 +41,7 @@ pub(super) struct Pooled {
 /// A new container, the writes that it includes, and whether its node used an epoch.
 pub(super) type Made = (Container, WriteSet, bool);
 
-/// Keys are hashes already.
+/// A map whose keys are hashes already.
 type Hashes<T> = HashMap<u128, T, BuildHasherDefault<Hashed>>;
 
 /// All containers so far.
@@ -62,12 +62,13 @@ impl Pool {
         self.get(id).map(|known| &known.container)
     }
 
-    /// The writes that a container includes; empty if there is no container.
+    /// Returns the writes that a container includes; empty if there is no container.
     pub(super) fn events(&self, id: Id) -> WriteSet {
         self.get(id).map_or(0, |known| known.events)
     }
 
-    /// What `compute` returns, which depends on these containers and numbers only.
+    /// Returns the result of `compute`, from the cache if possible. The result must depend only on
+    /// these containers and numbers.
     pub(super) fn make(
         &mut self,
         from: [Id; 2],
@@ -127,7 +128,7 @@ impl Pool {
 /// A set of numbers that are already hashes.
 pub(super) type HashedSet = HashSet<u64, BuildHasherDefault<Hashed>>;
 
-/// Uses a part of a hash as the hash.
+/// A hasher for keys that are hashes already: it takes some of their bits.
 #[derive(Debug, Default)]
 pub(super) struct Hashed(u64);
 

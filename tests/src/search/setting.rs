@@ -33,8 +33,8 @@ pub struct Faults {
     pub stamps: StampChoice,
     /// The most writes in one history.
     pub writes: u8,
-    /// How many steps less than requested its histories have, so that no family takes most of the
-    /// time.
+    /// The family is searched this many steps less deep than requested, so that no family takes most of
+    /// the time.
     pub shorter: usize,
 }
 
@@ -97,7 +97,7 @@ impl Faults {
     /// The families that test the minting rules.
     pub const FAMILIES: [Self; 4] = [Self::HAND_OFF, Self::LOSS, Self::CUT, Self::ALL];
 
-    /// The family in which this rule is needed.
+    /// Returns the family in which this rule is needed.
     #[must_use]
     pub const fn against(rule: Rule) -> Self {
         match rule {
@@ -108,7 +108,7 @@ impl Faults {
     }
 }
 
-/// What a search varies.
+/// The parameters of one search.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setting<'a> {
     pub(super) faults: Faults,

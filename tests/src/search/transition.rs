@@ -42,9 +42,9 @@ pub enum TransitionRule {
     Fencing,
     /// A new owner pulls the data of N - W + 1 old owners.
     PullFromEnough,
-    /// It pulls from an old owner only after that one has adopted the change.
+    /// A new owner pulls from an old owner only after that owner has adopted the change.
     PullFromAdopted,
-    /// While two rings count, a write needs a quorum in each.
+    /// While both rings are in force, a write needs a quorum in each.
     TwoQuorums,
     /// The change ends only when N - R + 1 old owners know that reads ask the new owners.
     AwaitReaders,
@@ -57,7 +57,7 @@ pub enum TransitionRule {
 }
 
 impl TransitionRule {
-    /// All of them.
+    /// All rules.
     pub const ALL: [Self; 8] = [
         Self::Fencing,
         Self::PullFromEnough,
@@ -70,7 +70,7 @@ impl TransitionRule {
     ];
 }
 
-/// What a search varies.
+/// The parameters of one search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerChange {
     /// Replicas that must answer a read.
@@ -221,12 +221,12 @@ impl OwnerChange {
         OLD << self.replaced
     }
 
-    /// The owners of the key after the change.
+    /// Returns the owners of the key after the change.
     fn last(&self, state: &TransitionState) -> NodeSet {
         if state.aborted { OLD } else { self.coming() }
     }
 
-    /// The two sets of owners in which a write needs its quorum under this ring.
+    /// Returns the two sets of owners in which a write needs its quorum under this ring.
     fn writing(&self, state: &TransitionState, epoch: u8) -> (NodeSet, NodeSet) {
         match epoch {
             STABLE => (OLD, OLD),
@@ -418,7 +418,7 @@ impl OwnerChange {
 }
 
 impl TransitionState {
-    /// A hash that identifies the state.
+    /// Returns a hash that identifies the state.
     fn name(&self) -> u64 {
         let mut hasher = Xxh3Default::new();
         self.hash(&mut hasher);
@@ -430,7 +430,7 @@ fn each(nodes: NodeSet) -> impl Iterator<Item = u8> {
     (0..8).filter(move |node| nodes & 1 << node != 0)
 }
 
-/// The steps to the last state.
+/// Returns the steps to the last state.
 fn way(origins: &[(u32, TransitionStep)]) -> Vec<TransitionStep> {
     let mut steps = Vec::new();
     let mut at = origins.len() - 1;

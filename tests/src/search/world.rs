@@ -18,7 +18,7 @@ const FALLBACK: usize = 3;
 const CLIENTS: usize = 2;
 /// Nodes that must have a write on disk before it is acknowledged.
 const QUORUM: u32 = 2;
-/// What a node does: writes for a client, or receives what another node sends.
+/// The tags of a node's steps: it writes for a client, or receives a state from another node.
 const WRITES: u8 = 0;
 const RECEIVES: u8 = 1;
 /// Most writes in one history.
@@ -78,7 +78,7 @@ impl ModelState {
         }
     }
 
-    /// Equal for states that only differ by the numbers of the clients.
+    /// Returns a hash that is equal for states that differ only in the numbering of the clients.
     pub(super) fn hash(&self) -> u64 {
         let mut bytes = [0; NODES * 10 + CLIENTS * 4 + WRITES_MAX * 5 + 4];
         let mut rest = &mut bytes[..];
@@ -340,7 +340,7 @@ impl ModelState {
         }
     }
 
-    /// The promise that is broken in this state, if any.
+    /// Returns the promise that is broken in this state, if any.
     pub(super) fn broken(&self, setting: &Setting<'_>, pool: &mut Pool) -> Option<Violation> {
         let mut union = 0;
         // Merges twice, so that operation ids known to the last node also affect the containers
@@ -364,7 +364,7 @@ impl ModelState {
             return Some(Violation::AppliedTwice);
         }
         if setting.faults.stamps != StampChoice::None {
-            // Only one of several concurrent writes is kept, so the others are not lost.
+            // With last-write-wins, a concurrent write that is discarded does not count as lost.
             return None;
         }
         let must_live = self.acked & events & !replaced;
@@ -380,7 +380,7 @@ fn uuid(node: usize) -> NodeUuid {
     NodeUuid::new(node as u128 + 1)
 }
 
-/// The minter of a node, after the epochs that this process has used.
+/// Returns the minter of a node, after the epochs that this process has used.
 fn minter(at: usize, node: ModelNode) -> Minter {
     let mut minter = Minter::new(uuid(at), node.boot.into(), u64::MAX);
     for _ in node.boot..node.next {
@@ -406,7 +406,7 @@ fn request(write: usize, context: Context) -> Write {
     }
 }
 
-/// The product's predicates, without the rules that are left out.
+/// Returns the minting rule that demands a new epoch, skipping the rules that the search leaves out.
 fn demanded(
     setting: &Setting<'_>,
     at: usize,

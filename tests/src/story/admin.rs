@@ -176,14 +176,14 @@ impl Story {
         Some(plan.digest)
     }
 
-    /// The newest configuration that any node has adopted.
+    /// Returns the newest configuration that any node has adopted.
     #[must_use]
     pub fn config(&self) -> Arc<ClusterConfig> {
         Arc::clone(self.world.rings.newest())
     }
 
-    /// True if all running nodes have the newest ring, it is stable, and no node holds records that
-    /// it does not own.
+    /// Returns true if all running nodes have the newest ring, it is stable, and no node holds records
+    /// that it does not own.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let newest = self.config();
@@ -196,7 +196,7 @@ impl Story {
                 })
     }
 
-    /// True if a node reports that the change has ended and all nodes have delivered their
+    /// Returns true if a node reports that the change has ended and all nodes have delivered their
     /// records.
     pub fn is_told_done(&mut self, by: usize) -> bool {
         let told = self.ring(by, RingRequest::Transfers);
@@ -223,7 +223,7 @@ impl Story {
     }
 }
 
-/// The request that commits a plan.
+/// Returns the request that commits a plan.
 #[must_use]
 pub fn commit(digest: &str) -> RingRequest {
     RingRequest::Commit {

@@ -10,7 +10,7 @@ use quorate_gossip::Instant;
 /// Unix milliseconds at the start of every run.
 const WALL_START_MS: u64 = 1_700_000_000_000;
 
-/// The true time in unix milliseconds.
+/// Returns the true time in unix milliseconds.
 #[must_use]
 pub const fn unix_ms(now: u64) -> u64 {
     WALL_START_MS + now / 1_000_000
@@ -24,11 +24,12 @@ pub struct Clock {
     wall_offset_ms: u64,
 }
 
-/// Added to each offset, so that the sum is never negative.
+/// A bias that is added to each clock offset, so that the stored offset is never negative.
 const OFFSET_ZERO_MS: u64 = 1 << 32;
 
 impl Clock {
-    /// A clock that gains `drift_ppm` millionths and is `wall_offset_ms` ahead of the true time.
+    /// Returns a clock that gains `drift_ppm` millionths and is `wall_offset_ms` ahead of the true
+    /// time.
     #[must_use]
     pub fn new(drift_ppm: u64, wall_offset_ms: i64) -> Self {
         let mut clock = Self {
@@ -62,7 +63,7 @@ impl Clock {
         }
     }
 
-    /// The world's time at which the node's monotonic clock reaches `instant`.
+    /// Returns the world's time at which the node's monotonic clock reaches `instant`.
     #[must_use]
     pub fn world_time(&self, instant: Instant) -> u64 {
         let mono = instant.as_nanos();

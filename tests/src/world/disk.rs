@@ -48,7 +48,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// An empty disk.
+    /// Returns an empty disk.
     #[must_use]
     pub fn new(options: DiskOptions, mut rng: Rng) -> Self {
         let chance = Pcg64Mcg::seed_from_u64(rng.word());
@@ -79,13 +79,13 @@ impl Disk {
         self.worker.execute(vec![command])
     }
 
-    /// How long a scan takes if it is not answered at once.
+    /// Returns how long a scan takes if it is not answered at once.
     pub fn time_of_page(&mut self) -> u64 {
         let time = self.options.sync_min + self.rng.exponential(self.options.sync_mean);
         if self.slow { time * SLOWDOWN } else { time }
     }
 
-    /// When a node learns of a commit that ends now. It learns of commits in their order.
+    /// Returns when the node learns of a commit that ends now. Nodes learn of commits in their order.
     pub fn told_at(&mut self, now: u64) -> u64 {
         if self.options.told_mean != 0 {
             let after = self.rng.exponential(self.options.told_mean);
@@ -94,7 +94,7 @@ impl Disk {
         self.told.max(now)
     }
 
-    /// When the node will know all finished commits, if it does not yet.
+    /// Returns when the node will have learned of all finished commits, or `None` if it has already.
     #[must_use]
     pub fn is_ahead(&self, now: u64) -> Option<u64> {
         (now < self.told).then_some(self.told)
@@ -150,7 +150,7 @@ impl Disk {
         self.worker.engine_mut().crash(&mut self.chance);
     }
 
-    /// The objects deleted since the last call.
+    /// Returns the objects deleted since the last call.
     pub fn take_deleted(&mut self) -> BTreeSet<Bytes> {
         mem::take(&mut self.deleted)
     }
@@ -161,7 +161,8 @@ impl Disk {
         self.hints_gone.extend(gone);
     }
 
-    /// What a group is about to delete from a table, except what it quarantines.
+    /// Returns the entries that a group of commands is about to delete from a table, except those that
+    /// it quarantines.
     fn gone(&self, group: &[Command], table: Table) -> Vec<(Bytes, Bytes)> {
         let kept = group.iter().filter(|command| !quarantining(command));
         let keys = kept.flat_map(|command| deleted_in(command, table));
@@ -169,17 +170,17 @@ impl Disk {
         held.collect()
     }
 
-    /// The records deleted since the last call, with their contents.
+    /// Returns the records deleted since the last call, with their contents.
     pub fn take_objects_gone(&mut self) -> Vec<(Bytes, Bytes)> {
         mem::take(&mut self.objects_gone)
     }
 
-    /// The hints deleted since the last call, with their contents.
+    /// Returns the hints deleted since the last call, with their contents.
     pub fn take_hints_gone(&mut self) -> Vec<(Bytes, Bytes)> {
         mem::take(&mut self.hints_gone)
     }
 
-    /// The keys of all hints.
+    /// Returns the keys of all hints.
     #[must_use]
     pub fn hints(&self) -> Vec<Bytes> {
         let engine = self.worker.engine();
@@ -200,19 +201,19 @@ impl Disk {
         opened
     }
 
-    /// Commits at once: for the writes of a process before it serves.
+    /// Commits a command at once. A process uses this for the writes at its start.
     pub fn commit_now(&mut self, command: Command) -> Vec<Completion> {
         self.worker.execute([command])
     }
 
-    /// The synced value of a key.
+    /// Returns the synced value of a key.
     #[must_use]
     pub fn synced(&self, table: Table, key: &[u8]) -> Option<Bytes> {
         // With `durability = sync` every commit is synced before it is visible.
         self.worker.engine().get(table, key).ok().flatten()
     }
 
-    /// The stored sums of the Merkle trees.
+    /// Returns the stored sums of the Merkle trees.
     #[must_use]
     pub fn trees(&self) -> Vec<(Bytes, Bytes)> {
         let engine = self.worker.engine();
@@ -246,19 +247,19 @@ impl Disk {
         self.worker.engine_mut().set_full(full);
     }
 
-    /// Number of commits that took longer than usual.
+    /// Returns the number of commits that took longer than usual.
     #[must_use]
     pub const fn slow_commits(&self) -> u64 {
         self.slow_commits
     }
 
-    /// Whether it is slow.
+    /// Returns whether the disk is slow.
     #[must_use]
     pub const fn is_slow(&self) -> bool {
         self.slow
     }
 
-    /// Whether there is no space left.
+    /// Returns whether there is no space left.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.full
@@ -275,7 +276,7 @@ impl Disk {
         }
     }
 
-    /// A backup of the directory in its present state.
+    /// Returns a backup of the directory in its present state.
     #[must_use]
     pub fn snapshot(&self) -> Image {
         self.worker.engine().snapshot()
@@ -306,7 +307,7 @@ impl Disk {
         self.worker.engine_mut().lose_block(gap);
     }
 
-    /// Where objects may be missing, because blocks were lost.
+    /// Returns where objects may be missing, because blocks were lost.
     #[must_use]
     pub fn gaps(&self) -> Vec<Gap> {
         self.worker.engine().gaps().collect()
@@ -351,7 +352,7 @@ fn deleted_in(command: &Command, wanted: Table) -> impl Iterator<Item = &Bytes> 
     })
 }
 
-/// Whether a command moves what it deletes to the quarantine.
+/// Returns whether a command moves what it deletes to the quarantine.
 fn quarantining(command: &Command) -> bool {
     let Command::Write { writes, .. } = command else {
         return false;

@@ -40,13 +40,13 @@ impl<E> EventQueue<E> {
         self.events.iter().flatten()
     }
 
-    /// The number of planned events.
+    /// Returns the number of planned events.
     #[must_use]
     pub fn pending(&self) -> usize {
         self.order.len()
     }
 
-    /// The time of the next event.
+    /// Returns the time of the next event.
     #[must_use]
     pub fn next_at(&self) -> Option<u64> {
         self.order.peek().map(|Reverse((at, ..))| *at)

@@ -39,7 +39,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The layout of these keys on the founding members.
+    /// Returns the layout of these keys on the founding members.
     ///
     /// # Panics
     ///
@@ -82,7 +82,7 @@ impl Layout {
         self.record_keys.push(key);
     }
 
-    /// The owners of a strong key in the founding ring, and the key of its record.
+    /// Returns the owners of a strong key in the founding ring, and the key of its record.
     ///
     /// # Panics
     ///
@@ -105,8 +105,8 @@ impl Layout {
             .expect("the ring has no other members")
     }
 
-    /// Updates the owners of all keys for a new ring. Former owners keep their place in
-    /// `owner_names`, because answers in flight may still name them.
+    /// Updates the owners of all keys for a new ring. Former owners stay in `owner_names`, because
+    /// answers in flight may still name them.
     pub fn follow(&mut self, ring: &Ring, replicas: u8) {
         for (at, key) in self.record_keys.iter().enumerate() {
             let owners = ring.owners(Token::new(key.token), Placement::new(replicas));
@@ -119,21 +119,21 @@ impl Layout {
         }
     }
 
-    /// The member with this name.
+    /// Returns the member with this name.
     #[must_use]
     pub fn member(name: &str) -> Member {
         Member::new(name, "127.0.0.1:7400", "default", 1).expect("the simulator's names are good")
     }
 
-    /// The founding ring.
+    /// Returns the founding ring.
     #[must_use]
     pub fn ring(&self) -> Arc<Ring> {
         Arc::clone(&self.ring)
     }
 }
 
-/// The buckets of every run: the default one, and one with last-write-wins. In some runs there is a
-/// strong one as well.
+/// Returns the buckets of every run: the default one, and one with last-write-wins. In some runs there
+/// is a strong one as well.
 ///
 /// # Panics
 ///

@@ -48,11 +48,11 @@ struct Link {
     clogged_until: u64,
     free_at: u64,
     slowness: u64,
-    /// By what factor it is slower at present.
+    /// The factor by which the link is slower than usual at present.
     burden: u64,
     last_arrival: u64,
-    /// Messages that were held back before the link was restored arrive until then. Without
-    /// reordering, later ones wait for them.
+    /// The time until which held-back messages still arrive after the link was restored. Without
+    /// reordering, later messages wait for them.
     held_until: u64,
 }
 
@@ -114,7 +114,7 @@ impl Network {
         Arrivals { first, second }
     }
 
-    /// How long a link needs to transmit this many bytes.
+    /// Returns how long a link needs to transmit this many bytes.
     fn transmission(&self, bytes: usize) -> u64 {
         let nanos = bytes as u64 * 1_000_000_000;
         nanos.checked_div(self.options.bandwidth).unwrap_or(0)
@@ -139,7 +139,7 @@ impl Network {
         link.last_arrival
     }
 
-    /// The usual delay, and an extra delay that is mostly zero.
+    /// Returns the usual delay, and an extra delay that is mostly zero.
     fn delay(&mut self) -> (u64, u64) {
         let delay = self.options.delay_min + self.rng.exponential(self.options.delay_mean);
         let long = self.rng.chance(self.options.tail);
@@ -166,13 +166,13 @@ impl Network {
         self.links[from * self.nodes + to].cut = cut;
     }
 
-    /// Whether the link from one node to another is cut.
+    /// Returns whether the link from one node to another is cut.
     #[must_use]
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
         self.links[from * self.nodes + to].cut
     }
 
-    /// Whether some links are slower than usual.
+    /// Returns whether some links are slower than usual.
     #[must_use]
     pub fn has_slow_links(&self) -> bool {
         self.links.iter().any(|link| link.burden > 1)
@@ -184,7 +184,8 @@ impl Network {
         link.clogged_until = link.clogged_until.max(until);
     }
 
-    /// From when on a link carries what is sent at once; none while it is cut.
+    /// Returns the time from which a link delivers without holding messages back, or `None` while it is
+    /// cut.
     #[must_use]
     pub fn open_from(&self, from: usize, to: usize) -> Option<u64> {
         let link = &self.links[from * self.nodes + to];

@@ -1,8 +1,8 @@
-//! The simulator's own random numbers, frozen so that a saved seed means the same run for ever.
+//! The simulator's own random numbers, so that a seed draws the same numbers in every build.
 //!
 //! A library might change its distributions. So this is PCG RXS-M-XS with 64 bits of state, with
 //! helpers for whole numbers only, since floating point differs between machines. Every part of the
-//! world has its own stream, so a new fault does not change the workload of old seeds.
+//! world has its own stream, so a change to one part leaves the choices of the others as they are.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub struct Rng {
 }
 
 impl Rng {
-    /// The stream named `stream` of a run's `seed`.
+    /// Returns the stream named `stream` of a run's `seed`.
     #[must_use]
     pub fn new(seed: u64, stream: u64) -> Self {
         let mut rng = Self {
@@ -37,29 +37,29 @@ impl Rng {
         (word >> 43) ^ word
     }
 
-    /// A number in `0..bound`; zero if `bound` is zero.
+    /// Returns a number in `0..bound`; zero if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         let wide = u128::from(self.word()) * u128::from(bound);
         u64::try_from(wide >> 64).expect("the high half of a 128-bit product has 64 bits")
     }
 
-    /// A number in `low..=high`.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// An index into something of this length.
+    /// Returns an index into something of this length.
     pub fn index(&mut self, len: usize) -> usize {
         let bound = u64::try_from(len).expect("lengths have at most 64 bits");
         usize::try_from(self.below(bound)).expect("below a length")
     }
 
-    /// A random item.
+    /// Returns a random item.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         &items[self.index(items.len())]
     }
 
-    /// True with this probability, in millionths.
+    /// Returns true with this probability, in millionths.
     pub fn chance(&mut self, per_million: u32) -> bool {
         per_million > 0 && self.below(1_000_000) < u64::from(per_million)
     }
@@ -74,13 +74,13 @@ impl Rng {
         u64::try_from(scaled).unwrap_or(u64::MAX)
     }
 
-    /// A duration between two others, both included.
+    /// Returns a duration between two others, both included.
     pub fn duration(&mut self, low: Duration, high: Duration) -> u64 {
         self.between(nanos(low), nanos(high))
     }
 }
 
-/// A duration in nanoseconds, the world's unit.
+/// Returns a duration in nanoseconds, the world's unit.
 ///
 /// # Panics
 ///

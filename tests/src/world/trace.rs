@@ -20,7 +20,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// An empty trace.
+    /// Returns an empty trace.
     #[must_use]
     pub fn new(print: bool) -> Self {
         Self {
@@ -30,7 +30,7 @@ impl Trace {
         }
     }
 
-    /// Whether lines are printed. Callers check this first, because formatting takes time.
+    /// Returns whether lines are printed. Callers check this first, because formatting takes time.
     #[must_use]
     pub const fn prints(&self) -> bool {
         self.print
@@ -54,7 +54,7 @@ impl Trace {
         }
     }
 
-    /// The hash so far.
+    /// Returns the hash so far.
     #[must_use]
     pub const fn hash(&self) -> u64 {
         self.hash
@@ -67,7 +67,7 @@ impl Trace {
     }
 }
 
-/// A hash of a message's contents that does not depend on its encoding.
+/// Returns a hash of a message's contents that does not depend on its encoding.
 #[must_use]
 pub fn fingerprint(message: &Message) -> u64 {
     match message {
@@ -124,7 +124,7 @@ fn name(kind: u64, id: RpcId, bytes: &[u8]) -> u64 {
 
 const HEAD_BYTES: usize = 64;
 
-/// The beginning of what a value prints. Nothing is formatted beyond it.
+/// The first bytes of a value's `Debug` output. Formatting stops when they are full.
 #[derive(Default)]
 struct Head {
     bytes: Vec<u8>,
@@ -134,7 +134,7 @@ impl Head {
     fn of(value: &impl fmt::Debug) -> Self {
         use fmt::Write as _;
         let mut head = Self::default();
-        // The error says that there is enough.
+        // `Head` returns an error to stop the formatting when it is full.
         let _ = write!(head, "{value:?}");
         head
     }
@@ -151,7 +151,7 @@ impl fmt::Write for Head {
     }
 }
 
-/// The approximate size of a message on a link in bytes, computed without encoding it.
+/// Returns the approximate size of a message on a link in bytes, computed without encoding it.
 #[must_use]
 #[expect(
     clippy::wildcard_enum_match_arm,

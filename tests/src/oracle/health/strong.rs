@@ -1,4 +1,4 @@
-//! Decides whether a request for a strong key was owed an answer.
+//! Decides whether a request for a strong key had to succeed.
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, Token};
@@ -17,11 +17,11 @@ use crate::{
     world::{World, layout::TOKEN_SEED},
 };
 
-/// A write that takes so long may be sent to a second owner, as a retry.
+/// A write that takes longer than this may be sent to a second owner, as a retry.
 const LATE: u64 = 250_000_000;
 
 impl World {
-    /// A node answers a request. If that is for a strong key, it may refuse only for a reason.
+    /// Checks that a node refuses a request for a strong key only if it lacks a healthy majority.
     pub(crate) fn check_strong_refusal(
         &mut self,
         node: usize,
@@ -69,8 +69,8 @@ impl World {
         }
     }
 
-    /// Whether the key had its majorities under every configuration that a node may have followed since
-    /// the request `began`.
+    /// Returns whether the key had its majorities under every configuration that a node may have
+    /// followed since the request `began`.
     fn is_strong_answer_owed(&self, node: usize, key: &Bytes, began: u64) -> bool {
         let options = &self.options;
         let is_prompt = options.delivers_in_time() && options.strong.late == 0;
@@ -84,8 +84,8 @@ impl World {
             && configs.all(|config| has_majorities(config, token, options.replicas, &healthy))
     }
 
-    /// Nodes that have been well, and have heard this one and each other, since then. A node that has
-    /// lost its directory, or has damaged records, does not vote for some time.
+    /// Returns the nodes that have been healthy, and could reach `node` and each other, since the given
+    /// time. A node that has lost its directory, or has damaged records, does not vote for some time.
     fn voters_around(&self, node: usize, since: u64) -> Vec<NodeId> {
         let mut healthy: Vec<usize> = Vec::new();
         for other in [node].into_iter().chain(0..self.processes.len()) {

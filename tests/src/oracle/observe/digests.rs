@@ -7,11 +7,11 @@ use crate::world::trace::weight;
 /// Answers that replicas sent to reads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DigestCounts {
-    /// With full records.
+    /// The number of answers with full records.
     pub whole: u64,
-    /// Digests: records without values.
+    /// The number of digests, which are records without values.
     pub digest: u64,
-    /// Approximate size of all of them in bytes.
+    /// The approximate size of all answers, in bytes.
     pub bytes: u64,
 }
 

@@ -15,7 +15,7 @@ use crate::{
 };
 
 impl World {
-    /// A node deletes a tombstone, or compacts a clock.
+    /// Checks that a node may delete a tombstone, or compact a clock.
     pub(crate) fn check_collected(&mut self, node: usize, event: &NodeEvent) {
         let NodeEvent::Collected {
             key,
@@ -27,7 +27,7 @@ impl World {
             return;
         };
         if key.bucket != self.layout.bucket {
-            // The histories of strong keys show whether anything was lost.
+            // For strong keys, the linearizability checker finds whatever was lost.
             return;
         }
         let (generation, gone) = (*generation, *gone);
@@ -118,7 +118,7 @@ impl World {
         Ok(())
     }
 
-    /// No garbage-collected version may be live on any disk; a dot is never used again.
+    /// Checks that no garbage-collected version is live on any disk.
     pub(crate) fn check_the_dead(&self) -> Ruling {
         for (key, dead) in &self.dead_clocks {
             for node in 0..self.processes.len() {
@@ -156,7 +156,7 @@ impl World {
     }
 }
 
-/// The records of a key in a message, unless their generation is below `least`.
+/// Returns the records of a key in a message, unless their generation is below `least`.
 fn records(message: &Message, name: &RecordKey, least: u64) -> Vec<Bytes> {
     let mut found = Vec::new();
     let mut look = |key: &RecordKey, record: &Bytes, generation: u64| {

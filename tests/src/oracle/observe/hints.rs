@@ -16,7 +16,7 @@ use crate::{
     world::World,
 };
 
-/// A replica that has not answered for so long is silent, in nanoseconds.
+/// A replica counts as silent after this many nanoseconds without an answer.
 const SILENT: u64 = 10_000_000;
 
 /// Counts of hints and fallbacks.
@@ -53,7 +53,7 @@ impl HintCounts {
         self.lost += matches!(event, Event::HintLost { .. }) as u64;
     }
 
-    /// The counts by name, for the summary.
+    /// Returns the counts by name, for the summary.
     #[must_use]
     pub const fn named(&self) -> [(&'static str, u64); 6] {
         [
@@ -165,7 +165,7 @@ impl World {
         }
     }
 
-    /// Whether a hint on a node's synced disk covers an operation.
+    /// Returns whether a hint on a node's synced disk covers an operation.
     pub(crate) fn is_kept(&self, node: usize, index: OpIndex) -> bool {
         let op = self.history.op(index);
         let key = &self.layout.record_keys[place(op.key)];
@@ -178,7 +178,7 @@ impl World {
         })
     }
 
-    /// The hints of a key on a node's synced disk.
+    /// Returns the hints of a key on a node's synced disk.
     pub fn hints_of(&self, node: usize, key: u32) -> impl Iterator<Item = Bytes> + '_ {
         let key = &self.layout.record_keys[place(key)];
         let disk = &self.processes[node].disk;
@@ -187,7 +187,7 @@ impl World {
             .filter_map(move |owner| disk.synced(Table::Hints, &key.hint_store_key(owner.id)))
     }
 
-    /// The first node that still keeps hints, or does not know whether it does.
+    /// Returns the first node that still keeps hints, or does not know whether it does.
     pub(crate) fn keeps_hints(&self) -> Option<Broken> {
         self.survivors().find_map(|process| {
             let count = process.disk.hints().len();

@@ -12,8 +12,7 @@ use crate::{
 };
 
 impl World {
-    /// The first node has adopted a configuration. If reads switch to its ring, the new owners must
-    /// hold everything.
+    /// If reads switch to the ring of this configuration, checks that the new owners hold all data.
     pub(crate) fn check_moved(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
         if before.phase != Phase::Moving || config.phase != Phase::Switched {
             return;

@@ -12,7 +12,7 @@ use crate::{
 const MS: u64 = 1_000_000;
 
 impl World {
-    /// A write has got a stamp.
+    /// Checks the stamp that a write has got.
     pub(super) fn check_stamp(&mut self, index: OpIndex, stamp: Stamp) {
         let time_ms = unix_ms(self.now).saturating_add_signed(self.workload.time_offset_ms);
         let op = self.history.op(index);
