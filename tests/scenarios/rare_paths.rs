@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use quorate_core::runtime::event::{Event, Mark};
-use quorate_ring::Phase;
 use quorate_sim::{
     Options,
     faults::nemesis::Fault,
@@ -109,8 +108,14 @@ fn an_emptied_directory_answers_no_read_alone_after_a_restart() {
     story.world.isolate(b);
     story.world.start(b);
     story.wait(15_000);
-    assert!(story.has_reported(b, |event| matches!(event, Event::Rebuilding { .. })));
     assert_eq!(story.get(b, KEY, 1).code(), Some(ErrorCode::Unavailable));
+    let is_rebuilt = |story: &Story| story.has_reported(b, |event| *event == Event::Rebuilt);
+    assert!(!is_rebuilt(&story));
+    story.world.network.mend();
+    story.world.start(a);
+    story.world.start(c);
+    story.wait(20_000);
+    assert!(is_rebuilt(&story));
     story.end();
 }
 
@@ -151,28 +156,28 @@ fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
     story.end();
 }
 
-/// A node that rejoins the ring quarantines what it held before. Writes that reach it before it has
-/// adopted the new ring must be stored after that quarantine.
+/// A founder loses its directory while it rejoins the ring. It starts from the founding ring, learns
+/// that it has been outside, and quarantines its records. Writes that have waited for the new ring must
+/// be stored after that quarantine.
 #[test]
 fn a_node_that_rejoins_does_not_quarantine_the_writes_that_waited_for_it() {
     let mut options = Options::calm(607);
     options.nodes = 4;
-    options.workload.keys = 20;
+    options.workload.keys = 100;
     let mut story = Story::with(options);
     let digest = story.stage(0, &[(Stage::Leave, 3)]);
     story.ring(0, commit(&digest)).expect("it is agreed on");
     story.wait(10_000);
     story.wait_until_settled();
     let digest = story.stage(0, &[(Stage::Join, 3)]);
+    story.ring(0, commit(&digest)).expect("it is agreed on");
+    story.world.replace_directory(3, None, Image::default());
+    story.world.start(3);
     story.world.processes[3].disk.set_slow(true);
-    story.start_ring(0, commit(&digest));
-    let deadline = story.world.now + 1_000 * MS;
-    while story.config().phase != Phase::Moving && story.world.now < deadline {
-        story.world.step();
-    }
-    for key in 0..20 {
+    for key in 0..100 {
         let op = story.prepare(key, false, None, Condition::None);
         story.start(0, op);
+        story.wait(2);
     }
     story.wait(5_000);
     assert!(story.has_reached(3, Mark::RequestPostponed));
