@@ -131,10 +131,14 @@ impl World {
             watched: None,
         };
         let mut is_new = false;
-        let queue = self.redis_queues.queues.entry((node, key)).or_insert_with(|| {
-            is_new = true;
-            KeyQueue::new(STRONG_BUCKET.to_owned(), name(key), true)
-        });
+        let queue = self
+            .redis_queues
+            .queues
+            .entry((node, key))
+            .or_insert_with(|| {
+                is_new = true;
+                KeyQueue::new(STRONG_BUCKET.to_owned(), name(key), true)
+            });
         queue.push(job);
         if is_new {
             self.advance_queue(node, key, None);

@@ -65,9 +65,9 @@ impl fmt::Display for Judge {
 /// The programs that run the judges, built from a copy with planted bugs.
 #[derive(Debug)]
 pub(super) struct Programs {
-    unit_tests: PathBuf,
-    scenarios: PathBuf,
-    simulator: PathBuf,
+    pub(super) unit_tests: PathBuf,
+    pub(super) scenarios: PathBuf,
+    pub(super) simulator: PathBuf,
 }
 
 impl Programs {

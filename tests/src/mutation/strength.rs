@@ -68,7 +68,7 @@ struct BugSearch<'a, Say> {
 ///
 /// If a bug cannot be planted or built, or a file cannot be read or written.
 pub fn strength(options: &Strength, say: impl Fn(&str) + Sync) -> Result<bool, StrengthError> {
-    let mut mutants = mutant::all(&options.source)?;
+    let mutants = mutant::all(&options.source)?;
     for name in &options.only {
         if !mutants.iter().any(|mutant| mutant.name == *name) {
             return Err(StrengthError::Unknown(name.clone()));
@@ -77,6 +77,16 @@ pub fn strength(options: &Strength, say: impl Fn(&str) + Sync) -> Result<bool, S
     let table = Table::load(&options.source, &mutants)?;
     let planted = mutant::plant(&mutants, &options.source)?;
     let programs = Programs::build(&Scratch::new(&options.source, &options.scratch, planted)?)?;
+    search_with(programs, table, mutants, options, say)
+}
+
+fn search_with(
+    programs: Programs,
+    table: Table,
+    mut mutants: Vec<Mutant>,
+    options: &Strength,
+    say: impl Fn(&str) + Sync,
+) -> Result<bool, StrengthError> {
     let found_file = options.scratch.join(FOUND_FILE);
     if !options.resume || !found_file.exists() {
         fs::write(&found_file, "")?;
@@ -195,7 +205,60 @@ fn failure(output: &Output) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
+
+    /// Stands in for all three programs. Seed 0 fails even without a bug.
+    const PROGRAM: &str = r#"#!/bin/sh
+case "$QUORATE_PLANTED $*" in
+  *--list) echo "module::check: test" ;;
+  *"--seed 0 "* | "a "*"--seed 1 "*) echo "durability broken at 1.5: gone"; exit 1 ;;
+  "b --exact module::check") exit 101 ;;
+esac
+"#;
+
+    #[test]
+    fn results_are_written_as_they_come_and_a_resumed_run_skips_the_found_bugs() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, program) = (dir.path(), dir.path().join("program"));
+        let readme = root.join("tests/mutants/README.md");
+        fs::create_dir_all(readme.parent().unwrap()).unwrap();
+        fs::write(&readme, "").unwrap();
+        fs::write(&program, PROGRAM).unwrap();
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        let bugs = ["a", "b", "c"].map(|name| Mutant {
+            name: name.to_owned(),
+            breaks: "all".to_owned(),
+            edits: Vec::new(),
+        });
+        let run = |resume| {
+            let options = Strength {
+                source: root.to_owned(),
+                scratch: root.to_owned(),
+                only: Vec::new(),
+                resume,
+                seeds: 3,
+                jobs: 2,
+            };
+            let programs = Programs {
+                unit_tests: program.clone(),
+                scenarios: program.clone(),
+                simulator: program.clone(),
+            };
+            let table = Table::load(root, &bugs).unwrap();
+            let said = Mutex::new(Vec::new());
+            let say = |line: &str| said.lock().unwrap().push(line.to_owned());
+            assert!(!search_with(programs, table, bugs.to_vec(), &options, say).unwrap());
+            said.into_inner().unwrap()
+        };
+        assert!(run(false).contains(&"seed 0 fails without a planted bug".to_owned()));
+        let rows = "| `a` | all | seed 1 | durability |\n\
+            | `b` | all | unit test `check` | an assertion |\n\
+            | `c` | all | – | **missed** |\n";
+        assert!(fs::read_to_string(&readme).unwrap().ends_with(rows));
+        assert!(run(true).last().unwrap().starts_with("of 1 planted bugs"));
+    }
 
     fn order(last: &str) -> Vec<String> {
         let tests = [Judge::UnitTest("a::b".into()), Judge::Scenario("c".into())];

@@ -158,7 +158,8 @@ impl Story {
             });
             let mut told = self.ring(by, asked.clone());
             // If messages are lost, not all nodes may have confirmed it in time.
-            let unknown = |told: &RingResult| matches!(told, Err(Some(e)) if e.code == ErrorCode::UnknownOutcome);
+            let unknown =
+                |it: &RingResult| matches!(it, Err(Some(e)) if e.code == ErrorCode::UnknownOutcome);
             while unknown(&told) {
                 told = self.ring(by, asked.clone());
             }
