@@ -229,8 +229,14 @@ impl World {
         self.rule(ruling);
     }
 
-    fn receipt(&mut self, node: usize, config: &ClusterConfig, asker: NodeId, id: RpcId) -> Ruling {
-        let asked = (asker, id);
+    fn receipt(
+        &mut self,
+        node: usize,
+        config: &ClusterConfig,
+        sender: NodeId,
+        id: RpcId,
+    ) -> Ruling {
+        let asked = (sender, id);
         self.speaks(node, config, "gives a receipt")?;
         let known = &mut self.message_oracle.life(node).taken;
         let Some(taken) = known.get(&asked).copied() else {

@@ -35,10 +35,10 @@ const KNOBS: [Knob; 51] = [
     ("slow_restore", |o| o.classes.slow_restore = false),
     ("disk_loss", |o| o.muted.push("disk_loss")),
     ("missed_replacement", |o| {
-        o.classes.missed_replacement = false
+        o.classes.missed_replacement = false;
     }),
     ("crash_in_quarantine", |o| {
-        o.classes.crash_in_quarantine = false
+        o.classes.crash_in_quarantine = false;
     }),
     ("late_reads", |o| o.disk.reads_at_once = true),
     ("late_pages", |o| o.disk.scans = Scans::AtOnce),
