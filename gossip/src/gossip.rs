@@ -61,14 +61,15 @@ struct Row {
     refute_until: Instant,
     /// True if the last probe got no answer.
     missed: bool,
-    /// The directory and boot number in the member's last message. They differ from those in
-    /// `update` until the new process has raised its incarnation above that of its predecessor.
+    /// The data directory and boot counter in the member's last message. After a restart, they
+    /// differ from those in `update` until the member has raised its incarnation above that of its
+    /// previous process.
     process: (NodeUuid, u64),
     distance: Distance,
 }
 
 impl Row {
-    /// The row of a node that has never been heard.
+    /// Returns the initial membership row for a node from which nothing was received yet.
     const fn new(now: Instant, node: NodeId) -> Self {
         Self {
             update: Update {
@@ -136,7 +137,8 @@ pub struct Gossip {
     number: u64,
     outputs: VecDeque<Output>,
     rng: Pcg64Mcg,
-    /// A separate generator for pages, so that they do not influence the order of probes.
+    /// A separate random generator for the exchange of membership pages, so that it does not change
+    /// the order of probes.
     pages: Pcg64Mcg,
 }
 
@@ -144,7 +146,7 @@ pub struct Gossip {
 const RETRY_PROBES: u32 = 2;
 
 impl Gossip {
-    /// A detector that assumes that every peer is up.
+    /// Returns a failure detector that starts with every peer up.
     #[must_use]
     pub fn new(
         config: Config,
@@ -199,7 +201,8 @@ impl Gossip {
         (self.me.uuid, self.me.boot)
     }
 
-    /// Continues under another data directory.
+    /// Changes the data directory that this node reports, after the directory has been given a new
+    /// uuid.
     pub fn rename(&mut self, uuid: NodeUuid, boot: u64) {
         (self.me.uuid, self.me.boot) = (uuid, boot);
         self.me.incarnation += 1;
@@ -298,7 +301,7 @@ impl Gossip {
             Kind::Ack(number) => self.acked(number),
             Kind::PingRequest { number, target } => self.relay(now, from, number, target),
             Kind::Nack(number) => self.nacked(number),
-            Kind::Push { first, last } => self.pushed(from, (first, last), &updates),
+            Kind::Push { first, last } => self.pushed(from, first, last, &updates),
             Kind::Pull => self.pulled(now),
         }
     }

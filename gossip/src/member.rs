@@ -5,9 +5,10 @@
 //! it has refuted cannot return.
 
 use quorate_ring::{NodeId, NodeUuid};
+use serde::{Deserialize, Serialize};
 
 /// The state of a member. Ordered: at equal incarnations the greater one wins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum State {
     /// It answers, or no probe has failed yet.
     Up = 1,
@@ -18,7 +19,8 @@ pub enum State {
 }
 
 /// An update about a member, as it is sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "UpdateRow", into = "UpdateRow")]
 pub struct Update {
     /// The member.
     pub node: NodeId,
@@ -30,6 +32,35 @@ pub struct Update {
     pub incarnation: u64,
     /// Its state.
     pub state: State,
+}
+
+/// An [`Update`] on the wire. It has no field names, so that a full probe fits into one datagram.
+#[derive(Serialize, Deserialize)]
+struct UpdateRow(NodeId, NodeUuid, u64, u64, State);
+
+impl From<Update> for UpdateRow {
+    fn from(update: Update) -> Self {
+        let Update {
+            node,
+            uuid,
+            boot,
+            incarnation,
+            state,
+        } = update;
+        Self(node, uuid, boot, incarnation, state)
+    }
+}
+
+impl From<UpdateRow> for Update {
+    fn from(UpdateRow(node, uuid, boot, incarnation, state): UpdateRow) -> Self {
+        Self {
+            node,
+            uuid,
+            boot,
+            incarnation,
+            state,
+        }
+    }
 }
 
 impl Update {

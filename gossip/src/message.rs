@@ -5,6 +5,7 @@
 //! delayed or overtaken.
 
 use quorate_ring::NodeId;
+use serde::{Deserialize, Serialize};
 
 use crate::member::Update;
 
@@ -14,7 +15,7 @@ pub const UPDATES_MAX: usize = 16;
 pub const PAGE_MAX: usize = 64;
 
 /// A message between detectors. Each contains the sender's own row, which shows that it is alive.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     /// The question or answer.
     pub kind: Kind,
@@ -25,7 +26,7 @@ pub struct Message {
 }
 
 /// The kinds of messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
     /// Asks for an ack with this number.
     Ping(u64),

@@ -23,10 +23,9 @@ use quorate_wire::{
 const PROTOCOL: &str = include_str!("../docs/protocol.md");
 const OPERATIONS: &str = include_str!("../docs/operations.md");
 const REFERENCE: &str = include_str!("../docs/reference.md");
-const GOLDEN: [&str; 3] = [
+const GOLDEN: [&str; 2] = [
     include_str!("../../client/wire/tests/wire.rs"),
-    include_str!("../core/src/message/wire/golden.rs"),
-    include_str!("../core/src/message/hint/tests.rs"),
+    include_str!("../core/src/message/tests/golden.txt"),
 ];
 
 /// The contents of all code blocks of one kind.
@@ -78,7 +77,7 @@ fn encoded_again(frame: &Frame) -> Bytes {
             frame::append(&mut out, frame.kind, frame.id, &reply).unwrap();
         }
         kind::CANCEL => frame::append_cancel(&mut out, frame.id),
-        kind::PEER_FIRST..=kind::PEER_LAST => {
+        kind::PEER_MESSAGE => {
             let message = wire::decode_frame(frame).unwrap();
             wire::append(&message, &mut out).unwrap();
         }
@@ -116,7 +115,13 @@ fn every_frame_in_the_protocol_is_what_the_code_writes() {
             "kind {} is not golden",
             frame.kind
         );
-        kinds.push(frame.kind);
+        // Messages between nodes share one kind. Their bodies begin with the variant's name.
+        let name = if frame.kind == kind::PEER_MESSAGE {
+            2 + usize::from(frame.body[1] & 31)
+        } else {
+            0
+        };
+        kinds.push((frame.kind, frame.body.slice(..name)));
     }
     kinds.sort_unstable();
     kinds.dedup();

@@ -21,9 +21,9 @@ pub enum BadRing {
     /// Damaged or cut off.
     #[error("not the bytes of a ring")]
     Damaged,
-    /// Written by a newer release.
-    #[error("ring format {0} is newer than this release")]
-    NewerFormat(u16),
+    /// Written in a format that this release does not read.
+    #[error("ring format {0} is not one that this release reads")]
+    OtherFormat(u16),
     /// A member that cannot be.
     #[error(transparent)]
     Member(#[from] MemberError),
@@ -87,8 +87,8 @@ impl Ring {
             return Err(BadRing::Damaged);
         }
         let format = u16::from_le_bytes(take(&mut rest)?);
-        if format > FORMAT {
-            return Err(BadRing::NewerFormat(format));
+        if format != FORMAT {
+            return Err(BadRing::OtherFormat(format));
         }
         let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
         let seed = u32::from_le_bytes(take(&mut rest)?);

@@ -19,9 +19,7 @@ use crate::{
 };
 
 const MAGIC: &[u8; 4] = b"QDCR";
-/// The newest format of configurations. It is written only while members join or leave, so that
-/// releases before 0.1.2 read all other configurations.
-pub const CONFIG_FORMAT: u16 = 3;
+const FORMAT: u16 = 1;
 /// Longest note in bytes.
 pub const NOTE_BYTES_MAX: usize = 1_000;
 /// Longest list of buckets in bytes.
@@ -369,8 +367,7 @@ impl ClusterConfig {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        let is_newest = !self.joining_or_leaving.is_empty();
-        out.extend(if is_newest { CONFIG_FORMAT } else { 2 }.to_le_bytes());
+        out.extend(FORMAT.to_le_bytes());
         out.extend(self.epoch.get().to_le_bytes());
         out.extend(self.previous.to_le_bytes());
         out.push(self.phase as u8);
@@ -386,9 +383,7 @@ impl ClusterConfig {
         for node in &self.dead {
             out.extend(node.get().to_le_bytes());
         }
-        if is_newest {
-            put_voters(&mut out, &self.joining_or_leaving);
-        }
+        put_voters(&mut out, &self.joining_or_leaving);
         out
     }
 
@@ -396,15 +391,15 @@ impl ClusterConfig {
     ///
     /// # Errors
     ///
-    /// If the bytes are damaged or of a newer format.
+    /// If the bytes are damaged or of another format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadRing> {
         let mut rest = bytes;
         if &take::<4>(&mut rest)? != MAGIC {
             return Err(BadRing::Damaged);
         }
         let format = u16::from_le_bytes(take(&mut rest)?);
-        if format > CONFIG_FORMAT {
-            return Err(BadRing::NewerFormat(format));
+        if format != FORMAT {
+            return Err(BadRing::OtherFormat(format));
         }
         let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
         let previous = u128::from_le_bytes(take(&mut rest)?);
@@ -420,21 +415,13 @@ impl ClusterConfig {
             .then(|| Ring::from_bytes(old))
             .transpose()?;
         let text = std::str::from_utf8(take_block(&mut rest)?).map_err(|_| BadRing::Damaged)?;
-        let buckets = if format < 2 {
-            &[]
-        } else {
-            take_block(&mut rest)?
-        };
+        let buckets = take_block(&mut rest)?;
         let voters = take_voters(&mut rest, MEMBERS_MAX)?;
         let mut dead = Vec::new();
         for _ in 0..take_count(&mut rest, MEMBERS_MAX)? {
             dead.push(NodeId::new(u64::from_le_bytes(take(&mut rest)?)));
         }
-        let joining_or_leaving = if format < 3 {
-            Vec::new()
-        } else {
-            take_voters(&mut rest, 2 * MEMBERS_MAX)?
-        };
+        let joining_or_leaving = take_voters(&mut rest, 2 * MEMBERS_MAX)?;
         let lacks = phase != Phase::Stable && old.is_none();
         let foreign = old.as_ref().is_some_and(|old| old.seed() != ring.seed());
         let long = text.len() > NOTE_BYTES_MAX || buckets.len() > BUCKETS_BYTES_MAX;

@@ -16,7 +16,7 @@ mod staged;
 mod token;
 
 pub use codec::BadRing;
-pub use config::{BUCKETS_BYTES_MAX, CONFIG_FORMAT, ClusterConfig, NOTE_BYTES_MAX, Phase, Voter};
+pub use config::{BUCKETS_BYTES_MAX, ClusterConfig, NOTE_BYTES_MAX, Phase, Voter};
 pub use ids::{NodeId, NodeUuid, RingEpoch};
 pub use member::{Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX};
 pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, Partitions};

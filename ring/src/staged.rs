@@ -191,8 +191,8 @@ impl Staged {
             return Err(BadRing::Damaged);
         }
         let format = u16::from_le_bytes(take(&mut rest)?);
-        if format > FORMAT {
-            return Err(BadRing::NewerFormat(format));
+        if format != FORMAT {
+            return Err(BadRing::OtherFormat(format));
         }
         let mut staged = Self::new(RingEpoch::new(u64::from_le_bytes(take(&mut rest)?)));
         let count = usize::from(u16::from_le_bytes(take(&mut rest)?));

@@ -10,9 +10,9 @@ use std::{
 
 use quorate_core::{
     identity,
-    identity::{META_CATALOGUE_KEY, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
+    identity::{META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
     message::Message,
-    node::{META_MEMBERS_KEY, Node, Options as NodeOptions, StoredRing},
+    node::{META_CONFIG_KEY, META_MEMBERS_KEY, Node, Options as NodeOptions, StoredRing},
     runtime::{
         api::{KnownMembers, Surroundings},
         limits::Limits,
@@ -157,9 +157,12 @@ impl Process {
         .expect("the identity on this disk is our own");
         let ticket = Ticket(0);
         self.disk.commit_now(Command::Write { ticket, writes });
-        let read = |key| Ok::<_, BadRing>(self.disk.synced(Table::Meta, key));
+        // The simulated cluster is founded with its buckets.
+        let founding =
+            |key| (key == META_CONFIG_KEY).then(|| layout::founding(ring, run).to_bytes().into());
+        let read =
+            |key| Ok::<_, BadRing>(self.disk.synced(Table::Meta, key).or_else(|| founding(key)));
         let stored_ring = StoredRing::read(read).expect("what this disk says of the ring is sound");
-        let founding = || Some(layout::catalogue(ring, run).to_bytes());
         let options = NodeOptions {
             me: self.id,
             ring: Arc::clone(ring),
@@ -168,10 +171,6 @@ impl Process {
             cluster_name: "simulated".to_owned(),
             context_key: ContextKey::new(CONTEXT_SECRET),
             identity,
-            catalogue: self
-                .disk
-                .synced(Table::Meta, META_CATALOGUE_KEY)
-                .or_else(founding),
             durable_writes: true,
             limits: limits(run),
             gossip: GossipConfig::sim(),

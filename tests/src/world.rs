@@ -297,7 +297,7 @@ impl World {
             causality: Causality::default(),
             nemesis: Nemesis::new(&options),
             trace: Trace::new(print),
-            rings: Rings::new(ClusterConfig::founding(Ring::clone(&layout.ring()))),
+            rings: Rings::new(layout::founding(&layout.ring(), &options)),
             operator: Operator::new(&options, names.clone()),
             known: names.iter().map(|name| Layout::member(name)).collect(),
             ring: layout.ring(),

@@ -7,13 +7,7 @@
 
 use bytes::BytesMut;
 use rmp_serde::decode::{Error as BodyError, ReadRefReader};
-use serde::{
-    Deserialize, Deserializer, Serialize,
-    de::{
-        DeserializeSeed, EnumAccess, IgnoredAny, IntoDeserializer, VariantAccess, Visitor,
-        value::EnumAccessDeserializer,
-    },
-};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use super::{
     bucket::{BucketInfo, BucketRequest},
@@ -44,31 +38,12 @@ pub enum DecodeError {
 
 /// Decodes one body, from which `T` may borrow. Also used for messages between nodes.
 pub fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, DecodeError> {
-    decode_all(body, |body| T::deserialize(body))
-}
-
-/// Decodes a body as the variant of an enum whose name is the kind, in three digits.
-/// [`append_variant`](frame::append_variant) is the reverse.
-pub fn decode_variant<'a, T: Deserialize<'a>>(kind: u16, body: &'a [u8]) -> Result<T, DecodeError> {
-    if kind > 999 {
-        return Err(DecodeError::UnknownKind { kind });
-    }
-    decode_all(body, |fields| {
-        T::deserialize(EnumAccessDeserializer::new(Variant { kind, fields }))
-    })
+    // The check comes first because serde reserves memory for the announced length of an array.
+    check_structure(body)?;
+    Ok(T::deserialize(&mut BodyReader::from_read_ref(body))?)
 }
 
 type BodyReader<'a> = rmp_serde::Deserializer<ReadRefReader<'a, [u8]>>;
-
-/// Checks the structure of a body, and then decodes it.
-fn decode_all<'a, T>(
-    body: &'a [u8],
-    decode: impl FnOnce(&mut BodyReader<'a>) -> Result<T, BodyError>,
-) -> Result<T, DecodeError> {
-    // The check comes first because serde reserves memory for the announced length of an array.
-    check_structure(body)?;
-    Ok(decode(&mut BodyReader::from_read_ref(body))?)
-}
 
 /// Checks, without allocating, that a body is exactly one complete item and not nested too deeply.
 fn check_structure(body: &[u8]) -> Result<(), DecodeError> {
@@ -79,47 +54,6 @@ fn check_structure(body: &[u8]) -> Result<(), DecodeError> {
     match bool::deserialize(&mut reader) {
         Err(BodyError::InvalidMarkerRead(_)) => Ok(()),
         Ok(_) | Err(_) => Err(DecodeError::TrailingBytes),
-    }
-}
-
-/// The variant of an enum: its name is the kind, its fields are the body.
-struct Variant<D> {
-    kind: u16,
-    fields: D,
-}
-
-impl<'a, D: Deserializer<'a>> EnumAccess<'a> for Variant<D> {
-    type Error = D::Error;
-    type Variant = Self;
-
-    fn variant_seed<V: DeserializeSeed<'a>>(self, seed: V) -> Result<(V::Value, Self), D::Error> {
-        let name = [self.kind / 100, self.kind / 10, self.kind].map(|n| b'0' + (n % 10) as u8);
-        let variant = seed.deserialize(name[..].into_deserializer())?;
-        Ok((variant, self))
-    }
-}
-
-impl<'a, D: Deserializer<'a>> VariantAccess<'a> for Variant<D> {
-    type Error = D::Error;
-
-    fn unit_variant(self) -> Result<(), D::Error> {
-        IgnoredAny::deserialize(self.fields).map(|_| ())
-    }
-
-    fn newtype_variant_seed<T: DeserializeSeed<'a>>(self, seed: T) -> Result<T::Value, D::Error> {
-        seed.deserialize(self.fields)
-    }
-
-    fn tuple_variant<V: Visitor<'a>>(self, len: usize, visitor: V) -> Result<V::Value, D::Error> {
-        self.fields.deserialize_tuple(len, visitor)
-    }
-
-    fn struct_variant<V: Visitor<'a>>(
-        self,
-        _: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, D::Error> {
-        self.fields.deserialize_map(visitor)
     }
 }
 

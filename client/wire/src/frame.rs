@@ -76,10 +76,8 @@ pub mod kind {
     pub const BUCKET_IS: u16 = 109;
     /// [`Response::Plan`](crate::Response::Plan).
     pub const PLAN: u16 = 132;
-    /// First number of the messages between nodes.
-    pub const PEER_FIRST: u16 = 201;
-    /// Last number of the messages between nodes.
-    pub const PEER_LAST: u16 = 999;
+    /// Any message between nodes.
+    pub const PEER_MESSAGE: u16 = 201;
     /// [`Hello`](crate::Hello).
     pub const HELLO: u16 = 1000;
     /// [`HelloReply`](crate::HelloReply).
@@ -190,39 +188,6 @@ pub fn append<T: Serialize + ?Sized>(
     or_undo(out, |out, start| {
         out.put_bytes(0, HEADER_BYTES);
         rmp_serde::encode::write_named(&mut out.writer(), body)?;
-        put_header(out, start, kind, id)
-    })
-}
-
-/// Appends one frame with a variant of an enum. The name of the variant is the kind, in three
-/// digits, and the body is a map of its fields. [`decode_variant`](super::codec::decode_variant)
-/// is the reverse.
-pub fn append_variant<T: Serialize + ?Sized>(
-    out: &mut BytesMut,
-    id: u64,
-    message: &T,
-) -> Result<(), EncodeError> {
-    /// `MessagePack` has `{"203": fields}` for a variant. The header replaces what comes before the
-    /// fields: the mark of a map with one entry, that of a string with three characters, the name.
-    const NAME_BYTES: usize = 5;
-    or_undo(out, |out, start| {
-        out.put_bytes(0, HEADER_BYTES - NAME_BYTES);
-        rmp_serde::encode::write_named(&mut out.writer(), message)?;
-        let kind = match out[start + HEADER_BYTES - NAME_BYTES..] {
-            [
-                0x81,
-                0xa3,
-                a @ b'0'..=b'9',
-                b @ b'0'..=b'9',
-                c @ b'0'..=b'9',
-                ..,
-            ] => [a, b, c].map(|digit| u16::from(digit - b'0')),
-            _ => {
-                let error = "the name of the variant is not a kind";
-                return Err(rmp_serde::encode::Error::InvalidDataModel(error).into());
-            }
-        };
-        let kind = 100 * kind[0] + 10 * kind[1] + kind[2];
         put_header(out, start, kind, id)
     })
 }
@@ -505,36 +470,6 @@ mod tests {
             Err(EncodeError::TooLarge { .. })
         ));
         assert_eq!(&out[..], b"before");
-    }
-
-    #[test]
-    fn a_variant_is_a_frame_of_the_kind_that_names_it() {
-        #[derive(Debug, PartialEq, Serialize, serde::Deserialize)]
-        enum Message {
-            #[serde(rename = "203")]
-            Named {
-                a: u8,
-            },
-            Unnamed {
-                a: u8,
-            },
-        }
-        let message = Message::Named { a: 7 };
-        let mut out = BytesMut::new();
-        append_variant(&mut out, 1, &message).unwrap();
-        let before = out.clone();
-        append_variant(&mut out, 1, &Message::Unnamed { a: 7 }).unwrap_err();
-        assert_eq!(out, before);
-        let mut reader = FrameReader::new();
-        reader.feed(out.freeze());
-        let frames = frames_of(&mut reader);
-        assert_eq!(
-            (frames[0].kind, &frames[0].body[..]),
-            (203, &b"\x81\xa1a\x07"[..])
-        );
-        let decode = |kind| crate::decode_variant::<Message>(kind, &frames[0].body);
-        assert_eq!(decode(203).unwrap(), message);
-        assert!(decode(204).is_err() && decode(1203).is_err());
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub mod version;
 mod words;
 
 pub use bucket::{BucketChange, BucketInfo, BucketOptions, BucketRequest, Mode};
-pub use codec::{DecodeError, decode_body, decode_variant};
+pub use codec::{DecodeError, decode_body};
 pub use error::{ErrorBody, ErrorCode};
 pub use frame::{EncodeError, Frame, FrameError, FrameReader};
 pub use hello::{Hello, HelloError, HelloReply};

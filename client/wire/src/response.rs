@@ -14,7 +14,7 @@ use super::{
 };
 
 /// An answer; the variant determines the kind of the frame.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// The result of a get, also if the key does not exist.
     Got(GetReply),

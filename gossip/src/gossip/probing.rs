@@ -119,8 +119,8 @@ impl Gossip {
         }
     }
 
-    /// Handles a probe that got no answer. After the first one, returns the member, so that it is
-    /// probed again; after the second one, suspects it.
+    /// Handles an unanswered probe. After a member's first miss, returns the member so that it is
+    /// probed again. After the second miss, suspects it.
     pub(super) fn missed(&mut self, now: Instant, probe: &Probe) -> Option<NodeId> {
         let target = probe.target;
         // Without helpers, this process cannot tell a local problem from a dead target.

@@ -155,9 +155,8 @@ impl Gossip {
     }
 
     /// Answers a page with the rows in which this node has newer information.
-    pub(super) fn pushed(&mut self, from: NodeId, page: (NodeId, NodeId), updates: &[Update]) {
+    pub(super) fn pushed(&mut self, from: NodeId, first: NodeId, last: NodeId, updates: &[Update]) {
         let told: BTreeMap<NodeId, &Update> = updates.iter().map(|u| (u.node, u)).collect();
-        let (first, last) = page;
         let mut better = Vec::new();
         if first <= last {
             let rows = self.rows.range(first..=last).map(|(_, row)| row.update);
@@ -170,7 +169,7 @@ impl Gossip {
         self.say(from, Kind::Pull, better);
     }
 
-    /// Notes that a page was answered.
+    /// Notes that a peer has answered this node's last page of membership rows.
     pub(super) fn pulled(&mut self, now: Instant) {
         if !self.synced {
             self.synced = true;

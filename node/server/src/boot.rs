@@ -13,7 +13,7 @@ use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use quorate_client::{tls::Credentials, transport::EndpointKeys};
 use quorate_core::{
     identity,
-    identity::{Identity, META_CATALOGUE_KEY, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
+    identity::{Identity, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
     node::{META_MEMBERS_KEY, Node, Options, StoredRing},
     runtime::{api::KnownMembers, limits::Limits},
     storage::{Table, Write},
@@ -82,7 +82,6 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         Some(cluster_config) => Arc::new(cluster_config.reading()),
         None => Arc::new(known.founding.clone()),
     };
-    let catalogue = read(config, &engine, META_CATALOGUE_KEY)?;
     tracing::info!(
         name = config.name,
         uuid = %identity.uuid,
@@ -99,7 +98,6 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         cluster_name: known.cluster_name,
         context_key: ContextKey::new(blake3::derive_key(CONTEXT_KEY_PURPOSE, &secret)),
         identity,
-        catalogue,
         durable_writes: config.store_durability() == Durability::Sync,
         limits: Limits {
             scrub_bytes_per_second: config.scrub_bytes_per_second,

@@ -1,9 +1,7 @@
 //! Turns frames into the node's inputs, and its answers into frames.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use quorate_client::transport::PACKET_BYTES_MAX;
 use quorate_core::message::{Message, wire};
 use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, frame::kind};
 
@@ -11,10 +9,6 @@ use super::{
     lane::{Lane, PushError},
     metrics::Metrics,
 };
-
-/// Messages of these sizes get memory of their own. Smaller ones contain no record, and larger ones
-/// have it already, because they were put together from several packets.
-const COPIED_BYTES: Range<usize> = 80..PACKET_BYTES_MAX as usize;
 
 /// For each request that is cancelled in this batch of frames: the position of its cancel frame.
 pub(super) fn cancelled(frames: &[Frame]) -> BTreeMap<u64, usize> {
@@ -53,13 +47,8 @@ pub(super) fn decode_request(frame: &Frame, lane: &Lane) -> Option<Request> {
 }
 
 /// Decodes a message. An invalid one is counted and skipped.
-pub(super) fn decode_message(mut frame: Frame, metrics: &Metrics) -> Option<Message> {
-    // The record in a message may stay in the cache. As a slice it would keep all packets in memory
-    // that arrived with it.
-    if COPIED_BYTES.contains(&frame.body.len()) {
-        frame.body = Bytes::copy_from_slice(&frame.body);
-    }
-    match wire::decode_frame(&frame) {
+pub(super) fn decode_message(frame: &Frame, metrics: &Metrics) -> Option<Message> {
+    match wire::decode_frame(frame) {
         Ok(message) => Some(message),
         Err(error) => {
             metrics.undecodable.inc();

@@ -302,7 +302,7 @@ impl Host {
         let mut inner = self.inner();
         let now = self.clock.now();
         let frames = frames.into_iter();
-        for message in frames.filter_map(|frame| decode_message(frame, &self.metrics)) {
+        for message in frames.filter_map(|frame| decode_message(&frame, &self.metrics)) {
             if let Message::Gossip(gossip) = &message {
                 self.metrics.gossip.received(&gossip.kind);
             }
@@ -663,7 +663,7 @@ impl Host {
     /// requests.
     pub(super) fn begin_stop(&self) -> tokio::time::Instant {
         let mut inner = self.inner();
-        let refuses = inner.node.drain(self.clock.now());
+        let refuses = inner.node.shut_down(self.clock.now());
         self.finish_input(&mut inner);
         self.clock.timer(refuses)
     }

@@ -115,7 +115,7 @@ impl World {
 
     /// Records a message that a node receives.
     pub(crate) fn note_told(&mut self, node: usize, from: NodeId, message: &Message) {
-        if let Message::Announced { .. } = message {
+        if let Message::Announced(_) = message {
             self.message_oracle.life(node).heard = true;
         }
         let Message::Replicate {

@@ -8,7 +8,7 @@ use quorate_core::{
     message::BucketId,
     storage::RecordKey,
 };
-use quorate_ring::{Member, NodeId, Partitions, Placement, Ring, Token};
+use quorate_ring::{ClusterConfig, Member, NodeId, Partitions, Placement, Ring, Token};
 use quorate_wire::{BucketOptions, Mode};
 
 use crate::options::{LWW_BUCKET, Options, STRONG_BUCKET};
@@ -132,6 +132,15 @@ impl Layout {
     }
 }
 
+/// The first configuration of a run: its ring and its buckets.
+#[must_use]
+pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
+    ClusterConfig {
+        buckets: catalogue(ring, run).to_bytes().into(),
+        ..ClusterConfig::founding(ring.clone())
+    }
+}
+
 /// Returns the buckets of every run: the default one, and one with last-write-wins. In some runs there
 /// is a strong one as well.
 ///
@@ -157,7 +166,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
         ..BucketOptions::default()
     };
     catalogue
-        .set(author, DEFAULT_BUCKET, &options, most)
+        .set(DEFAULT_BUCKET, &options, most)
         .expect("the first bucket may be changed");
     if run.strong.clients > 0 {
         let options = BucketOptions {

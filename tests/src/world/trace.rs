@@ -8,6 +8,9 @@
 use std::{fmt, io::Write as _};
 
 use bytes::Bytes;
+use quorate_core::message::AnnounceAnswer;
+use quorate_core::message::ForwardRequest;
+use quorate_core::message::ScanRequest;
 use quorate_core::message::{Message, ReplicaState, RpcId, ring::RingMessage};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -71,7 +74,7 @@ impl Trace {
 #[must_use]
 pub fn fingerprint(message: &Message) -> u64 {
     match message {
-        Message::Forward { id, write, .. } => name(1, *id, &write.op_id),
+        Message::Forward(ForwardRequest { id, write, .. }) => name(1, *id, &write.op_id),
         Message::Forwarded { id, .. } => name(2, *id, &[]),
         Message::Replicate { id, record, .. } => name(3, *id, record),
         Message::Replicated { id, .. } => name(4, *id, &[]),
@@ -81,10 +84,8 @@ pub fn fingerprint(message: &Message) -> u64 {
             ReplicaState::Present(record) => name(7, *id, record),
             ReplicaState::Unreadable => name(8, *id, &[]),
         },
-        Message::Scan { id, .. } => name(9, *id, &[]),
+        Message::Scan(ScanRequest { id, .. }) => name(9, *id, &[]),
         Message::Scanned { id, .. } => name(10, *id, &[]),
-        Message::Catalogue { id, catalogue } => name(11, *id, catalogue),
-        Message::CatalogueStored { id, .. } => name(12, *id, &[]),
         Message::Status { id, .. } => name(13, *id, &[]),
         Message::StatusReport { id, .. } => name(14, *id, &[]),
         Message::Tree { id, body } => {
@@ -101,11 +102,11 @@ pub fn fingerprint(message: &Message) -> u64 {
         }
         Message::Gc { id, body } => name(29, *id, &Head::of(body).bytes),
         Message::Strong { id, body } => name(31, *id, &Head::of(body).bytes),
-        Message::Members { id, members } => name(26, *id, members),
-        Message::Announce { id, who, .. } => {
-            name(27, *id, &who.incarnations.newest().1.to_le_bytes())
+        Message::Members { members } => name(26, RpcId(0), members),
+        Message::Announce { who, .. } => {
+            name(27, RpcId(0), &who.incarnations.newest().1.to_le_bytes())
         }
-        Message::Announced { id, mark, .. } => name(28, *id, &mark.to_le_bytes()),
+        Message::Announced(AnnounceAnswer { mark, .. }) => name(28, RpcId(0), &mark.to_le_bytes()),
         Message::Gossip(_) => 15,
         Message::Heartbeat { id } => name(32, *id, &[]),
         Message::HeartbeatAnswer { id, .. } => name(33, *id, &[]),
@@ -165,7 +166,7 @@ pub fn weight(message: &Message) -> usize {
                 state: ReplicaState::Present(record),
                 ..
             } => record.len(),
-            Message::Forward { write, .. } => {
+            Message::Forward(ForwardRequest { write, .. }) => {
                 let parts = [&write.value, &write.context];
                 parts.into_iter().flatten().map(Bytes::len).sum()
             }

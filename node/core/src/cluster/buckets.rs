@@ -1,9 +1,7 @@
 //! Defines buckets: named sets of keys with their own quorums and settings.
 //!
-//! The catalogue maps names to definitions. Each change builds on all earlier ones, and is agreed
-//! on as part of a cluster configuration. So of two catalogues, one is the other with further
-//! changes. They are still merged entry by entry, because a catalogue may arrive before its
-//! configuration.
+//! The catalogue maps names to definitions. It is part of the cluster configuration, so the members
+//! agree on each change, and a node learns of it by adopting that configuration.
 //!
 //! A dropped bucket leaves nothing in the catalogue. Bucket ids only rise: an id consists of the
 //! number of the node that created the bucket, and a counter. The catalogue keeps the last counter
@@ -20,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_ring::{NodeId, Placement};
+use quorate_ring::{ClusterConfig, NodeId, Placement};
 use quorate_wire::{
     BucketInfo, BucketOptions, ErrorBody, ErrorCode, Limit, Mode, UnderReplicated, decode_body,
 };
@@ -45,7 +43,9 @@ pub const REPLICAS: u8 = 3;
 /// Maximum of a bucket's `version_floor`, so that versions cannot overflow.
 const VERSION_FLOOR_MAX: u64 = 1 << 62;
 
-const FORMAT: u16 = 2;
+const FORMAT: u16 = 1;
+/// The id of the default bucket. It is above the ids of all created buckets.
+const DEFAULT_ID: u64 = MAKERS << COUNT_BITS | 1;
 /// Bits of a bucket id that hold the counter. The bits above hold the creator's number.
 const COUNT_BITS: u32 = 40;
 /// Number of distinct creators in ids, which keeps the catalogue small. Two nodes may share a
@@ -80,10 +80,6 @@ impl Bucket {
 struct Entry {
     #[serde(rename = "b")]
     id: u64,
-    #[serde(rename = "s")]
-    stamp: u64,
-    #[serde(rename = "a")]
-    author: u64,
     /// Shared with the requests in progress.
     #[serde(
         rename = "i",
@@ -102,43 +98,6 @@ struct Encoded {
     format: u16,
     made: BTreeMap<u64, u64>,
     entries: Vec<Entry>,
-}
-
-/// An entry of format 1, which kept dropped buckets.
-#[derive(Deserialize)]
-struct EntryV1 {
-    #[serde(rename = "g")]
-    generation: u64,
-    #[serde(rename = "s")]
-    stamp: u64,
-    #[serde(rename = "a")]
-    author: u64,
-    #[serde(rename = "d")]
-    dropped: bool,
-    #[serde(rename = "i")]
-    info: BucketInfo,
-}
-
-#[derive(Deserialize)]
-struct EncodedV1 {
-    entries: Vec<EntryV1>,
-}
-
-impl From<EncodedV1> for Encoded {
-    fn from(old: EncodedV1) -> Self {
-        let live = old.entries.into_iter().filter(|entry| !entry.dropped);
-        let entries = live.map(|entry| Entry {
-            id: hashed_id(&entry.info.name, entry.generation),
-            stamp: entry.stamp,
-            author: entry.author,
-            info: Arc::new(entry.info),
-        });
-        Self {
-            format: 1,
-            made: BTreeMap::new(),
-            entries: entries.collect(),
-        }
-    }
 }
 
 /// All buckets of the cluster, as known to one node.
@@ -182,13 +141,6 @@ fn fit(info: &mut BucketInfo, n: u8) {
     info.w = info.n / 2 + 1;
 }
 
-/// The id of the default bucket, and of buckets created under format 1.
-fn hashed_id(name: &str, generation: u64) -> u64 {
-    let mut bytes = generation.to_be_bytes().to_vec();
-    bytes.extend_from_slice(name.as_bytes());
-    xxhash_rust::xxh3::xxh3_64(&bytes)
-}
-
 fn invalid(message: impl Into<String>) -> ErrorBody {
     ErrorBody::new(ErrorCode::InvalidArgument, message)
 }
@@ -202,12 +154,22 @@ impl Catalogue {
         let n = info.n.min(replicas_limit.max(1));
         fit(&mut info, n);
         let entry = Entry {
-            id: hashed_id(DEFAULT_BUCKET, 0),
-            stamp: 0,
-            author: 0,
+            id: DEFAULT_ID,
             info: Arc::new(info),
         };
         Self::of(vec![entry], BTreeMap::new())
+    }
+
+    /// Returns the buckets of a configuration. Until the first change, these are the founding
+    /// buckets for `replicas_limit`.
+    pub(crate) fn of_config(
+        config: &ClusterConfig,
+        replicas_limit: u8,
+    ) -> Result<Self, BadCatalogue> {
+        if config.buckets.is_empty() {
+            return Ok(Self::founding(replicas_limit));
+        }
+        Self::from_bytes(&config.buckets)
     }
 
     fn of(entries: Vec<Entry>, made: BTreeMap<u64, u64>) -> Self {
@@ -261,10 +223,6 @@ impl Catalogue {
     /// dropped since.
     fn has_known(&self, id: u64) -> bool {
         let maker = id >> COUNT_BITS;
-        if maker >= MAKERS {
-            // Ids of format 1 are older than every change under this format.
-            return !self.made.is_empty();
-        }
         let last = self.made.get(&maker).copied().unwrap_or(0);
         id & ((1 << COUNT_BITS) - 1) <= last
     }
@@ -362,8 +320,6 @@ impl Catalogue {
         *made += 1;
         let entry = Entry {
             id: maker << COUNT_BITS | *made,
-            stamp: 0,
-            author: author.get(),
             info: Arc::new(info.clone()),
         };
         self.entries.insert(name.to_owned(), entry);
@@ -378,7 +334,6 @@ impl Catalogue {
     /// If the bucket does not exist, a setting is out of range, or it is fixed at creation.
     pub fn set(
         &mut self,
-        author: NodeId,
         name: &str,
         options: &BucketOptions,
         replicas_limit: u8,
@@ -401,8 +356,6 @@ impl Catalogue {
         check(&info, replicas_limit)?;
         if let Some(entry) = self.entries.get_mut(name) {
             entry.info = Arc::new(info.clone());
-            entry.stamp += 1;
-            entry.author = author.get();
         }
         self.index();
         Ok(info)
@@ -420,48 +373,7 @@ impl Catalogue {
         }
         self.entries.remove(name);
         self.index();
-        // Note that there was a change, even if no bucket was created under this format yet.
-        self.made.entry(0).or_default();
         Ok(info)
-    }
-
-    /// Merges the changes of another catalogue into this one. True if this catalogue changed.
-    pub fn merge(&mut self, other: &Self) -> bool {
-        let before = self.clone();
-        for (name, theirs) in &other.entries {
-            let newer = before.entries.get(name).map_or_else(
-                || !before.has_known(theirs.id),
-                |ours| before.is_older(ours, theirs, other),
-            );
-            if newer {
-                self.entries.insert(name.clone(), theirs.clone());
-            }
-        }
-        // A bucket that the other catalogue has known, but no longer contains, was dropped.
-        self.entries
-            .retain(|name, ours| other.entries.contains_key(name) || !other.has_known(ours.id));
-        for (maker, made) in &other.made {
-            let ours = self.made.entry(*maker).or_default();
-            *ours = (*ours).max(*made);
-        }
-        self.index();
-        *self != before
-    }
-
-    /// True if `theirs` replaces `ours`: it is a later bucket of the same name, or has later
-    /// settings of the same bucket.
-    fn is_older(&self, ours: &Entry, theirs: &Entry, other: &Self) -> bool {
-        if ours.id == theirs.id {
-            return (ours.stamp, ours.author) < (theirs.stamp, theirs.author);
-        }
-        let dropped = (other.has_known(ours.id), self.has_known(theirs.id));
-        match dropped {
-            (true, false) => true,
-            (false, true) => false,
-            // Only possible after a forced change, if the replaced configuration was not lost.
-            // Either entry will do, as long as all nodes choose the same one.
-            _ => ours.id < theirs.id,
-        }
     }
 
     /// A hash that differs for different catalogues.
@@ -491,13 +403,11 @@ impl Catalogue {
     ///
     /// # Errors
     ///
-    /// If the bytes are damaged, have too many entries, or a newer format.
+    /// If the bytes are damaged, have too many entries, or another format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadCatalogue> {
-        let encoded = decode_body::<Encoded>(bytes)
-            .or_else(|_| decode_body::<EncodedV1>(bytes).map(Encoded::from))
-            .map_err(|_| BadCatalogue)?;
+        let encoded = decode_body::<Encoded>(bytes).map_err(|_| BadCatalogue)?;
         let many = encoded.entries.len() > BUCKETS_MAX || MAKERS < encoded.made.len() as u64;
-        if encoded.format > FORMAT || many {
+        if encoded.format != FORMAT || many {
             return Err(BadCatalogue);
         }
         for entry in &encoded.entries {

@@ -167,6 +167,13 @@ mod tests {
     use super::*;
     use crate::node::fixture::{node, sent};
 
+    fn heartbeat_id(message: &Message) -> RpcId {
+        let Message::Heartbeat { id } = message else {
+            panic!("not a heartbeat: {message:?}");
+        };
+        *id
+    }
+
     struct Test {
         heartbeats: Heartbeats,
         out: Outbox,
@@ -186,7 +193,9 @@ mod tests {
         fn wake(&mut self, late_ms: u64) -> Option<RpcId> {
             self.now = self.heartbeats.wakes() + Duration::from_millis(late_ms);
             self.heartbeats.timeout(&mut self.out, self.now, &[node(2)]);
-            sent(&mut self.out).pop().map(|(_, message)| message.id())
+            sent(&mut self.out)
+                .pop()
+                .map(|(_, message)| heartbeat_id(&message))
         }
 
         fn hear(&mut self, message: &Message) {
@@ -215,7 +224,7 @@ mod tests {
         assert_eq!(test.now.since(Instant::START).as_millis(), 2_250);
         let prompted = sent(&mut test.out);
         assert_eq!(prompted.len(), 1, "its message prompts a heartbeat");
-        test.hear(&answer(prompted[0].1.id()));
+        test.hear(&answer(heartbeat_id(&prompted[0].1)));
         assert!(test.reaches());
     }
 

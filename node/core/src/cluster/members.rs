@@ -24,7 +24,7 @@ use crate::{
             records_to_bytes,
         },
     },
-    message::{Class, Message, RpcId},
+    message::{Class, Message},
     runtime::{
         api::{KnownMembers, Output},
         event::Event,
@@ -94,7 +94,6 @@ impl Cluster {
             cluster_name: self.name.clone(),
             ring: self.founding.to_bytes().into(),
             config: self.config.to_bytes().into(),
-            catalogue: self.catalogue.to_bytes(),
             members: records_to_bytes(&self.records(&self.config)),
         })
     }
@@ -424,11 +423,11 @@ impl Cluster {
         if known.is_empty() {
             return;
         }
-        let (id, members) = (RpcId(0), records_to_bytes(&known));
+        let members = records_to_bytes(&known);
         let me = self.me;
         for to in peers.iter().filter(|to| **to != me) {
             let members = members.clone();
-            out.send(*to, Class::Control, Message::Members { id, members });
+            out.send(*to, Class::Control, Message::Members { members });
         }
     }
 

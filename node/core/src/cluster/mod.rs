@@ -21,7 +21,7 @@ use crate::{
         heartbeats::Heartbeats,
         pending::PendingMember,
     },
-    identity::{Identity, META_CATALOGUE_KEY, state::Lifecycle},
+    identity::{Identity, state::Lifecycle},
     message::{Message, RpcId},
     node::options::Options,
     quorum::{Quorum, Threshold},
@@ -29,9 +29,9 @@ use crate::{
         api::{Moment, Surroundings},
         event::Event,
         limits::Limits,
-        outbox::{CatalogueWaiter, Outbox, Then},
+        outbox::Outbox,
     },
-    storage::{RecordKey, Write, gap::Gap},
+    storage::{RecordKey, gap::Gap},
     versions::ContextKey,
 };
 
@@ -66,9 +66,8 @@ pub(crate) struct Cluster {
     pub(crate) ring: Arc<Ring>,
     /// During a ring change, the second ring whose quorum writes need.
     pub(crate) other: Option<Arc<Ring>>,
+    /// The buckets of `config`, decoded.
     pub(crate) catalogue: Catalogue,
-    /// True once the reachable peers have compared bucket catalogues with this node.
-    pub(crate) catalogues_compared: bool,
     /// Nodes that have joined the cluster and are not in the ring.
     pub(crate) pending_members: BTreeMap<NodeId, PendingMember>,
     /// Addresses of members that have moved, and nodes that were forgotten.
@@ -98,14 +97,8 @@ impl Cluster {
         let founding = Arc::clone(&options.ring);
         // The first bucket depends on the founding ring only: it must not change with the number of
         // members.
-        let mut catalogue = Catalogue::founding(founding.replicas_limit());
-        if let Some(stored) = &options.catalogue {
-            catalogue.merge(&Catalogue::from_bytes(stored)?);
-        }
         let config = options.stored_ring.in_force(&founding);
-        if !config.buckets.is_empty() {
-            catalogue.merge(&Catalogue::from_bytes(&config.buckets)?);
-        }
+        let catalogue = Catalogue::of_config(&config, founding.replicas_limit())?;
         let (ring, other) = rings(&config);
         let life = (options.identity.uuid, options.identity.boot);
         let gossip = options.gossip.clone();
@@ -124,7 +117,6 @@ impl Cluster {
             ring,
             other,
             catalogue,
-            catalogues_compared: false,
             pending_members: BTreeMap::new(),
             addresses: AddressBook::default(),
             draining: BTreeSet::new(),
@@ -136,26 +128,14 @@ impl Cluster {
         })
     }
 
-    /// Merges the buckets that another node knows. It gets an answer once they are durable here.
-    pub(crate) fn take_catalogue(
-        &mut self,
-        out: &mut Outbox,
-        bytes: &Bytes,
-        waiter: CatalogueWaiter,
-    ) {
-        let Ok(theirs) = Catalogue::from_bytes(bytes) else {
-            return;
-        };
-        let changed = self.catalogue.merge(&theirs);
-        if changed || !matches!(waiter, CatalogueWaiter::Nobody) {
-            let write = Write::meta(META_CATALOGUE_KEY, self.catalogue.to_bytes());
-            out.persist(vec![write], Then::Catalogue(waiter));
-        }
-    }
-
     /// Puts a configuration into force, and returns the previous one.
     pub(crate) fn adopt(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
         (self.ring, self.other) = rings(config);
+        if config.buckets != self.config.buckets
+            && let Ok(agreed) = Catalogue::from_bytes(&config.buckets)
+        {
+            self.catalogue = agreed;
+        }
         std::mem::replace(&mut self.config, Arc::clone(config))
     }
 

@@ -109,8 +109,6 @@ pub struct Welcome {
     pub ring: Bytes,
     /// The current cluster configuration, in its own format.
     pub config: Bytes,
-    /// The buckets, in the format of `cluster::buckets::Catalogue`.
-    pub catalogue: Bytes,
     /// The pending members, in the format of [`records_to_bytes`].
     pub members: Bytes,
 }

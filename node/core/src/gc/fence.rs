@@ -20,8 +20,8 @@ use crate::{
 };
 
 impl TombstoneGc {
-    /// Handles a message of a round. Returns the generation to store, if the round may fence it.
-    /// `clean` is true if this node holds no records of other owners.
+    /// Handles a message of a GC round. Returns the write generation to store if the message is a
+    /// fence that this node accepts. `clean` is true if this node holds no records of other owners.
     pub(crate) fn message(
         &mut self,
         cx: &mut Cx<'_>,
@@ -33,7 +33,7 @@ impl TombstoneGc {
         match body {
             GcMessage::Vote { epoch, .. } | GcMessage::Commit { epoch, .. } => {
                 let readiness = readiness(cx, epoch, clean);
-                self.voter.begin(cx, (from, id), body, readiness);
+                self.voter.begin(cx, from, id, body, readiness);
             }
             GcMessage::Fence {
                 epoch,
@@ -54,7 +54,7 @@ impl TombstoneGc {
                     Err(readiness) => answer_fence(cx, from, id, readiness),
                 }
             }
-            // This is no part of a round: `lifecycle` handles it.
+            // The node routes `Behind` to `lifecycle`, not here.
             GcMessage::Behind { .. } => {}
             GcMessage::Voted { .. } | GcMessage::Fenced { .. } | GcMessage::Committed { .. } => {
                 self.answer(cx, from, id, body);
@@ -63,7 +63,8 @@ impl TombstoneGc {
         None
     }
 
-    /// A generation is in force: answers its fence. `first` is true if it is higher than before.
+    /// Answers a fence once its write generation is on disk. `first` is true if this write raised
+    /// the generation.
     pub(crate) fn raised(&mut self, cx: &mut Cx<'_>, clean: bool, raise: Raise, first: bool) {
         let Raise {
             slot, generation, ..

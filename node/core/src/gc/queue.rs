@@ -14,7 +14,7 @@ use crate::{
 /// Maximum number of waiting keys.
 pub(crate) const WAITING_MAX: usize = 16_384;
 
-/// A key that the scan has found.
+/// A key whose tombstones or closed epochs may be collected.
 #[derive(Clone, Debug)]
 pub(crate) struct GcCandidate {
     pub(crate) address: RecordKey,
@@ -26,8 +26,8 @@ pub(crate) struct GcCandidate {
 }
 
 impl GcCandidate {
-    /// None if there is nothing to collect: some version is not a tombstone, and no epoch is
-    /// closed.
+    /// Returns the record as a candidate. `None` if it has a live value and its clock has no closed
+    /// epoch.
     pub(crate) fn of(address: &RecordKey, container: &Container) -> Option<Self> {
         let closed = container.closed_epochs().len();
         let goal = if container.is_all_tombstones() {
@@ -62,7 +62,7 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// A page of the scan has these candidates; the due ones wait for a round.
+    /// Counts the candidates of a scanned page, and queues those that are due for a GC round.
     pub(crate) fn found(
         &mut self,
         candidates: Vec<GcCandidate>,
@@ -79,18 +79,18 @@ impl Queue {
         }
     }
 
-    /// The scan begins a pass over all records. The last one may have been abandoned.
+    /// Restarts the count of tombstones, because the scan begins a new pass.
     pub(crate) const fn begin_pass(&mut self) {
         self.met = 0;
     }
 
-    /// The scan has completed a pass over all records.
+    /// Publishes the count of tombstones, because the scan has completed a pass.
     pub(crate) const fn end_pass(&mut self) {
         self.tombstones = self.met;
     }
 
-    /// The candidates of the next round, from the first slot after `last` that has any, in a
-    /// circle.
+    /// Takes the candidates for the next round, from the first slot after `last` that has any.
+    /// Wraps around.
     pub(crate) fn take(&mut self, last: u8) -> Option<(u8, Vec<Candidate>)> {
         let after = last.checked_add(1).into_iter();
         let mut after = after.flat_map(|next| self.waiting.range(next..));
@@ -114,7 +114,7 @@ impl Queue {
         Some((slot, taken))
     }
 
-    /// The round for these keys was given up; they wait again.
+    /// Queues the candidates of an abandoned round again.
     pub(crate) fn give_back(&mut self, slot: u8, candidates: Vec<Candidate>) {
         let keys = self.waiting.entry(slot).or_default();
         for candidate in candidates {

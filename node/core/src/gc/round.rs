@@ -12,7 +12,7 @@ use std::{
 use quorate_gossip::{Instant, State};
 use quorate_ring::{NodeId, Phase, RingEpoch};
 
-use super::{queue::Queue, voter::Voter};
+use super::{queue::Queue, voter::GcVoter};
 use crate::{
     message::{
         Class, Message, RpcId,
@@ -31,7 +31,7 @@ const UNCLEAN: &str = "has left the ring, and not said that it has delivered eve
 const TRIES_MAX: u32 = 4;
 
 #[derive(Debug)]
-enum Step {
+enum GcStep {
     Vote,
     Fence,
     Commit,
@@ -44,13 +44,13 @@ struct Key {
 }
 
 #[derive(Debug)]
-struct Round {
+struct GcRound {
     epoch: RingEpoch,
     slot: u8,
     keys: Vec<Key>,
     /// The highest generation reported so far; from the fence on, the generation of the fence.
     generation: u64,
-    step: Step,
+    step: GcStep,
     rpc: RpcId,
     /// Members that have not answered, each with the indexes of the keys it was asked about.
     waiting: BTreeMap<NodeId, Vec<usize>>,
@@ -64,9 +64,9 @@ struct Round {
 #[derive(Debug)]
 pub(crate) struct TombstoneGc {
     /// Answers the questions of all initiators, this node included.
-    pub(crate) voter: Voter,
+    pub(crate) voter: GcVoter,
     pub(crate) candidates: Queue,
-    round: Option<Round>,
+    round: Option<GcRound>,
     last: u8,
     next: Instant,
     /// The node that blocked the last round, and the reason.
@@ -76,7 +76,7 @@ pub(crate) struct TombstoneGc {
 impl TombstoneGc {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
-            voter: Voter::default(),
+            voter: GcVoter::default(),
             candidates: Queue::default(),
             round: None,
             last: u8::MAX,
@@ -108,7 +108,7 @@ impl TombstoneGc {
         round.ask(cx);
     }
 
-    /// The ring has changed: answers for the old ring are void.
+    /// Abandons the current round, because answers under the previous ring no longer count.
     pub(crate) fn replan(&mut self, cx: &mut Cx<'_>) {
         if self.round.is_some() {
             self.give_up(cx, cx.cluster.me, GcReadiness::Moving.as_str());
@@ -134,7 +134,8 @@ impl TombstoneGc {
             self.next = cx.now.mono + BLOCKED;
             return self.is_blocked(cx, *down, "is not up");
         }
-        // Its data may count for a quorum, but would be refused in every slot that was collected.
+        // A node outside the ring still has records to deliver. They may be acknowledged writes,
+        // and would be refused after a fence, so wait.
         if let Some(node) = unclean {
             self.next = cx.now.mono + BLOCKED;
             return self.is_blocked(cx, node, UNCLEAN);
@@ -158,12 +159,12 @@ impl TombstoneGc {
             }
             keys.push(Key { candidate, owners });
         }
-        let mut round = Round {
+        let mut round = GcRound {
             epoch: cx.cluster.ring.epoch(),
             slot,
             keys,
             generation: 0,
-            step: Step::Vote,
+            step: GcStep::Vote,
             rpc: RpcId(cx.out.op_key().0),
             waiting,
             refused: BTreeSet::new(),
@@ -175,14 +176,14 @@ impl TombstoneGc {
         self.round = Some(round);
     }
 
-    /// A member has answered.
+    /// Handles a member's answer to the current step of the round.
     pub(crate) fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, answer: GcMessage) {
         let Some(round) = self.round.as_mut().filter(|round| round.rpc == id) else {
             return;
         };
         let readiness = match (&round.step, answer) {
             (
-                Step::Vote,
+                GcStep::Vote,
                 GcMessage::Voted {
                     readiness,
                     generation,
@@ -199,7 +200,8 @@ impl TombstoneGc {
                 let refused = asked.filter_map(|(key, agreed)| (!agreed).then_some(key));
                 for key in refused {
                     let address = round.keys[key].candidate.place.clone();
-                    // A proposer may have died before it replaced the tombstone.
+                    // For a strong key, a proposer may have died after its promise. That promise
+                    // blocks GC until the owners agree on the key again.
                     let is_strong = cx.cluster.catalogue.strong(address.bucket).is_some();
                     if round.refused.insert(key) && is_strong {
                         cx.out.tell(News::Unsettled(address));
@@ -207,11 +209,11 @@ impl TombstoneGc {
                 }
                 readiness
             }
-            (Step::Fence, GcMessage::Fenced { readiness, .. }) => {
+            (GcStep::Fence, GcMessage::Fenced { readiness, .. }) => {
                 round.waiting.remove(&from);
                 readiness
             }
-            (Step::Commit, GcMessage::Committed { .. }) => {
+            (GcStep::Commit, GcMessage::Committed { .. }) => {
                 round.waiting.remove(&from);
                 GcReadiness::Good
             }
@@ -225,13 +227,13 @@ impl TombstoneGc {
         }
     }
 
-    /// All nodes that were asked have answered: moves on to the next step.
+    /// Starts the next step of the round. All members have answered the current one.
     fn proceed(&mut self, cx: &mut Cx<'_>) {
         let Some(round) = &mut self.round else {
             return;
         };
         match round.step {
-            Step::Vote => {
+            GcStep::Vote => {
                 let refused = std::mem::take(&mut round.refused);
                 let mut at = 0..;
                 round
@@ -243,20 +245,20 @@ impl TombstoneGc {
                 // All owners hold exactly these states. The fence must refuse all state that
                 // was read before now, so its generation is above that of every member.
                 round.generation = Generations::next(round.generation, round.epoch);
-                round.step = Step::Fence;
+                round.step = GcStep::Fence;
                 let members = cx.cluster.ring.members().iter();
                 round.waiting = members.map(|member| (member.id, Vec::new())).collect();
             }
-            Step::Fence => {
+            GcStep::Fence => {
                 // No older state can be merged any more, so the owners may delete the records.
-                round.step = Step::Commit;
+                round.step = GcStep::Commit;
                 for (at, key) in round.keys.iter().enumerate() {
                     for owner in &key.owners {
                         round.waiting.entry(*owner).or_default().push(at);
                     }
                 }
             }
-            Step::Commit => return self.end(cx),
+            GcStep::Commit => return self.end(cx),
         }
         round.tries = 0;
         round.rpc = RpcId(cx.out.op_key().0);
@@ -268,7 +270,8 @@ impl TombstoneGc {
         let now = cx.now.mono;
         if let Some(round) = self.round.take() {
             let took = now.since(round.begun);
-            // Each of the three steps is a round trip.
+            // Vote, fence and commit each take a round trip. The governor does not count that time
+            // as work.
             let travel = cx.cluster.gossip.round_trip_max() * 3;
             self.next = now + cx.governor.rest(took.saturating_sub(travel)).max(took);
         }
@@ -285,7 +288,7 @@ impl TombstoneGc {
         let pause = cx.jitter(BLOCKED);
         self.next = cx.now.mono + BLOCKED / 2 + pause;
         if let Some(round) = self.round.take()
-            && !matches!(round.step, Step::Commit)
+            && !matches!(round.step, GcStep::Commit)
         {
             let candidates = round.keys.into_iter().map(|key| key.candidate);
             self.candidates.give_back(round.slot, candidates.collect());
@@ -293,7 +296,7 @@ impl TombstoneGc {
     }
 }
 
-impl Round {
+impl GcRound {
     /// Asks the members that have not answered.
     fn ask(&mut self, cx: &mut Cx<'_>) {
         let patience = self.waiting.keys().map(|node| cx.patience(*node)).max();
@@ -310,17 +313,17 @@ impl Round {
         let (epoch, slot, generation) = (self.epoch, self.slot, self.generation);
         let candidates = keys.iter().map(|at| self.keys[*at].candidate.clone());
         match self.step {
-            Step::Vote => GcMessage::Vote {
+            GcStep::Vote => GcMessage::Vote {
                 epoch,
                 slot,
                 candidates: candidates.collect(),
             },
-            Step::Fence => GcMessage::Fence {
+            GcStep::Fence => GcMessage::Fence {
                 epoch,
                 slot,
                 generation,
             },
-            Step::Commit => GcMessage::Commit {
+            GcStep::Commit => GcMessage::Commit {
                 epoch,
                 slot,
                 generation,

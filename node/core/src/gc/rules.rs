@@ -9,7 +9,7 @@ pub(crate) fn holds_hint(cx: &Cx<'_>, slot: u8) -> bool {
     cx.replica.holds_hint_in(&(first..=first | u64::MAX >> 8))
 }
 
-/// True if the tombstone age is over, by the cluster's time.
+/// Returns true if the key was last written at least `tombstone_age` ago, by the cluster's time.
 pub(crate) fn is_old(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
     let age = u64::try_from(cx.limits.tombstone_age.as_millis()).unwrap_or(u64::MAX);
     touched_at_ms.saturating_add(age) <= cx.guessed_time_ms()

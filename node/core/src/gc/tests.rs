@@ -182,7 +182,8 @@ fn a_round_without_answers_is_given_up_and_nothing_is_lost() {
     let (mut bench, key) = deleted();
     scan(&mut bench, &key);
     let first = sent(&mut bench).remove(0).1.0;
-    bench.pass(10_000);
+    // The round is given up, and the pause before the next one is up to 10 s.
+    bench.pass(20_000);
     assert!(!blocked(&bench).is_empty(), "an operator can see it");
     let last = sent(&mut bench).pop().expect("another round has begun").1.0;
     assert_ne!(first, last);

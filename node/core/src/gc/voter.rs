@@ -23,17 +23,18 @@ use crate::{
     versions::{Container, digest},
 };
 
-/// Maximum number of answers in preparation.
+/// Maximum number of votes and commits that wait for the local replica at once.
 const TASKS_MAX: usize = 64;
 
 #[derive(Debug)]
-enum Making {
+enum VoterWork {
     Vote {
         slot: u8,
         asked: Vec<Candidate>,
         agreed: BTreeSet<RecordKey>,
-        /// The fence must be above the rounds and versions of strong keys that are collected:
-        /// whoever has no record any more goes by its write generation.
+        /// The lower bound for the fence: the highest Paxos round or version among the strong keys
+        /// to collect. Once a record is deleted, new rounds and versions start from the write
+        /// generation.
         floor: u64,
     },
     Commit {
@@ -47,29 +48,31 @@ struct Task {
     from: NodeId,
     rpc: RpcId,
     open: usize,
-    making: Making,
+    making: VoterWork,
 }
 
 /// Prepares this member's answers to votes and commits.
 #[derive(Debug, Default)]
-pub(crate) struct Voter {
+pub(crate) struct GcVoter {
     tasks: BTreeMap<u64, Task>,
     next: u64,
     /// The last fence that this process has set for each slot: its initiator and generation.
     fenced: BTreeMap<u8, (NodeId, u64)>,
 }
 
-impl Voter {
-    /// (answers in preparation, their maximum).
+impl GcVoter {
+    /// Returns the number of answers in preparation, and its maximum.
     pub(crate) fn load(&self) -> (usize, usize) {
         (self.tasks.len(), TASKS_MAX)
     }
 
-    /// Begins to answer a vote or a commit. If there is no room, the initiator asks again.
+    /// Starts answering a vote or a commit. If `TASKS_MAX` are in progress, drops the request; the
+    /// initiator retries.
     pub(crate) fn begin(
         &mut self,
         cx: &mut Cx<'_>,
-        asker: (NodeId, RpcId),
+        from: NodeId,
+        id: RpcId,
         body: GcMessage,
         readiness: GcReadiness,
     ) {
@@ -88,15 +91,15 @@ impl Voter {
                         generation: cx.replica.generations.of(slot),
                         agreed: Vec::new(),
                     };
-                    return send(cx, asker.0, asker.1, body);
+                    return send(cx, from, id, body);
                 }
-                let making = Making::Vote {
+                let making = VoterWork::Vote {
                     slot,
                     asked: candidates.iter().take(ROUND_KEYS_MAX).cloned().collect(),
                     agreed: BTreeSet::new(),
                     floor: 0,
                 };
-                self.start(cx, asker, making, candidates);
+                self.start(cx, from, id, making, candidates);
             }
             GcMessage::Commit {
                 slot,
@@ -107,11 +110,11 @@ impl Voter {
                 // The commit needs the fence: without it, older state could still be merged here.
                 if !good || cx.replica.generations.of(slot) < generation {
                     let body = GcMessage::Committed { done: 0 };
-                    return send(cx, asker.0, asker.1, body);
+                    return send(cx, from, id, body);
                 }
                 let done = 0;
-                let making = Making::Commit { generation, done };
-                self.start(cx, asker, making, candidates);
+                let making = VoterWork::Commit { generation, done };
+                self.start(cx, from, id, making, candidates);
             }
             GcMessage::Voted { .. }
             | GcMessage::Fence { .. }
@@ -124,14 +127,15 @@ impl Voter {
     fn start(
         &mut self,
         cx: &mut Cx<'_>,
-        (from, rpc): (NodeId, RpcId),
-        making: Making,
+        from: NodeId,
+        rpc: RpcId,
+        making: VoterWork,
         mut candidates: Vec<Candidate>,
     ) {
         candidates.truncate(ROUND_KEYS_MAX);
         self.next += 1;
         let task = self.next;
-        let commits = matches!(making, Making::Commit { .. });
+        let commits = matches!(making, VoterWork::Commit { .. });
         let open = Task {
             from,
             rpc,
@@ -154,14 +158,14 @@ impl Voter {
         self.finish(cx, task);
     }
 
-    /// The replica has completed one job of a task.
+    /// Handles the result of one replica job of a vote or commit.
     pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &RecordKey, done: Done) {
         let Some(open) = self.tasks.get_mut(&task) else {
             return;
         };
         match (&mut open.making, done) {
             // The job counts as done when the change is on disk (`Stored`).
-            (Making::Commit { generation, .. }, Done::GcRequest(before)) => {
+            (VoterWork::Commit { generation, .. }, Done::GcRequest(before)) => {
                 let container = &before.record.container;
                 return cx.out.event(Event::Collected {
                     key: address.clone(),
@@ -170,9 +174,9 @@ impl Voter {
                     state: Box::new(container.clone()),
                 });
             }
-            (Making::Commit { done, .. }, Done::Stored { .. }) => *done += 1,
+            (VoterWork::Commit { done, .. }, Done::Stored { .. }) => *done += 1,
             (
-                Making::Vote {
+                VoterWork::Vote {
                     asked,
                     agreed,
                     floor,
@@ -202,7 +206,7 @@ impl Voter {
             return;
         };
         let body = match task.making {
-            Making::Vote {
+            VoterWork::Vote {
                 slot,
                 asked,
                 agreed,
@@ -215,13 +219,13 @@ impl Voter {
                     .map(|candidate| agreed.contains(&candidate.place))
                     .collect(),
             },
-            Making::Commit { done, .. } => GcMessage::Committed { done },
+            VoterWork::Commit { done, .. } => GcMessage::Committed { done },
         };
         send(cx, task.from, task.rpc, body);
     }
 
-    /// True if the fence has to be set, false if it is in force already. The error says why it may
-    /// not be set.
+    /// Returns true if the fence has to be stored, and false if it is in force already. `Err` says
+    /// why this node refuses the fence.
     pub(crate) fn may_fence(
         &self,
         cx: &Cx<'_>,
@@ -245,7 +249,7 @@ impl Voter {
         Ok(true)
     }
 
-    /// The fence is durable.
+    /// Records which initiator has fenced a slot, once the fence is on disk.
     pub(crate) fn fenced(&mut self, from: NodeId, slot: u8, generation: u64) {
         self.fenced.insert(slot, (from, generation));
     }

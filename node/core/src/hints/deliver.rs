@@ -17,8 +17,8 @@ use crate::{
     replica::{Done, Held, Job, Location, OpKey, Stored},
     runtime::{
         context::Cx,
-        notice::{News, Notice, Outcome},
-        operation::{Answer, Flow, Operation, Spawned},
+        notice::{HintOutcome, News, Notice},
+        operation::{Flow, Operation, Spawned},
         resend::Resend,
     },
     storage::{RecordKey, generations::slot_of},
@@ -28,11 +28,11 @@ use crate::{
 const PATIENCE: Duration = Duration::from_secs(4);
 
 #[derive(Debug)]
-enum Step {
+enum DeliveryStep {
     Reading,
     /// The hint, the receivers without a receipt, and the write generation it was read under.
     Sent(Arc<Stored>, BTreeSet<NodeId>, u64),
-    Deleting(Outcome),
+    Deleting(HintOutcome),
 }
 
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(crate) struct DeliverOp {
     owner: NodeId,
     /// Where the hint is stored.
     address: RecordKey,
-    step: Step,
+    step: DeliveryStep,
     resend: Resend,
     deadline: Instant,
 }
@@ -57,7 +57,7 @@ impl DeliverOp {
             key,
             owner,
             address,
-            step: Step::Reading,
+            step: DeliveryStep::Reading,
             resend,
             deadline: now + PATIENCE,
         }
@@ -68,7 +68,7 @@ impl DeliverOp {
     }
 
     fn send(&self, cx: &mut Cx<'_>) {
-        let Step::Sent(stored, silent, generation) = &self.step else {
+        let DeliveryStep::Sent(stored, silent, generation) = &self.step else {
             return;
         };
         for node in silent {
@@ -83,15 +83,15 @@ impl DeliverOp {
         }
     }
 
-    fn end_unless_deleting(&mut self, cx: &mut Cx<'_>, outcome: Outcome) -> Flow {
-        if matches!(self.step, Step::Deleting(_)) {
+    fn end_unless_deleting(&mut self, cx: &mut Cx<'_>, outcome: HintOutcome) -> Flow {
+        if matches!(self.step, DeliveryStep::Deleting(_)) {
             // The local delete is already submitted, and the previous targets have the record.
             return self.wait();
         }
         self.end(cx, outcome)
     }
 
-    fn end(&self, cx: &mut Cx<'_>, outcome: Outcome) -> Flow {
+    fn end(&self, cx: &mut Cx<'_>, outcome: HintOutcome) -> Flow {
         cx.out.tell(News::Hint(self.key, outcome));
         Flow::Over
     }
@@ -107,53 +107,48 @@ impl Operation for DeliverOp {
             return self.wait();
         };
         match (&self.step, done) {
-            (Step::Reading, Done::Read(Held::Present(stored))) => {
+            (DeliveryStep::Reading, Done::Read(Held::Present(stored))) => {
                 let to = targets(cx, self.owner, &self.address).unwrap_or_default();
                 if to.is_empty() && cx.cluster.catalogue.is_dropped(self.address.bucket) {
-                    self.step = Step::Deleting(Outcome::Changed);
+                    self.step = DeliveryStep::Deleting(HintOutcome::Changed);
                     cx.submit(self.key, self.location(), Job::Drop(stored.bytes.clone()));
                     return self.wait();
                 }
                 if to.is_empty() {
-                    return self.end(cx, Outcome::Changed);
+                    return self.end(cx, HintOutcome::Changed);
                 }
                 let generation = cx.replica.generation(self.address.token);
-                self.step = Step::Sent(stored, to.into_iter().collect(), generation);
+                self.step = DeliveryStep::Sent(stored, to.into_iter().collect(), generation);
                 self.send(cx);
                 self.resend.start(cx.now.mono);
                 self.wait()
             }
-            (Step::Reading, Done::Read(Held::Absent | Held::Unreadable)) => {
+            (DeliveryStep::Reading, Done::Read(Held::Absent | Held::Unreadable)) => {
                 // The hint is damaged, or was deleted while the index was being filled.
-                self.step = Step::Deleting(Outcome::Gone);
+                self.step = DeliveryStep::Deleting(HintOutcome::Gone);
                 cx.submit(self.key, self.location(), Job::Drop(bytes::Bytes::new()));
                 self.wait()
             }
-            (Step::Deleting(outcome), Done::Stored { .. }) => {
+            (DeliveryStep::Deleting(outcome), Done::Stored { .. }) => {
                 let outcome = outcome.clone();
                 self.end(cx, outcome)
             }
-            (Step::Reading | Step::Deleting(_), Done::Refused(_)) => self.end(cx, Outcome::Changed),
+            (DeliveryStep::Reading | DeliveryStep::Deleting(_), Done::Refused(_)) => {
+                self.end(cx, HintOutcome::Changed)
+            }
             (..) => self.wait(),
         }
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        let message = match answer {
-            Answer::Other(message) => message,
-            Answer::Stale => return self.end_unless_deleting(cx, Outcome::Changed),
-            Answer::Fetched { .. } | Answer::Replicated(_) | Answer::Forwarded(_) => {
-                return self.wait();
-            }
-        };
-        let Message::Hint {
-            body: HintMessage::Delivered { verdict, clock },
-            ..
-        } = *message
-        else {
+    fn on_stale(&mut self, cx: &mut Cx<'_>, _: NodeId, _: RpcId) -> Flow {
+        self.end_unless_deleting(cx, HintOutcome::Changed)
+    }
+
+    fn on_hint(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: HintMessage) -> Flow {
+        let HintMessage::Delivered { verdict, clock } = answer else {
             return self.wait();
         };
-        let Step::Sent(stored, silent, _) = &mut self.step else {
+        let DeliveryStep::Sent(stored, silent, _) = &mut self.step else {
             return self.wait();
         };
         let refused = match verdict {
@@ -161,7 +156,7 @@ impl Operation for DeliverOp {
                 silent.remove(&from);
                 if silent.is_empty() {
                     let record = stored.bytes.clone();
-                    self.step = Step::Deleting(Outcome::Delivered);
+                    self.step = DeliveryStep::Deleting(HintOutcome::Delivered);
                     // This deletes the hint only if it is still the one that was sent.
                     cx.submit(self.key, self.location(), Job::Drop(record));
                 }
@@ -169,34 +164,34 @@ impl Operation for DeliverOp {
             }
             Verdict::Durable => "its record does not cover the hint".to_owned(),
             Verdict::Stored => "the hint is not synced".to_owned(),
-            // The slot was collected since the hint was read. Normally the hint is read and sent
-            // again. If it was collected while this node was out of the ring, no node will ever
-            // accept the hint.
+            // Tombstone GC has fenced the key's slot since the hint was read. Normally the hint is
+            // read and sent again. If the fence was set while this node was out of the ring, no
+            // node will ever accept the hint.
             Verdict::Overloaded(Limit::WriteGeneration) => {
                 if !cx
                     .replica
                     .generations
                     .is_refused(slot_of(self.address.token))
                 {
-                    return self.end(cx, Outcome::Changed);
+                    return self.end(cx, HintOutcome::Changed);
                 }
                 let job = cx.quarantine(stored.bytes.clone());
-                self.step = Step::Deleting(Outcome::Changed);
+                self.step = DeliveryStep::Deleting(HintOutcome::Changed);
                 cx.submit(self.key, self.location(), job);
                 return self.wait();
             }
             Verdict::Overloaded(limit) => format!("limit {limit} is reached"),
             Verdict::Failed(reason) => reason,
         };
-        self.end(cx, Outcome::Refused(from, refused))
+        self.end(cx, HintOutcome::Refused(from, refused))
     }
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
-        if let Step::Sent(_, silent, _) = &self.step {
+        if let DeliveryStep::Sent(_, silent, _) = &self.step {
             if self.deadline <= now {
                 let node = silent.first().copied().unwrap_or(self.owner);
-                return self.end(cx, Outcome::Silent(node));
+                return self.end(cx, HintOutcome::Silent(node));
             }
             if self.resend.is_due(now) {
                 self.send(cx);
@@ -210,8 +205,8 @@ impl Operation for DeliverOp {
         self.wait()
     }
 
-    /// The ring has changed: the receivers have to be determined again.
+    /// Ends the delivery, because the new ring may give the hint other receivers.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.end_unless_deleting(cx, Outcome::Changed)
+        self.end_unless_deleting(cx, HintOutcome::Changed)
     }
 }

@@ -1,4 +1,4 @@
-//! Questions of peers for all hints of one key; `receive` answers them.
+//! Tracks peers' requests for all hints of one key. `receive` answers them.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::message::RpcId;
 /// Maximum number of questions in progress.
 pub(crate) const INQUIRIES_MAX: usize = 1_024;
 
-/// A peer asks for all hints of a key.
+/// A peer's request for all hints of a key.
 #[derive(Debug)]
 pub(crate) struct Inquiry {
     pub(crate) to: NodeId,
@@ -21,7 +21,7 @@ pub(crate) struct Inquiry {
     pub(crate) generation: u64,
 }
 
-/// The questions in progress.
+/// The requests for hints that wait for the local replica.
 #[derive(Debug, Default)]
 pub(crate) struct Inquiries {
     pub(crate) open: BTreeMap<u64, Inquiry>,
@@ -29,7 +29,7 @@ pub(crate) struct Inquiries {
 }
 
 impl Inquiries {
-    /// (in progress, their maximum).
+    /// Returns the number of requests in progress, and its maximum.
     pub(crate) fn load(&self) -> (usize, usize) {
         (self.open.len(), INQUIRIES_MAX)
     }

@@ -29,14 +29,14 @@ use crate::{
     cluster::Cluster,
     message::hint::HintTotals,
     replica::{OpKey, Replica, Sum},
-    runtime::{context::Cx, event::Event, notice::Outcome, outbox::Purpose, resend::Resend},
+    runtime::{context::Cx, event::Event, notice::HintOutcome, outbox::Purpose, resend::Resend},
     storage::{Command, Found, RecordKey, Table},
 };
 
 /// Maximum and minimum number of hints in one batch.
 const BATCH_MAX: u32 = 64;
 const BATCH_MIN: u32 = 8;
-/// Number of keys examined for one batch.
+/// Maximum and minimum number of hints that are examined to fill one batch.
 const LOOKED_AT_MAX: usize = 1_024;
 const LOOKED_AT_MIN: usize = 64;
 const TICK: Duration = Duration::from_millis(250);
@@ -50,7 +50,7 @@ const PAGE_ITEMS: usize = 512;
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Hints to deliver: the intended replica, and the key.
-pub(crate) type Wanted = Vec<(NodeId, RecordKey)>;
+pub(crate) type DueHints = Vec<(NodeId, RecordKey)>;
 
 /// Progress of delivery to one replica.
 #[derive(Debug)]
@@ -103,7 +103,7 @@ pub(crate) struct Hints {
     inquiries: Inquiries,
 }
 
-/// The part of a batch that belongs to one replica.
+/// The quota of one replica in a batch of deliveries.
 #[derive(Clone, Copy, Debug)]
 struct Share {
     keys: usize,
@@ -134,7 +134,8 @@ impl Hints {
         }
     }
 
-    /// This node stores no hints any more. The questions of peers are still answered.
+    /// Resets the delivery state after a quarantine has removed all hints. Peers' requests in
+    /// progress are kept.
     pub(crate) fn forget_all(&mut self, now: Instant) {
         *self = Self {
             inquiries: std::mem::take(&mut self.inquiries),
@@ -142,7 +143,7 @@ impl Hints {
         };
     }
 
-    /// (questions of peers in progress, their maximum).
+    /// Returns the number of peers' requests for hints in progress, and its maximum.
     pub(crate) fn inquiries_load(&self) -> (usize, usize) {
         self.inquiries.load()
     }
@@ -153,7 +154,7 @@ impl Hints {
     }
 
     /// Continues to fill the index, and returns the hints to deliver now.
-    pub(crate) fn due(&mut self, cx: &mut Cx<'_>) -> Wanted {
+    pub(crate) fn due(&mut self, cx: &mut Cx<'_>) -> DueHints {
         let now = cx.now.mono;
         if now < self.next_tick {
             return Vec::new();
@@ -185,38 +186,38 @@ impl Hints {
         wanted
     }
 
-    /// A hint was stored or deleted.
+    /// Schedules a check for deliveries, because a hint was stored or deleted.
     pub(crate) fn changed(&mut self, now: Instant) {
         self.next_tick = self.next_tick.min(now + TICK);
     }
 
-    /// An operation has begun to deliver a hint for this replica.
+    /// Adds a delivery to the current batch.
     pub(crate) fn began(&mut self, op: OpKey, owner: NodeId) {
         self.batch.insert(op, owner);
     }
 
-    /// A delivery has ended.
-    pub(crate) fn delivered(&mut self, cx: &mut Cx<'_>, op: OpKey, outcome: Outcome) {
+    /// Handles the end of a delivery. After the last one of a batch, schedules the next batch.
+    pub(crate) fn delivered(&mut self, cx: &mut Cx<'_>, op: OpKey, outcome: HintOutcome) {
         let Some(owner) = self.batch.remove(&op) else {
             return;
         };
         let now = cx.now.mono;
         let lane = self.lanes.entry(owner).or_insert_with(|| Lane::new(now));
         match outcome {
-            Outcome::Delivered => {
+            HintOutcome::Delivered => {
                 cx.out.event(Event::HintDelivered { owner });
                 lane.metered += 1;
                 self.delivered = true;
                 lane.resend.reset();
                 lane.trouble.clear();
             }
-            Outcome::Changed => {}
-            Outcome::Gone => cx.out.event(Event::HintLost { owner }),
-            Outcome::Silent(node) => {
+            HintOutcome::Changed => {}
+            HintOutcome::Gone => cx.out.event(Event::HintLost { owner }),
+            HintOutcome::Silent(node) => {
                 lane.trouble = format!("{} does not answer", cx.cluster.name(node));
                 lane.back_off(cx);
             }
-            Outcome::Refused(node, why) => {
+            HintOutcome::Refused(node, why) => {
                 lane.trouble = format!("{} says: {why}", cx.cluster.name(node));
                 lane.back_off(cx);
             }
@@ -231,7 +232,7 @@ impl Hints {
         }
     }
 
-    /// A replica is up again: its hints are due soon.
+    /// Resets the backoff for a replica that is up again, so that its hints are delivered soon.
     pub(crate) fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
         if let Some(lane) = self.lanes.get_mut(&peer) {
             lane.resend.reset();
@@ -257,7 +258,7 @@ impl Hints {
         cx.out.scan(Purpose::Hints, command);
     }
 
-    /// A page of hints has been read, and the replica has indexed it.
+    /// Requests the next page of stored hints, after the replica has indexed this one.
     pub(crate) fn scanned(&mut self, cx: &mut Cx<'_>, items: Found<'_>, more: bool) {
         self.is_scanning = false;
         let Ok(items) = items else {
@@ -303,7 +304,7 @@ impl Hints {
 
 impl Lane {
     /// Chooses the next hints whose receivers are all up.
-    fn choose(&mut self, cx: &Cx<'_>, owner: NodeId, mut share: Share, wanted: &mut Wanted) {
+    fn choose(&mut self, cx: &Cx<'_>, owner: NodeId, mut share: Share, wanted: &mut DueHints) {
         let index = cx.replica.hints();
         let mut last = self.after.take();
         let mut blocked = None;

@@ -11,11 +11,7 @@ use crate::{
     },
     message::{Class, Message, RpcId, Verdict, hint::HintMessage},
     replica::{Caller, Done, Held, Job, Location, Merge, Refusal},
-    runtime::{
-        context::Cx,
-        event::Event,
-        operation::{Answer, Operations},
-    },
+    runtime::{context::Cx, event::Event, operation::Operations},
     storage::{RecordKey, format},
     versions::Container,
 };
@@ -43,7 +39,8 @@ impl Hints {
             } => {
                 store_hint(
                     cx,
-                    (from, id),
+                    from,
+                    id,
                     Location::hint(key, owner),
                     &record,
                     generation,
@@ -55,7 +52,7 @@ impl Hints {
                 generation,
                 ..
             } => {
-                receive_hint(cx, (from, id), &key, &record, generation);
+                receive_hint(cx, from, id, &key, &record, generation);
             }
             HintMessage::Ask { key } => {
                 self.inquire(cx, from, id, &key);
@@ -71,8 +68,7 @@ impl Hints {
             HintMessage::Delivered { .. }
             | HintMessage::Held { .. }
             | HintMessage::Counted { .. } => {
-                let message = Message::Hint { id, body };
-                operations.answer(cx, from, id, Answer::Other(Box::new(message)));
+                operations.answer(id, |op| op.on_hint(cx, from, body));
             }
         }
     }
@@ -140,7 +136,8 @@ impl Hints {
 /// Stores a hint for a replica that is down.
 fn store_hint(
     cx: &mut Cx<'_>,
-    (from, id): (NodeId, RpcId),
+    from: NodeId,
+    id: RpcId,
     hint: Location,
     record: &bytes::Bytes,
     generation: u64,
@@ -172,7 +169,8 @@ fn store_hint(
 /// Merges a hint that another node has kept for this one.
 fn receive_hint(
     cx: &mut Cx<'_>,
-    (from, id): (NodeId, RpcId),
+    from: NodeId,
+    id: RpcId,
     address: &RecordKey,
     record: &bytes::Bytes,
     generation: u64,
@@ -205,17 +203,19 @@ fn inform(cx: &mut Cx<'_>, inquiry: Inquiry) {
         .send(inquiry.to, Class::Data, Message::Hint { id, body });
 }
 
-/// Answers the delivery of a hint.
+/// Sends the receipt for a delivered hint to the node that holds the hint.
 pub(crate) fn answer_holder(
     cx: &mut Cx<'_>,
-    (node, id): (NodeId, RpcId),
+    node: NodeId,
+    id: RpcId,
     address: &RecordKey,
     done: Done,
 ) {
     let verdict = match done {
         Done::Stored { .. } if !cx.may_acknowledge() => Verdict::Overloaded(Limit::Unregistered),
         Done::Stored { durable: true } => {
-            // The answer has to contain what is on disk, not what was sent.
+            // Read the record back: the receipt must carry the clock that is on disk, not the one
+            // that was sent.
             let caller = Caller::Receipt(node, id);
             return cx.submit_for(caller, address, Job::Read);
         }

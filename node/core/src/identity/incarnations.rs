@@ -6,12 +6,13 @@
 //! enough, because an unregistered directory begins a new incarnation only when it is started.
 
 use bytes::{BufMut as _, BytesMut};
+use serde::{Deserialize, Serialize};
 
 /// How many incarnations a directory remembers.
 pub const INCARNATIONS_MAX: usize = 8;
 
 /// The last incarnations of a directory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incarnations {
     number: u64,
     /// Newest first. Only the first `number` marks are valid.

@@ -36,8 +36,6 @@ pub use self::incarnations::{INCARNATIONS_MAX, Incarnations};
 
 /// Key of the identity in [`Table::Meta`].
 pub const META_IDENTITY_KEY: &[u8] = b"identity";
-/// Key of the bucket catalogue in [`Table::Meta`].
-pub const META_CATALOGUE_KEY: &[u8] = b"catalogue";
 
 const VERSION: u16 = 2;
 const FORMAT: Format = Format {

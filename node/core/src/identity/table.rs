@@ -31,7 +31,7 @@ const FORMAT: Format = Format {
 };
 
 /// A process's announcement of its data directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
     /// Uuid of the data directory.
     pub uuid: NodeUuid,
@@ -62,14 +62,14 @@ pub struct KnownIncarnation {
 }
 
 /// The answer to an announcement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Opinion {
     /// The directory continues from the last known incarnation, or the member is new.
-    Welcome = 1,
+    Welcome,
     /// The same, but the member has had another directory before.
-    Another = 2,
+    Another,
     /// The process must not continue under the directory's uuid.
-    Refused = 3,
+    Refused,
 }
 
 /// The known directories of all members.

@@ -51,7 +51,8 @@ impl Directory {
         self.registration.incarnation_table.last(node)
     }
 
-    /// The same, if the member has announced no other one.
+    /// Returns the uuid of a member's data directory, if the member has never announced another
+    /// one.
     pub(crate) fn only_of(&self, node: NodeId) -> Option<NodeUuid> {
         self.registration.incarnation_table.only(node)
     }
@@ -66,7 +67,7 @@ impl Directory {
         self.salvage.held()
     }
 
-    /// When something is due here.
+    /// Returns the next timeout of the registration or the quarantine.
     pub(crate) fn wakes(&self, replica: &Replica, now: Instant) -> Instant {
         let wakes = self.registration.wakes().min(self.quarantine.wakes());
         if self.has_to_count(replica) {
@@ -95,7 +96,8 @@ pub(crate) struct Registration {
     pub(crate) counting: BTreeSet<NodeId>,
     /// True once enough members have registered this process.
     pub(crate) accepted: bool,
-    /// True once enough members have, to create dots under the directory's uuid.
+    /// True once enough members have registered this process for it to create dots under the
+    /// directory's uuid.
     pub(crate) mints: bool,
     /// True while a new uuid is being written to disk.
     pub(crate) renaming: bool,
@@ -153,15 +155,15 @@ impl Registration {
     }
 }
 
-/// The wait if there is no timeout.
+/// A delay that stands for "no timeout".
 pub(crate) const NEVER: Duration = Duration::from_hours(24 * 365);
 
 #[derive(Debug)]
-pub(crate) enum Step {
+pub(crate) enum QuarantineStep {
     /// The start of the quarantine is being written to disk.
     Beginning,
     /// Earlier work on records has to end first.
-    Draining,
+    AwaitingJobs,
     /// The next page is due, from this key of this table.
     Due(Table, Bytes),
     Reading(Table, Bytes, Ticket),
@@ -172,7 +174,7 @@ pub(crate) enum Step {
 /// The quarantine of this node's records, if one is in progress.
 #[derive(Debug)]
 pub(crate) struct Quarantine {
-    pub(crate) run: Option<(QuarantineReason, Step)>,
+    pub(crate) run: Option<(QuarantineReason, QuarantineStep)>,
     pub(crate) records: u64,
     pub(crate) next: Instant,
 }
@@ -191,22 +193,23 @@ impl Quarantine {
         self.next
     }
 
-    /// The write that marks the start. It must be in one batch with the reason for the quarantine.
+    /// Returns the write that marks the start of the quarantine on disk. It must be in one batch
+    /// with the change that causes the quarantine.
     pub(crate) fn beginning(&self) -> Option<Write> {
         self.run.as_ref().map(|(why, _)| quarantine::begin(*why))
     }
 
-    /// Handles the completion of that write.
+    /// Notes that the start of the quarantine is on disk.
     pub(crate) fn is_written(&mut self) {
-        if let Some((_, step @ Step::Beginning)) = &mut self.run {
-            *step = Step::Draining;
+        if let Some((_, step @ QuarantineStep::Beginning)) = &mut self.run {
+            *step = QuarantineStep::AwaitingJobs;
         }
     }
 }
 
-/// The purpose of a page.
+/// Why a page of quarantined records is read.
 #[derive(Debug)]
-pub(crate) enum Reader {
+pub(crate) enum PageUse {
     Peer(NodeId, RpcId),
     /// The page is counted. Contains the records and bytes so far.
     Count(u64, u64),
@@ -228,10 +231,10 @@ pub(crate) struct Comparison {
     pub(crate) next: Bytes,
 }
 
-/// The pages that are being read.
+/// The reads of quarantined records in progress, and the last count of these records.
 #[derive(Debug, Default)]
 pub(crate) struct Salvage {
-    pub(super) pages: Vec<(Ticket, Reader)>,
+    pub(super) pages: Vec<(Ticket, PageUse)>,
     /// Quarantined records and their bytes, as of the last count.
     pub(super) held: (u64, u64),
     /// True if the quarantined records have to be counted again.
@@ -241,7 +244,7 @@ pub(crate) struct Salvage {
 }
 
 impl Salvage {
-    /// The quarantined records are counted at the start.
+    /// Returns a state in which a first count of the quarantined records is due.
     pub(crate) fn new() -> Self {
         Self {
             changed: true,

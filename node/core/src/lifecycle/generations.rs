@@ -51,7 +51,8 @@ impl Directory {
         );
     }
 
-    /// The writes that go with a configuration that suspends a member; empty for any other.
+    /// Returns the writes to store together with a configuration that suspends a member for a
+    /// rebuild. Empty for any other configuration.
     ///
     /// The suspended member no longer knows which write generations it has agreed to. So every
     /// member raises all its generations to the first one of this epoch, and refuses records that
@@ -100,15 +101,15 @@ pub(crate) fn store_generation(cx: &mut Cx<'_>, raise: Raise) {
     cx.out.persist(vec![write], Then::Raised(raise));
 }
 
-/// A generation is durable. From now on, older records are neither merged nor sent. True if it is
-/// higher than before.
+/// Puts a stored write generation into force: records read under older ones are refused from now
+/// on. Returns true if the generation rose.
 pub(crate) fn generation_stored(cx: &mut Cx<'_>, raise: Raise) -> bool {
     let generations = &mut cx.replica.generations;
     generations.raise(raise.slot, raise.generation)
 }
 
-/// The write that goes with a configuration if this node leaves the ring with it. From then on,
-/// the node has no part in what the members agree on.
+/// Returns the write that records that this node leaves the ring, if the configuration `after`
+/// removes it. From then on, tombstones may be collected without this node.
 pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     let me = cx.cluster.me;
     // A configuration that is still being stored will be in force before this one.
@@ -137,9 +138,9 @@ pub(crate) fn come_back(cx: &mut Cx<'_>) {
     cx.out.persist(vec![write], Then::CameBack(left));
 }
 
-/// The disk was too full to store that this node is empty. The next report tries again: a node
-/// that rejoins the ring with the old state on disk would quarantine its new records after a
-/// restart.
+/// Undoes [`come_back`] after the full disk has refused its write, so that the next progress report
+/// tries again. With the old state on disk, a node that rejoins the ring would quarantine its new
+/// records after a restart.
 pub(crate) fn not_come_back(cx: &mut Cx<'_>, left: RingEpoch) {
     if !takes_part(&cx.cluster.config, cx.cluster.me) {
         cx.replica.generations.leave(left);

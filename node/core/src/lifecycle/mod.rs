@@ -1,5 +1,6 @@
-//! Whether this process may act for its node: the registration of its `identity` with the members,
-//! its write generations, and what happens to the records of an outdated directory.
+//! Decides whether this node's data directory can be trusted. The process registers the directory
+//! with the members, tracks its write generations, and quarantines the records of an outdated
+//! directory.
 
 pub(crate) mod directory;
 pub(crate) mod generations;

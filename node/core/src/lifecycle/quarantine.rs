@@ -23,7 +23,7 @@ use quorate_wire::{Limit, QuarantineReason};
 use crate::{
     identity::state::Lifecycle,
     lifecycle::{
-        directory::{Directory, NEVER, Step},
+        directory::{Directory, NEVER, QuarantineStep},
         rebuild::Rebuild,
     },
     message::{Message, hint::HintMessage, maintenance::MaintenanceMessage, ring::RingMessage},
@@ -63,7 +63,7 @@ impl Directory {
             return None;
         }
         if self.quarantine.run.is_none() {
-            self.quarantine.run = Some((why, Step::Beginning));
+            self.quarantine.run = Some((why, QuarantineStep::Beginning));
             self.quarantine.records = 0;
         }
         cx.replica.set_lifecycle(Lifecycle::Quarantining);
@@ -82,7 +82,7 @@ impl Directory {
         }
     }
 
-    /// A node that rejoins the ring quarantines the records it kept from its previous membership.
+    /// Starts a quarantine if this node rejoins the ring with records from its previous membership.
     pub(crate) fn quarantine_on_rejoin(&mut self, cx: &mut Cx<'_>) {
         let old = cx.cluster.config.old.as_ref();
         let comes = cx.cluster.config.phase == Phase::Moving
@@ -104,7 +104,7 @@ impl Directory {
         self.count_quarantined(cx);
         if self.quarantine.next <= cx.now.mono {
             self.quarantine.next = cx.now.mono + NEVER;
-            if let Some((why, Step::Beginning)) = &self.quarantine.run {
+            if let Some((why, QuarantineStep::Beginning)) = &self.quarantine.run {
                 let begin = quarantine::begin(*why);
                 cx.out.persist(vec![begin], Then::Quarantine);
             }
@@ -114,10 +114,10 @@ impl Directory {
 
     /// Reads the first page once no work on records is left.
     pub(crate) fn continue_quarantine(&mut self, cx: &mut Cx<'_>) {
-        if let Some((_, step @ Step::Draining)) = &mut self.quarantine.run
+        if let Some((_, step @ QuarantineStep::AwaitingJobs)) = &mut self.quarantine.run
             && cx.replica.load() == (0, 0)
         {
-            *step = Step::Due(Table::Objects, Bytes::from_static(&[0]));
+            *step = QuarantineStep::Due(Table::Objects, Bytes::from_static(&[0]));
             self.read_for_quarantine(cx);
         }
     }
@@ -126,12 +126,12 @@ impl Directory {
         let Some((_, step)) = &mut self.quarantine.run else {
             return;
         };
-        let Step::Due(table, start) = step else {
+        let QuarantineStep::Due(table, start) = step else {
             return;
         };
         let ticket = cx.out.ticket();
         let (table, start) = (*table, start.clone());
-        *step = Step::Reading(table, start.clone(), ticket);
+        *step = QuarantineStep::Reading(table, start.clone(), ticket);
         cx.out.scan(
             Purpose::Quarantine,
             Command::Scan {
@@ -154,7 +154,7 @@ impl Directory {
         more: bool,
     ) {
         let (why, table, start) = match &self.quarantine.run {
-            Some((why, Step::Reading(table, start, asked))) if *asked == ticket => {
+            Some((why, QuarantineStep::Reading(table, start, asked))) if *asked == ticket => {
                 (*why, *table, start.clone())
             }
             Some(_) | None => return,
@@ -192,7 +192,7 @@ impl Directory {
         then: Option<(Table, Bytes)>,
     ) {
         if let Some((_, step)) = &mut self.quarantine.run {
-            *step = Step::Writing(then);
+            *step = QuarantineStep::Writing(then);
         }
         if writes.is_empty() {
             return self.quarantine_written(cx);
@@ -200,33 +200,36 @@ impl Directory {
         cx.out.persist(writes, Then::Quarantine);
     }
 
-    /// Handles the completion of the last write.
+    /// Continues the quarantine after one of its writes has reached the disk.
     pub(crate) fn quarantine_written(&mut self, cx: &mut Cx<'_>) {
         let Some((_, step)) = &mut self.quarantine.run else {
             return;
         };
         match step {
-            Step::Beginning => *step = Step::Draining,
-            Step::Writing(Some((table, start))) => {
-                *step = Step::Due(*table, start.clone());
+            QuarantineStep::Beginning => *step = QuarantineStep::AwaitingJobs,
+            QuarantineStep::Writing(Some((table, start))) => {
+                *step = QuarantineStep::Due(*table, start.clone());
                 self.read_for_quarantine(cx);
             }
-            Step::Writing(None) => self.finish_quarantine(cx),
-            Step::Draining | Step::Due(..) | Step::Reading(..) => {}
+            QuarantineStep::Writing(None) => self.finish_quarantine(cx),
+            QuarantineStep::AwaitingJobs
+            | QuarantineStep::Due(..)
+            | QuarantineStep::Reading(..) => {}
         }
     }
 
-    /// The disk is full: waits, then starts again from the first record.
+    /// Handles a quarantine write that the full disk has refused. After a pause, the quarantine
+    /// restarts from the first record.
     pub(crate) fn quarantine_not_written(&mut self, cx: &Cx<'_>) {
         if let Some((_, step)) = &mut self.quarantine.run {
-            if matches!(step, Step::Writing(_)) {
-                *step = Step::Due(Table::Objects, Bytes::from_static(&[0]));
+            if matches!(step, QuarantineStep::Writing(_)) {
+                *step = QuarantineStep::Due(Table::Objects, Bytes::from_static(&[0]));
             }
             self.quarantine.next = cx.now.mono + NO_ROOM;
         }
     }
 
-    /// The node is empty, and forgets everything it remembers about records.
+    /// Ends the quarantine, and clears the replica's caches and indexes.
     fn finish_quarantine(&mut self, cx: &mut Cx<'_>) {
         let Some((why, _)) = self.quarantine.run.take() else {
             return;
@@ -294,10 +297,10 @@ fn past_the_unreadable(table: Table, start: &Bytes) -> Option<Bytes> {
 pub(crate) const fn reads_the_store(message: &Message) -> bool {
     matches!(
         message,
-        Message::Scan { .. }
+        Message::Scan(_)
             | Message::Tree { .. }
             | Message::Ring {
-                message: RingMessage::Pull { .. },
+                message: RingMessage::Pull(_),
                 ..
             }
             | Message::Hint {

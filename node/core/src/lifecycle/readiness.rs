@@ -22,16 +22,14 @@ impl Directory {
         let founding = cx.cluster.config.directory(cx.cluster.me) == Some(NodeUuid::ANY);
         let known = self.registration.is_accepted() && (!founding || cx.must_rebuild());
         let registration = &self.registration;
-        known
-            && cx.has_compared_clocks()
-            && Self::is_majority(
-                cx,
-                |node| registration.counting.contains(node),
-                cx.replica.counts(),
-            )
-            || waited(wait)
-                && !Self::is_majority(cx, |node| registration.heard.contains(node), true)
-            || waited(wait * PATIENCE)
+        let counts = |node: &NodeId| registration.counting.contains(node);
+        let has_quorum =
+            known && cx.has_compared_clocks() && Self::is_majority(cx, counts, cx.replica.counts());
+        let heard = |node: &NodeId| registration.heard.contains(node);
+        let lacks_majority = waited(wait) && !Self::is_majority(cx, heard, true);
+        // The buckets are part of the configuration, and members answer with their epoch.
+        let knows_buckets = cx.cluster.config.epoch >= registration.newest;
+        (knows_buckets && (has_quorum || lacks_majority)) || waited(wait * PATIENCE)
     }
 
     /// True if the matching members are a majority of the ring. `one` is the answer for this node.
@@ -44,7 +42,8 @@ impl Directory {
         members.len() < 2 * counted.count()
     }
 
-    /// True if this node is not ready, and the copies of `node` did not count by its last answer.
+    /// Returns true if this node should ask `node` again: this node is not ready, and `node` last
+    /// reported that its copies do not count towards quorums.
     pub(crate) fn is_asked_whether_it_counts(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         !cx.cluster.ready && !self.registration.counting.contains(&node)
     }

@@ -21,7 +21,8 @@ pub(crate) struct Rebuild {
     pub(crate) tasks: Vec<Range>,
     pub(crate) done: BTreeSet<usize>,
     pub(crate) running: BTreeMap<OpKey, usize>,
-    /// Since when this node could propose the founders' directories.
+    /// Since when this node has waited to propose the configuration that names the founding
+    /// members' data directories.
     pub(crate) founders_since: Option<Instant>,
 }
 
@@ -33,7 +34,7 @@ impl Rebuild {
         found.is_some()
     }
 
-    /// (transfers completed, transfers to make).
+    /// Returns the number of completed transfers, and of all transfers.
     pub(crate) fn progress(&self) -> (usize, usize) {
         (self.done.len(), self.tasks.len())
     }

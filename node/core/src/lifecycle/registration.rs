@@ -28,7 +28,7 @@ use crate::{
         directory::{Directory, INCARNATION, Registration},
         rebuild::Rebuild,
     },
-    message::{Class, Message, RpcId, ring::RingMessage},
+    message::{AnnounceAnswer, Class, Message, RpcId, ring::RingMessage},
     runtime::{context::Cx, event::Event, notice::News, outbox::Then},
     storage::Write,
 };
@@ -44,8 +44,8 @@ impl Directory {
         self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
     }
 
-    /// Announces this process to members that have not registered it, and now and then to another
-    /// one. False if that is not due.
+    /// Announces this process to the members that have not registered it. Once all have, announces
+    /// it to one random member at intervals. Returns false if no announcement is due.
     pub(crate) fn registration_timeout(&mut self, cx: &mut Cx<'_>) -> bool {
         let now = cx.now.mono;
         if now < self.registration.next {
@@ -78,7 +78,8 @@ impl Directory {
         true
     }
 
-    /// Asks the members again soon, while it is open which directory they will name for this node.
+    /// Keeps the registration timer short while the configuration does not name this node's data
+    /// directory yet.
     pub(crate) fn stay_alert(&mut self, cx: &Cx<'_>) {
         let named = cx.cluster.config.directory(cx.cluster.me);
         if cx.must_rebuild() || named == Some(NodeUuid::ANY) {
@@ -143,7 +144,6 @@ impl Directory {
             .skip(first)
             .take(all.len().min(KNOWN_MAX));
         let message = Message::Announce {
-            id: RpcId(0),
             who: Announcement {
                 uuid,
                 boot,
@@ -178,15 +178,14 @@ impl Directory {
             }
         }
         let (number, mark) = who.incarnations.newest();
-        let answer = Message::Announced {
-            id: RpcId(0),
+        let answer = Message::Announced(AnnounceAnswer {
             uuid: who.uuid,
             number,
             mark,
             opinion,
             epoch: cx.cluster.config.epoch,
             counts: cx.replica.counts(),
-        };
+        });
         let (version, durable) = &mut self.registration.versions;
         *version += u64::from(news);
         if durable < version {
@@ -211,7 +210,8 @@ impl Directory {
         }
     }
 
-    /// The incarnation table is on disk up to `version`, so the answer may be sent.
+    /// Sends the answer to an announcement, now that the incarnation table is on disk up to
+    /// `version`.
     pub(crate) fn incarnations_stored(
         &mut self,
         cx: &mut Cx<'_>,
@@ -238,20 +238,16 @@ impl Directory {
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
-        message: &Message,
+        answer: AnnounceAnswer,
     ) {
-        let Message::Announced {
+        let AnnounceAnswer {
             uuid,
             number,
             mark,
             opinion,
             epoch,
             counts,
-            ..
-        } = *message
-        else {
-            return;
-        };
+        } = answer;
         let durable = self.registration.durable;
         if uuid != durable.uuid {
             return;
@@ -269,7 +265,8 @@ impl Directory {
         }
         self.registration.newest = self.registration.newest.max(epoch);
         match opinion {
-            // The answer is about an earlier incarnation: the later one is our own.
+            // The member refused an earlier incarnation because it already knew our newer one.
+            // Ignore that.
             Opinion::Refused if (number, mark) != durable.incarnations.newest() => return,
             Opinion::Refused => {
                 return self.refused(
@@ -289,8 +286,8 @@ impl Directory {
         self.count_registrations(cx);
     }
 
-    /// The node has had another directory before. If the configuration names none yet, this one may
-    /// be a replacement that lacks data, so rebuild it.
+    /// Handles a member's report that this node has had another data directory. If the
+    /// configuration names none yet, this one may be an empty replacement, so it is rebuilt.
     fn was_another(&mut self, cx: &mut Cx<'_>) {
         let named = cx.cluster.config.directory(cx.cluster.me);
         if named == Some(NodeUuid::ANY) && !cx.replica.identity().rebuilding {
@@ -394,7 +391,7 @@ impl Directory {
         cx.out.persist(writes, Then::Identity(identity));
     }
 
-    /// Handles an identity that is on disk.
+    /// Puts a newly stored identity into force, and announces it to the members.
     pub(crate) fn identity_stored(&mut self, cx: &mut Cx<'_>, identity: Identity) {
         let renamed = identity.uuid != self.registration.durable.uuid;
         self.registration.durable = identity;
@@ -411,7 +408,8 @@ impl Directory {
         self.update_lifecycle(cx);
     }
 
-    /// The disk was full. A new uuid is written again after a pause; other changes can wait.
+    /// Handles an identity that the full disk has refused. A new uuid is written again after a
+    /// pause; other changes can wait.
     pub(crate) fn identity_not_stored(&mut self, cx: &Cx<'_>, identity: Identity) {
         if identity.uuid != self.registration.durable.uuid {
             self.registration.unstored = Some(identity);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    lifecycle::directory::{Comparison, Directory, Reader},
+    lifecycle::directory::{Comparison, Directory, PageUse},
     message::{
         Class, Message, RpcId,
         maintenance::{MaintenanceMessage, QUARANTINE_BYTES_MAX, QUARANTINE_ITEMS_MAX},
@@ -25,7 +25,8 @@ use crate::{
     sync::merkle::forest::successor,
 };
 
-/// Pages that are read for other nodes at the same time. One more is read for the count.
+/// Maximum number of quarantine pages that are read for other nodes at once. Counting reads one
+/// more.
 const PAGES_MAX: usize = 8;
 
 impl Directory {
@@ -37,7 +38,7 @@ impl Directory {
         id: RpcId,
         first: Bytes,
     ) {
-        self.read_page(cx, first, Reader::Peer(from, id));
+        self.read_page(cx, first, PageUse::Peer(from, id));
     }
 
     /// Handles a peer's request to drop records.
@@ -73,7 +74,8 @@ impl Directory {
             .send(to, Class::Control, Message::Maintenance { id, body });
     }
 
-    /// The replicas of this node count from now on, so compare the quarantined records with them.
+    /// Schedules a comparison of the quarantined records with this node's live records, which are
+    /// now complete.
     pub(crate) fn compare_quarantined(&mut self) {
         let any = self.salvage.held.0 != 0 || self.is_counting();
         self.salvage.changed |= any;
@@ -81,7 +83,7 @@ impl Directory {
 
     fn is_counting(&self) -> bool {
         let mut pages = self.salvage.pages.iter();
-        pages.any(|(_, reader)| !matches!(reader, Reader::Peer(..)))
+        pages.any(|(_, reader)| !matches!(reader, PageUse::Peer(..)))
     }
 
     /// True if the quarantined records have changed since the last count.
@@ -96,26 +98,29 @@ impl Directory {
             self.salvage.changed = false;
             self.salvage.seen = cx.replica.quarantined();
             let first = Bytes::from_static(QUARANTINE_PREFIX);
-            self.read_page(cx, first, Reader::Count(0, 0));
+            self.read_page(cx, first, PageUse::Count(0, 0));
         }
     }
 
-    /// Starts to read a page. Above the limit it is not read, and the peer asks again.
-    fn read_page(&mut self, cx: &mut Cx<'_>, first: Bytes, reader: Reader) {
-        let for_others = matches!(reader, Reader::Peer(..));
+    /// Starts reading a page of the quarantine. If `PAGES_MAX` are being read, drops the request;
+    /// the peer retries.
+    fn read_page(&mut self, cx: &mut Cx<'_>, first: Bytes, reader: PageUse) {
+        let for_others = matches!(reader, PageUse::Peer(..));
         if for_others && self.salvage.pages.len() >= PAGES_MAX {
             return;
         }
         let start = first.max(Bytes::from_static(QUARANTINE_PREFIX));
         let end = Bytes::from_static(QUARANTINE_END);
-        self.read_for(cx, reader, (Table::Meta, start, end), QUARANTINE_ITEMS_MAX);
+        self.read_for(cx, reader, Table::Meta, start, end, QUARANTINE_ITEMS_MAX);
     }
 
     fn read_for(
         &mut self,
         cx: &mut Cx<'_>,
-        reader: Reader,
-        (table, start, end): (Table, Bytes, Bytes),
+        reader: PageUse,
+        table: Table,
+        start: Bytes,
+        end: Bytes,
         items_max: usize,
     ) {
         let ticket = cx.out.ticket();
@@ -133,7 +138,7 @@ impl Directory {
         );
     }
 
-    /// Handles a page that was read for [`read_for`](Self::read_for).
+    /// Handles a page that [`read_page`](Self::read_page) has requested.
     pub(crate) fn salvage_scanned(
         &mut self,
         cx: &mut Cx<'_>,
@@ -146,7 +151,7 @@ impl Directory {
             return;
         };
         let (_, reader) = self.salvage.pages.swap_remove(at);
-        if let Reader::Compare(mut comparison) = reader {
+        if let PageUse::Compare(mut comparison) = reader {
             comparison.take(page.ok().and_then(|mut page| page.pop()));
             self.compare(cx, comparison);
             return;
@@ -156,12 +161,12 @@ impl Directory {
         let next = records.last().filter(|_| more);
         let next = next.map_or_else(Bytes::new, |(key, _)| successor(key));
         match reader {
-            Reader::Peer(to, id) => {
+            PageUse::Peer(to, id) => {
                 let body = MaintenanceMessage::QuarantinePage { records, next };
                 cx.out
                     .send(to, Class::Bulk, Message::Maintenance { id, body });
             }
-            Reader::Count(count, bytes) if cx.replica.counts() => {
+            PageUse::Count(count, bytes) if cx.replica.counts() => {
                 records.reverse();
                 self.compare(
                     cx,
@@ -174,12 +179,12 @@ impl Directory {
                     }),
                 );
             }
-            Reader::Count(count, bytes) => {
+            PageUse::Count(count, bytes) => {
                 let count = count + records.len() as u64;
                 let size = records.iter().map(|(_, value)| value.len() as u64);
                 self.counted(cx, count, bytes + size.sum::<u64>(), next);
             }
-            Reader::Compare(_) => {}
+            PageUse::Compare(_) => {}
         }
     }
 
@@ -187,12 +192,12 @@ impl Directory {
         if next.is_empty() {
             self.salvage.held = (count, bytes);
         } else {
-            self.read_page(cx, next, Reader::Count(count, bytes));
+            self.read_page(cx, next, PageUse::Count(count, bytes));
         }
     }
 
-    /// Reads the replica of the page's next record. After the last one, drops the redundant
-    /// records.
+    /// Reads the live record for the next quarantined record of the page. After the last one,
+    /// deletes the quarantined records that are redundant.
     fn compare(&mut self, cx: &mut Cx<'_>, mut comparison: Box<Comparison>) {
         while let Some((key, value)) = comparison.records.last() {
             if let Some(quarantined) = Quarantined::parse(key) {
@@ -200,8 +205,10 @@ impl Directory {
                 let end = successor(&start);
                 return self.read_for(
                     cx,
-                    Reader::Compare(comparison),
-                    (Table::Objects, start, end),
+                    PageUse::Compare(comparison),
+                    Table::Objects,
+                    start,
+                    end,
                     1,
                 );
             }

@@ -10,7 +10,7 @@ use quorate_ring::{ClusterConfig, NodeUuid, RingEpoch, Voter};
 use crate::{
     identity::{state::Lifecycle, table::Opinion},
     message::{
-        Message, RpcId, Verdict,
+        AnnounceAnswer, Message, RpcId, Verdict,
         gc::{GcMessage, GcReadiness},
         ring::{Item, RingMessage},
     },
@@ -34,15 +34,14 @@ fn uuid(bench: &Bench) -> NodeUuid {
 /// A member has registered the node, and says whether its own copies count.
 fn register(bench: &mut Bench, from: usize, counts: bool) {
     let (number, mark) = newest(bench);
-    let registered = Message::Announced {
-        id: RpcId(0),
+    let registered = Message::Announced(AnnounceAnswer {
         uuid: uuid(bench),
         number,
         mark,
         opinion: Opinion::Welcome,
         epoch: RingEpoch::FIRST,
         counts,
-    };
+    });
     bench.hear(from, registered);
 }
 
@@ -152,15 +151,14 @@ fn a_refused_directory_begins_again_and_keeps_its_records_in_quarantine() {
 fn a_copy_of_the_directory_in_another_process_is_noticed() {
     let mut bench = Bench::new(3);
     let (number, mark) = newest(&bench);
-    let other = Message::Announced {
-        id: RpcId(0),
+    let other = Message::Announced(AnnounceAnswer {
         uuid: OWN,
         number,
         mark: mark + 1,
         opinion: Opinion::Welcome,
         epoch: RingEpoch::FIRST,
         counts: true,
-    };
+    });
     bench.hear(2, other);
     assert_ne!(uuid(&bench), OWN, "two processes would create equal dots");
 }
@@ -292,15 +290,14 @@ fn a_refused_directory_never_gets_its_uuid_back() {
     for (from, opinion) in [(2, Opinion::Refused), (3, Opinion::Another)] {
         bench.hear(
             from,
-            Message::Announced {
-                id: RpcId(0),
+            Message::Announced(AnnounceAnswer {
                 uuid: OWN,
                 number,
                 mark,
                 opinion,
                 epoch: RingEpoch::FIRST,
                 counts: true,
-            },
+            }),
         );
     }
     bench.release_disk();
@@ -317,4 +314,17 @@ fn a_refused_directory_gets_its_new_uuid_once_the_disk_has_room() {
     bench.is_disk_full = false;
     bench.pass(2_500);
     assert_ne!(bench.node.shared.replica.identity().uuid, OWN);
+}
+
+#[test]
+fn a_node_that_was_down_is_not_ready_before_it_has_the_newest_configuration() {
+    let mut bench = Bench::new(3);
+    let missed = bench.config().defining(Vec::new(), String::new());
+    bench.peers_epoch = missed.epoch;
+    bench.restart();
+    bench.pass(3_000);
+    assert!(!bench.node.view().is_ready());
+    bench.adopt(&missed);
+    bench.pass(500);
+    assert!(bench.node.view().is_ready());
 }

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use quorate_wire::CompactionStatus;
 use serde::{Deserialize, Serialize};
 
-use super::fields::{is_default, rows, slice};
 use crate::storage::RecordKey;
 
 /// Maximum number of records in one page of an inspection.
@@ -22,7 +21,6 @@ pub const QUARANTINE_BYTES_MAX: usize = 512 << 10;
 
 /// The progress of a node's scrub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct ScrubProgress {
     /// Number of passes requested since the node started.
     pub wished: u64,
@@ -33,7 +31,6 @@ pub struct ScrubProgress {
     /// True if a pass is in progress.
     pub running: bool,
     /// The part of the token space that this pass has covered, in millionths.
-    #[serde(rename = "reached")]
     pub reached_millionths: u32,
     /// Records read by this pass, or by the last one if none is in progress.
     pub records: u64,
@@ -42,7 +39,6 @@ pub struct ScrubProgress {
     /// Damaged records found.
     pub damaged: u64,
     /// Time since the last pass ended, in milliseconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub ended_ms_ago: Option<u64>,
 }
 
@@ -50,13 +46,10 @@ pub struct ScrubProgress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {
     /// The key.
-    #[serde(rename = "k")]
     pub place: RecordKey,
     /// Hash of its versions and clock; zero if it has none. None if the record is unreadable.
-    #[serde(rename = "h", skip_serializing_if = "Option::is_none")]
     pub hash: Option<u64>,
     /// True if the record does not count towards quorums until all other replicas have been asked.
-    #[serde(rename = "x", default, skip_serializing_if = "is_default")]
     pub suspect: bool,
 }
 
@@ -64,108 +57,75 @@ pub struct Seen {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MaintenanceMessage {
     /// Asks for the progress of the scrub.
-    #[serde(rename = "260")]
     Scrub {
         /// True to request a pass now.
         begin: bool,
     },
     /// The answer to `Scrub`.
-    #[serde(rename = "261")]
     Scrubbing(ScrubProgress),
     /// Asks a node to read its records from disk and to list them.
-    #[serde(rename = "262")]
     Inspect {
         /// The first store key of the range.
-        #[serde(with = "slice")]
         first: Bytes,
         /// The end of the range, excluded; empty for the end of the table.
-        #[serde(with = "slice")]
         end: Bytes,
         /// Identifies the inspection. Carried back in the answer.
         look: u32,
     },
     /// One page of records.
-    #[serde(rename = "263")]
     Inspected {
         /// From [`MaintenanceMessage::Inspect`].
         look: u32,
         /// In the order of store keys.
-        #[serde(rename = "i")]
         records: Vec<Seen>,
         /// Bytes read.
         bytes: u64,
         /// Where the next page starts; empty if this is the last one.
-        #[serde(with = "slice")]
         next: Bytes,
         /// Records before this store key were unreadable and could not be listed; empty if there
         /// are none.
-        #[serde(
-            rename = "blind",
-            default,
-            skip_serializing_if = "is_default",
-            with = "slice"
-        )]
         blind_until: Bytes,
     },
     /// Asks a node to stop or resume serving client requests.
-    #[serde(rename = "264")]
     Drain {
         /// True to stop.
         on: bool,
     },
     /// Confirms a `Drain`.
-    #[serde(rename = "265")]
     Drained {
         /// The requested state.
         on: bool,
     },
     /// Asks for one page of quarantined records.
-    #[serde(rename = "266")]
     ListQuarantine {
         /// The first store key of the page; empty for the beginning.
-        #[serde(with = "slice")]
         first: Bytes,
     },
     /// The answer to `ListQuarantine`.
-    #[serde(rename = "267")]
     QuarantinePage {
         /// Store keys and values, in order.
-        #[serde(rename = "i", with = "quarantined")]
         records: Vec<(Bytes, Bytes)>,
         /// Where the next page starts; empty if this is the last one.
-        #[serde(with = "slice")]
         next: Bytes,
     },
     /// Asks a node to delete these quarantined records.
-    #[serde(rename = "268")]
     Discard {
         /// Their store keys.
-        #[serde(with = "slice")]
         keys: Vec<Bytes>,
     },
     /// Confirms that the records are durably deleted.
-    #[serde(rename = "269")]
     Discarded {
         /// Number of deleted records.
         count: u64,
     },
     /// Asks for the progress of the compaction that an operator has requested.
-    #[serde(rename = "310")]
     Compact {
         /// True to request one now.
         begin: bool,
     },
     /// The answer to `Compact`.
-    #[serde(rename = "311")]
     Compacting(Box<CompactionStatus>),
 }
-
-rows!(quarantined {
-    #[serde(with = "slice")]
-    k: Bytes,
-    #[serde(with = "slice")]
-    v: Bytes,
-});
 
 impl MaintenanceMessage {
     /// Approximate size of the message in bytes.
@@ -194,6 +154,3 @@ impl MaintenanceMessage {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

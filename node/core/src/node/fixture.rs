@@ -28,18 +28,19 @@ use quorate_wire::{
 use crate::{
     cluster::{Cluster, pending::META_MEMBERS_KEY},
     identity::{
-        self, Identity, Incarnations, META_CATALOGUE_KEY, META_IDENTITY_KEY,
+        self, Identity, Incarnations, META_IDENTITY_KEY,
         table::{META_INCARNATIONS_KEY, Opinion},
     },
     message::{
-        Message, Principal, Role, RpcId, Verdict,
-        ring::{Item, RingMessage},
+        AnnounceAnswer, Message, Principal, Role, RpcId, Verdict,
+        ring::{Item, PullRequest, RingMessage},
     },
     node::{Node, Options, StoredRing},
     runtime::{
         api::{KnownMembers, Moment, Output, RequestId},
         context::Shared,
         event::Event,
+        governor::SHARE_ALL,
         limits::Limits,
         outbox::Outbox,
     },
@@ -68,7 +69,7 @@ pub(crate) struct Bench {
     pub(crate) now: Moment,
     members: usize,
     disk: BTreeMap<(Table, Bytes), Bytes>,
-    /// Completions that the disk keeps back.
+    /// Completions that the simulated disk withholds until the test releases them.
     held: Option<VecDeque<Completion>>,
     /// True while the disk has no room for a write.
     pub(crate) is_disk_full: bool,
@@ -85,6 +86,8 @@ pub(crate) struct Bench {
     requests: u64,
     /// The peers' answer to the node's announcement; none if they do not answer.
     pub(crate) opinion: Option<Opinion>,
+    /// The epoch that the peers report when they answer an announcement.
+    pub(crate) peers_epoch: RingEpoch,
 }
 
 pub(crate) fn node(number: usize) -> NodeId {
@@ -118,7 +121,6 @@ fn options(members: usize) -> Options {
             rebuilding: false,
             incarnations: Incarnations::default().and(1),
         },
-        catalogue: None,
         durable_writes: true,
         limits: Limits::default(),
         gossip: GossipConfig::local(),
@@ -190,6 +192,7 @@ impl Bench {
             sent: VecDeque::new(),
             replies: BTreeMap::new(),
             requests: 0,
+            peers_epoch: RingEpoch::FIRST,
             opinion,
         };
         bench.write(vec![identity]);
@@ -214,7 +217,7 @@ impl Bench {
         self.adopt(&config);
     }
 
-    /// The process ends, and another one starts on the same disk.
+    /// Restarts the node on the same disk.
     pub(crate) fn restart(&mut self) {
         let disk = &self.disk;
         let meta = |key| disk.get(&(Table::Meta, Bytes::from_static(key))).cloned();
@@ -233,7 +236,6 @@ impl Bench {
         let options = Options {
             identity,
             stored_ring: stored_ring.expect("it is readable"),
-            catalogue: meta(META_CATALOGUE_KEY),
             seed: identity.boot,
             ..options(self.members)
         };
@@ -304,9 +306,9 @@ impl Bench {
                 Message::Ring {
                     id,
                     message:
-                        RingMessage::Pull {
+                        RingMessage::Pull(PullRequest {
                             first, last, after, ..
-                        },
+                        }),
                 } => Some((*id, *first..=*last, after.clone())),
                 _ => None,
             });
@@ -322,7 +324,7 @@ impl Bench {
                     items: within.cloned().collect(),
                     next: Bytes::new(),
                     error: None,
-                    share: 0,
+                    share: SHARE_ALL,
                     generations: Vec::new(),
                 };
                 requested.push((from, tokens));
@@ -344,7 +346,7 @@ impl Bench {
         self.hear(2, Message::Ring { id, message });
     }
 
-    /// A peer stops, and another one says that it is down.
+    /// Stops a peer, and lets another peer report it as down.
     pub(crate) fn stop(&mut self, peer: NodeId) {
         self.down.insert(peer);
         self.node.shared.cluster.heartbeats.lose(peer);
@@ -424,20 +426,18 @@ impl Bench {
                     _ => Opinion::Another,
                 };
                 let (number, mark) = who.incarnations.newest();
-                Message::Announced {
-                    id: RpcId(0),
+                Message::Announced(AnnounceAnswer {
                     uuid: who.uuid,
                     number,
                     mark,
                     opinion,
-                    epoch: RingEpoch::FIRST,
+                    epoch: self.peers_epoch,
                     counts: true,
-                }
+                })
             }
             Message::Status { id, .. } => Message::StatusReport {
                 id: *id,
                 status: Box::<NodeStatus>::default(),
-                catalogue: None,
             },
             Message::Heartbeat { id } => Message::HeartbeatAnswer {
                 id: *id,
@@ -688,7 +688,7 @@ impl Bench {
         })
     }
 
-    /// A replica has a copy on its disk.
+    /// Delivers a replica's acknowledgement that a record is durable.
     pub(crate) fn durable(&mut self, from: NodeId, id: RpcId) {
         let verdict = Verdict::Durable;
         self.answer(from, Message::Replicated { id, verdict });

@@ -25,7 +25,6 @@ use crate::{
     node::parts::Parts,
     rebalance::change::RingChange,
     request::{
-        admin::status::compare_catalogues,
         begin::{admit, refusal},
         forward::ForwardDedup,
         local_scan::LocalScans,
@@ -48,10 +47,13 @@ pub use crate::{
     storage::ring::{META_CONFIG_KEY, StoredRing},
 };
 
+/// How often expired read repairs are dropped, and the lease of timestamps is checked.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+
 /// A node of the cluster.
 #[derive(Debug)]
 pub struct Node {
-    /// What all parts are handed.
+    /// The state that all parts use.
     pub(crate) shared: Shared,
     pub(crate) parts: Parts,
 }
@@ -79,7 +81,7 @@ impl Node {
             rebalance: RingChange::new(stored, config, &identity, options.me, now.mono),
             damage_totals: DamageTotals::default(),
             compaction_wished: 0,
-            next_compare: now.mono + Duration::from_millis(1),
+            next_upkeep: now.mono + UPKEEP_INTERVAL,
             failed: false,
         };
         let mut node = Self { shared, parts };
@@ -92,8 +94,7 @@ impl Node {
         node.parts
             .directory
             .count_registrations(&mut node.shared.cx());
-        node.parts.next_compare =
-            compare_catalogues(&mut node.shared.cx(), &mut node.parts.operations, true);
+        node.shared.cx().lease_stamps();
         node.pump();
         Ok(node)
     }
@@ -252,11 +253,10 @@ impl Node {
                 .rebalance
                 .timeout(&mut self.shared.cx(), operations, directory);
         }
-        if self.parts.next_compare <= now {
+        if self.parts.next_upkeep <= now {
             self.shared.repairs.expire(&mut self.shared.out, now);
             self.shared.cx().lease_stamps();
-            self.parts.next_compare =
-                compare_catalogues(&mut self.shared.cx(), &mut self.parts.operations, false);
+            self.parts.next_upkeep = now + UPKEEP_INTERVAL;
         }
         self.pump();
     }
@@ -276,7 +276,7 @@ impl Node {
             return None;
         }
         let own = [
-            self.parts.next_compare,
+            self.parts.next_upkeep,
             self.shared.cluster.heartbeats.wakes(),
             self.shared.cluster.gossip.poll_timeout(),
             self.ring_wakes(),
@@ -303,9 +303,25 @@ impl Node {
     }
 
     /// Passes queued work between the parts of the node until every queue is empty.
+    ///
+    /// The queues are not merged, because they have priorities. After each item the loop starts
+    /// again with the first queue:
+    ///
+    /// 1. Changes of records update the Merkle tree first, because
+    /// 2. each store command of the replica carries the new hash of its leaf.
+    /// 3. Urgent news, such as the start of a quarantine, must take effect before any result is
+    ///    acknowledged.
+    /// 4. Results of replica jobs become answers to peers, or
+    /// 5. notices for operations.
+    /// 6. Messages of this node to itself wait for those two, as a peer's message would.
+    /// 7. Other news starts follow-up work, such as the next transfer.
+    /// 8. Damaged records start their recovery.
+    /// 9. Gossip's messages and events leave.
+    ///
+    /// Correctness relies on the order of 1 to 4. The rest finishes current work before it starts
+    /// new work, and is fixed so that runs are repeatable.
     fn pump(&mut self) {
         loop {
-            // Before the commands: a write stores the sum of its leaf, which includes all changes.
             while let Some(change) = self.shared.replica.poll_change() {
                 if change.location.is_hint() {
                     self.parts.hints.changed(self.shared.cluster.now.mono);
@@ -349,38 +365,39 @@ impl Node {
                 break;
             }
         }
+        // Only now is it known whether the replica has finished all its jobs.
         self.parts
             .directory
             .continue_quarantine(&mut self.shared.cx());
-        if !self.shared.cluster.ready
-            && self.shared.cluster.catalogues_compared
-            && self.parts.directory.has_waited_enough(&self.shared.cx())
-        {
+        if !self.shared.cluster.ready && self.parts.directory.has_waited_enough(&self.shared.cx()) {
             self.shared.cluster.ready = true;
             self.shared.out.event(Event::Ready);
         }
     }
 
-    /// Sets what the node cannot observe itself.
+    /// Passes in facts that only the server can observe, such as free disk space.
     pub fn handle_surroundings(&mut self, surroundings: Surroundings) {
         let Shared { cluster, out, .. } = &mut self.shared;
         cluster.note_surroundings(out, surroundings);
     }
 
-    /// Tells the node of the gaps that its store has. Call it before the completion of any scan that
-    /// may have met a new one. The node fills them, and deletes their notes.
+    /// Reports the store's gaps: token ranges in which damaged blocks were dropped. Call it before
+    /// the completion of any scan that may have met a new gap. The node refills the gaps from other
+    /// replicas, and then deletes their markers.
     pub fn handle_gaps(&mut self, gaps: Vec<Gap>) {
         self.parts.note_gaps(&mut self.shared, gaps);
     }
 
-    /// The number of the last request for a compaction, once the store may begin with it.
+    /// Returns the number of the latest compaction request, once its scrub has ended and the store
+    /// may begin.
     #[must_use]
     pub fn compaction_due(&self) -> Option<u64> {
         let wished = self.parts.compaction_wished;
         self.parts.sync.has_scrubbed(wished).then_some(wished)
     }
 
-    /// Sets which members the process knows besides those of the ring, and at which address it is.
+    /// Passes in this node's own address, and the nodes outside the ring that it knows at its
+    /// start.
     pub fn handle_known(&mut self, known: &KnownMembers) {
         let Shared { cluster, out, .. } = &mut self.shared;
         cluster.recall(out, known);
@@ -418,9 +435,10 @@ impl Node {
         Ok(welcome)
     }
 
-    /// Begins to shut down. Every client request is refused with the limit `draining`, from the
-    /// instant that is returned. If the node was drained before, its grace period has begun then.
-    pub fn drain(&mut self, now: Moment) -> Instant {
+    /// Starts the shutdown. Returns the instant from which every client request is refused with the
+    /// limit `draining`. If an operator has drained the node before, the grace period counts from
+    /// then.
+    pub fn shut_down(&mut self, now: Moment) -> Instant {
         self.shared.cluster.now = now;
         let refuses = self.shared.cluster.stop();
         self.parts.rebalance.tell_all(&mut self.shared.cx());
@@ -434,12 +452,13 @@ impl Node {
         self.parts.set_drained(&mut self.shared, on)
     }
 
-    /// The progress of this node's scrub. `begin` starts a new pass of everything that is stored.
+    /// Returns the progress of this node's scrub. `begin` first requests a new pass over all
+    /// records.
     pub fn scrub(&mut self, begin: bool) -> ScrubProgress {
         self.parts.sync.scrub(&self.shared.cx(), begin)
     }
 
-    /// The state of the node, for people and oracles.
+    /// Returns a read-only view of the node's state, for the server and the simulator's oracles.
     #[must_use]
     pub fn view(&self) -> View<'_> {
         self.parts.view(&self.shared)

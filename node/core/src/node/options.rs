@@ -1,8 +1,7 @@
-//! What a node needs to start.
+//! The options with which a node is created.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use quorate_gossip::Config as GossipConfig;
 use quorate_ring::{NodeId, Ring};
 
@@ -28,9 +27,6 @@ pub struct Options {
     pub context_key: ContextKey,
     /// The identity from `identity::start`. It must be durable already.
     pub identity: Identity,
-    /// The stored bucket catalogue, from
-    /// [`META_CATALOGUE_KEY`](crate::identity::META_CATALOGUE_KEY).
-    pub catalogue: Option<Bytes>,
     /// True if the store syncs a write before it reports it as complete (`durability = "sync"`).
     pub durable_writes: bool,
     /// Maximum sizes and timeouts.

@@ -13,7 +13,6 @@ use quorate_wire::{
 };
 
 use crate::{
-    cluster::buckets::Catalogue,
     gc::{TombstoneGc, queue::Queue},
     hints::{Hints, receive::answer_holder},
     lifecycle::{
@@ -29,7 +28,6 @@ use crate::{
     rebalance::change::RingChange,
     replica::{Caller, Done, Location},
     request::{
-        admin::status::catalogue_stored,
         begin::{begin, begin_forwarded, check_role},
         forward::ForwardDedup,
         local_scan::LocalScans,
@@ -40,8 +38,8 @@ use crate::{
         context::{Cx, Origin, Shared},
         event::Event,
         notice::{News, Notice},
-        operation::{Answer, Flow, Operations},
-        outbox::{CatalogueWaiter, Purpose, Then},
+        operation::{FetchAnswer, Flow, Operations},
+        outbox::{Purpose, Then},
     },
     storage::{Ticket, Unreadable, gap::Gap},
     strong,
@@ -61,10 +59,10 @@ pub(crate) struct Parts {
     pub(crate) directory: Directory,
     pub(crate) rebalance: RingChange,
     pub(crate) damage_totals: DamageTotals,
-    /// The request for a scrub that the last request for a compaction has made; zero if none.
+    /// The number of the scrub request that the latest compaction waits for; zero if there is none.
     pub(crate) compaction_wished: u64,
-    /// When the catalogue of buckets is next compared with a peer's.
-    pub(crate) next_compare: Instant,
+    /// When expired read repairs are dropped next, and the lease of timestamps is checked.
+    pub(crate) next_upkeep: Instant,
     /// True once the store has failed.
     pub(crate) failed: bool,
 }
@@ -117,7 +115,8 @@ impl Parts {
         Ok(())
     }
 
-    /// Passes a message on, unless a quarantine or its epoch forbids that.
+    /// Routes a message to its part. Drops it if it would read the store during a quarantine, and
+    /// refuses or postpones it if it belongs to another epoch.
     pub(crate) fn receive(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
         let reads = !shared.replica.is_quarantining() || !reads_the_store(&message);
         if reads && self.rebalance.admits(&mut shared.cx(), from, &message) {
@@ -136,44 +135,68 @@ impl Parts {
                 self.rebalance
                     .message(&mut shared.cx(), operations, directory, from, id, message);
             }
-            Message::Forward { .. } => {
-                begin_forwarded(cx, operations, &mut self.forward_dedup, from, message);
+            Message::Forward(request) => {
+                begin_forwarded(cx, operations, &mut self.forward_dedup, from, request);
             }
             Message::Forwarded { id, response } => {
-                operations.answer(cx, from, id, Answer::Forwarded(Box::new(response)));
+                operations.answer(id, |op| op.on_forwarded(cx, from, id, response));
             }
-            Message::Replicate { .. } => serve::store(cx, from, message),
+            Message::Replicate {
+                id,
+                key,
+                record,
+                generation,
+                ..
+            } => serve::store(cx, from, id, &key, record, generation),
             Message::Replicated { id, verdict } => {
+                // Read repairs are not operations, so they are asked first.
                 if !shared.repairs.answered(&mut shared.out, from, id, &verdict) {
-                    operations.answer(&mut shared.cx(), from, id, Answer::Replicated(verdict));
+                    operations.answer(id, |op| op.on_replicated(&mut shared.cx(), from, verdict));
                 }
             }
-            Message::Fetch { .. } => serve::fetch(cx, from, message),
-            Message::Fetched { .. } => serve::answered(cx, operations, from, message),
-            Message::Scan { .. } => self.listings.start(cx, from, message),
-            Message::Catalogue { id, catalogue } => {
-                let Shared { cluster, out, .. } = shared;
-                cluster.take_catalogue(out, &catalogue, CatalogueWaiter::Peer(from, id));
-            }
-            Message::Status { id, catalogue_hash } => self.report(shared, from, id, catalogue_hash),
-            Message::StatusReport {
-                id, ref catalogue, ..
+            Message::Fetch {
+                id, key, full_max, ..
+            } => serve::fetch(cx, from, id, &key, full_max),
+            Message::Fetched {
+                id,
+                state,
+                suspect,
+                digest,
+                generation,
+                accepted,
             } => {
-                if let Some(catalogue) = catalogue {
-                    let Shared { cluster, out, .. } = shared;
-                    cluster.take_catalogue(out, catalogue, CatalogueWaiter::Nobody);
-                }
-                operations.answer(&mut shared.cx(), from, id, Answer::Other(Box::new(message)));
+                cx.peers.tried(from, id, cx.now.mono);
+                let answer = FetchAnswer {
+                    state,
+                    suspect,
+                    digest,
+                    generation,
+                    accepted,
+                };
+                operations.answer(id, |op| op.on_fetched(cx, from, answer));
             }
-            Message::Scanned { id, .. } | Message::CatalogueStored { id, .. } => {
-                operations.answer(cx, from, id, Answer::Other(Box::new(message)));
+            Message::Scan(request) => self.listings.start(cx, from, request),
+            Message::Status { id } => {
+                let status = Box::new(self.view(shared).status());
+                let report = Message::StatusReport { id, status };
+                shared.out.send(from, Class::Control, report);
             }
+            Message::StatusReport { id, status } => {
+                operations.answer(id, |op| op.on_status(cx, from, *status))
+            }
+            Message::Scanned {
+                id,
+                items,
+                end,
+                error: None,
+            } => operations.answer(id, |op| op.on_scanned(cx, from, items, end)),
+            // A replica that cannot scan counts as silent: the listing asks again after its timeout.
+            Message::Scanned { .. } => {}
             Message::Tree {
                 id,
                 body: body @ TreeMessage::Roots { .. },
             } => {
-                let answer = Answer::Other(Box::new(Message::Tree { id, body }));
-                operations.answer(cx, from, id, answer);
+                operations.answer(id, |op| op.on_tree(cx, from, body));
             }
             Message::Tree { id, body } => self.sync.message(cx, from, id, body),
             Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
@@ -189,14 +212,14 @@ impl Parts {
                 }
             }
             Message::Strong { id, body } => strong::serve::message(cx, operations, from, id, body),
-            Message::Members { members, .. } => {
+            Message::Members { members } => {
                 shared.cluster.take_members(&mut shared.out, &members);
             }
-            Message::Announce {
-                who, left, heard, ..
-            } => self.directory.announced(cx, from, &who, left, &heard),
-            Message::Announced { .. } => {
-                self.directory.announcement_answered(cx, from, &message);
+            Message::Announce { who, left, heard } => {
+                self.directory.announced(cx, from, &who, left, &heard)
+            }
+            Message::Announced(answer) => {
+                self.directory.announcement_answered(cx, from, answer);
             }
             Message::Heartbeat { id } => cx.tell_clock(from, id),
             Message::HeartbeatAnswer { id, wall_ms } => cx.hear_clock(from, id, wall_ms),
@@ -214,8 +237,8 @@ impl Parts {
             MaintenanceMessage::Compact { begin } => {
                 MaintenanceMessage::Compacting(Box::new(self.compact(cx, begin)))
             }
-            MaintenanceMessage::Inspect { .. } => {
-                return self.inspections.start(cx, (from, id), body);
+            MaintenanceMessage::Inspect { first, end, look } => {
+                return self.inspections.start(cx, from, id, first, end, look);
             }
             MaintenanceMessage::Drain { on } => {
                 self.set_drained(shared, on);
@@ -233,16 +256,17 @@ impl Parts {
             | MaintenanceMessage::Discarded { .. }
             | MaintenanceMessage::Inspected { .. }
             | MaintenanceMessage::Drained { .. } => {
-                let answer = Answer::Other(Box::new(Message::Maintenance { id, body }));
-                return self.operations.answer(cx, from, id, answer);
+                return self
+                    .operations
+                    .answer(id, |op| op.on_maintenance(cx, from, body));
             }
         };
         let message = Message::Maintenance { id, body: answer };
         shared.out.send(from, Class::Control, message);
     }
 
-    /// The progress of the compaction; `begin` requests one. A scrub comes first, because it removes
-    /// expired values and dropped buckets.
+    /// Returns the progress of the compaction; `begin` requests one. A scrub runs first, because it
+    /// removes expired values and dropped buckets.
     fn compact(&mut self, cx: &Cx<'_>, begin: bool) -> CompactionStatus {
         let scrub = self.sync.scrub(cx, begin);
         if begin {
@@ -265,7 +289,7 @@ impl Parts {
         }
     }
 
-    /// Takes note of the gaps that the store has.
+    /// Records the gaps of the store: token ranges in which damaged blocks were dropped.
     pub(crate) fn note_gaps(&mut self, shared: &mut Shared, gaps: Vec<Gap>) {
         for gap in gaps {
             if !shared.cluster.gaps.contains(&gap) {
@@ -278,12 +302,7 @@ impl Parts {
         }
     }
 
-    fn report(&mut self, shared: &mut Shared, from: NodeId, id: RpcId, catalogue_hash: u64) {
-        let report = self.view(shared).report(id, catalogue_hash);
-        shared.out.send(from, Class::Control, report);
-    }
-
-    /// Continues what has waited for a write of the node's own state.
+    /// Runs the action that has waited for a write of the node's own state to become durable.
     pub(crate) fn written(&mut self, shared: &mut Shared, ticket: Ticket, then: Then) {
         let cx = &mut shared.cx();
         match then {
@@ -313,10 +332,6 @@ impl Parts {
             Then::CameBack(_) => self.rebalance.report_soon(cx.now.mono),
             Then::Quarantine => self.directory.quarantine_written(cx),
             Then::Discarded(to, id, count) => self.directory.discarded(cx, to, id, count),
-            Then::Catalogue(waiter) => {
-                cx.lease_stamps();
-                catalogue_stored(cx, waiter);
-            }
             Then::Stamps => {
                 shared.clock.written(ticket, true);
             }
@@ -364,47 +379,61 @@ impl Parts {
         }
     }
 
-    /// Puts a configuration into force that is on disk.
+    /// Puts a cluster configuration into force, after it has been stored.
     fn adopt(&mut self, shared: &mut Shared, config: &Arc<ClusterConfig>) {
+        // Several configurations may be written at once. Never go back to an older one.
         if config.epoch <= shared.cluster.config.epoch {
             return;
         }
+        // The ring and the buckets change first, because every later step reads them. The clock
+        // follows: it has other peers now, and a first last-write-wins bucket needs timestamps.
         let before = shared.cluster.adopt(config);
         shared.cx().expect_clocks();
+        shared.cx().lease_stamps();
+        // Fence the peers' writes in progress before any new write is submitted, and plan the
+        // transfers of the new epoch.
         self.rebalance.adopted(&mut shared.cx(), &before);
-        if let Ok(agreed) = Catalogue::from_bytes(&config.buckets) {
-            shared.cluster.catalogue.merge(&agreed);
-            shared.cx().lease_stamps();
-        }
+        // If a member was suspended, the write generations rise. That precedes all replanning, so
+        // that operations resend records under the new generations.
         let raised = self.directory.gave_up(&mut shared.cx(), &before, config);
         self.refresh(shared, raised);
         let (operations, directory) = (&mut self.operations, &mut self.directory);
+        // The configuration may name another data directory for this node. Update the lifecycle
+        // before any operation counts this node's copies.
         directory.rebuild_anew(&mut shared.cx(), &before);
+        // This follows `adopted`, whose plan assumes an intact directory. A directory that must be
+        // rebuilt may lack pulled records, and hold records of other owners.
         if shared.cx().must_rebuild() {
-            // Its directory may lack pulled records, and hold records of other owners.
             self.rebalance.begin_anew();
         }
+        // Members that have left become known nodes outside the ring before anything is sent to
+        // them.
         shared.cluster.keep_those_who_left(&mut shared.out, &before);
+        // End this node's own proposal first: the next bucket change is proposed only while no
+        // other proposal is open.
         self.rebalance.decided(&mut shared.cx(), config);
         self.rebalance
             .buckets_decided(&mut shared.cx(), operations, directory, config);
+        // Replan before the refused requests are repeated, so that those go to the new owners.
         self.gc.replan(&mut shared.cx());
         operations.replan(&mut shared.cx());
         for (from, id) in self.rebalance.take_refused() {
             ask_again(&mut shared.cx(), operations, from, id);
         }
-        // Before the postponed messages: their records would be stored only to be quarantined.
+        // A node that rejoins starts its quarantine before it handles the postponed messages.
+        // Otherwise it would acknowledge their records, and then quarantine them.
         self.directory.quarantine_on_rejoin(&mut shared.cx());
         for (from, message) in self.rebalance.take_stash() {
             self.receive(shared, from, message);
         }
+        // Transfers and the next step of a ring change start last, from the state set up above.
         let (operations, directory) = (&mut self.operations, &mut self.directory);
         self.rebalance
             .carry_on(&mut shared.cx(), operations, directory);
     }
 
-    /// The states that were read in these slots are outdated: drops their repairs, and makes the
-    /// operations read them again.
+    /// Handles raised write generations: drops the read repairs in these slots, and makes the
+    /// operations reread their records.
     fn refresh(&mut self, shared: &mut Shared, slots: impl IntoIterator<Item = u8>) {
         for slot in slots {
             shared.repairs.forget(slot);
@@ -412,7 +441,7 @@ impl Parts {
         }
     }
 
-    /// Handles what one part of the node has to tell the others.
+    /// Passes news from one part of the node to the parts that must act on it.
     pub(crate) fn hear(&mut self, shared: &mut Shared, news: News) {
         let now = shared.cluster.now.mono;
         let (operations, directory) = (&mut self.operations, &mut self.directory);
@@ -425,13 +454,14 @@ impl Parts {
             News::Pushed(key) => self.rebalance.pushed(&mut shared.cx(), operations, key),
             News::Hint(key, outcome) => self.hints.delivered(&mut shared.cx(), key, outcome),
             News::Unsettled(key) => strong::begin::settle(&mut shared.cx(), operations, &key),
-            News::CataloguesCompared => shared.cluster.catalogues_compared = true,
             News::Reached(node) => {
                 self.sync.peer_up(&mut shared.cx(), node);
                 self.hints.peer_up(&mut shared.cx(), node);
             }
             News::DirectoryRefused => self.rebalance.begin_anew(),
             News::QuarantineBegan => {
+                // All work that reads or counts this node's records stops. Transfers stop too, because
+                // what they have merged is quarantined as well.
                 self.listings = LocalScans::default();
                 self.rebalance.stop_transfers();
                 shared.out.refuse_unacknowledged(Limit::Quarantining);
@@ -441,6 +471,8 @@ impl Parts {
                 }
             }
             News::QuarantineEnded => {
+                // Discard everything that was derived from the old records before the lifecycle lets
+                // the node serve again.
                 self.sync = AntiEntropy::new(&shared.cluster);
                 self.gc.candidates = Queue::default();
                 self.hints.forget_all(now);
@@ -462,8 +494,6 @@ impl Parts {
             quorate_gossip::Output::Event(event @ MemberEvent::Changed(update)) => {
                 if update.state == State::Up {
                     shared.cluster.note_draining(update.node, false);
-                    // Either side may have missed bucket changes during the outage.
-                    self.next_compare = self.next_compare.min(shared.cluster.now.mono);
                     self.sync.peer_up(&mut shared.cx(), update.node);
                     self.hints.peer_up(&mut shared.cx(), update.node);
                     self.directory.announce(&mut shared.cx(), update.node);
@@ -485,6 +515,8 @@ impl Parts {
         let address = &location.key;
         let is_stored = matches!(done, Done::Stored { .. } | Done::Strong(_));
         let cx = &mut shared.cx();
+        // A peer's write that began under an earlier ring is not acknowledged if its key has moved.
+        // `is_fenced` comes before `is_stored`, because it must count refused writes too.
         if let Some((node, id)) = caller.voted_for()
             && self.rebalance.is_fenced(cx, node, id, address)
             && is_stored
@@ -495,7 +527,7 @@ impl Parts {
             Caller::Nobody => {}
             Caller::Tree(task) => self.sync.done(cx, task, address, done),
             Caller::Holder(node, id) | Caller::Receipt(node, id) => {
-                answer_holder(cx, (node, id), address, done);
+                answer_holder(cx, node, id, address, done);
             }
             Caller::Inquiry(number) => self.hints.inquired(cx, number, location, done),
             Caller::Gc(task) => self.gc.voter.done(cx, task, address, done),

@@ -16,7 +16,7 @@ use crate::{
     hints::Hints,
     identity::state::Lifecycle,
     lifecycle::directory::Directory,
-    message::{BucketId, Message, RpcId, hint::HintTotals, ring::Progress, sync::PairReport},
+    message::{BucketId, hint::HintTotals, ring::Progress, sync::PairReport},
     rebalance::change::RingChange,
     request::{admin::status, local_scan::LocalScans, recover::DamageTotals},
     runtime::{
@@ -31,7 +31,7 @@ use crate::{
     },
 };
 
-/// What can be read of a node.
+/// A read-only view of a node's state.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
     pub(crate) shared: &'a Shared,
@@ -76,14 +76,15 @@ impl<'a> View<'a> {
         )
     }
 
-    /// Transfers that are left until this node is rebuilt.
+    /// Returns the number of transfers that remain until this node is rebuilt.
     #[must_use]
     pub fn rebuild_left(self) -> usize {
         let (done, all) = self.directory.rebuild.progress();
         all - done
     }
 
-    /// True if this process may act for its node, and no other directory is named for the node.
+    /// Returns true if the members have accepted this process, and the configuration names no other
+    /// data directory for the node.
     #[must_use]
     pub fn is_authoritative(self) -> bool {
         let named = self.shared.cluster.config.directory(self.shared.cluster.me);
@@ -178,13 +179,13 @@ impl<'a> View<'a> {
         self.shared.cluster.out_of_reach().collect()
     }
 
-    /// How many members the ring has that reads ask.
+    /// Returns the number of members in the ring that serves reads.
     #[must_use]
     pub fn ring_size(self) -> usize {
         self.shared.cluster.ring.members().len()
     }
 
-    /// Damaged records that were written anew since the start.
+    /// Returns the number of damaged records that were repaired since the start.
     #[must_use]
     pub fn mended(self) -> u64 {
         self.damage_totals.mended
@@ -209,7 +210,8 @@ impl<'a> View<'a> {
         self.shared.governor.spent().to_vec()
     }
 
-    /// (tombstones found by the last complete scan, keys that wait for tombstone GC).
+    /// Returns the number of tombstones at the last complete scan, and of keys that wait for
+    /// tombstone GC.
     #[must_use]
     pub fn tombstones(self) -> (u64, usize) {
         (
@@ -224,16 +226,16 @@ impl<'a> View<'a> {
         self.sync.is_ready()
     }
 
-    /// What differs between this node's tree and these records, which must be all that it stores.
-    /// None if nothing differs, or if the tree is not ready.
+    /// Checks this node's Merkle tree against all its stored records, and describes a difference.
+    /// Returns `None` if they agree, or if the tree is not ready.
     #[must_use]
     pub fn audit_tree(self, objects: &[(Bytes, Bytes)]) -> Option<String> {
         self.sync.audit(&self.shared.cluster, objects)
     }
 
-    /// What differs between these records, which must be all that the node stores, and the tree that
-    /// its next process would load. `trees` is the content of [`Table::Trees`]. None if nothing
-    /// differs, or if the tree would be built anew.
+    /// Checks the Merkle tree that a restart would load against all stored records, and describes a
+    /// difference. `trees` is the content of [`Table::Trees`]. Returns `None` if they agree, or if
+    /// a restart would rebuild the tree.
     ///
     /// [`Table::Trees`]: crate::storage::Table::Trees
     #[must_use]
@@ -299,18 +301,6 @@ impl<'a> View<'a> {
         }
     }
 
-    /// What this node tells another one about itself: its status, and its buckets if the other one
-    /// knows different ones.
-    pub(crate) fn report(self, id: RpcId, catalogue_hash: u64) -> Message {
-        let catalogue = &self.shared.cluster.catalogue;
-        let differs = catalogue.hash() != catalogue_hash;
-        Message::StatusReport {
-            id,
-            status: Box::new(self.status()),
-            catalogue: differs.then(|| catalogue.to_bytes()),
-        }
-    }
-
     /// The cluster's time in unix milliseconds. None until a majority of the clocks has confirmed
     /// it to this process.
     #[must_use]
@@ -318,7 +308,7 @@ impl<'a> View<'a> {
         self.shared.clock.confirmed_ms(now)
     }
 
-    /// Sizes of everything that is bounded.
+    /// Returns the current size and the maximum of every bounded queue and table.
     #[must_use]
     pub fn gauges(self) -> Gauges {
         let (keys, store_bytes) = self.shared.replica.load();

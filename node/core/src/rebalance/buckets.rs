@@ -4,7 +4,7 @@
 //! another configuration is chosen instead, the change is proposed again.
 //!
 //! Not decided here: when a change is complete (`define`), and how a node that was away learns of
-//! it (`request::status`).
+//! it (`progress`, like any other configuration).
 
 use quorate_ring::{ClusterConfig, Phase};
 use quorate_wire::{
@@ -13,7 +13,7 @@ use quorate_wire::{
 
 use crate::{
     lifecycle::directory::Directory,
-    rebalance::{change::RingChange, define::CatalogueOp},
+    rebalance::{change::RingChange, define::CatalogueOp, voting::VotersUp},
     replica::OpKey,
     runtime::{
         context::{Cx, Origin},
@@ -70,10 +70,10 @@ impl RingChange {
         let mut next = cx.cluster.catalogue.clone();
         let info = match change {
             BucketChange::Create(options) => next.create(me, name, options, limit)?,
-            BucketChange::Set(options) => next.set(me, name, options, limit)?,
+            BucketChange::Set(options) => next.set(name, options, limit)?,
             BucketChange::Drop => next.drop_bucket(name)?,
         };
-        let (up, all) = self.voters_up(cx, directory, &cx.cluster.config);
+        let VotersUp { up, all } = self.voters_up(cx, directory, &cx.cluster.config);
         if 2 * up <= all {
             let message = format!(
                 "{up} of {all} members are up, a majority is needed to change buckets; nothing was \

@@ -38,7 +38,7 @@ pub(crate) struct RingChange {
     pub(super) acceptor: Option<Acceptor>,
     pub(super) accepted_since: Option<Instant>,
     pub(super) proposing: Option<Proposing>,
-    /// Who has forced the configuration that is being stored.
+    /// The operator who waits for a forced configuration to be stored.
     pub(super) forced_by: Option<Origin>,
     pub(super) round: u64,
     pub(super) staged: Staged,
@@ -56,7 +56,7 @@ pub(crate) struct RingChange {
     pub(crate) received_bytes: u64,
     pub(super) refill: Refill,
     pub(super) next_beat: Instant,
-    /// Which of the other nodes hears of this one next, while nothing changes.
+    /// The index of the peer that gets the next progress report while the ring is stable.
     pub(super) next_peer: usize,
     pub(super) ready_since: Option<Instant>,
 }
@@ -130,7 +130,7 @@ impl RingChange {
         self.rebalance.stop_transfers();
     }
 
-    /// When the other members get the next report.
+    /// Returns when this node next reports its progress.
     pub(crate) const fn reports_at(&self) -> Instant {
         self.next_beat
     }
@@ -140,7 +140,7 @@ impl RingChange {
         self.next_beat = now;
     }
 
-    /// (messages that wait for a configuration, their maximum).
+    /// Returns the number of messages that wait for a newer configuration, and its maximum.
     pub(crate) fn stashed(&self) -> (usize, usize) {
         (self.stash.len(), STASH_MAX)
     }
@@ -151,7 +151,7 @@ impl RingChange {
 pub(super) struct Proposing {
     pub(super) proposer: Proposer,
     pub(super) origin: Option<Origin>,
-    /// What is proposed for the same client once this configuration is chosen.
+    /// The configuration to propose next for the same client, once this one is chosen.
     pub(super) then: Option<ClusterConfig>,
     pub(super) again: Instant,
     pub(super) beaten: bool,
@@ -159,7 +159,7 @@ pub(super) struct Proposing {
 }
 
 impl Proposing {
-    /// True if no client waits for it.
+    /// Returns true if no client waits for this proposal.
     pub(super) const fn is_alone(&self) -> bool {
         self.origin.is_none()
     }

@@ -26,11 +26,11 @@ use crate::{
     sync::{merkle::forest::successor, pull::scan_objects, push::PushOp},
 };
 
-/// Records that are delivered at the same time.
+/// Maximum number of records that are delivered at once.
 const PUSHES_MAX: usize = 64;
 
 impl RingChange {
-    /// A record was delivered and deleted, or kept because it changed meanwhile.
+    /// Handles the end of one record's delivery to its owners, and continues the cleanup.
     pub(crate) fn pushed(&mut self, cx: &mut Cx<'_>, operations: &mut Operations, key: OpKey) {
         if let Some(cleanup) = &mut self.rebalance.cleanup {
             cleanup.pushes.remove(&key);
@@ -128,8 +128,8 @@ impl RingChange {
                 continue;
             }
             let key = cx.out.op_key();
-            let record = (record, generations.of(slot_of(address.token)));
-            let op = PushOp::start(cx, key, address, owners, record);
+            let generation = generations.of(slot_of(address.token));
+            let op = PushOp::start(cx, key, address, owners, record, generation);
             operations.run(key, op);
             pushes.insert(key);
         }
@@ -142,7 +142,7 @@ impl RingChange {
     }
 }
 
-/// A record that this node does not own, with its owners.
+/// Returns a stored record's key and owners, if this node is not one of the owners.
 fn stray(
     cx: &Cx<'_>,
     store_key: &Bytes,

@@ -17,7 +17,12 @@ use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch, Staged, Token};
 use crate::{
     cluster::takes_part,
     lifecycle::{directory::Directory, generations::leaving},
-    message::{Message, RpcId, hint::HintMessage, ring::RingMessage, strong::StrongMessage},
+    message::{
+        Message, RpcId, ScanRequest,
+        hint::HintMessage,
+        ring::{PullRequest, RingMessage},
+        strong::StrongMessage,
+    },
     rebalance::{
         change::{RingChange, STASH_MAX},
         paxos::Acceptor,
@@ -27,7 +32,7 @@ use crate::{
     runtime::{
         context::Cx,
         event::{Event, Mark},
-        operation::{Answer, Operations},
+        operation::Operations,
         outbox::Then,
     },
     storage::{RecordKey, Write, ring::META_CONFIG_KEY},
@@ -45,13 +50,13 @@ impl RingChange {
     ) {
         match message {
             RingMessage::Prepare { epoch, ballot } => {
-                self.prepare(cx, directory, from, id, epoch, ballot);
+                self.prepare(cx, directory, from, epoch, ballot);
             }
             RingMessage::Propose {
                 epoch,
                 ballot,
                 value,
-            } => self.accept(cx, directory, (from, id), (epoch, ballot), value),
+            } => self.accept(cx, directory, from, epoch, ballot, value),
             RingMessage::Voted {
                 epoch,
                 ballot,
@@ -59,13 +64,14 @@ impl RingChange {
             } => self.voted(cx, directory, from, epoch, ballot, vote),
             RingMessage::ClusterConfig(bytes) => Self::learn_bytes(cx, directory, &bytes),
             RingMessage::Stale(bytes) => self.stale(cx, operations, directory, from, id, &bytes),
+            // `admits` has postponed the request until that epoch was in force.
+            RingMessage::Confirm { .. } => cx.send_ring(from, id, RingMessage::Confirmed),
             RingMessage::Want => cx.send_config(from),
             RingMessage::Beat(progress) => self.beaten(cx, operations, directory, from, progress),
             RingMessage::Staged(bytes) => self.take_staged(cx, from, id, &bytes),
-            RingMessage::Pull { .. } => self.serve_pull(cx, from, id, message),
-            RingMessage::Page { .. } | RingMessage::StagedIs(_) => {
-                let message = Box::new(Message::Ring { id, message });
-                operations.answer(cx, from, id, Answer::Other(message));
+            RingMessage::Pull(request) => self.serve_pull(cx, from, id, request),
+            RingMessage::Page { .. } | RingMessage::StagedIs(_) | RingMessage::Confirmed => {
+                operations.answer(id, |op| op.on_ring(cx, from, message));
             }
         }
     }
@@ -86,10 +92,10 @@ impl RingChange {
                 body:
                     HintMessage::Store { epoch, key, .. } | HintMessage::Deliver { epoch, key, .. },
             } => (*id, *epoch, Some(key.token)),
-            Message::Scan { id, epoch, .. }
+            Message::Scan(ScanRequest { id, epoch, .. })
             | Message::Ring {
                 id,
-                message: RingMessage::Pull { epoch, .. },
+                message: RingMessage::Pull(PullRequest { epoch, .. }),
             } => (*id, *epoch, None),
             Message::Ring {
                 message: RingMessage::Prepare { epoch, .. } | RingMessage::Propose { epoch, .. },
@@ -103,19 +109,24 @@ impl RingChange {
                 }
                 return true;
             }
-            Message::Forward { .. }
+            Message::Ring {
+                message: RingMessage::Confirm { epoch },
+                ..
+            } if *epoch > cx.cluster.config.epoch => {
+                self.postpone(cx, from, message);
+                return false;
+            }
+            Message::Forward(_)
             | Message::Forwarded { .. }
             | Message::Replicated { .. }
             | Message::Fetched { .. }
             | Message::Scanned { .. }
-            | Message::Catalogue { .. }
-            | Message::CatalogueStored { .. }
             | Message::Status { .. }
             | Message::StatusReport { .. }
             | Message::Ring { .. }
             | Message::Members { .. }
             | Message::Announce { .. }
-            | Message::Announced { .. }
+            | Message::Announced(_)
             | Message::Heartbeat { .. }
             | Message::HeartbeatAnswer { .. }
             | Message::Gc { .. }
@@ -160,7 +171,8 @@ impl RingChange {
         }
     }
 
-    /// Handles the refusal of a message from this node.
+    /// Handles a peer's refusal of a message because the two nodes have different configurations.
+    /// The message is repeated once this node has the newer one.
     fn stale(
         &mut self,
         cx: &mut Cx<'_>,
@@ -225,7 +237,8 @@ impl RingChange {
         cx.out.persist(writes, Then::Adopt(config));
     }
 
-    /// Handles a configuration that is in force from now on.
+    /// Resets the votes, reports and transfers of the previous epoch, after a new configuration has
+    /// come into force.
     pub(crate) fn adopted(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
         let config = Arc::clone(&cx.cluster.config);
         let me = cx.cluster.me;
@@ -240,7 +253,8 @@ impl RingChange {
             *self.fenced.entry(waiting).or_default() += 1;
         }
         self.reports.clear();
-        // A report of being empty ends when the node joins, which a missed change may have let it do.
+        // A node's report that it is empty is void once it joins the ring. If this node has missed
+        // a ring change, any node may have joined.
         let has_missed_a_change =
             before.epoch.get() + 1 < config.epoch.get() && before.epoch <= config.base;
         self.empty_outside
@@ -272,12 +286,13 @@ impl RingChange {
         self.next_beat = cx.now.mono;
     }
 
-    /// The messages of this node that were refused until this configuration was known here.
+    /// Takes this node's messages that peers refused because it did not know the current
+    /// configuration yet.
     pub(crate) fn take_refused(&mut self) -> Vec<(NodeId, RpcId)> {
         std::mem::take(&mut self.refused)
     }
 
-    /// The messages of others that had to wait for this configuration.
+    /// Takes the peers' messages that were postponed until a newer configuration is in force.
     pub(crate) fn take_stash(&mut self) -> VecDeque<(NodeId, Message)> {
         std::mem::take(&mut self.stash)
     }

@@ -1,32 +1,32 @@
-//! Decides how far a change of the buckets is: waiting, proposed, or chosen and on its way to all
-//! nodes.
+//! Tracks one change of the buckets: waiting, proposed, or chosen and not yet confirmed.
 //!
-//! The members agree on the buckets as they agree on the ring, by a cluster configuration. Of two
-//! concurrent changes, one is chosen first, and the other is checked against its result. The client
-//! is answered once every live member and a majority of all members have the change on disk. So the
-//! next command through any live node sees it. Members that are down learn of it when they return.
+//! The buckets are part of the cluster configuration, so the members agree on them as on the ring.
+//! Of two concurrent changes, one is chosen first, and the other is checked against its result.
+//!
+//! The client is answered once a majority of the ring and every live node, also one outside the
+//! ring, have adopted the configuration. So the next command through any live node sees the change.
+//! A node that was down fetches the configuration before it reports that it is ready.
 //!
 //! Not decided here: which buckets result from a change (`cluster::buckets`), and when it is
 //! proposed (`buckets`).
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, Phase};
+use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
 use quorate_wire::{BucketChange, BucketInfo, ErrorBody, ErrorCode, Response};
 
 use crate::{
-    message::{Class, Message, RpcId},
+    message::{RpcId, ring::RingMessage},
     replica::OpKey,
     runtime::{
         context::{Cx, Origin},
-        operation::{Answer, Flow, Operation},
+        operation::{Flow, Operation},
     },
 };
 
 #[derive(Debug)]
-enum State {
+enum ChangeState {
     /// Not proposed yet, or another configuration was chosen instead.
     Waiting,
     /// Proposed in this configuration.
@@ -34,10 +34,11 @@ enum State {
         config: Box<ClusterConfig>,
         info: BucketInfo,
     },
-    /// Chosen, and on its way to every node.
+    /// Chosen. `stored` lists the nodes that have confirmed it.
     Spreading {
         info: BucketInfo,
-        bytes: Bytes,
+        /// The configuration that the nodes have to confirm.
+        epoch: RingEpoch,
         stored: BTreeSet<NodeId>,
         again: Instant,
     },
@@ -50,7 +51,7 @@ pub(crate) struct CatalogueOp {
     name: String,
     change: BucketChange,
     deadline: Instant,
-    state: State,
+    state: ChangeState,
 }
 
 impl CatalogueOp {
@@ -61,7 +62,7 @@ impl CatalogueOp {
         change: BucketChange,
         deadline: Instant,
     ) -> Self {
-        let state = State::Waiting;
+        let state = ChangeState::Waiting;
         Self {
             key,
             origin,
@@ -75,15 +76,15 @@ impl CatalogueOp {
     /// Returns the bucket's name, the change and its deadline, if the change is not proposed yet.
     pub(crate) fn waits(&self) -> Option<(&str, &BucketChange, Instant)> {
         match self.state {
-            State::Waiting => Some((&self.name, &self.change, self.deadline)),
-            State::Proposed { .. } | State::Spreading { .. } => None,
+            ChangeState::Waiting => Some((&self.name, &self.change, self.deadline)),
+            ChangeState::Proposed { .. } | ChangeState::Spreading { .. } => None,
         }
     }
 
     /// Notes that this configuration is proposed for the request.
     pub(crate) fn proposed(&mut self, config: ClusterConfig, info: BucketInfo) {
         let config = Box::new(config);
-        self.state = State::Proposed { config, info };
+        self.state = ChangeState::Proposed { config, info };
     }
 
     /// Answers the client with an error.
@@ -95,7 +96,7 @@ impl CatalogueOp {
     /// Handles an adopted configuration. True if ours was chosen. The same buckets do not prove that:
     /// another node may have made the same change.
     pub(crate) fn decided(&mut self, cx: &mut Cx<'_>, adopted: &ClusterConfig) -> bool {
-        let State::Proposed { config, info } = &self.state else {
+        let ChangeState::Proposed { config, info } = &self.state else {
             return false;
         };
         let ours = if adopted.epoch == config.epoch {
@@ -107,22 +108,23 @@ impl CatalogueOp {
             return false;
         };
         if ours {
-            self.state = State::Spreading {
+            self.state = ChangeState::Spreading {
                 info: info.clone(),
-                bytes: cx.cluster.catalogue.to_bytes(),
+                epoch: config.epoch,
                 stored: BTreeSet::new(),
                 again: cx.now.mono,
             };
             self.send(cx);
             return true;
         }
-        self.state = State::Waiting;
+        self.state = ChangeState::Waiting;
         false
     }
 
+    /// Asks the nodes that have not confirmed the chosen configuration.
     fn send(&mut self, cx: &mut Cx<'_>) {
-        let State::Spreading {
-            bytes,
+        let ChangeState::Spreading {
+            epoch,
             stored,
             again,
             ..
@@ -130,22 +132,12 @@ impl CatalogueOp {
         else {
             return;
         };
-        let members: Vec<NodeId> = cx
-            .cluster
-            .ring
-            .members()
-            .iter()
-            .map(|member| member.id)
-            .collect();
-        for node in members {
-            if node != cx.cluster.me && !stored.contains(&node) {
-                let catalogue = bytes.clone();
-                let message = Message::Catalogue {
-                    id: RpcId(self.key.0),
-                    catalogue,
-                };
-                cx.out.send(node, Class::Control, message);
-            }
+        for node in unconfirmed(cx, stored) {
+            cx.send_ring(
+                node,
+                RpcId(self.key.0),
+                RingMessage::Confirm { epoch: *epoch },
+            );
         }
         *again = cx.now.mono + cx.limits.replica_limit_max / 2;
     }
@@ -157,24 +149,20 @@ impl CatalogueOp {
     }
 
     fn stored(&mut self, node: NodeId) {
-        if let State::Spreading { stored, .. } = &mut self.state {
+        if let ChangeState::Spreading { stored, .. } = &mut self.state {
             stored.insert(node);
         }
     }
 
     fn check(&self, cx: &mut Cx<'_>) -> Flow {
-        let State::Spreading { info, stored, .. } = &self.state else {
+        let ChangeState::Spreading { info, stored, .. } = &self.state else {
             return self.wait();
         };
         let members = cx.cluster.ring.members();
-        let missing = |id: &NodeId| cx.cluster.is_up(*id) && !stored.contains(id);
-        let enough = members.len() < 2 * stored.len();
-        if !enough
-            || members
-                .iter()
-                .map(|member| member.id)
-                .any(|id| missing(&id))
-        {
+        let confirmed = members.iter().filter(|member| stored.contains(&member.id));
+        let is_majority = 2 * confirmed.count() > members.len();
+        let is_up = |node| cx.cluster.is_up(node);
+        if !is_majority || unconfirmed(cx, stored).into_iter().any(is_up) {
             return self.wait();
         }
         cx.reply(self.origin, Response::Bucket(info.clone()));
@@ -184,7 +172,7 @@ impl CatalogueOp {
     fn too_late(&self, cx: &Cx<'_>) -> ErrorBody {
         let name = &self.name;
         match &self.state {
-            State::Waiting if cx.cluster.config.phase != Phase::Stable => {
+            ChangeState::Waiting if cx.cluster.config.phase != Phase::Stable => {
                 let message = format!(
                     "the ring is changing ({}), and buckets are changed before or after that; \
                      bucket {name:?} was not changed. See quorate ring transfers",
@@ -192,23 +180,22 @@ impl CatalogueOp {
                 );
                 ErrorBody::new(ErrorCode::Conflict, message)
             }
-            State::Waiting => {
+            ChangeState::Waiting => {
                 let message = format!(
                     "other changes were agreed on all the time; bucket {name:?} was not changed. \
                      Try again"
                 );
                 ErrorBody::new(ErrorCode::Conflict, message)
             }
-            State::Proposed { .. } => {
+            ChangeState::Proposed { .. } => {
                 let message = format!(
                     "no majority of the ring's members answered in time; the change of bucket \
                      {name:?} may still be agreed on. See quorate bucket show"
                 );
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }
-            State::Spreading { stored, .. } => {
-                let silent = cx.cluster.ring.members().iter().map(|member| member.id);
-                let silent = cx.cluster.names(silent.filter(|id| !stored.contains(id)));
+            ChangeState::Spreading { stored, .. } => {
+                let silent = cx.cluster.names(unconfirmed(cx, stored));
                 let message = format!(
                     "the change of bucket {name:?} is agreed on and not confirmed by {}; they \
                      learn of it when they answer again",
@@ -220,18 +207,24 @@ impl CatalogueOp {
     }
 }
 
+/// Returns the other nodes, in the ring or outside it, that are not in `stored`.
+fn unconfirmed(cx: &Cx<'_>, stored: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let members = cx.cluster.ring.members().iter().map(|member| member.id);
+    let all = members.chain(cx.cluster.pending_members.keys().copied());
+    all.filter(|node| *node != cx.cluster.me && !stored.contains(node))
+        .collect()
+}
+
 impl Operation for CatalogueOp {
     fn wait(&self) -> Flow {
         match &self.state {
-            State::Waiting | State::Proposed { .. } => Flow::Until(self.deadline),
-            State::Spreading { again, .. } => Flow::Until(self.deadline.min(*again)),
+            ChangeState::Waiting | ChangeState::Proposed { .. } => Flow::Until(self.deadline),
+            ChangeState::Spreading { again, .. } => Flow::Until(self.deadline.min(*again)),
         }
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        if let Answer::Other(message) = answer
-            && matches!(*message, Message::CatalogueStored { .. })
-        {
+    fn on_ring(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: RingMessage) -> Flow {
+        if answer == RingMessage::Confirmed {
             self.stored(from);
         }
         self.check(cx)
@@ -242,9 +235,13 @@ impl Operation for CatalogueOp {
             let error = self.too_late(cx);
             return self.refuse(cx, error);
         }
-        if let State::Spreading { again, .. } = &self.state
+        if let ChangeState::Spreading { again, stored, .. } = &self.state
             && *again <= cx.now.mono
         {
+            // The configuration may have been lost, or the request for it.
+            for node in unconfirmed(cx, stored) {
+                cx.send_config(node);
+            }
             self.send(cx);
             // A member may have gone down meanwhile. Then fewer answers are needed.
             return self.check(cx);

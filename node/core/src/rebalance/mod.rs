@@ -1,5 +1,5 @@
-//! What the members agree on: the ring and the buckets, and the transfers that follow from a
-//! change.
+//! Changes of the cluster configuration (the ring and the buckets): agreement by Paxos, and the
+//! data transfers that follow.
 
 mod buckets;
 pub(crate) mod change;

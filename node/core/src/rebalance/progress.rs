@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use quorate_gossip::Instant;
-use quorate_ring::{CONFIG_FORMAT, ClusterConfig, NodeId, NodeUuid, Phase, Voter};
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase, Voter};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -33,7 +33,7 @@ const BEAT: Duration = Duration::from_millis(200);
 pub(super) const REST: Duration = Duration::from_secs(1);
 
 impl RingChange {
-    /// When something is due here.
+    /// Returns the next timeout of the cleanup, the current proposal or the progress report.
     pub(crate) fn wakes(&self) -> Instant {
         let cleanup = self.rebalance.cleanup.as_ref();
         let cleanup =
@@ -43,7 +43,7 @@ impl RingChange {
         wakes.fold(self.next_beat, Instant::min)
     }
 
-    /// Does everything that is due.
+    /// Runs the timers of voting, registration, quarantine and progress reports that are due.
     pub(crate) fn timeout(
         &mut self,
         cx: &mut Cx<'_>,
@@ -62,7 +62,8 @@ impl RingChange {
         self.carry_on(cx, operations, directory);
     }
 
-    /// Starts all work that may be due.
+    /// Starts the transfers, the cleanup, the rebuild or the next step of a ring change, wherever
+    /// their conditions hold.
     pub(crate) fn carry_on(
         &mut self,
         cx: &mut Cx<'_>,
@@ -81,7 +82,7 @@ impl RingChange {
         self.refill.drive(cx, operations);
     }
 
-    /// This node's progress.
+    /// Returns this node's progress in the current ring change, as reported to the members.
     pub(crate) fn progress(&self, cluster: &Cluster, replica: &Replica, out: &Outbox) -> Progress {
         let outside = !takes_part(&cluster.config, cluster.me);
         // A node outside the ring has to deliver its hints first, and to store that it is empty.
@@ -101,7 +102,6 @@ impl RingChange {
             disk_free: cluster.surroundings.disk_free,
             clean: rebalance.clean && !waits,
             draining: cluster.is_draining(),
-            config_format: CONFIG_FORMAT,
         }
     }
 
@@ -126,7 +126,8 @@ impl RingChange {
         // Tombstone GC waits until all members know that the nodes outside the ring are empty.
         let outside = !takes_part(&cx.cluster.config, cx.cluster.me);
         if !busy && !outside && !peers.is_empty() {
-            // In turn: a member that has not heard of a new node ignores it.
+            // Report to the peers in turn, because a member that has not heard of a new node yet
+            // ignores its reports.
             self.next_peer = (self.next_peer + 1) % peers.len();
             peers = vec![peers.swap_remove(self.next_peer)];
         }
@@ -179,7 +180,8 @@ impl RingChange {
         if cx.cluster.knows(from) {
             self.note_pending(cx, from, progress.clean);
             if self.reports.insert(from, progress).is_none() {
-                // It adopted this configuration after our last report, so it needs another one.
+                // The peer adopted this configuration after our last report, so send it another
+                // one.
                 self.tell(cx, from);
             }
         }
@@ -264,7 +266,7 @@ impl RingChange {
         !takes_part(&cx.cluster.config, node) && self.empty_outside.contains(&node)
     }
 
-    /// A node outside the ring that may still have records to deliver.
+    /// Returns a node outside the ring that has not reported that it is empty, if there is one.
     pub(crate) fn unclean_pending(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let config = &cx.cluster.config;
         let outside = cx.cluster.pending_members.keys().copied();

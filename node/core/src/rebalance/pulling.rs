@@ -15,7 +15,7 @@ use crate::{
     lifecycle::directory::Directory,
     message::{
         RpcId,
-        ring::{Item, RingMessage},
+        ring::{Item, PullRequest, RingMessage},
     },
     rebalance::{change::RingChange, transfers::Serving},
     replica::{Caller, Job, OpKey},
@@ -45,7 +45,8 @@ impl RingChange {
         }
         while self.rebalance.running.len() < pulls_max(cx) {
             let rebalance = &self.rebalance;
-            // Another source of the same range follows later, when most of its records are known.
+            // Pull a range from one source at a time. The next source then sends only the records
+            // that are still missing.
             let tokens = |at: usize| (rebalance.tasks[at].first, rebalance.tasks[at].last);
             let busy = rebalance.running.values().map(|at| tokens(*at));
             let busy: BTreeSet<(u64, u64)> = busy.collect();
@@ -62,13 +63,13 @@ impl RingChange {
         }
     }
 
-    /// A page of a transfer has been merged.
+    /// Counts the bytes of a page that a transfer has merged.
     pub(crate) const fn received(&mut self, bytes: u64) {
         self.rebalance.bytes += bytes;
         self.received_bytes += bytes;
     }
 
-    /// A transfer is complete.
+    /// Handles the end of a transfer, and starts the next ones.
     pub(crate) fn pulled(
         &mut self,
         cx: &mut Cx<'_>,
@@ -86,7 +87,7 @@ impl RingChange {
         if let Some(at) = rebalance.running.remove(&key) {
             rebalance.done.insert(at);
             let complete = rebalance.is_complete();
-            if complete || rebalance.saved + SAVE_EVERY <= rebalance.done.len() {
+            if complete || rebalance.done.len() >= rebalance.saved + SAVE_EVERY {
                 rebalance.saved = rebalance.done.len();
                 let bytes = rebalance.pulled_bytes(cx.replica.identity().uuid);
                 let write = Write::meta(META_PULLED_KEY, bytes);
@@ -105,19 +106,16 @@ impl RingChange {
         cx: &mut Cx<'_>,
         from: NodeId,
         id: RpcId,
-        message: RingMessage,
+        request: PullRequest,
     ) {
-        let RingMessage::Pull {
+        let PullRequest {
             first,
             last,
             after,
             held,
             ..
-        } = message
-        else {
-            return;
-        };
-        if cx.limits.scans_max <= self.rebalance.serving.len() {
+        } = request;
+        if self.rebalance.serving.len() >= cx.limits.scans_max {
             let error = Some("limit scans is reached".to_owned());
             let (items, next) = (Vec::new(), Bytes::new());
             let page = RingMessage::Page {
@@ -202,8 +200,8 @@ fn send_page(
     cx.out.send(to, crate::message::Class::Bulk, message);
 }
 
-/// The record as an item of a page. None if it is damaged: it is then recovered from the other
-/// replicas, and the new owner pulls it from them too.
+/// Returns the record for a page, or `None` if it is damaged. A damaged record is recovered from
+/// the other replicas, from which the new owner pulls as well.
 fn readable(
     cx: &mut Cx<'_>,
     store_key: &Bytes,

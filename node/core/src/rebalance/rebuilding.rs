@@ -29,7 +29,7 @@ use crate::{
 const FOUNDERS_WAIT: Duration = Duration::from_secs(3);
 
 impl RingChange {
-    /// Takes the next step, if there is one.
+    /// Takes the next step towards a configuration that names this node's data directory.
     pub(crate) fn drive_rebuild(
         &mut self,
         cx: &mut Cx<'_>,
@@ -123,9 +123,6 @@ impl RingChange {
         directory: &mut Directory,
         config: &ClusterConfig,
     ) {
-        if !cx.cluster.catalogues_compared {
-            return;
-        }
         let placement = cx.cluster.widest_placement();
         let of = Some((config.ring.hash(), placement));
         if directory.rebuild.of != of {

@@ -38,14 +38,15 @@ pub(crate) struct Refill {
 }
 
 impl Refill {
-    /// Takes the next step, if there is one.
+    /// Starts the next transfer for a gap, or closes the gaps after the last transfer.
     pub(crate) fn drive(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
         if cx.cluster.gaps.is_empty() {
             *self = Self::default();
             return;
         }
         let is_stable = cx.cluster.config.phase == Phase::Stable;
-        if !is_stable || !cx.cluster.catalogues_compared || cx.replica.is_quarantining() {
+        // A node that is not ready may not know all buckets yet, and would plan too few transfers.
+        if !is_stable || !cx.cluster.ready || cx.replica.is_quarantining() {
             return;
         }
         let of = Some((cx.cluster.config.epoch, cx.cluster.gaps.clone()));
@@ -89,7 +90,7 @@ impl Refill {
     }
 }
 
-/// The parts of a complete rebuild that lie in a gap.
+/// Returns the transfers of a full rebuild, cut down to the token ranges of the gaps.
 fn tasks(cx: &Cx<'_>) -> Vec<Range> {
     let cluster = &cx.cluster;
     let mut tasks = Vec::new();
@@ -105,7 +106,8 @@ fn tasks(cx: &Cx<'_>) -> Vec<Range> {
     tasks
 }
 
-/// Deletes the notes of all gaps. If the disk refuses that, the next step repeats it.
+/// Deletes the stored markers of all gaps. If the disk is full, the next call of `drive` tries
+/// again.
 fn close(cx: &mut Cx<'_>) {
     if !cx.out.is_writing(|then| matches!(then, Then::Refilled(_))) {
         for gap in &cx.cluster.gaps {

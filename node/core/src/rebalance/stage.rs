@@ -1,8 +1,8 @@
 //! Decides when staged changes are complete: once every live member and a majority of all members
-//! have them on disk. If a majority is down, every live member has to suffice: only so can an operator
-//! give the others up.
+//! have them on disk. If a majority is down, the live members suffice. Otherwise an operator could
+//! not stage the removal of the dead ones.
 //!
-//! So the next command through any live node sees them.
+//! The next command through any live member then sees the staged changes.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::{
     replica::OpKey,
     runtime::{
         context::{Cx, Origin},
-        operation::{Answer, Flow, Operation},
+        operation::{Flow, Operation},
     },
 };
 
@@ -37,7 +37,8 @@ impl StageOp {
         cx: &mut Cx<'_>,
         key: OpKey,
         origin: Origin,
-        (staged, answer): (Bytes, RingAnswer),
+        staged: Bytes,
+        answer: RingAnswer,
         deadline: Instant,
     ) -> Self {
         let mut op = Self {
@@ -66,7 +67,7 @@ impl StageOp {
         self.again = cx.now.mono + cx.limits.replica_limit_max / 2;
     }
 
-    /// The changes are on this node's disk.
+    /// Counts this node as having stored the staged changes.
     pub(crate) fn stored_here(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.stored.insert(cx.cluster.me);
         self.check(cx)
@@ -92,13 +93,8 @@ impl Operation for StageOp {
         Flow::Until(self.again.min(self.deadline))
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        if let Answer::Other(message) = answer
-            && let Message::Ring {
-                message: RingMessage::StagedIs(_),
-                ..
-            } = *message
-        {
+    fn on_ring(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: RingMessage) -> Flow {
+        if let RingMessage::StagedIs(_) = answer {
             self.stored.insert(from);
         }
         self.check(cx)

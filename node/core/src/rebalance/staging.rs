@@ -12,8 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{
-    CONFIG_FORMAT, Change, ClusterConfig, Member, Move, NodeId, NodeUuid, Phase, Plan, PlanError,
-    Staged,
+    Change, ClusterConfig, Member, Move, NodeId, NodeUuid, Phase, Plan, PlanError, Staged,
 };
 use quorate_wire::{
     ErrorBody, ErrorCode, Limit, PlanMove, PlanNode, PlanReply, Response, RingAnswer, RingRequest,
@@ -25,7 +24,7 @@ use super::warnings::PlanWarnings;
 use crate::{
     lifecycle::directory::Directory,
     message::{Principal, RpcId, ring::RingMessage},
-    rebalance::{change::RingChange, stage::StageOp},
+    rebalance::{change::RingChange, stage::StageOp, voting::VotersUp},
     runtime::{
         context::{Cx, Origin},
         event::Event,
@@ -120,7 +119,8 @@ impl RingChange {
             return Err(under_way(cx));
         }
         let mut next = self.staged.clone();
-        // The commit aborts a change that is moving data. Those that it gives up stay given up.
+        // The commit will abort a ring change that is moving data. Members that this change
+        // declared dead must stay removed.
         let (config, old) = (&cx.cluster.config, &cx.cluster.ring);
         for member in config.dead.iter().filter_map(|node| old.member(*node)) {
             next.stage(cx.cluster.me, Change::Remove(member.name.clone()));
@@ -145,8 +145,8 @@ impl RingChange {
     ) {
         let key = cx.out.op_key();
         let staged = self.staged.to_bytes().into();
-        let what = (staged, self.ring_answer(cx));
-        let op = StageOp::start(cx, key, origin, what, deadline);
+        let answer = self.ring_answer(cx);
+        let op = StageOp::start(cx, key, origin, staged, answer, deadline);
         operations.run(key, op);
         self.store_staged(cx, StagedWaiter::Op(key));
     }
@@ -216,12 +216,7 @@ impl RingChange {
         }
         let uuid = |node| self.uuid_of(cx, directory, node);
         let stable = cx.cluster.config.ended(uuid);
-        let mut config = stable.moving(plan.ring, plan.dead, note, uuid);
-        let mut reports = self.reports.values();
-        if reports.any(|report| report.config_format < CONFIG_FORMAT) {
-            // An upgrade is under way, and the older release could not read these names.
-            config.joining_or_leaving.clear();
-        }
+        let config = stable.moving(plan.ring, plan.dead, note, uuid);
         let voters = self.voters_up(cx, directory, &stable);
         if let Some(cluster) = request.force {
             may_force(cx, cluster, voters)?;
@@ -279,8 +274,8 @@ impl RingChange {
         }
     }
 
-    fn may_propose(&self, cx: &Cx<'_>, (up, all): (usize, usize)) -> Result<(), ErrorBody> {
-        if all < 2 * up {
+    fn may_propose(&self, cx: &Cx<'_>, VotersUp { up, all }: VotersUp) -> Result<(), ErrorBody> {
+        if 2 * up > all {
             if self.proposing.is_some() {
                 return Err(conflict("another change is being agreed on; try again"));
             }
@@ -452,12 +447,12 @@ impl RingChange {
     }
 }
 
-fn may_force(cx: &Cx<'_>, cluster: &str, (up, all): (usize, usize)) -> Result<(), ErrorBody> {
+fn may_force(cx: &Cx<'_>, cluster: &str, VotersUp { up, all }: VotersUp) -> Result<(), ErrorBody> {
     if cluster != cx.cluster.name {
         let message = "to force a change, type the name of the cluster";
         return Err(invalid(message));
     }
-    if all < 2 * up {
+    if 2 * up > all {
         let message =
             format!("{up} of {all} members are up, which is a majority: commit without --force");
         return Err(conflict(message));

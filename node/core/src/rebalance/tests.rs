@@ -9,9 +9,7 @@ mod buckets;
 mod moving;
 mod voting;
 
-use quorate_ring::{
-    CONFIG_FORMAT, Change, ClusterConfig, NodeId, NodeUuid, Phase, RingEpoch, Staged, Voter,
-};
+use quorate_ring::{Change, ClusterConfig, NodeId, NodeUuid, Phase, RingEpoch, Staged, Voter};
 use quorate_wire::{Response, RingRequest, StagedChange};
 
 use crate::{
@@ -175,30 +173,27 @@ fn a_change_is_agreed_on_by_a_majority() {
 }
 
 #[test]
-fn no_configuration_is_proposed_that_a_member_cannot_read() {
-    for (config_format, named) in [(CONFIG_FORMAT, 1), (0, 0)] {
-        let mut bench = Bench::new(4);
-        stage_one(
-            &mut bench,
-            StagedChange::Leave {
-                node: "n4".to_owned(),
-            },
-        );
-        report(&mut bench, 3, |report| report.config_format = config_format);
-        let digest = plan(&mut bench);
-        commit(&mut bench, &digest);
-        let (epoch, ballot) = (next(&bench), prepared(&mut bench));
-        for from in [2, 3] {
-            let vote = Vote::Promise(None);
-            let voted = RingMessage::Voted {
-                epoch,
-                ballot,
-                vote,
-            };
-            tell(&mut bench, from, voted);
-        }
-        assert_eq!(proposed(&mut bench).joining_or_leaving.len(), named);
+fn a_proposal_names_the_directory_of_a_leaving_member() {
+    let mut bench = Bench::new(4);
+    stage_one(
+        &mut bench,
+        StagedChange::Leave {
+            node: "n4".to_owned(),
+        },
+    );
+    let digest = plan(&mut bench);
+    commit(&mut bench, &digest);
+    let (epoch, ballot) = (next(&bench), prepared(&mut bench));
+    for from in [2, 3] {
+        let vote = Vote::Promise(None);
+        let voted = RingMessage::Voted {
+            epoch,
+            ballot,
+            vote,
+        };
+        tell(&mut bench, from, voted);
     }
+    assert_eq!(proposed(&mut bench).joining_or_leaving.len(), 1);
 }
 
 #[test]

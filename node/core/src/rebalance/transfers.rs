@@ -21,7 +21,8 @@ use crate::{
     sync::pull::Range,
 };
 
-/// How long all members get reports after a change is over here: a single report may be lost.
+/// How long this node keeps sending its progress to all members after it has finished a ring
+/// change. A single report may be lost.
 pub(crate) const FAREWELL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -29,7 +30,7 @@ pub(crate) struct Serving {
     pub(crate) to: NodeId,
     pub(crate) id: RpcId,
     pub(crate) after: Bytes,
-    /// The slots that the range touches.
+    /// The write-generation slots that the requested range overlaps.
     pub(crate) slots: RangeInclusive<u8>,
     /// Hashes of records that the new owner already holds.
     pub(crate) held: BTreeSet<u64>,
@@ -65,7 +66,7 @@ pub(crate) struct Rebalance {
     pub(crate) clean: bool,
     /// The last reported value of `clean`, which also covers hints for others.
     pub(crate) said_clean: bool,
-    /// When that value changed.
+    /// When `said_clean` last changed.
     pub(crate) said_since: Option<Instant>,
     pub(crate) cleanup: Option<Cleanup>,
 }
@@ -132,7 +133,7 @@ impl Rebalance {
         self.clean
     }
 
-    /// This node is still outside the ring, and holds no records of other owners.
+    /// Skips the cleanup: this node is still outside the ring, and is known to be empty.
     pub(crate) const fn stay_clean(&mut self) {
         self.clean = true;
         self.said_clean = true;

@@ -37,6 +37,13 @@ const ORPHANED: Duration = Duration::from_secs(3);
 /// How long a proposal without a client lasts.
 const PATIENCE: Duration = Duration::from_secs(5);
 
+/// How many voters of a configuration are up and may vote, and how many there are.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct VotersUp {
+    pub(crate) up: usize,
+    pub(crate) all: usize,
+}
+
 impl RingChange {
     /// Proposes a configuration. `origin` is answered when one is adopted, or after `until`.
     pub(crate) fn propose(
@@ -58,7 +65,7 @@ impl RingChange {
         let wanted = config.to_bytes().into();
         let voters: Vec<NodeId> = voters.collect();
         let quorum = quorum(cx, voters.len());
-        let proposer = Proposer::new(config.epoch.get(), (voters, quorum), wanted, own);
+        let proposer = Proposer::new(config.epoch.get(), voters, quorum, wanted, own);
         let deadline = until.max(cx.now.mono + AGAIN);
         self.proposing = Some(Proposing {
             proposer,
@@ -116,7 +123,6 @@ impl RingChange {
         cx: &mut Cx<'_>,
         directory: &mut Directory,
         from: NodeId,
-        id: RpcId,
         epoch: RingEpoch,
         ballot: Ballot,
     ) {
@@ -126,7 +132,7 @@ impl RingChange {
         if let Some(acceptor) = &mut self.acceptor {
             let vote = acceptor.prepare(ballot);
             self.round = self.round.max(acceptor.promised().round);
-            self.store_vote(cx, (from, id), (epoch, ballot), vote);
+            self.store_vote(cx, from, epoch, ballot, vote);
         }
     }
 
@@ -134,8 +140,9 @@ impl RingChange {
         &mut self,
         cx: &mut Cx<'_>,
         directory: &mut Directory,
-        (from, id): (NodeId, RpcId),
-        (epoch, ballot): (RingEpoch, Ballot),
+        from: NodeId,
+        epoch: RingEpoch,
+        ballot: Ballot,
         value: Bytes,
     ) {
         if is_decided(cx, from, epoch) || !may_vote(cx, directory, epoch) {
@@ -151,7 +158,7 @@ impl RingChange {
         if let Some(acceptor) = &mut self.acceptor {
             let vote = acceptor.accept(ballot, value);
             self.accepted_since.get_or_insert(cx.now.mono);
-            self.store_vote(cx, (from, id), (epoch, ballot), vote);
+            self.store_vote(cx, from, epoch, ballot, vote);
         }
     }
 
@@ -187,8 +194,8 @@ impl RingChange {
         }
     }
 
-    /// Ends the proposal for an epoch that is decided, and answers its client. A configuration was
-    /// adopted.
+    /// Ends this node's proposal if the adopted configuration decides its epoch, and answers the
+    /// proposal's client.
     pub(crate) fn decided(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
         if let Some(origin) = self.forced_by.take() {
             let answer = self.ring_answer(cx);
@@ -290,7 +297,7 @@ impl RingChange {
         cx: &Cx<'_>,
         directory: &Directory,
         config: &ClusterConfig,
-    ) -> (usize, usize) {
+    ) -> VotersUp {
         let up = config.voters.iter().filter(|voter| {
             let uuid = match self.uuid_of(cx, directory, voter.node) {
                 NodeUuid::ANY => voter.uuid,
@@ -299,15 +306,19 @@ impl RingChange {
             let votes = voter.uuid != NodeUuid::NONE && config.may_vote(voter.node, uuid);
             cx.cluster.is_up(voter.node) && votes
         });
-        (up.count(), config.voters.len())
+        VotersUp {
+            up: up.count(),
+            all: config.voters.len(),
+        }
     }
 
     /// Answers a proposer once the acceptor's state is on disk.
     fn store_vote(
         &self,
         cx: &mut Cx<'_>,
-        (to, id): (NodeId, RpcId),
-        (epoch, ballot): (RingEpoch, Ballot),
+        to: NodeId,
+        epoch: RingEpoch,
+        ballot: Ballot,
         vote: Vote,
     ) {
         if let Some(acceptor) = &self.acceptor {
@@ -316,7 +327,10 @@ impl RingChange {
                 ballot,
                 vote,
             };
-            let answer = Message::Ring { id, message };
+            let answer = Message::Ring {
+                id: RpcId(0),
+                message,
+            };
             let write = Write::meta(META_ACCEPTOR_KEY, acceptor.to_bytes());
             cx.out
                 .persist(vec![write], Then::Send(to, Box::new(answer)));
@@ -335,10 +349,10 @@ fn spread(cx: &mut Cx<'_>, config: &ClusterConfig) {
     }
 }
 
-/// How many answers decide a proposal of this node.
+/// Returns the number of votes that a proposal of this node needs.
 ///
-/// A member that has lost its acceptor's state does not vote. Its proposals need so many of the
-/// other voters that these meet every majority.
+/// A member that has lost its acceptor's state does not vote. Its proposals need enough of the
+/// other voters to intersect every majority.
 fn quorum(cx: &Cx<'_>, voters: usize) -> usize {
     let majority = voters / 2 + 1;
     let is_one = cx.cluster.config.directory(cx.cluster.me).is_some();

@@ -36,7 +36,7 @@ pub(super) fn replica_bytes(
     disk / held.max(1)
 }
 
-/// The requests that fail without a write quorum.
+/// Names the kinds of request that fail in this bucket without a write quorum.
 fn needs_w(bucket: &BucketInfo) -> &'static str {
     if bucket.mode == Mode::Strong {
         "reads and writes"

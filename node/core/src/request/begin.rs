@@ -13,7 +13,7 @@ use quorate_wire::{
 
 use crate::{
     cluster::buckets::check_quorum,
-    message::{Message, Principal, Role},
+    message::{ForwardRequest, Principal, Role},
     quorum::Threshold,
     request::{
         KEYS_PAGE_MAX,
@@ -158,7 +158,7 @@ pub(crate) fn begin(
             let asked = members.iter().map(|member| member.id).collect();
             let key = cx.out.op_key();
             let wait = cx.now.mono + cx.limits.status_wait;
-            let op = AllStatus::survey(cx, key, Some(origin), asked, wait);
+            let op = AllStatus::survey(cx, key, origin, asked, wait);
             operations.run(key, op);
             Ok(())
         }
@@ -221,19 +221,16 @@ pub(crate) fn begin_forwarded(
     operations: &mut Operations,
     dedup: &mut ForwardDedup,
     from: NodeId,
-    message: Message,
+    request: ForwardRequest,
 ) {
-    let Message::Forward {
+    let ForwardRequest {
         id: rpc,
         principal,
         budget,
         write,
         is_fallback,
         generation,
-    } = message
-    else {
-        return;
-    };
+    } = request;
     if !dedup.is_new(from, rpc, budget) {
         return;
     }

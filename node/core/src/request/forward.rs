@@ -18,12 +18,12 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update, WriteRequest};
 
 use crate::{
     cluster::show_key,
-    message::{Class, Message, Principal, RpcId},
+    message::{Class, ForwardRequest, Message, Principal, RpcId},
     replica::OpKey,
     request::timing::LATE_MS,
     runtime::{
         context::{Cx, Origin},
-        operation::{Answer, Flow, Operation},
+        operation::{Flow, Operation},
     },
     storage::{RecordKey, generations::slot_of},
 };
@@ -162,7 +162,7 @@ impl ForwardOp {
             return false;
         };
         let id = self.note_attempt(cx, node);
-        let message = Message::Forward {
+        let message = Message::Forward(ForwardRequest {
             id,
             principal: self.principal.clone(),
             budget: self.deadline.since(cx.now.mono),
@@ -172,7 +172,7 @@ impl ForwardOp {
                 .replica
                 .generations
                 .of_requests(slot_of(self.coordinators.address.token)),
-        };
+        });
         cx.out.send(node, Class::Data, message);
         true
     }
@@ -281,24 +281,32 @@ impl Operation for ForwardOp {
         Flow::Until(self.again.min(self.deadline))
     }
 
-    fn answer_in(&mut self, cx: &mut Cx<'_>, round: u8, from: NodeId, answer: Answer) -> Flow {
-        let question = (round, from);
+    /// Every coordinator that was asked may still answer.
+    fn expects(&self, _: u8) -> bool {
+        true
+    }
+
+    fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) -> Flow {
+        let question = (OpKey::of(id).1, from);
+        if self.tried.contains(&question) {
+            // The node did not execute the write: it is no replica in its own ring.
+            self.tried.retain(|tried| *tried != question);
+            self.again = cx.now.mono + AFTER_STALE;
+        }
+        self.wait()
+    }
+
+    fn on_forwarded(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        mut response: Response,
+    ) -> Flow {
+        let question = (OpKey::of(id).1, from);
         if !self.tried.contains(&question) {
             return self.wait();
         }
-        let response = match answer {
-            Answer::Forwarded(response) => response,
-            Answer::Stale => {
-                // The node did not execute the write: it is no replica in its own ring.
-                self.tried.retain(|tried| *tried != question);
-                self.again = cx.now.mono + AFTER_STALE;
-                return self.wait();
-            }
-            Answer::Fetched { .. } | Answer::Replicated(_) | Answer::Other(_) => {
-                return self.wait();
-            }
-        };
-        let mut response = *response;
         if self.coordinators.is_strong
             && matches!(&response, Response::Error(error) if error.code == ErrorCode::Conflict)
         {

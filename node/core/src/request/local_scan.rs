@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    message::{BucketId, Class, Message, RpcId, ScannedKey},
+    message::{BucketId, Class, Message, RpcId, ScanRequest, ScannedKey},
     runtime::{context::Cx, limits::Limits, outbox::Purpose},
     storage::{
         Command, RecordKey, Table, Ticket, Unreadable,
@@ -35,10 +35,8 @@ impl LocalScans {
     }
 
     /// Starts the scan that a message asks for.
-    pub(crate) fn start(&mut self, cx: &mut Cx<'_>, from: NodeId, message: Message) {
-        let Message::Scan { id, .. } = message else {
-            return;
-        };
+    pub(crate) fn start(&mut self, cx: &mut Cx<'_>, from: NodeId, request: ScanRequest) {
+        let id = request.id;
         let is_same = |scan: &LocalScan| (scan.caller, scan.rpc) == (from, id);
         if self.running.values().any(is_same) {
             // The question is repeated because the scan is slow. A second one would slow it further.
@@ -62,10 +60,9 @@ impl LocalScans {
             return cx.out.send(from, Class::Data, answer);
         }
         let ticket = cx.out.ticket();
-        if let Some((scan, command)) = LocalScan::start(from, ticket, message, cx.limits) {
-            self.running.insert(ticket, scan);
-            cx.out.scan(Purpose::Listing, command);
-        }
+        let (scan, command) = LocalScan::start(from, ticket, request, cx.limits);
+        self.running.insert(ticket, scan);
+        cx.out.scan(Purpose::Listing, command);
     }
 
     /// A page has been read.
@@ -111,10 +108,10 @@ impl LocalScan {
     fn start(
         caller: NodeId,
         ticket: Ticket,
-        message: Message,
+        request: ScanRequest,
         limits: &Limits,
-    ) -> Option<(Self, Command)> {
-        let Message::Scan {
+    ) -> (Self, Command) {
+        let ScanRequest {
             id,
             bucket,
             first,
@@ -123,10 +120,7 @@ impl LocalScan {
             prefix,
             limit,
             ..
-        } = message
-        else {
-            return None;
-        };
+        } = request;
         let start = match &after {
             Some(key) => successor(&key.store_key()),
             None => RecordKey::first(first).store_key(),
@@ -149,7 +143,7 @@ impl LocalScan {
             reached: Bytes::new(),
         };
         let command = scan.step(ticket, start);
-        Some((scan, command))
+        (scan, command)
     }
 
     /// A page has been read. Returns the next command, or None when the answer has been sent.

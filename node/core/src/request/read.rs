@@ -36,7 +36,7 @@ use crate::{
         context::{Cx, Origin},
         event::Event,
         notice::{Notice, ReadOutcome, Repaired},
-        operation::{Answer, Flow, Operation, Spawned},
+        operation::{FetchAnswer, Flow, Operation, Spawned},
     },
     storage::{RecordKey, format::Record, generations::slot_of},
     versions::{Actor, Clock, Container},
@@ -536,8 +536,19 @@ impl Operation for ReadOp {
         self.sleep()
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
+    fn on_fetched(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: FetchAnswer) -> Flow {
         self.replica_answered(cx, from, answer)
+    }
+
+    fn on_hint(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: HintMessage) -> Flow {
+        self.answer_of_fallback(cx, from, answer)
+    }
+
+    fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, _: RpcId) -> Flow {
+        if let Some(&FetchState::Waiting { full, .. }) = self.asked.get(&from) {
+            self.ask(cx, from, full);
+        }
+        self.wait()
     }
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {

@@ -17,12 +17,12 @@ use quorate_wire::{ErrorBody, ErrorCode, KeyItem, KeysReply, Response};
 
 use crate::{
     cluster::buckets::Bucket,
-    message::{BucketId, Class, Message, RpcId, ScannedKey},
+    message::{BucketId, Class, Message, RpcId, ScanRequest, ScannedKey},
     quorum::{Quorum, Threshold},
     replica::OpKey,
     runtime::{
         context::{Cx, Origin},
-        operation::{Answer, Flow, Operation},
+        operation::{Flow, Operation},
     },
     storage::{RecordKey, format},
     versions::{Container, listed_digest},
@@ -170,7 +170,7 @@ impl ScanOp {
             if self.answers.contains_key(&node) {
                 continue;
             }
-            let message = Message::Scan {
+            let message = Message::Scan(ScanRequest {
                 id: RpcId(self.key.0),
                 epoch: cx.cluster.ring.epoch(),
                 bucket: self.bucket.id,
@@ -179,7 +179,7 @@ impl ScanOp {
                 after: self.after.clone(),
                 prefix: self.prefix.clone(),
                 limit: u32::try_from(self.limit).unwrap_or(u32::MAX),
-            };
+            });
             // The local node is asked by a message too, so that all scans go through the store.
             cx.out.send(node, Class::Data, message);
         }
@@ -284,20 +284,19 @@ impl Operation for ScanOp {
         Flow::Until(self.again.min(self.deadline))
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        if matches!(answer, Answer::Stale) {
-            self.again = cx.now.mono;
-            return self.wait();
-        }
-        let Answer::Other(message) = answer else {
-            return self.wait();
-        };
-        if let Message::Scanned {
-            items, end, error, ..
-        } = *message
-            && self.asked.contains(&from)
-            && error.is_none()
-        {
+    fn on_stale(&mut self, cx: &mut Cx<'_>, _: NodeId, _: RpcId) -> Flow {
+        self.again = cx.now.mono;
+        self.wait()
+    }
+
+    fn on_scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        items: Vec<ScannedKey>,
+        end: Option<RecordKey>,
+    ) -> Flow {
+        if self.asked.contains(&from) {
             self.answers.insert(from, ScanAnswer { items, end });
         }
         if self.are_enough(|node| self.answers.contains_key(&node)) {

@@ -1,47 +1,41 @@
 //! Reads and writes of this node's copies for other nodes, and the answers.
 
+use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use crate::{
     message::{Class, Message, RpcId, Verdict},
     replica::{Caller, Done, Job, Merge, Refusal, fetched},
-    runtime::{
-        context::Cx,
-        event::Event,
-        operation::{Answer, Operations},
-    },
+    runtime::{context::Cx, event::Event, operation::Operations},
     storage::{RecordKey, format},
 };
 
 /// Reads this node's copy for another node.
-pub(crate) fn fetch(cx: &mut Cx<'_>, from: NodeId, message: Message) {
-    if let Message::Fetch {
-        id, key, full_max, ..
-    } = message
-    {
-        let caller = Caller::Reader(from, id, full_max);
-        cx.submit_for(caller, &key, Job::Read);
-    }
+pub(crate) fn fetch(
+    cx: &mut Cx<'_>,
+    from: NodeId,
+    id: RpcId,
+    key: &RecordKey,
+    full_max: Option<u32>,
+) {
+    let caller = Caller::Reader(from, id, full_max);
+    cx.submit_for(caller, key, Job::Read);
 }
 
 /// Merges a record that another node has sent.
-pub(crate) fn store(cx: &mut Cx<'_>, from: NodeId, message: Message) {
-    let Message::Replicate {
-        id,
-        key,
-        record,
-        generation,
-        ..
-    } = message
-    else {
-        return;
-    };
-
-    match format::decode(&key, &record) {
+pub(crate) fn store(
+    cx: &mut Cx<'_>,
+    from: NodeId,
+    id: RpcId,
+    key: &RecordKey,
+    record: Bytes,
+    generation: u64,
+) {
+    match format::decode(key, &record) {
         Ok(decoded) => {
             let job = Job::Merge(Merge::of(decoded, record, generation));
-            cx.submit_for(Caller::Peer(from, id), &key, job);
+            cx.submit_for(Caller::Peer(from, id), key, job);
         }
         Err(_) => {
             cx.out.event(Event::DamagedMessage { from });
@@ -122,40 +116,12 @@ pub(crate) fn read(
     cx.out.send(node, Class::Data, message);
 }
 
-/// Passes a peer's copy to the operation that reads it.
-pub(crate) fn answered(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    from: NodeId,
-    message: Message,
-) {
-    if let Message::Fetched {
-        id,
-        state,
-        suspect,
-        digest,
-        generation,
-        accepted,
-    } = message
-    {
-        cx.peers.tried(from, id, cx.now.mono);
-        let answer = Answer::Fetched {
-            state,
-            suspect,
-            digest,
-            generation,
-            accepted,
-        };
-        operations.answer(cx, from, id, answer);
-    }
-}
-
 /// Repeats a repair or a request that a peer has refused because their rings differed.
 pub(crate) fn ask_again(cx: &mut Cx<'_>, operations: &mut Operations, from: NodeId, id: RpcId) {
     let patience = cx.patience(from);
     let resent = cx.repairs.resend(cx.cluster, cx.out, from, id, patience);
     if !resent {
-        operations.answer(cx, from, id, Answer::Stale);
+        operations.answer(id, |op| op.on_stale(cx, from, id));
     }
 }
 

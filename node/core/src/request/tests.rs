@@ -15,7 +15,9 @@ use quorate_ring::NodeId;
 use quorate_wire::{BucketOptions, Condition, GetRequest, Limit, Request, Response, WriteRequest};
 
 use crate::{
-    message::{Message, ReplicaState, RpcId, Verdict, gc::GcMessage, hint::HintMessage},
+    message::{
+        ForwardRequest, Message, ReplicaState, RpcId, Verdict, gc::GcMessage, hint::HintMessage,
+    },
     node::fixture::{Bench, address, node, record, settled},
     storage::generations::{Generations, slot_of},
     versions::tests::sample::{minter, put},
@@ -33,7 +35,7 @@ fn fetches(bench: &mut Bench) -> Vec<(NodeId, RpcId)> {
 /// Takes the writes that the node has forwarded.
 fn forwards(bench: &mut Bench) -> Vec<(NodeId, (RpcId, WriteRequest))> {
     bench.take(|message| match message {
-        Message::Forward { id, write, .. } => Some((*id, write.clone())),
+        Message::Forward(ForwardRequest { id, write, .. }) => Some((*id, write.clone())),
         _ => None,
     })
 }

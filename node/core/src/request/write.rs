@@ -35,14 +35,14 @@ use super::{
 };
 use crate::{
     cluster::{hybrid_clock, show_key},
-    message::{Class, Verdict},
+    message::{Class, RpcId, Verdict},
     quorum::{Nodes, Quorum, Threshold},
     replica::{Done, Held, Intent, Job, Location, OpKey, Precondition, Refusal, Stored},
     runtime::{
         context::{Cx, Origin},
         event::Event,
         notice::{Notice, ReadOutcome},
-        operation::{Answer, Flow, Operation, Spawned},
+        operation::{Flow, Operation, Spawned},
         resend::Resend,
     },
     storage::generations::slot_of,
@@ -544,19 +544,14 @@ impl Operation for WriteOp {
         }
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        let verdict = match answer {
-            Answer::Replicated(verdict) => verdict,
-            Answer::Stale => {
-                if self.waiting.contains_key(&from) {
-                    self.send(cx, from);
-                }
-                return self.wait();
-            }
-            Answer::Fetched { .. } | Answer::Forwarded(_) | Answer::Other(_) => {
-                return self.wait();
-            }
-        };
+    fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, _: RpcId) -> Flow {
+        if self.waiting.contains_key(&from) {
+            self.send(cx, from);
+        }
+        self.wait()
+    }
+
+    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: Verdict) -> Flow {
         match verdict {
             Verdict::Durable | Verdict::Stored => {
                 if let Some(copy) = self.waiting.remove(&from) {
@@ -656,8 +651,8 @@ impl Operation for WriteOp {
         matches!(self.origin, Origin::Peer { .. })
     }
 
-    fn round(&self) -> u8 {
-        self.round
+    fn expects(&self, round: u8) -> bool {
+        round == self.round
     }
 
     /// The write generation of a slot has risen: the state being sent may be refused, so read it

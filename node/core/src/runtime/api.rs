@@ -56,10 +56,10 @@ pub enum Output {
     Event(Event),
 }
 
-/// Current size and maximum of every bounded structure: (name, now, most).
+/// The name, current size and maximum of every bounded structure.
 pub type Gauges = Vec<(&'static str, usize, usize)>;
 
-/// What a node cannot observe itself.
+/// Facts that only the server can observe, such as free disk space.
 #[derive(Clone, Debug, Default)]
 pub struct Surroundings {
     /// Size of the store in bytes.
@@ -83,14 +83,14 @@ pub struct Surroundings {
 pub struct Compaction {
     /// The number of the last request whose compaction has ended.
     pub fulfilled: u64,
-    /// How far the current one is.
+    /// Progress of the current compaction, in percent.
     pub percent: u8,
-    /// Why the last one ended early, if it did.
+    /// The reason if the last compaction failed.
     pub failure: Option<String>,
 }
 
 impl Surroundings {
-    /// The free bytes, if they are too few for new values.
+    /// Returns the free disk space in bytes, if it is too low to accept new values.
     pub(crate) fn low_space(&self) -> Option<u64> {
         self.disk_low.then_some(self.disk_free)
     }
@@ -99,7 +99,7 @@ impl Surroundings {
 /// The members that a process knows when it starts, besides those of the ring.
 #[derive(Clone, Debug)]
 pub struct KnownMembers {
-    /// The members that its configuration lists.
+    /// The members that the node's configuration file lists.
     pub listed: Vec<Member>,
     /// The nodes that an earlier process knew, from
     /// [`META_MEMBERS_KEY`](crate::node::META_MEMBERS_KEY).

@@ -24,7 +24,7 @@ use crate::{
     runtime::{
         api::{Moment, Output, RequestId},
         event::Event,
-        governor::{Asked, Governor},
+        governor::{Governor, RequestKind},
         limits::Limits,
         outbox::Outbox,
     },
@@ -64,12 +64,12 @@ pub(crate) struct Cx<'a> {
     /// Paces background work.
     pub(crate) governor: &'a mut Governor,
     /// The client requests in progress.
-    load: &'a mut Load,
+    load: &'a mut OpenRequests,
     pub(crate) rng: &'a mut Pcg64Mcg,
     pub(crate) out: &'a mut Outbox,
 }
 
-/// What the parts of a node share. [`cx`](Self::cx) hands it to one of them.
+/// The state that all parts of a node use. [`cx`](Self::cx) lends it to one of them.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) cluster: Cluster,
@@ -78,7 +78,7 @@ pub(crate) struct Shared {
     pub(crate) peers: Peers,
     pub(crate) clock: HybridClock,
     pub(crate) governor: Governor,
-    pub(crate) load: Load,
+    pub(crate) load: OpenRequests,
     pub(crate) rng: Pcg64Mcg,
     pub(crate) out: Outbox,
 }
@@ -101,7 +101,7 @@ impl Shared {
             peers: Peers::default(),
             clock: HybridClock::new(),
             governor: Governor::default(),
-            load: Load::default(),
+            load: OpenRequests::default(),
             out: Outbox::new(options.me, rng.random::<u64>() >> 9),
             rng,
         };
@@ -126,15 +126,15 @@ impl Shared {
     }
 }
 
-/// The client requests without an answer.
+/// The number and size of the client requests in progress.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Load {
+pub(crate) struct OpenRequests {
     pub(crate) requests: usize,
     pub(crate) bytes: usize,
 }
 
-impl Load {
-    /// A request of a client has begun.
+impl OpenRequests {
+    /// Counts a new client request, and returns the address for its reply.
     pub(crate) const fn begin(
         &mut self,
         id: RequestId,
@@ -149,7 +149,7 @@ impl Load {
 
 impl Cx<'_> {
     /// The client requests in progress.
-    pub(crate) const fn load(&self) -> Load {
+    pub(crate) const fn load(&self) -> OpenRequests {
         *self.load
     }
 
@@ -157,9 +157,9 @@ impl Cx<'_> {
     pub(crate) fn reply(&mut self, origin: Origin, mut response: Response) {
         match origin {
             Origin::Client { id, bytes, since } => {
-                // Other requests wait for many nodes, so their latency does not show this node's
-                // load.
-                if let (Some(since), Some(asked)) = (since, Asked::of(&response)) {
+                // Only gets and writes feed the governor. Other requests wait for many nodes, so
+                // their latency does not show this node's load.
+                if let (Some(since), Some(asked)) = (since, RequestKind::of(&response)) {
                     self.governor.observe(asked, self.now.mono.since(since));
                 } else if let Response::Got(got) = &mut response {
                     got.share = Some(self.governor.lend());
@@ -215,8 +215,8 @@ impl Cx<'_> {
             && let Some(stamp) = merge.incoming.stamp()
             && !self.clock.observe(stamp, self.now)
         {
-            // Merge the record anyway. Otherwise the replicas would differ until the stamp's time
-            // has come.
+            // The record's timestamp is in the future. Report that, but merge the record: otherwise
+            // the replicas would differ until that time.
             self.out.event(Event::StampAhead {
                 key: address.clone(),
                 stamp,
@@ -247,7 +247,7 @@ impl Cx<'_> {
         self.cluster.config.admits(round.epoch(), token)
     }
 
-    /// Whether this node's copy of a strong key proves to a reader what the state is.
+    /// Returns true if this node's copy of a strong key counts as accepted in a read quorum.
     pub(crate) fn has_accepted(&self, address: &RecordKey, held: &Held) -> bool {
         let accepted = match held {
             Held::Unreadable => false,
@@ -317,8 +317,8 @@ impl Cx<'_> {
         self.clock.confirmed_ms(self.now)
     }
 
-    /// The time that decides which values of a record have expired. None if some value can expire,
-    /// and the cluster's time is unknown.
+    /// Returns the time against which a record's values are checked for expiry. `None` if a value
+    /// can expire and the cluster's time is unknown.
     pub(crate) fn time_for(&self, record: &Container) -> Option<u64> {
         let is_timeless = || (!record.can_expire()).then_some(0);
         self.cluster_time_ms().or_else(is_timeless)
@@ -345,7 +345,7 @@ impl Cx<'_> {
             .send(to, Class::Control, Message::Ring { id, message });
     }
 
-    /// Sends the configuration in force.
+    /// Sends the current cluster configuration to a peer.
     pub(crate) fn send_config(&mut self, to: NodeId) {
         let bytes = self.cluster.config.to_bytes().into();
         self.send_ring(to, RpcId(0), RingMessage::ClusterConfig(bytes));

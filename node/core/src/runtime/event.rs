@@ -20,7 +20,7 @@ pub enum Event {
         dot: Dot,
         /// The operation that wrote it.
         op: OpId,
-        /// Its stamp, in buckets where the last write wins.
+        /// The version's timestamp, in last-write-wins buckets.
         stamp: Option<Stamp>,
         /// The rule that required a new epoch, if there was one.
         rule: Option<Rule>,
@@ -74,7 +74,7 @@ pub enum Event {
         /// The stamp.
         stamp: Stamp,
     },
-    /// The owners of a strong key went on with their agreement.
+    /// Paxos for a strong key has taken a step.
     Agreement {
         /// What happened.
         step: AgreementStep,
@@ -127,7 +127,7 @@ pub enum Event {
         generation: u64,
         /// True if the record is deleted, false if only its clock is compacted.
         gone: bool,
-        /// The state until now.
+        /// The record's versions and clock before the collection.
         state: Box<Container>,
     },
     /// The records of a damaged block cannot be fetched from all other replicas yet.
@@ -200,7 +200,7 @@ pub enum Event {
     Fenced {
         /// The directory's UUID.
         uuid: NodeUuid,
-        /// The evidence.
+        /// How the directory was found to be outdated.
         reason: &'static str,
     },
     /// All records of this data directory are in quarantine, for an operator to inspect.
@@ -244,18 +244,18 @@ pub enum Mark {
 /// A step of the agreement on a strong key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AgreementStep {
-    /// A node asked for promises. It need not while it is the only one that proposes.
+    /// A node has run Paxos phase 1. A node skips that phase while it is the key's only proposer.
     Prepared,
     /// A quorum has accepted a state.
     Agreed,
     /// A proposal was lost to one of another node, and begins again.
     Lost,
-    /// A read found no quorum for one state, and had the newest one accepted.
+    /// A read found no majority for one state, and wrote the newest state back.
     ReadUnsettled,
 }
 
 impl AgreementStep {
-    /// Its name in metrics.
+    /// Returns the step's label in metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

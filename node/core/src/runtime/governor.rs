@@ -22,12 +22,13 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 use quorate_wire::Response;
 
-use self::latency::Latency;
+use self::latency::RequestLatency;
 
 /// Shares are in thousandths of the time.
 pub(crate) const SHARE_ALL: u32 = 1_000;
 const SHARE_LEAST: u32 = 20;
-/// Growth in each window that is not busy: from the least share to half of the time in 30 s.
+/// How much the background share grows in each window without overload. It rises from its minimum
+/// to half of the time in 30 s.
 const SHARE_STEP: u32 = 3;
 const WINDOW: Duration = Duration::from_millis(200);
 /// All jobs pause in the first `SILENT` of every `ROUND` windows.
@@ -38,20 +39,22 @@ const AFTERMATH: u32 = 1;
 /// The node is idle after this many windows in which no request was answered.
 const IDLE: u32 = 25;
 const REST_MAX: Duration = Duration::from_secs(2);
-/// The most round trips of an undisturbed request: it is forwarded, asks for promises, and writes.
+/// The most network round trips that a request needs without contention: forwarding, Paxos phase 1,
+/// and the write.
 const REQUEST_ROUND_TRIPS: u32 = 3;
 
 /// The kind of a client's request. Each has its own usual latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum RequestKind {
     Get = 0,
     Put = 1,
     StrongGet = 2,
     StrongPut = 3,
 }
 
-impl Asked {
-    /// The kind of the request that got this answer. None for other requests.
+impl RequestKind {
+    /// Returns the kind of request that this response answers. `None` if the governor does not
+    /// track its latency.
     pub(crate) const fn of(response: &Response) -> Option<Self> {
         if let Response::Got(got) = response {
             let is_strong = got.version.is_some();
@@ -95,7 +98,7 @@ pub(crate) struct Governor {
     share: u32,
     /// The round trip to the farthest member.
     distance: Duration,
-    asked: [Latency; 4],
+    asked: [RequestLatency; 4],
     ends: Option<Instant>,
     /// Number of windows so far; decides which of them are pauses.
     windows: u32,
@@ -114,7 +117,7 @@ impl Default for Governor {
         Self {
             share: SHARE_ALL,
             distance: Duration::ZERO,
-            asked: std::array::from_fn(|_| Latency::new()),
+            asked: std::array::from_fn(|_| RequestLatency::new()),
             ends: None,
             windows: 0,
             worked: false,
@@ -126,8 +129,8 @@ impl Default for Governor {
 }
 
 impl Governor {
-    /// A client's request has been answered.
-    pub(crate) fn observe(&mut self, asked: Asked, took: Duration) {
+    /// Records the latency of a client's request.
+    pub(crate) fn observe(&mut self, asked: RequestKind, took: Duration) {
         self.asked[asked as usize].observe(took);
     }
 
@@ -136,7 +139,8 @@ impl Governor {
         self.distance = round_trip;
     }
 
-    /// Closes the window if it is over. `in_flight` requests of at most `max` are in progress.
+    /// Ends the measurement window if it is over, and adjusts the background share. `in_flight` of
+    /// at most `max` requests are in progress.
     pub(crate) fn tick(&mut self, now: Instant, in_flight: usize, max: usize) {
         let ends = *self.ends.get_or_insert(now + WINDOW);
         if now < ends {
@@ -156,9 +160,9 @@ impl Governor {
         let crowded = max < 4 * in_flight;
         if !crowded && self.idle >= IDLE {
             self.share = SHARE_ALL;
-        } else if crowded || self.asked.iter().any(Latency::is_disturbed) {
+        } else if crowded || self.asked.iter().any(RequestLatency::is_disturbed) {
             self.share = (self.share / 2).max(SHARE_LEAST);
-        } else if !self.asked.iter().any(Latency::is_slow) {
+        } else if !self.asked.iter().any(RequestLatency::is_slow) {
             self.share = (self.share + SHARE_STEP).min(SHARE_ALL / 2);
         }
         self.windows = self.windows.wrapping_add(1);
@@ -189,8 +193,8 @@ impl Governor {
         usize::try_from(part).map_or(usize::MAX, |part| part.max(least as usize))
     }
 
-    /// The share, in thousandths, for a job of another node that uses resources of this one. Call
-    /// it after each of its steps.
+    /// Returns the share of time, in thousandths, that another node's background job may use on
+    /// this node. Call it after each step of that job.
     pub(crate) fn lend(&mut self) -> u32 {
         self.worked = true;
         if self.silence().is_zero() {
@@ -200,12 +204,13 @@ impl Governor {
         }
     }
 
-    /// How long a job rests after a step of this duration.
+    /// Returns how long a background job must pause after a step of this duration.
     pub(crate) fn rest_of(&mut self, work: Work, step: Duration) -> Duration {
         self.rest_with(work, step, SHARE_ALL)
     }
 
-    /// The same for a job that also burdens another node, which has granted the share `lent`.
+    /// As [`rest_of`](Self::rest_of), for a job that also loads another node. That node has granted
+    /// the share `lent`.
     pub(crate) fn rest_with(&mut self, work: Work, step: Duration, lent: u32) -> Duration {
         let us = u64::try_from(step.as_micros()).unwrap_or(u64::MAX);
         let spent = &mut self.spent_us[work as usize];
@@ -220,7 +225,8 @@ impl Governor {
         std::array::from_fn(|at| (WORKS[at], micros[at]))
     }
 
-    /// How long to rest after a step of this duration, which is not added to the total of any job.
+    /// Returns how long to pause after a background step of this duration, without adding it to any
+    /// job's total.
     pub(crate) fn rest(&mut self, step: Duration) -> Duration {
         self.worked = true;
         rest_at(self.share, step).max(self.silence())
@@ -250,14 +256,14 @@ mod tests {
         assert_eq!(governor.rest(Duration::from_millis(10)), Duration::ZERO);
         for window in 1..=10 {
             for _ in 0..100 {
-                governor.observe(Asked::Put, Duration::from_millis(2));
+                governor.observe(RequestKind::Put, Duration::from_millis(2));
             }
             governor.tick(after(window * 200), 1, 100);
         }
         assert_eq!(governor.share(), SHARE_ALL / 2);
         for window in 11..=13 {
             for _ in 0..100 {
-                governor.observe(Asked::Put, Duration::from_millis(300));
+                governor.observe(RequestKind::Put, Duration::from_millis(300));
             }
             governor.tick(after(window * 200), 1, 100);
         }
@@ -321,7 +327,7 @@ mod tests {
                 let noise = 0.7 + 0.6 * rng.random::<f64>();
                 let harm = if works { 1.0 + harm } else { 1.0 };
                 let took = Duration::from_micros(base).mul_f64(noise * harm);
-                governor.observe(Asked::Get, took);
+                governor.observe(RequestKind::Get, took);
                 if checked {
                     sum += took.as_secs_f64() * 1e6;
                     requests += 1.0;
@@ -364,7 +370,7 @@ mod tests {
             for window in 0..count {
                 at += 200;
                 for _ in 0..50 {
-                    governor.observe(Asked::Put, Duration::from_millis(ms));
+                    governor.observe(RequestKind::Put, Duration::from_millis(ms));
                 }
                 // The job rests for longer than a window when it has the least share.
                 if window % 10 == 0 || governor.share() > SHARE_LEAST {
@@ -386,7 +392,10 @@ mod tests {
         let mut share_after = |windows: std::ops::Range<u64>, ms: u64| {
             for window in windows {
                 for round_trips in 0..=3 {
-                    governor.observe(Asked::Put, Duration::from_millis(40 * round_trips + ms));
+                    governor.observe(
+                        RequestKind::Put,
+                        Duration::from_millis(40 * round_trips + ms),
+                    );
                 }
                 governor.rest(Duration::from_millis(1));
                 governor.tick(after(window * 200), 1, 100);

@@ -41,7 +41,8 @@ pub struct Limits {
     /// Records that a replica reads for one answer to a listing. More would take longer than others
     /// wait for the answer.
     pub listing_records_max: usize,
-    /// The same in bytes, because a few large values take as long as many small ones.
+    /// Bytes that a replica reads for one answer to a listing. A few large values take as long as
+    /// many small ones.
     pub listing_bytes_max: usize,
     /// Bytes of values above which a replica may answer a digest read without them. A read of
     /// several replicas sends one full read, and digest reads to the others.
@@ -57,11 +58,9 @@ pub struct Limits {
     pub replica_limit_min: Duration,
     /// Upper bound of the adaptive timeout for each replica.
     pub replica_limit_max: Duration,
-    /// Interval at which the bucket catalogue is compared with a peer's.
-    pub catalogue_interval: Duration,
     /// A pending member is forgotten if no node has heard of it for this long.
     pub forget_after: Duration,
-    /// How long a starting node waits for its peers' catalogues before it serves without them.
+    /// How long a starting node waits for the members to register it before it serves without them.
     pub ready_wait: Duration,
     /// How long a draining node still serves requests, so that load balancers can notice first that
     /// it is not ready.
@@ -115,7 +114,6 @@ impl Default for Limits {
             hedge_min: Duration::from_millis(2),
             replica_limit_min: Duration::from_millis(20),
             replica_limit_max: Duration::from_secs(1),
-            catalogue_interval: Duration::from_secs(2),
             forget_after: Duration::from_hours(7 * 24),
             ready_wait: Duration::from_secs(1),
             drain_grace: Duration::ZERO,

@@ -1,4 +1,4 @@
-//! What the parts of a node tell each other.
+//! Internal messages between the parts of a node.
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -18,7 +18,7 @@ pub(crate) enum ReadOutcome {
     Failed(ErrorBody),
 }
 
-/// What another part of the node reports to an operation.
+/// A result of local work, addressed to one operation.
 #[derive(Debug)]
 pub(crate) enum Notice {
     /// The local replica has finished a job.
@@ -39,7 +39,7 @@ pub(crate) struct Repaired {
     pub(crate) refusal: Option<String>,
 }
 
-/// What operations and other parts report to the node.
+/// A report from one part of the node, on which other parts must act.
 #[derive(Debug)]
 pub(crate) enum News {
     /// A page of a transfer has been merged; its size in bytes.
@@ -49,16 +49,15 @@ pub(crate) enum News {
     /// A record was delivered and deleted, or kept because it changed meanwhile.
     Pushed(OpKey),
     /// The delivery of a hint has ended.
-    Hint(OpKey, Outcome),
-    /// The reachable peers have compared their bucket catalogues with this node.
-    CataloguesCompared,
+    Hint(OpKey, HintOutcome),
     /// A peer that was out of reach answers again.
     Reached(NodeId),
-    /// This node's directory must not continue under its uuid. It may lack pulled records.
+    /// The members have refused this node's data directory as outdated. Its completed transfers no
+    /// longer count.
     DirectoryRefused,
-    /// All work that relies on the records of this node has to stop.
+    /// A quarantine has begun. All work that relies on this node's records has to stop.
     QuarantineBegan,
-    /// No record of an outdated directory is left.
+    /// The quarantine has moved all outdated records away.
     QuarantineEnded,
     /// The owners of a strong key have to agree on its state anew: its value has expired, or a
     /// proposer was lost.
@@ -67,7 +66,7 @@ pub(crate) enum News {
 
 /// The outcome of delivering one hint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum HintOutcome {
     /// The hint is deleted: every recipient has the record on disk.
     Delivered,
     /// The hint or the ring has changed meanwhile.

@@ -15,10 +15,14 @@ use std::{
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::Response;
+use quorate_wire::{NodeStatus, Response};
 
 use crate::{
-    message::{Message, ReplicaState, RpcId, Verdict},
+    message::{
+        ReplicaState, RpcId, ScannedKey, Verdict, hint::HintMessage,
+        maintenance::MaintenanceMessage, ring::RingMessage, strong::StrongMessage,
+        sync::TreeMessage,
+    },
     replica::OpKey,
     runtime::{
         api::RequestId,
@@ -28,7 +32,7 @@ use crate::{
     storage::RecordKey,
 };
 
-/// Whether an operation continues, and when it wants to be woken.
+/// Whether an operation continues, and its next timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
     Until(Instant),
@@ -37,46 +41,87 @@ pub(crate) enum Flow {
     Over,
 }
 
-/// A peer's answer to a message of an operation.
+/// A replica's answer to a `Fetch`. [`Message::Fetched`](crate::message::Message::Fetched)
+/// describes the fields.
 #[derive(Debug)]
-pub(crate) enum Answer {
-    Fetched {
-        state: ReplicaState,
-        suspect: bool,
-        /// The state comes without values.
-        digest: bool,
-        generation: u64,
-        /// For strong keys.
-        accepted: bool,
-    },
-    Replicated(Verdict),
-    Forwarded(Box<Response>),
-    /// The peer refused the message, because it was planned under another ring.
-    Stale,
-    /// An answer that only one kind of operation understands.
-    Other(Box<Message>),
+pub(crate) struct FetchAnswer {
+    pub(crate) state: ReplicaState,
+    pub(crate) suspect: bool,
+    pub(crate) digest: bool,
+    pub(crate) generation: u64,
+    pub(crate) accepted: bool,
 }
 
-/// Operations that another operation needs. The node starts them.
+/// New operations that a running operation asks the node to start.
 pub(crate) type Spawned = Vec<(OpKey, Box<dyn Operation>)>;
 
-/// An operation in progress. Default methods ignore the input.
+/// An operation in progress.
+///
+/// Each kind of answer from a peer has its own `on_` method. An operation implements those that it
+/// asks for; the default methods ignore their input.
 pub(crate) trait Operation: Any + fmt::Debug + Send {
     /// When the operation wants to be woken if nothing else happens.
     fn wait(&self) -> Flow;
 
-    /// Handles a peer's answer to a question of the current round.
-    fn answer(&mut self, _: &mut Cx<'_>, _from: NodeId, _: Answer) -> Flow {
+    /// Handles a replica's copy of a record.
+    fn on_fetched(&mut self, _: &mut Cx<'_>, _from: NodeId, _: FetchAnswer) -> Flow {
         self.wait()
     }
 
-    /// Handles a peer's answer to a question of any round. Ignores those of earlier rounds.
-    fn answer_in(&mut self, cx: &mut Cx<'_>, round: u8, from: NodeId, answer: Answer) -> Flow {
-        if round == self.round() {
-            self.answer(cx, from, answer)
-        } else {
-            self.wait()
-        }
+    /// Handles a replica's verdict on a record that the operation has sent.
+    fn on_replicated(&mut self, _: &mut Cx<'_>, _from: NodeId, _: Verdict) -> Flow {
+        self.wait()
+    }
+
+    /// Handles the coordinator's response to a forwarded write.
+    fn on_forwarded(&mut self, _: &mut Cx<'_>, _from: NodeId, _: RpcId, _: Response) -> Flow {
+        self.wait()
+    }
+
+    /// Handles a peer's refusal of a request that was planned under another ring.
+    fn on_stale(&mut self, _: &mut Cx<'_>, _from: NodeId, _: RpcId) -> Flow {
+        self.wait()
+    }
+
+    /// Handles a page of a replica's keys. `end` is `None` after the last page.
+    fn on_scanned(
+        &mut self,
+        _: &mut Cx<'_>,
+        _from: NodeId,
+        _: Vec<ScannedKey>,
+        _end: Option<RecordKey>,
+    ) -> Flow {
+        self.wait()
+    }
+
+    /// Handles a node's row of `cluster status`.
+    fn on_status(&mut self, _: &mut Cx<'_>, _from: NodeId, _: NodeStatus) -> Flow {
+        self.wait()
+    }
+
+    /// Handles an answer about hints.
+    fn on_hint(&mut self, _: &mut Cx<'_>, _from: NodeId, _: HintMessage) -> Flow {
+        self.wait()
+    }
+
+    /// Handles an owner's vote on a strong key.
+    fn on_strong(&mut self, _: &mut Cx<'_>, _from: NodeId, _: StrongMessage) -> Flow {
+        self.wait()
+    }
+
+    /// Handles a page of a transfer, or the confirmation of a change.
+    fn on_ring(&mut self, _: &mut Cx<'_>, _from: NodeId, _: RingMessage) -> Flow {
+        self.wait()
+    }
+
+    /// Handles the answer to a maintenance request.
+    fn on_maintenance(&mut self, _: &mut Cx<'_>, _from: NodeId, _: MaintenanceMessage) -> Flow {
+        self.wait()
+    }
+
+    /// Handles a node's report on its Merkle tree comparisons.
+    fn on_tree(&mut self, _: &mut Cx<'_>, _from: NodeId, _: TreeMessage) -> Flow {
+        self.wait()
     }
 
     /// Runs when the instant has come that the operation asked for.
@@ -102,7 +147,8 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
         self.wait()
     }
 
-    /// Reads the states again that were read before the write generation of a slot rose.
+    /// Rereads the records of a slot whose write generation has risen. Peers would refuse the
+    /// earlier reads.
     fn refresh(&mut self, _: &mut Cx<'_>, _slot: u8) -> Flow {
         self.wait()
     }
@@ -112,9 +158,10 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
         None
     }
 
-    /// The current round of questions.
-    fn round(&self) -> u8 {
-        0
+    /// Returns true if answers to this round of requests still count. The round is part of the
+    /// message id, and most operations have only round 0.
+    fn expects(&self, round: u8) -> bool {
+        round == 0
     }
 
     /// True if another node forwarded the request and waits for the answer.
@@ -172,7 +219,7 @@ impl Operations {
         &self.recoveries
     }
 
-    /// Runs operations that another one needs.
+    /// Starts operations on behalf of a running one.
     pub(crate) fn spawn(&mut self, spawned: Spawned) {
         for (key, operation) in spawned {
             self.begin(key, operation);
@@ -208,11 +255,13 @@ impl Operations {
         }
     }
 
-    /// Passes a peer's answer to the operation that asked.
-    pub(crate) fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, answer: Answer) {
+    /// Calls `handle` on the operation that waits for the answer with this id, if there is one.
+    pub(crate) fn answer(&mut self, id: RpcId, handle: impl FnOnce(&mut dyn Operation) -> Flow) {
         let (key, round) = OpKey::of(id);
-        if let Some(running) = self.running.get_mut(&key) {
-            let flow = running.operation.answer_in(cx, round, from, answer);
+        if let Some(running) = self.running.get_mut(&key)
+            && running.operation.expects(round)
+        {
+            let flow = handle(&mut *running.operation);
             self.settle(key, flow);
         }
     }
@@ -284,7 +333,7 @@ impl Operations {
         self.each(cx, |operation, cx| Some(operation.replan(cx)));
     }
 
-    /// Makes every operation read the states of a slot again.
+    /// Makes every operation reread its records in a slot whose write generation has risen.
     pub(crate) fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) {
         self.each(cx, |operation, cx| Some(operation.refresh(cx, slot)));
     }

@@ -1,4 +1,5 @@
-//! What a node wants done: messages, replies, work for its store, and notices between its parts.
+//! The queues of a node's effects: messages, replies, store commands, and notices between its
+//! parts.
 //!
 //! The parts of a node never call each other back. They leave notices here, which the node delivers
 //! in order. Work for the store names the part that it belongs to, so its completion goes there.
@@ -33,7 +34,7 @@ pub(crate) enum Purpose {
     Inspection,
     /// To list keys for a client.
     Listing,
-    /// To serve a new owner.
+    /// To send a range of records to its new owner.
     Transfer,
     /// To find out which records of a transfer this node already holds.
     Comparison(OpKey),
@@ -47,27 +48,26 @@ pub(crate) enum Purpose {
 /// What follows when a write of the node's own state is durable.
 #[derive(Debug)]
 pub(crate) enum Then {
-    /// This message may leave.
+    /// The message is sent. It relies on the stored state, as a Paxos vote does.
     Send(NodeId, Box<Message>),
     /// The configuration comes into force.
     Adopt(Arc<ClusterConfig>),
     Staged(StagedWaiter),
     Identity(Identity),
-    /// A version of the incarnation table, and the answer that relies on it.
+    /// This version of the incarnation table is durable, so the answer to an announcement is sent.
     IncarnationTable(u64, NodeId, Box<Message>),
     Raised(Raise),
     /// This node is empty, and has been out of the ring since this epoch.
     CameBack(RingEpoch),
     /// The quarantine has begun, has moved a batch, or has ended.
     Quarantine,
-    /// The note of this gap has been deleted.
+    /// The gap in the store counts as refilled.
     Refilled(Gap),
     /// A peer's request has dropped this number of quarantined records.
     Discarded(NodeId, RpcId, u64),
-    Catalogue(CatalogueWaiter),
-    /// The upper bound of stamps.
+    /// The hybrid clock may issue timestamps up to the stored bound.
     Stamps,
-    /// Sums of the Merkle trees.
+    /// The Merkle leaf hashes count as stored.
     Saved,
     Nothing,
 }
@@ -78,13 +78,6 @@ pub(crate) enum StagedWaiter {
     Op(OpKey),
     Peer(NodeId, RpcId),
     Nobody,
-}
-
-/// What waits for the bucket catalogue to become durable here.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum CatalogueWaiter {
-    Nobody,
-    Peer(NodeId, RpcId),
 }
 
 /// A write generation that is being stored.
@@ -105,7 +98,7 @@ pub(crate) struct Outbox {
     loopback: VecDeque<Message>,
     notices: VecDeque<(OpKey, Notice)>,
     news: VecDeque<News>,
-    /// News that everything else has to wait for.
+    /// Urgent news, which the node handles before all other queued work.
     first: VecDeque<News>,
     /// Completed local writes whose operations are notified once this node may acknowledge them.
     unacknowledged: Vec<(OpKey, Done)>,
@@ -161,12 +154,12 @@ impl Outbox {
         self.notices.push_back((op, notice));
     }
 
-    /// Tells the node what has happened to one of its parts.
+    /// Queues news for the node to pass to the parts concerned.
     pub(crate) fn tell(&mut self, news: News) {
         self.news.push_back(news);
     }
 
-    /// As [`tell`](Self::tell), before anything else that is waiting.
+    /// As [`tell`](Self::tell), but the news is handled before all other queued work.
     pub(crate) fn tell_first(&mut self, news: News) {
         self.first.push_back(news);
     }
@@ -176,14 +169,14 @@ impl Outbox {
         self.unacknowledged.push((op, done));
     }
 
-    /// Notifies the operations of delayed writes.
+    /// Passes the results of the delayed local writes to their operations.
     pub(crate) fn acknowledge(&mut self) {
         for (op, done) in std::mem::take(&mut self.unacknowledged) {
             self.notify(op, Notice::Local(done));
         }
     }
 
-    /// Fails the delayed writes, because their copies do not stay in place.
+    /// Fails the delayed local writes, because a quarantine removes their records.
     pub(crate) fn refuse_unacknowledged(&mut self, limit: Limit) {
         for (op, _) in std::mem::take(&mut self.unacknowledged) {
             let refused = Done::Refused(Refusal::Limit(limit));
@@ -221,12 +214,13 @@ impl Outbox {
         self.writes.insert(ticket, then);
     }
 
-    /// Why a page was read.
+    /// Takes the purpose of a completed scan.
     pub(crate) fn was_read(&mut self, ticket: Ticket) -> Option<Purpose> {
         self.reads.remove(&ticket)
     }
 
-    /// What follows a write that has ended. None if it was a write of the replica.
+    /// Takes the action that waits for a completed write. `None` if the write belongs to the
+    /// replica.
     pub(crate) fn was_written(&mut self, ticket: Ticket) -> Option<Then> {
         self.writes.remove(&ticket)
     }

@@ -180,7 +180,7 @@ impl Generations {
     pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, BadRing> {
         let (_, body) = FORMAT.decode(bytes).map_err(|bad| match bad {
             BadFact::Damaged => BadRing::Damaged,
-            BadFact::Newer(version) => BadRing::NewerFormat(version),
+            BadFact::Newer(version) => BadRing::OtherFormat(version),
         })?;
         if body.len() != 8 * (1 + SLOTS) {
             return Err(BadRing::Damaged);

@@ -9,6 +9,8 @@
 //! The trie is sparse: a block of 256 leaves exists only if it has records. Not decided here: what
 //! is hashed, and how the trie is kept in step with the store (`sync::merkle`).
 
+use serde::{Deserialize, Serialize};
+
 /// Bits of a token that select its leaf. With a million keys a leaf has about one key; with a
 /// hundred million, about a hundred, whose clocks fit into one message.
 pub const LEAF_BITS: u32 = 20;
@@ -41,12 +43,27 @@ pub struct Span {
 }
 
 /// A prefix of the token space: the leaves whose numbers begin with `bits`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "(u8, u32)", try_from = "(u8, u32)")]
 pub struct Prefix {
     /// Number of fixed bits, at most [`LEAF_BITS`].
     pub depth: u8,
     /// Value of the fixed bits.
     pub bits: u32,
+}
+
+impl From<Prefix> for (u8, u32) {
+    fn from(prefix: Prefix) -> Self {
+        (prefix.depth, prefix.bits)
+    }
+}
+
+impl TryFrom<(u8, u32)> for Prefix {
+    type Error = &'static str;
+
+    fn try_from((depth, bits): (u8, u32)) -> Result<Self, Self::Error> {
+        Self::new(depth, bits).ok_or("there is no such prefix")
+    }
 }
 
 impl Prefix {

@@ -18,10 +18,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
 use super::{got, majorities, note, seal};
 use crate::{
     cluster::{hybrid_clock, show_key},
-    message::{
-        Class, Message,
-        strong::{RoundName, StrongMessage},
-    },
+    message::{Class, Message, RpcId, strong::StrongMessage},
     quorum::Quorum,
     replica::{Agreed, Done, Job, OpKey, Proposal, Refusal, Stored, Voted},
     request::version,
@@ -29,7 +26,7 @@ use crate::{
         context::{Cx, Origin},
         event::AgreementStep,
         notice::Notice,
-        operation::{Answer as PeerAnswer, Flow, Operation, Spawned},
+        operation::{Flow, Operation, Spawned},
         resend::Resend,
     },
     storage::{RecordKey, format, generations::slot_of},
@@ -228,7 +225,7 @@ impl ProposeOp {
             ProposalPhase::Preparing { round, .. } => Some(StrongMessage::Prepare {
                 epoch,
                 key,
-                round: RoundName(*round),
+                round: *round,
             }),
             ProposalPhase::Accepting { stored, .. } => Some(StrongMessage::Accept {
                 epoch,
@@ -509,22 +506,14 @@ impl Operation for ProposeOp {
         Some(&self.address)
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: PeerAnswer) -> Flow {
-        let message = match answer {
-            PeerAnswer::Other(message) => *message,
-            PeerAnswer::Stale => {
-                self.resend
-                    .set_due(self.resend.due().min(cx.now.mono + AFTER_STALE));
-                return self.wait();
-            }
-            PeerAnswer::Fetched { .. } | PeerAnswer::Replicated(_) | PeerAnswer::Forwarded(_) => {
-                return self.wait();
-            }
-        };
-        let Message::Strong { body, .. } = message else {
-            return self.wait();
-        };
-        let voted = match body {
+    fn on_stale(&mut self, cx: &mut Cx<'_>, _: NodeId, _: RpcId) -> Flow {
+        let soon = cx.now.mono + AFTER_STALE;
+        self.resend.set_due(self.resend.due().min(soon));
+        self.wait()
+    }
+
+    fn on_strong(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: StrongMessage) -> Flow {
+        let voted = match answer {
             StrongMessage::Promised { record, generation } => {
                 if generation < cx.replica.generation(self.address.token) {
                     cx.tell_behind(from, self.address.token);
@@ -536,8 +525,8 @@ impl Operation for ProposeOp {
                     Err(_) => return self.wait(),
                 }
             }
-            StrongMessage::Accepted { round, n } => Voted::Accepted(Ballot { round: round.0, n }),
-            StrongMessage::Refused { promised } => Voted::Refused(promised.0),
+            StrongMessage::Accepted { round, n } => Voted::Accepted(Ballot { round, n }),
+            StrongMessage::Refused { promised } => Voted::Refused(promised),
             StrongMessage::Prepare { .. } | StrongMessage::Accept { .. } => return self.wait(),
         };
         self.voted(cx, from, &voted)
@@ -649,8 +638,8 @@ impl Operation for ProposeOp {
         true
     }
 
-    fn round(&self) -> u8 {
-        self.round
+    fn expects(&self, round: u8) -> bool {
+        round == self.round
     }
 }
 

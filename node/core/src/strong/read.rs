@@ -18,7 +18,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Response, Update};
 use super::{got, internal_write, majorities, note};
 use crate::{
     cluster::{buckets::Bucket, show_key},
-    message::{Class, Message, ReplicaState, strong::StrongMessage},
+    message::{Class, Message, ReplicaState, RpcId, strong::StrongMessage},
     quorum::{Nodes, Quorum},
     replica::{Done, Held, Job, OpKey, Stored},
     request::forward::{Coordinators, ForwardOp},
@@ -26,7 +26,7 @@ use crate::{
         context::{Cx, Origin},
         event::AgreementStep,
         notice::Notice,
-        operation::{Answer, Flow, Operation, Spawned},
+        operation::{FetchAnswer, Flow, Operation, Spawned},
         resend::Resend,
     },
     storage::{RecordKey, format, generations::slot_of},
@@ -297,35 +297,53 @@ impl Operation for StrongReadOp {
         }
     }
 
-    fn answer_in(&mut self, cx: &mut Cx<'_>, round: u8, from: NodeId, answer: Answer) -> Flow {
+    fn expects(&self, round: u8) -> bool {
+        self.forward.is_some() || round == self.round
+    }
+
+    fn on_forwarded(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        response: Response,
+    ) -> Flow {
         match &mut self.forward {
-            Some(forward) => forward.answer_in(cx, round, from, answer),
-            None if round == self.round => self.answer(cx, from, answer),
+            Some(forward) => forward.on_forwarded(cx, from, id, response),
             None => self.wait(),
         }
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        let (state, accepted, digest) = match answer {
-            Answer::Fetched { generation, .. }
-                if generation < cx.replica.generation(self.address.token) =>
-            {
-                cx.tell_behind(from, self.address.token);
-                return self.wait();
-            }
-            Answer::Fetched {
-                state,
-                accepted,
-                digest,
-                ..
-            } => (state, accepted, digest),
-            Answer::Stale => {
-                self.ask(cx, from, false);
-                return self.wait();
-            }
-            Answer::Other(message) => return self.repaired(cx, from, &message),
-            Answer::Replicated(_) | Answer::Forwarded(_) => return self.wait(),
-        };
+    fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) -> Flow {
+        if let Some(forward) = &mut self.forward {
+            return forward.on_stale(cx, from, id);
+        }
+        self.ask(cx, from, false);
+        self.wait()
+    }
+
+    fn on_strong(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: StrongMessage) -> Flow {
+        if self.forward.is_some() {
+            return self.wait();
+        }
+        self.repaired(cx, from, &answer)
+    }
+
+    fn on_fetched(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: FetchAnswer) -> Flow {
+        let FetchAnswer {
+            state,
+            digest,
+            generation,
+            accepted,
+            ..
+        } = answer;
+        if self.forward.is_some() {
+            return self.wait();
+        }
+        if generation < cx.replica.generation(self.address.token) {
+            cx.tell_behind(from, self.address.token);
+            return self.wait();
+        }
         cx.peers.answered(from, self.resend.pause());
         match state {
             ReplicaState::Absent => self.took(cx, from, nothing(accepted)),
@@ -421,18 +439,13 @@ impl Operation for StrongReadOp {
 
 impl StrongReadOp {
     /// An owner has accepted the newest state or a later one, or has promised a higher round.
-    fn repaired(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) -> Flow {
-        let (Message::Strong { body, .. }, Some((stored, accepted))) =
-            (message, &mut self.repairing)
-        else {
+    fn repaired(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: &StrongMessage) -> Flow {
+        let Some((stored, accepted)) = &mut self.repairing else {
             return self.wait();
         };
-        match body {
+        match *answer {
             StrongMessage::Accepted { round, n } => {
-                let theirs = Ballot {
-                    round: round.0,
-                    n: *n,
-                };
+                let theirs = Ballot { round, n };
                 if stored.record.container.ballot() != Some(theirs) {
                     // A later write has reached this owner, so it will never accept the state.
                     return self.propose(cx, Update::Read, None);

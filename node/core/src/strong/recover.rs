@@ -10,15 +10,12 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase};
 
 use crate::{
-    message::{
-        Class, Message,
-        strong::{RoundName, StrongMessage},
-    },
+    message::{Class, Message, strong::StrongMessage},
     quorum::Quorum,
     replica::{Caller, DamageId, Job, OpKey},
     runtime::{
         context::Cx,
-        operation::{Answer, Flow, Operation},
+        operation::{Flow, Operation},
         resend::Resend,
     },
     storage::{RecordKey, format},
@@ -90,7 +87,7 @@ impl RecoveryOp {
             let body = StrongMessage::Prepare {
                 epoch: cx.cluster.ring.epoch(),
                 key,
-                round: RoundName(self.round),
+                round: self.round,
             };
             let id = self.key.rpc(self.rpc);
             cx.out.send(node, Class::Data, Message::Strong { id, body });
@@ -103,14 +100,8 @@ impl Operation for RecoveryOp {
         Flow::Until(self.resend.due().min(self.deadline))
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        let Answer::Other(message) = answer else {
-            return self.wait();
-        };
-        let Message::Strong { body, .. } = *message else {
-            return self.wait();
-        };
-        match body {
+    fn on_strong(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: StrongMessage) -> Flow {
+        match answer {
             StrongMessage::Promised { record, generation } => {
                 if generation < cx.replica.generation(self.address.token) {
                     cx.tell_behind(from, self.address.token);
@@ -119,7 +110,7 @@ impl Operation for RecoveryOp {
                     self.newest.sync(&decoded.container).ok();
                 }
             }
-            StrongMessage::Refused { promised } => self.prepare(cx, promised.0),
+            StrongMessage::Refused { promised } => self.prepare(cx, promised),
             StrongMessage::Prepare { .. }
             | StrongMessage::Accept { .. }
             | StrongMessage::Accepted { .. } => {}
@@ -156,8 +147,8 @@ impl Operation for RecoveryOp {
         self.wait()
     }
 
-    fn round(&self) -> u8 {
-        self.rpc
+    fn expects(&self, round: u8) -> bool {
+        round == self.rpc
     }
 }
 
@@ -166,10 +157,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::{
-        message::RpcId,
-        node::fixture::{Bench, address, node, record},
-    };
+    use crate::node::fixture::{Bench, address, node, record};
 
     #[test]
     fn a_record_is_recovered_only_when_all_other_owners_have_promised() {
@@ -185,9 +173,8 @@ mod tests {
                 record: record.clone(),
                 generation: 0,
             };
-            let promise = Answer::Other(Box::new(Message::Strong { id: RpcId(0), body }));
             assert_eq!(
-                recover.answer(cx, node(owner), promise) == Flow::Over,
+                recover.on_strong(cx, node(owner), body) == Flow::Over,
                 is_over
             );
         }

@@ -3,16 +3,9 @@
 use quorate_ring::NodeId;
 
 use crate::{
-    message::{
-        Class, Message, RpcId,
-        strong::{RoundName, StrongMessage},
-    },
+    message::{Class, Message, RpcId, strong::StrongMessage},
     replica::{Agreed, Caller, Done, Job, Refusal, Voted},
-    runtime::{
-        context::Cx,
-        event::Event,
-        operation::{Answer, Operations},
-    },
+    runtime::{context::Cx, event::Event, operation::Operations},
     storage::{RecordKey, format},
     versions::strong::Round,
 };
@@ -27,7 +20,7 @@ pub(crate) fn message(
     body: StrongMessage,
 ) {
     let (address, round, job) = match body {
-        StrongMessage::Prepare { key, round, .. } => (key, Some(round.0), Job::Promise(round.0)),
+        StrongMessage::Prepare { key, round, .. } => (key, Some(round), Job::Promise(round)),
         StrongMessage::Accept {
             key,
             record,
@@ -44,8 +37,7 @@ pub(crate) fn message(
         StrongMessage::Promised { .. }
         | StrongMessage::Accepted { .. }
         | StrongMessage::Refused { .. } => {
-            let answer = Answer::Other(Box::new(Message::Strong { id, body }));
-            return operations.answer(cx, from, id, answer);
+            return operations.answer(id, |op| op.on_strong(cx, from, body));
         }
     };
 
@@ -84,9 +76,7 @@ fn answer(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: Voted, address: &Record
             generation: cx.replica.generation(address.token),
         },
         Voted::Accepted(ballot) => StrongMessage::accepted(ballot),
-        Voted::Refused(promised) => StrongMessage::Refused {
-            promised: RoundName(promised),
-        },
+        Voted::Refused(promised) => StrongMessage::Refused { promised },
     };
     cx.out.send(to, Class::Data, Message::Strong { id, body });
 }

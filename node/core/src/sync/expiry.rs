@@ -26,7 +26,7 @@ use crate::{
 
 /// Maximum number of records in one step.
 const STEP_MAX: usize = 32;
-/// The assumed duration of a step.
+/// The duration of one batch of removals that is reported to the governor. It is an estimate.
 const STEP: Duration = Duration::from_millis(5);
 
 /// Records with expired values that wait for removal.
@@ -34,12 +34,14 @@ const STEP: Duration = Duration::from_millis(5);
 pub(crate) struct Expiry {
     due: VecDeque<RecordKey>,
     rests: Option<Instant>,
-    /// The first expiry time of the values that were stored or scanned, and are not due yet.
+    /// The earliest future expiry time among the values that were stored or scanned, in unix
+    /// milliseconds.
     next_ms: Option<u64>,
 }
 
 impl Expiry {
-    /// A page of the scan has these records with expiring values, each with its first expiry time.
+    /// Queues the scanned records whose values have expired. Each record comes with its earliest
+    /// expiry time.
     pub(crate) fn found(&mut self, cx: &Cx<'_>, mortal: Vec<(RecordKey, u64)>) {
         let past_ms = cx.past_ms();
         for (address, at_ms) in mortal {
@@ -51,7 +53,7 @@ impl Expiry {
         }
     }
 
-    /// A record has been stored.
+    /// Notes the earliest expiry time of a record that was just stored.
     pub(crate) fn stored(&mut self, held: &Held) {
         if let Some(at_ms) = held.container().and_then(Container::expires_at_ms) {
             self.expect(at_ms);
@@ -62,7 +64,8 @@ impl Expiry {
         self.next_ms = Some(self.next_ms.map_or(at_ms, |next_ms| next_ms.min(at_ms)));
     }
 
-    /// True once if a value has expired that only another scan can find.
+    /// Returns true if a value has expired since the last call, so that a new scan is needed to
+    /// find it.
     pub(crate) fn take_expired(&mut self, cx: &Cx<'_>) -> bool {
         let is_over = |at_ms: &mut u64| cx.past_ms().is_some_and(|past_ms| *at_ms <= past_ms);
         self.next_ms.take_if(is_over).is_some()
@@ -84,7 +87,8 @@ impl Expiry {
                 return;
             };
             if cx.cluster.catalogue.strong(address.bucket).is_none() {
-                // A refused job is no loss: the next audit finds the record again.
+                // The result is ignored: if the replica refuses the job, the next scan finds the
+                // record again.
                 cx.submit_for(Caller::Nobody, &address, Job::Expire { before_ms });
             } else if cx.cluster.owners(&address).first() == Some(&cx.cluster.me) {
                 cx.out.tell(News::Unsettled(address));

@@ -1,8 +1,8 @@
 //! Lists records for `verify`, read from the disk without caches, with their checksums checked.
 //!
-//! Each question is answered with one page, and no state is kept for the next one. If the engine
-//! cannot even list the keys at some place, the search for the next readable key doubles its steps.
-//! The whole part in between is reported as unlisted.
+//! Each question is answered with one page, and no state is kept for the next one. If damage keeps
+//! the storage engine from listing a range, the scan skips ahead in doubling steps until it can
+//! read again. The skipped range is reported as unlisted.
 //!
 //! Not decided here: what is wrong with the records (`request::maintenance::verify`).
 
@@ -29,7 +29,7 @@ use crate::{
     },
 };
 
-/// Maximum number of pages in preparation.
+/// Maximum number of page scans that run at once.
 pub(crate) const INSPECTIONS_MAX: usize = 8;
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ struct Inspection {
     end: Bytes,
     /// Number of leaves to skip if this page cannot be listed either.
     leap: u32,
-    /// True if nothing before `start` could be listed.
+    /// True if the scan has skipped an unreadable range to reach `start`.
     blind: bool,
 }
 
@@ -55,22 +55,22 @@ impl Inspections {
         self.running.len()
     }
 
-    /// Begins to read a page. Beyond the maximum nothing happens, and the asking node repeats its
-    /// question.
+    /// Starts a page scan. If `INSPECTIONS_MAX` scans are running, drops the request; the sender
+    /// retries.
     pub(crate) fn start(
         &mut self,
         cx: &mut Cx<'_>,
-        asker: (NodeId, RpcId),
-        message: MaintenanceMessage,
+        from: NodeId,
+        id: RpcId,
+        first: Bytes,
+        end: Bytes,
+        look: u32,
     ) {
-        let MaintenanceMessage::Inspect { first, end, look } = message else {
-            return;
-        };
         if self.running.len() >= INSPECTIONS_MAX {
             return;
         }
         let page = Inspection {
-            asker,
+            asker: (from, id),
             look,
             start: first,
             end,
@@ -94,7 +94,7 @@ impl Inspections {
         self.running.insert(ticket, page);
     }
 
-    /// Answers with a page that has been read.
+    /// Handles a page of the store, and sends it to the node that asked.
     pub(crate) fn scanned(
         &mut self,
         cx: &mut Cx<'_>,
@@ -113,7 +113,7 @@ impl Inspections {
             page.leap = page.leap.saturating_mul(2);
             if start.is_empty() || (!page.end.is_empty() && page.end <= start) {
                 let until = page.end.clone();
-                answer(cx, &page, Vec::new(), 0, (Bytes::new(), until));
+                answer(cx, &page, Vec::new(), 0, Bytes::new(), until);
             } else {
                 page.start = start;
                 self.read(cx, page);
@@ -143,20 +143,20 @@ impl Inspections {
         } else {
             Bytes::new()
         };
-        answer(cx, &page, records, bytes.sum::<usize>(), (next, until));
+        answer(cx, &page, records, bytes.sum::<usize>(), next, until);
     }
 }
 
-/// Sends a page. If the page could not be listed up to its end, the unlisted part ends there. For a
-/// page without an end, it ends at a key greater than all others.
+/// Sends a page. If the scan has skipped an unreadable range, the answer says where that range
+/// ends. A range that runs to the end of the table ends at a key greater than all others.
 fn answer(
     cx: &mut Cx<'_>,
     page: &Inspection,
     records: Vec<Seen>,
     bytes: usize,
-    ends: (Bytes, Bytes),
+    next: Bytes,
+    mut blind_until: Bytes,
 ) {
-    let (next, mut blind_until) = ends;
     if page.blind && blind_until.is_empty() {
         blind_until = Bytes::from_static(&[u8::MAX; 17]);
     }

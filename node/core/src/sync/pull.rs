@@ -22,7 +22,7 @@ use crate::{
     message::{
         Class, Message, RpcId,
         gc::GcMessage,
-        ring::{Item, RingMessage},
+        ring::{Item, PullRequest, RingMessage},
     },
     replica::{Caller, Done, Job, Merge, OpKey, Refusal},
     runtime::{
@@ -30,14 +30,14 @@ use crate::{
         event::{Event, Mark},
         governor::{SHARE_ALL, Work},
         notice::{News, Notice},
-        operation::{Answer, Flow, Operation, Spawned},
+        operation::{Flow, Operation, Spawned},
         outbox::Purpose,
     },
     storage::{Command, RecordKey, Table, Ticket, format},
     sync::merkle::hash::Hasher,
 };
 
-/// Maximum duration of a page that counts when the pause after it is computed.
+/// Caps the duration of a page from which the pause after the page is computed.
 const REST_MAX: Duration = Duration::from_millis(100);
 /// Maximum number of records that are merged at once.
 const MERGES_MAX: usize = 8;
@@ -46,12 +46,12 @@ const PAGE_ITEMS: usize = 256;
 /// A page ends with the record that reaches this size, in bytes.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Transfers that run at the same time if all members are near.
+/// Number of concurrent transfers if network latency is negligible.
 const PULLS_NEAR: usize = 4;
-/// A page takes about this long to read and merge. Each such time on the network leaves room for
-/// another page.
+/// The typical time to read and merge a page. Each multiple of it in the network's round trip
+/// allows more concurrent transfers.
 const PAGE_TIME: Duration = Duration::from_millis(5);
-/// At most this many times as many transfers run if members are far.
+/// The largest factor by which network latency raises the number of concurrent transfers.
 const OVERLAP_MAX: u8 = 8;
 
 /// How many transfers may run at the same time.
@@ -59,13 +59,13 @@ pub(crate) fn pulls_max(cx: &Cx<'_>) -> usize {
     PULLS_NEAR * usize::from(overlap(cx))
 }
 
-/// How many transfers share the work of one, because each mostly waits for the network.
+/// Returns the factor by which network latency raises the number of concurrent transfers.
 fn overlap(cx: &Cx<'_>) -> u8 {
     let pages = cx.cluster.gossip.round_trip_max().as_micros() / PAGE_TIME.as_micros();
     u8::try_from(pages).map_or(OVERLAP_MAX, |pages| pages.clamp(1, OVERLAP_MAX))
 }
 
-/// A range to transfer.
+/// A range of tokens to pull from one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Range {
     pub(crate) first: u64,
@@ -76,7 +76,7 @@ pub(crate) struct Range {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
+enum PullStep {
     /// This node reads its own records of the page.
     Comparing,
     /// A page has been requested.
@@ -96,7 +96,7 @@ pub(crate) struct PullOp {
     key: OpKey,
     range: Range,
     after: Bytes,
-    step: Step,
+    step: PullStep,
     /// Hashes of this node's own records of the page.
     held: Vec<u64>,
     /// Records of the page that are not being merged yet.
@@ -105,7 +105,7 @@ pub(crate) struct PullOp {
     generations: Vec<(u8, u64)>,
     outstanding: usize,
     refused: bool,
-    /// True if neither node had records of the page.
+    /// True if neither node had any record in the last page's range.
     empty: bool,
     /// The share of time that the source grants to this transfer, in thousandths.
     lent: u32,
@@ -120,7 +120,7 @@ impl PullOp {
             key,
             range,
             after: Bytes::new(),
-            step: Step::Comparing,
+            step: PullStep::Comparing,
             held: Vec::new(),
             items: VecDeque::new(),
             generations: Vec::new(),
@@ -135,29 +135,30 @@ impl PullOp {
         op
     }
 
-    /// Reads this node's own records of the next page.
+    /// Reads this node's records in the range of the next page. The source can then leave out those
+    /// that are identical.
     fn compare(&mut self, cx: &mut Cx<'_>) {
         let Range { first, last, .. } = self.range;
         scan(cx, Purpose::Comparison(self.key), first, last, &self.after);
-        self.step = Step::Comparing;
+        self.step = PullStep::Comparing;
         self.again = cx.now.mono + cx.limits.timeout_max;
     }
 
     fn ask(&mut self, cx: &mut Cx<'_>) {
-        let message = RingMessage::Pull {
+        let message = RingMessage::Pull(PullRequest {
             epoch: cx.cluster.ring.epoch(),
             first: self.range.first,
             last: self.range.last,
             after: self.after.clone(),
             held: self.held.clone(),
-        };
+        });
         let id = RpcId(self.key.0);
         cx.out.send(
             self.range.source,
             Class::Bulk,
             Message::Ring { id, message },
         );
-        self.step = Step::Asking;
+        self.step = PullStep::Asking;
         self.sent = cx.now.mono;
         self.again = cx.now.mono + cx.limits.replica_limit_max * 2;
     }
@@ -196,7 +197,7 @@ impl PullOp {
     }
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let Step::Merging(next) = &self.step else {
+        let PullStep::Merging(next) = &self.step else {
             return self.wait();
         };
         if self.outstanding > 0 {
@@ -227,11 +228,11 @@ impl PullOp {
             return self.end(cx);
         }
         self.rest(cx, rest);
-        self.step = Step::Ending;
+        self.step = PullStep::Ending;
         self.wait()
     }
 
-    /// Ends the transfer once the generations of the source are in force here.
+    /// Ends the transfer once this node has stored the source's write generations.
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.is_behind(cx) {
             for &(slot, generation) in &self.generations {
@@ -243,7 +244,7 @@ impl PullOp {
                 );
             }
             self.rest(cx, REST_MAX * 5);
-            self.step = Step::Adopting;
+            self.step = PullStep::Adopting;
             return self.wait();
         }
         cx.out.tell(News::Pulled(self.key));
@@ -256,19 +257,20 @@ impl PullOp {
     }
 
     fn rest(&mut self, cx: &Cx<'_>, pause: Duration) {
-        self.step = Step::Resting;
+        self.step = PullStep::Resting;
         self.again = cx.now.mono + pause;
     }
 }
 
 impl Operation for PullOp {
-    /// A transfer belongs to one epoch. The node starts another one if it is still needed.
+    /// Ends the transfer, which is valid for one ring epoch only. The node starts another one if it
+    /// is still needed.
     fn replan(&mut self, _: &mut Cx<'_>) -> Flow {
         Flow::Over
     }
 
     fn refresh(&mut self, cx: &mut Cx<'_>, _: u8) -> Flow {
-        if self.step == Step::Adopting && !self.is_behind(cx) {
+        if self.step == PullStep::Adopting && !self.is_behind(cx) {
             return self.end(cx);
         }
         self.wait()
@@ -286,7 +288,7 @@ impl Operation for PullOp {
                 let again = matches!(refusal, Refusal::Limit(_) | Refusal::OldGeneration);
                 self.refused |= again;
             }
-            Notice::Page(page) if self.step == Step::Comparing => {
+            Notice::Page(page) if self.step == PullStep::Comparing => {
                 let mut hasher = Hasher::new(&cx.cluster.context_key, cx.cluster.me);
                 let held = page
                     .iter()
@@ -305,36 +307,28 @@ impl Operation for PullOp {
         self.check(cx)
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        let Answer::Other(message) = answer else {
-            return self.wait();
-        };
-        let Message::Ring {
-            message:
-                RingMessage::Page {
-                    after,
-                    items,
-                    next,
-                    error,
-                    share,
-                    generations,
-                },
-            ..
-        } = *message
+    fn on_ring(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: RingMessage) -> Flow {
+        let RingMessage::Page {
+            after,
+            items,
+            next,
+            error,
+            share,
+            generations,
+        } = answer
         else {
             return self.wait();
         };
-        if from != self.range.source || after != self.after || self.step != Step::Asking {
+        if from != self.range.source || after != self.after || self.step != PullStep::Asking {
             return self.wait();
         }
         if error.is_some() {
             self.rest(cx, REST_MAX * 5);
             return self.wait();
         }
-        self.step = Step::Merging(next);
+        self.step = PullStep::Merging(next);
         self.refused = false;
-        // Nodes of earlier releases send no share.
-        self.lent = if share == 0 { SHARE_ALL } else { share };
+        self.lent = share;
         self.again = cx.now.mono + cx.limits.timeout_max;
         let mut bytes = 0;
         for item in &items {
@@ -354,10 +348,10 @@ impl Operation for PullOp {
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.again <= cx.now.mono {
             match self.step {
-                Step::Ending | Step::Adopting => return self.end(cx),
-                Step::Asking => self.ask(cx),
-                Step::Comparing | Step::Resting => self.compare(cx),
-                Step::Merging(_) => {}
+                PullStep::Ending | PullStep::Adopting => return self.end(cx),
+                PullStep::Asking => self.ask(cx),
+                PullStep::Comparing | PullStep::Resting => self.compare(cx),
+                PullStep::Merging(_) => {}
             }
         }
         self.wait()

@@ -17,7 +17,7 @@ use crate::{
     runtime::{
         context::Cx,
         notice::{News, Notice},
-        operation::{Answer, Flow, Operation, Spawned},
+        operation::{Flow, Operation, Spawned},
         resend::Resend,
     },
     storage::RecordKey,
@@ -45,7 +45,8 @@ impl PushOp {
         key: OpKey,
         address: RecordKey,
         owners: Vec<NodeId>,
-        (record, generation): (Bytes, u64),
+        record: Bytes,
+        generation: u64,
     ) -> Self {
         let mut op = Self {
             key,
@@ -90,26 +91,22 @@ impl Operation for PushOp {
         }
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        match answer {
+    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: Verdict) -> Flow {
+        match verdict {
             // If the cluster runs without durable writes, `Stored` is the best receipt there is.
-            Answer::Replicated(Verdict::Durable) => {
+            Verdict::Durable => {
                 self.silent.remove(&from);
             }
-            Answer::Replicated(Verdict::Stored) if !cx.replica.writes_are_durable() => {
+            Verdict::Stored if !cx.replica.writes_are_durable() => {
                 self.silent.remove(&from);
             }
-            Answer::Replicated(Verdict::Failed(_)) => return self.end(cx),
-            // Sending it again would not help, and the whole cleanup would wait. The next pass reads
-            // the record under the generation that the owner has told.
-            Answer::Replicated(Verdict::Overloaded(Limit::WriteGeneration)) if !self.dropping => {
+            Verdict::Failed(_) => return self.end(cx),
+            // The record was read under an outdated write generation, so resending it cannot
+            // succeed and would stall the cleanup. The next pass reads the record again.
+            Verdict::Overloaded(Limit::WriteGeneration) if !self.dropping => {
                 return self.end(cx);
             }
-            Answer::Replicated(_)
-            | Answer::Fetched { .. }
-            | Answer::Forwarded(_)
-            | Answer::Stale
-            | Answer::Other(_) => return self.wait(),
+            Verdict::Stored | Verdict::Overloaded(_) => return self.wait(),
         }
         if self.silent.is_empty() && !self.dropping {
             self.dropping = true;
@@ -131,7 +128,7 @@ impl Operation for PushOp {
         self.wait()
     }
 
-    /// The ring has changed: the owners have to be determined again.
+    /// Ends the delivery, because the new ring may give the record other owners.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.dropping {
             // The replica already has the job, and every owner of the old ring has the record.

@@ -21,7 +21,7 @@ use crate::{
     storage::RecordKey,
 };
 
-/// The task id for reading damaged records again; comparisons have other ids.
+/// Tags the replica jobs that reread damaged records. Comparisons use other ids.
 pub(crate) const LOOK_TASK: u64 = 0;
 /// Minimum pause after a page, unless an operator requested the pass.
 const PAGE_STEP: Duration = Duration::from_millis(50);
@@ -34,7 +34,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 struct Pass {
-    /// The number of requests that are fulfilled when this pass ends.
+    /// The number of the latest operator's request that this pass fulfils.
     wish: u64,
     records: u64,
     bytes: u64,
@@ -55,7 +55,7 @@ pub(crate) struct Scrub {
     pass: Option<Pass>,
     /// The last completed pass, and when it ended.
     last: Option<(Pass, Instant)>,
-    /// When the next pass begins.
+    /// The earliest start of the next pass.
     from: Instant,
     /// Damaged records that have not been read again yet.
     due: VecDeque<RecordKey>,
@@ -78,8 +78,8 @@ impl Scrub {
         }
     }
 
-    /// An operator requests a complete pass. True if the current pass has to start again. If that
-    /// one serves an earlier request, it continues, and another pass follows.
+    /// Records an operator's request for a complete pass. Returns true if the current pass has to
+    /// restart. A pass that serves an earlier request continues, and another one follows it.
     pub(crate) fn wish(&mut self, now: Instant) -> bool {
         self.wished += 1;
         self.from = now;
@@ -94,7 +94,7 @@ impl Scrub {
         self.fulfilled >= wish
     }
 
-    /// Values have expired: shortens the pause before the next pass.
+    /// Shortens the pause before the next pass, because expired values wait for removal.
     pub(crate) fn hasten(&mut self) {
         if let Some(pass) = &mut self.pass {
             pass.has_missed = true;
@@ -129,7 +129,7 @@ impl Scrub {
         (self.looking == 0).then_some(self.from)
     }
 
-    /// The audit has requested a page.
+    /// Notes that the scan has requested a page, and starts a pass if none is running.
     pub(crate) fn begin(&mut self) {
         let wish = self.wished;
         self.pass.get_or_insert_with(|| Pass {
@@ -138,7 +138,7 @@ impl Scrub {
         });
     }
 
-    /// A page has been read, with these damaged records.
+    /// Counts a scanned page, and queues its damaged records for a second read.
     pub(crate) fn page(&mut self, records: usize, bytes: usize, damaged: Vec<RecordKey>) {
         if let Some(pass) = &mut self.pass {
             pass.records += records as u64;
@@ -157,19 +157,22 @@ impl Scrub {
         Duration::from_micros(micros).max(PAGE_STEP)
     }
 
-    /// The scan has reached the end of the token space.
+    /// Notes that the scan has read all records. The pass ends once the damaged ones have been
+    /// reread.
     pub(crate) fn round(&mut self, cx: &mut Cx<'_>) {
         if let Some(pass) = &mut self.pass {
             pass.read = true;
         } else if self.fulfilled < self.wished {
-            // The scan has only built the tree. The requested pass is still due.
+            // This scan built the Merkle tree and was not a scrub pass. A requested pass is still
+            // due.
             return;
         }
         self.from = cx.now.mono + cx.limits.audit_pause;
         self.close(cx);
     }
 
-    /// Reads a few damaged records again, if it is time. `recovering` records are being recovered.
+    /// Rereads a few damaged records, if that is due. `recovering` is the number of recoveries in
+    /// progress.
     pub(crate) fn step(&mut self, cx: &mut Cx<'_>, recovering: usize) {
         if self.due.is_empty() || cx.now.mono < self.rests {
             return;
@@ -184,7 +187,7 @@ impl Scrub {
         }
     }
 
-    /// A damaged record has been read again.
+    /// Handles the result of rereading a damaged record.
     pub(crate) fn looked(&mut self, cx: &mut Cx<'_>, address: &RecordKey, done: &Done) {
         self.looking = self.looking.saturating_sub(1);
         if matches!(done, Done::Refused(Refusal::Limit(_))) {

@@ -11,7 +11,7 @@ use quorate_ring::NodeId;
 use crate::{
     message::{
         Message, ReplicaState, RpcId,
-        sync::{Differing, Entry, Holds, PARCEL_BYTES_MAX, TreeMessage, TreeReadiness},
+        sync::{Differing, Holds, LeafKey, PARCEL_BYTES_MAX, TreeMessage, TreeReadiness},
     },
     node::fixture::{Bench, node},
     runtime::event::Event,
@@ -30,7 +30,7 @@ fn questions(bench: &mut Bench) -> Vec<(NodeId, (RpcId, TreeMessage))> {
 }
 
 /// `n2` answers the node's questions until the node asks to move records. `n2` has only this key.
-fn compare(bench: &mut Bench, has: Option<&Entry>, blind: bool) -> (RpcId, TreeMessage) {
+fn compare(bench: &mut Bench, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
     let leaf = has.map(|entry| leaf_of(entry.place.token));
     let sum = |prefix: Prefix| {
         let span = prefix.span();
@@ -132,7 +132,7 @@ fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
     let place: RecordKey = bench.place("cart");
     let theirs = put(None, &mut minter(9), 9, &[], Some("theirs"));
     let clock = theirs.clock().clone();
-    let entry = Entry {
+    let entry = LeafKey {
         place: place.clone(),
         holds: Holds::Record { clock, hash: 1 },
     };

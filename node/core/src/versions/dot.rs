@@ -6,11 +6,12 @@
 use std::fmt;
 
 use quorate_ring::NodeUuid;
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// One unbroken history of a key at a node. If the node can no longer prove that its history is
 /// unbroken, it starts a new epoch, which is a new actor.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
     /// The data directory that mints the dots.
     pub uuid: NodeUuid,

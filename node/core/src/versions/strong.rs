@@ -12,6 +12,7 @@ pub mod apply;
 
 use bytes::{BufMut as _, BytesMut};
 use quorate_ring::RingEpoch;
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
@@ -23,7 +24,7 @@ use super::{
 pub const OPS_MAX: usize = 64;
 
 /// Proposals of one proposer to one key. A replica that has promised a round ignores lower ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Round {
     /// The ring epoch in the upper 32 bits, and a counter. It is not a time.
     pub stamp: Stamp,

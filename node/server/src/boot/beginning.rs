@@ -10,7 +10,6 @@
 use bytes::Bytes;
 use quorate_core::{
     cluster::pending::Welcome,
-    identity::META_CATALOGUE_KEY,
     node::{META_CONFIG_KEY, META_MEMBERS_KEY},
     storage::{Table, Write},
 };
@@ -152,7 +151,6 @@ fn joined(
         stored: false,
     };
     let mut writes = beginning.writes();
-    writes.push(put(META_CATALOGUE_KEY, welcome.catalogue));
     writes.push(put(META_MEMBERS_KEY, welcome.members));
     if cluster_config.epoch != beginning.founding.epoch() {
         writes.push(put(META_CONFIG_KEY, welcome.config));

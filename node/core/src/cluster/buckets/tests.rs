@@ -1,6 +1,6 @@
-//! Settings of buckets, and how catalogues merge and are stored.
+//! Settings of buckets, and how catalogues are stored.
 
-use quorate_wire::{BucketInfo, BucketOptions, Mode};
+use quorate_wire::{BucketOptions, Mode};
 
 use super::*;
 
@@ -24,7 +24,7 @@ fn the_mode_is_chosen_at_creation_and_stays() {
     };
     catalogue.create(A, "b", &mode(Mode::Lww), 5).unwrap();
     assert!(catalogue.find("b").unwrap().is_lww() && catalogue.has_lww());
-    assert!(catalogue.set(A, "b", &mode(Mode::Siblings), 5).is_err());
+    assert!(catalogue.set("b", &mode(Mode::Siblings), 5).is_err());
     assert!(!catalogue.find(DEFAULT_BUCKET).unwrap().is_lww());
 }
 
@@ -46,39 +46,6 @@ fn a_name_created_again_means_other_keys() {
 }
 
 #[test]
-fn what_was_dropped_is_not_brought_back_by_a_setting_made_meanwhile() {
-    let options = BucketOptions::default();
-    let mut left = Catalogue::founding(5);
-    left.create(A, "b", &options, 5).unwrap();
-    let mut right = left.clone();
-    left.drop_bucket("b").unwrap();
-    for _ in 0..3 {
-        right.set(B, "b", &options, 5).unwrap();
-    }
-    let mut both = right.clone();
-    both.merge(&left);
-    left.merge(&right);
-    assert_eq!(left, both);
-    assert!(left.find("b").is_err());
-}
-
-#[test]
-fn merging_does_not_depend_on_the_order() {
-    let options = BucketOptions::default();
-    let mut left = Catalogue::founding(5);
-    left.create(A, "b", &options, 5).unwrap();
-    let mut right = Catalogue::founding(5);
-    right.create(B, "b", &options, 5).unwrap();
-    right.create(B, "c", &options, 5).unwrap();
-    let (mut one, mut two) = (left.clone(), right.clone());
-    one.merge(&right);
-    two.merge(&left);
-    assert_eq!(one, two);
-    assert!(one.find("b").is_ok() && one.find("c").is_ok());
-    assert!(!one.merge(&two));
-}
-
-#[test]
 fn buckets_that_are_made_and_dropped_leave_nothing() {
     let mut catalogue = Catalogue::founding(5);
     let options = BucketOptions::default();
@@ -95,52 +62,8 @@ fn buckets_that_are_made_and_dropped_leave_nothing() {
     }
     assert!(catalogue.to_bytes().len() < 300);
     assert!(ids.iter().all(|id| catalogue.is_dropped(*id)));
-    let mut away = away.unwrap();
+    let away = away.unwrap();
     assert!(!away.is_dropped(ids[9]) && !away.is_dropped(ids[10]));
-    assert!(!catalogue.merge(&away), "nothing comes back");
-    assert!(away.merge(&catalogue));
-    assert_eq!(away, catalogue);
-}
-
-#[test]
-fn a_catalogue_of_format_1_is_read_and_its_buckets_keep_their_ids() {
-    #[derive(Serialize)]
-    struct Old {
-        g: u64,
-        s: u64,
-        a: u64,
-        d: bool,
-        i: BucketInfo,
-    }
-    #[derive(Serialize)]
-    struct OldCatalogue {
-        format: u16,
-        entries: Vec<Old>,
-    }
-    let entry = |name, g, d| Old {
-        g,
-        s: 1,
-        a: 1,
-        d,
-        i: default_info(name),
-    };
-    let old = OldCatalogue {
-        format: 1,
-        entries: vec![
-            entry(DEFAULT_BUCKET, 0, false),
-            entry("kept", 2, false),
-            entry("gone", 1, true),
-        ],
-    };
-    let bytes = rmp_serde::to_vec_named(&old).unwrap();
-    let mut catalogue = Catalogue::from_bytes(&bytes).unwrap();
-    let away = catalogue.clone();
-    let kept = BucketId(hashed_id("kept", 2));
-    assert_eq!(catalogue.find("kept").unwrap().id, kept);
-    assert!(catalogue.find("gone").is_err());
-    catalogue.drop_bucket("kept").unwrap();
-    assert!(catalogue.is_dropped(kept) && !catalogue.merge(&away));
-    assert!(catalogue.find(DEFAULT_BUCKET).is_ok());
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! An answer may be sent only once the changed state is durable.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
 
 use super::Ballot;
 use crate::storage::fact::Format;
@@ -15,7 +16,7 @@ const BALLOT_BYTES: usize = 8 + 16 + 8;
 const FIXED_BYTES: usize = 8 + BALLOT_BYTES + BALLOT_BYTES + 1;
 
 /// A voter's answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Vote {
     /// The voter will ignore lower ballots. Contains the value it accepted in the highest ballot so
     /// far.

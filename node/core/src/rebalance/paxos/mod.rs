@@ -7,6 +7,8 @@
 //!
 //! Not decided here: what a value means, who votes, when to propose, how a decision spreads.
 
+use serde::{Deserialize, Serialize};
+
 mod acceptor;
 mod proposer;
 #[cfg(test)]
@@ -17,7 +19,9 @@ pub use acceptor::Vote;
 pub(crate) use proposer::{Proposer, Turn};
 
 /// Identifies one attempt to get a value chosen. No two attempts share a ballot.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Ballot {
     /// A higher round wins over a lower one.
     pub round: u64,

@@ -25,7 +25,7 @@ pub(crate) enum Turn {
 }
 
 #[derive(Debug)]
-enum Step {
+enum BallotStep {
     Preparing(BTreeMap<NodeId, Option<(Ballot, Bytes)>>),
     Proposing(Bytes, BTreeSet<NodeId>),
     Over,
@@ -40,7 +40,7 @@ pub(crate) struct Proposer {
     wanted: Bytes,
     ballot: Ballot,
     beat: u64,
-    step: Step,
+    step: BallotStep,
 }
 
 impl Proposer {
@@ -48,7 +48,8 @@ impl Proposer {
     /// starts the first ballot.
     pub(crate) fn new(
         epoch: u64,
-        (voters, quorum): (Vec<NodeId>, usize),
+        voters: Vec<NodeId>,
+        quorum: usize,
         wanted: Bytes,
         own: Ballot,
     ) -> Self {
@@ -59,7 +60,7 @@ impl Proposer {
             wanted,
             beat: own.round,
             ballot: own,
-            step: Step::Over,
+            step: BallotStep::Over,
         }
     }
 
@@ -75,26 +76,27 @@ impl Proposer {
     /// Starts the next ballot, above every ballot seen so far.
     pub(crate) fn begin(&mut self) -> Ballot {
         self.ballot.round = self.ballot.round.max(self.beat) + 1;
-        self.step = Step::Preparing(BTreeMap::new());
+        self.step = BallotStep::Preparing(BTreeMap::new());
         self.ballot
     }
 
-    /// The message to repeat, and the voters that have not answered it.
+    /// Returns what to resend: the ballot, the value in phase 2, and the voters that have not
+    /// answered.
     pub(crate) fn open(&self) -> Option<(Ballot, Option<Bytes>, Vec<NodeId>)> {
         let silent = |known: &dyn Fn(&NodeId) -> bool| {
             let voters = self.voters.iter().copied();
             voters.filter(|node| !known(node)).collect()
         };
         match &self.step {
-            Step::Preparing(promises) => {
+            BallotStep::Preparing(promises) => {
                 let silent = silent(&|node| promises.contains_key(node));
                 Some((self.ballot, None, silent))
             }
-            Step::Proposing(value, accepted) => {
+            BallotStep::Proposing(value, accepted) => {
                 let silent = silent(&|node| accepted.contains(node));
                 Some((self.ballot, Some(value.clone()), silent))
             }
-            Step::Over => None,
+            BallotStep::Over => None,
         }
     }
 
@@ -105,12 +107,12 @@ impl Proposer {
         }
         let quorum = self.quorum;
         match (vote, &mut self.step) {
-            (Vote::Refused(other), Step::Preparing(_) | Step::Proposing(..)) => {
+            (Vote::Refused(other), BallotStep::Preparing(_) | BallotStep::Proposing(..)) => {
                 self.beat = self.beat.max(other.round);
-                self.step = Step::Over;
+                self.step = BallotStep::Over;
                 Turn::Beaten
             }
-            (Vote::Promise(accepted), Step::Preparing(promises)) => {
+            (Vote::Promise(accepted), BallotStep::Preparing(promises)) => {
                 promises.insert(from, accepted);
                 if promises.len() < quorum {
                     return Turn::Wait;
@@ -120,16 +122,16 @@ impl Proposer {
                 let earlier = promises.values().flatten();
                 let earlier = earlier.max_by_key(|(ballot, _)| *ballot);
                 let value = earlier.map_or_else(|| self.wanted.clone(), |(_, v)| v.clone());
-                self.step = Step::Proposing(value.clone(), BTreeSet::new());
+                self.step = BallotStep::Proposing(value.clone(), BTreeSet::new());
                 Turn::Propose(self.ballot, value)
             }
-            (Vote::Accepted, Step::Proposing(value, accepted)) => {
+            (Vote::Accepted, BallotStep::Proposing(value, accepted)) => {
                 accepted.insert(from);
                 if accepted.len() < quorum {
                     return Turn::Wait;
                 }
                 let value = value.clone();
-                self.step = Step::Over;
+                self.step = BallotStep::Over;
                 Turn::Chosen(value)
             }
             (Vote::Promise(_) | Vote::Accepted | Vote::Refused(_), _) => Turn::Wait,

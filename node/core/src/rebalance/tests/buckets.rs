@@ -4,7 +4,8 @@ use quorate_wire::{BucketChange, BucketOptions, Response};
 
 use crate::{
     cluster::buckets::Catalogue,
-    node::fixture::{Bench, node},
+    message::{Message, RpcId, ring::RingMessage},
+    node::fixture::{Bench, member, node},
 };
 
 /// A node proposes to drop a bucket that another node has dropped already. Then it learns of the
@@ -60,4 +61,61 @@ fn a_bucket_may_have_more_replicas_than_the_ring_has_nodes() {
     assert_eq!(replicas_of_new(1, Some(1)), Ok(1));
     assert_eq!(replicas_of_new(1, Some(3)), Ok(3));
     assert_eq!(replicas_of_new(1, Some(4)), Err("invalid_argument"));
+}
+
+#[test]
+fn a_change_waits_for_a_live_node_outside_the_ring() {
+    let mut bench = Bench::new(1);
+    let shared = &mut bench.node.shared;
+    shared.cluster.add_peer(&mut shared.out, member(2));
+    let create = bench.ask(
+        BucketChange::Create(BucketOptions::default())
+            .of("carts")
+            .within(0),
+    );
+    let confirms = bench.take(|message| {
+        let Message::Ring {
+            id,
+            message: RingMessage::Confirm { epoch },
+        } = message
+        else {
+            return None;
+        };
+        Some((*id, *epoch))
+    });
+    let [(to, (id, epoch))] = confirms[..] else {
+        panic!("{confirms:?}");
+    };
+    assert_eq!((to, epoch), (node(2), bench.config().epoch));
+    assert!(bench.reply(create).is_none(), "n2 does not know the bucket");
+    let message = RingMessage::Confirmed;
+    bench.hear(2, Message::Ring { id, message });
+    assert!(matches!(bench.reply(create), Some(Response::Bucket(_))));
+}
+
+#[test]
+fn a_node_confirms_a_change_only_once_it_knows_the_bucket() {
+    let mut bench = Bench::new(3);
+    let mut catalogue = Catalogue::founding(3);
+    catalogue
+        .create(node(2), "carts", &BucketOptions::default(), 3)
+        .unwrap();
+    let config = bench
+        .config()
+        .defining(catalogue.to_bytes().into(), String::new());
+    let id = RpcId(7);
+    let ring = |message| Message::Ring { id, message };
+    bench.hear(
+        2,
+        ring(RingMessage::Confirm {
+            epoch: config.epoch,
+        }),
+    );
+    bench.hold_disk();
+    bench.adopt(&config);
+    let confirmed = (node(2), ring(RingMessage::Confirmed));
+    assert!(!bench.sent.contains(&confirmed));
+    bench.release_disk();
+    assert!(bench.sent.contains(&confirmed));
+    assert_eq!(bench.node.view().buckets(), catalogue.list());
 }

@@ -6,7 +6,10 @@ use quorate_wire::{Limit, RingRequest};
 
 use super::*;
 use crate::{
-    message::{Verdict, ring::Item},
+    message::{
+        Verdict,
+        ring::{Item, PullRequest},
+    },
     node::fixture::moving,
     sync::merkle::hash::Hasher,
 };
@@ -77,7 +80,7 @@ fn pulls(bench: &mut Bench) -> Vec<(NodeId, Pulled)> {
     bench.take(|message| match message {
         Message::Ring {
             id,
-            message: RingMessage::Pull { first, held, .. },
+            message: RingMessage::Pull(PullRequest { first, held, .. }),
         } => Some((*id, *first, held.clone())),
         _ => None,
     })
@@ -146,13 +149,13 @@ fn an_old_owner_leaves_out_what_the_new_one_holds() {
     let store_key = place.store_key();
     let hash = hasher.stored(&store_key, &record);
     for (held, expected) in [(vec![hash ^ 1], 1), (vec![hash], 0)] {
-        let message = RingMessage::Pull {
+        let message = RingMessage::Pull(PullRequest {
             epoch: bench.config().epoch,
             after: Bytes::new(),
             first: 0,
             last: u64::MAX,
             held,
-        };
+        });
         bench.hear(
             2,
             Message::Ring {

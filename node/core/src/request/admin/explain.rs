@@ -17,7 +17,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         notice::Notice,
-        operation::{Answer, Flow, Operation, Spawned},
+        operation::{FetchAnswer, Flow, Operation, Spawned},
     },
     storage::{
         RecordKey,
@@ -93,28 +93,6 @@ impl ExplainOp {
         self.check(cx)
     }
 
-    fn took_hints(&mut self, cx: &mut Cx<'_>, from: NodeId, message: Message) -> Flow {
-        if let Message::Hint {
-            body: HintMessage::Held { hints, .. },
-            ..
-        } = message
-            && self.others.contains(&from)
-        {
-            let kept = hints.iter().filter_map(|(owner, bytes)| {
-                let record = format::decode(&self.address, bytes);
-                record.ok().map(|record| HintReport {
-                    holder: cx.cluster.name(from),
-                    owner: cx.cluster.name(*owner),
-                    versions: shown(Some(&record.container)),
-                    clock: clock(Some(&record.container)),
-                })
-            });
-            let kept = kept.collect();
-            self.hints.insert(from, kept);
-        }
-        self.check(cx)
-    }
-
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let silent = |node: &NodeId| cx.cluster.reaches(*node) && !self.hints.contains_key(node);
         if self.reports.len() < self.replicas.len() || self.others.iter().any(silent) {
@@ -169,13 +147,27 @@ impl Operation for ExplainOp {
         self.took(cx, me, report)
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        let state = match answer {
-            Answer::Fetched { state, .. } => state,
-            Answer::Other(message) => return self.took_hints(cx, from, *message),
-            Answer::Replicated(_) | Answer::Forwarded(_) | Answer::Stale => return self.wait(),
-        };
-        let report = match state {
+    fn on_hint(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: HintMessage) -> Flow {
+        if let HintMessage::Held { hints, .. } = answer
+            && self.others.contains(&from)
+        {
+            let kept = hints.iter().filter_map(|(owner, bytes)| {
+                let record = format::decode(&self.address, bytes);
+                record.ok().map(|record| HintReport {
+                    holder: cx.cluster.name(from),
+                    owner: cx.cluster.name(*owner),
+                    versions: shown(Some(&record.container)),
+                    clock: clock(Some(&record.container)),
+                })
+            });
+            let kept = kept.collect();
+            self.hints.insert(from, kept);
+        }
+        self.check(cx)
+    }
+
+    fn on_fetched(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: FetchAnswer) -> Flow {
+        let report = match answer.state {
             ReplicaState::Absent => report(cx, from, CopyState::Absent, None),
             ReplicaState::Unreadable => report(cx, from, CopyState::Unreadable, None),
             ReplicaState::Present(bytes) => match format::decode(&self.address, &bytes) {

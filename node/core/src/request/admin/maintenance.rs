@@ -135,22 +135,18 @@ impl Scrubs {
             body: MaintenanceMessage::Scrub { begin },
         };
         let deadline = cx.now.mono + cx.limits.status_wait;
-        Survey::start(cx, Self { origin }, (members, &message), deadline)
+        Survey::start(cx, Self { origin }, members, &message, deadline)
     }
 }
 
 impl Question for Scrubs {
     type Found = ScrubProgress;
 
-    fn read(&self, message: Message) -> Option<ScrubProgress> {
-        if let Message::Maintenance {
-            body: MaintenanceMessage::Scrubbing(progress),
-            ..
-        } = message
-        {
-            return Some(progress);
-        }
-        None
+    fn read_maintenance(answer: MaintenanceMessage) -> Option<ScrubProgress> {
+        let MaintenanceMessage::Scrubbing(progress) = answer else {
+            return None;
+        };
+        Some(progress)
     }
 
     fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, ScrubProgress>) {
@@ -189,7 +185,7 @@ impl OneNode {
     ) -> Survey<Self> {
         let id = RpcId(key.0);
         let message = Message::Maintenance { id, body };
-        Survey::start(cx, self, (vec![node], &message), deadline)
+        Survey::start(cx, self, vec![node], &message, deadline)
     }
 }
 
@@ -218,11 +214,8 @@ fn reply_of(cx: &Cx<'_>, answer: &MaintenanceMessage) -> Option<MaintenanceReply
 impl Question for OneNode {
     type Found = MaintenanceMessage;
 
-    fn read(&self, message: Message) -> Option<MaintenanceMessage> {
-        if let Message::Maintenance { body, .. } = message {
-            return Some(body);
-        }
-        None
+    fn read_maintenance(answer: MaintenanceMessage) -> Option<MaintenanceMessage> {
+        Some(answer)
     }
 
     fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, MaintenanceMessage>) {

@@ -1,102 +1,48 @@
-//! Asks all members for their status, for `cluster status`, and compares bucket catalogues. The
-//! node asks itself like any other.
-//!
-//! Nodes also run this survey periodically without a client, so that a node that was away learns of
-//! changed buckets.
+//! Asks all members for their status, for `cluster status`. The node asks itself like any other.
 
 use std::collections::BTreeMap;
 
 use quorate_gossip::{Instant, State};
 use quorate_ring::{Member, NodeId, Placement, Ring};
 use quorate_wire::{NodeState, NodeStatus, Response, StatusReply};
-use rand::RngExt as _;
 
 use crate::{
     cluster::Cluster,
-    message::{Class, Message, RpcId},
+    message::{Message, RpcId},
     replica::OpKey,
     runtime::{
         context::{Cx, Origin},
-        notice::News,
-        operation::{
-            Operations,
-            survey::{Question, Survey},
-        },
-        outbox::CatalogueWaiter,
+        operation::survey::{Question, Survey},
     },
 };
-
-/// Compares bucket catalogues with all peers at first, and with one random peer later. Returns when
-/// they are compared again.
-pub(crate) fn compare_catalogues(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    first: bool,
-) -> Instant {
-    let cluster = cx.cluster;
-    let peers = cluster.ring.members().iter().map(|member| member.id);
-    let mut peers: Vec<NodeId> = peers.filter(|id| *id != cluster.me).collect();
-    if peers.is_empty() {
-        cx.out.tell(News::CataloguesCompared);
-    } else {
-        if !first && cluster.catalogues_compared {
-            let one = cx.rng.random_range(0..peers.len());
-            peers = vec![peers.swap_remove(one)];
-        }
-        let key = cx.out.op_key();
-        let wait = cx.now.mono + cx.limits.ready_wait;
-        let op = AllStatus::survey(cx, key, None, peers, wait);
-        operations.run(key, op);
-    }
-    cx.now.mono + cx.limits.catalogue_interval
-}
-
-/// Tells another node that its buckets are durable here.
-pub(crate) fn catalogue_stored(cx: &mut Cx<'_>, waiter: CatalogueWaiter) {
-    if let CatalogueWaiter::Peer(node, id) = waiter {
-        let hash = cx.cluster.catalogue.hash();
-        let message = Message::CatalogueStored { id, hash };
-        cx.out.send(node, Class::Control, message);
-    }
-}
 
 /// What each member reports about itself.
 #[derive(Debug)]
 pub(crate) struct AllStatus {
-    /// The client that asked. None for the periodic comparison of bucket catalogues.
-    origin: Option<Origin>,
+    origin: Origin,
 }
 
 impl AllStatus {
     pub(crate) fn survey(
         cx: &mut Cx<'_>,
         key: OpKey,
-        origin: Option<Origin>,
+        origin: Origin,
         asked: Vec<NodeId>,
         deadline: Instant,
     ) -> Survey<Self> {
-        let message = Message::Status {
-            id: RpcId(key.0),
-            catalogue_hash: cx.cluster.catalogue.hash(),
-        };
-        Survey::start(cx, Self { origin }, (asked, &message), deadline)
+        let message = Message::Status { id: RpcId(key.0) };
+        Survey::start(cx, Self { origin }, asked, &message, deadline)
     }
 }
 
 impl Question for AllStatus {
     type Found = NodeStatus;
 
-    fn read(&self, message: Message) -> Option<NodeStatus> {
-        if let Message::StatusReport { status, .. } = message {
-            return Some(*status);
-        }
-        None
+    fn read_status(status: NodeStatus) -> Option<NodeStatus> {
+        Some(status)
     }
 
     fn reply(self, cx: &mut Cx<'_>, _: &[NodeId], mut found: BTreeMap<NodeId, NodeStatus>) {
-        let Some(origin) = self.origin else {
-            return cx.out.tell(News::CataloguesCompared);
-        };
         let mut nodes: Vec<NodeStatus> = Vec::new();
         for member in members(cx.cluster) {
             let mut row = found.remove(&member.id).unwrap_or_default();
@@ -145,7 +91,7 @@ impl Question for AllStatus {
                 .catalogue
                 .under_replicated(cx.cluster.ring.members().len()),
         };
-        cx.reply(origin, Response::Status(reply));
+        cx.reply(self.origin, Response::Status(reply));
     }
 }
 

@@ -15,8 +15,8 @@ use quorate_wire::{
 
 use crate::{
     message::{
-        Message, Principal, Role, RpcId, gc::GcMessage, maintenance::MaintenanceMessage,
-        ring::RingMessage,
+        ForwardRequest, Message, Principal, Role, RpcId, gc::GcMessage,
+        maintenance::MaintenanceMessage, ring::RingMessage,
     },
     node::fixture::{Bench, address, node},
     runtime::api::Surroundings,
@@ -33,7 +33,7 @@ fn questions(bench: &mut Bench) -> usize {
 }
 
 fn forwards(bench: &mut Bench) -> usize {
-    let forwards = bench.take(|message| matches!(message, Message::Forward { .. }).then_some(()));
+    let forwards = bench.take(|message| matches!(message, Message::Forward(_)).then_some(()));
     forwards.len()
 }
 
@@ -52,14 +52,14 @@ fn hand_on(bench: &mut Bench, key: &str, generation: u64) {
     };
     bench.hear(
         2,
-        Message::Forward {
+        Message::Forward(ForwardRequest {
             id: RpcId(9),
             principal,
             budget: Duration::from_secs(5),
             write,
             is_fallback: false,
             generation,
-        },
+        }),
     );
 }
 

@@ -12,7 +12,7 @@ use quorate_wire::{BucketOptions, ErrorBody, ErrorCode, Mode, Response, WriteRep
 
 use super::{FORWARDS_MAX, ForwardDedup};
 use crate::{
-    message::{Message, RpcId, ring::RingMessage},
+    message::{ForwardRequest, Message, RpcId, ring::RingMessage},
     node::fixture::{Bench, address, node},
     storage::RecordKey,
 };
@@ -27,12 +27,12 @@ struct Forwarded {
 
 fn forwarded(bench: &mut Bench) -> Vec<Forwarded> {
     let taken = bench.take(|message| match message {
-        Message::Forward {
+        Message::Forward(ForwardRequest {
             id,
             write,
             is_fallback,
             ..
-        } => Some((*id, write.clone(), *is_fallback)),
+        }) => Some((*id, write.clone(), *is_fallback)),
         _ => None,
     });
     let taken = taken.into_iter();

@@ -10,12 +10,12 @@ use quorate_ring::NodeId;
 
 use super::{FetchState, FetchedCopy, ReadOp};
 use crate::{
-    message::{Message, ReplicaState, hint::HintMessage},
+    message::{ReplicaState, hint::HintMessage},
     replica::Stored,
     runtime::{
         context::Cx,
         event::Event,
-        operation::{Answer, Flow, Operation as _},
+        operation::{FetchAnswer, Flow, Operation as _},
     },
     storage::{format, format::Record},
     versions::Container,
@@ -29,32 +29,23 @@ impl ReadOp {
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
-        answer: Answer,
+        answer: FetchAnswer,
     ) -> Flow {
         let Some(&FetchState::Waiting { full, .. }) = self.asked.get(&from) else {
             return self.wait();
         };
-        let (state, suspect, digest) = match answer {
-            Answer::Fetched { generation, .. }
-                if generation < cx.replica.generation(self.address.token) =>
-            {
-                // Ignore the answer: the key may have been collected since it was read.
-                cx.tell_behind(from, self.address.token);
-                return self.ask_soon(cx);
-            }
-            Answer::Fetched {
-                state,
-                suspect,
-                digest,
-                ..
-            } => (state, suspect, digest),
-            Answer::Stale => {
-                self.ask(cx, from, full);
-                return self.wait();
-            }
-            Answer::Other(message) => return self.answer_of_fallback(cx, from, *message),
-            Answer::Replicated(_) | Answer::Forwarded(_) => return self.wait(),
-        };
+        let FetchAnswer {
+            state,
+            suspect,
+            digest,
+            generation,
+            ..
+        } = answer;
+        if generation < cx.replica.generation(self.address.token) {
+            // Ignore the answer: the key may have been collected since it was read.
+            cx.tell_behind(from, self.address.token);
+            return self.ask_soon(cx);
+        }
         if digest && full {
             // A late digest: the node has been asked for its full record since.
             return self.wait();
@@ -109,16 +100,20 @@ impl ReadOp {
     }
 
     /// A fallback has answered with its hints for the key.
-    fn answer_of_fallback(&mut self, cx: &mut Cx<'_>, from: NodeId, message: Message) -> Flow {
-        let Message::Hint {
-            body:
-                HintMessage::Held {
-                    complete,
-                    hints,
-                    generation,
-                },
-            ..
-        } = message
+    pub(super) fn answer_of_fallback(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        answer: HintMessage,
+    ) -> Flow {
+        let (
+            Some(FetchState::Waiting { .. }),
+            HintMessage::Held {
+                complete,
+                hints,
+                generation,
+            },
+        ) = (self.asked.get(&from), answer)
         else {
             return self.wait();
         };

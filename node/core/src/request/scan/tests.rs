@@ -10,6 +10,7 @@ use quorate_wire::{BucketChange, BucketOptions, KeysReply, KeysRequest, Request,
 
 use super::*;
 use crate::{
+    message::ScanRequest,
     node::fixture::{Bench, node},
     storage::RecordKey,
 };
@@ -28,7 +29,7 @@ fn list(bench: &mut Bench, cursor: Bytes) -> u64 {
 /// Takes the questions for keys that the node has sent.
 fn questions(bench: &mut Bench) -> Vec<(NodeId, RpcId)> {
     bench.take(|message| match message {
-        Message::Scan { id, .. } => Some(*id),
+        Message::Scan(ScanRequest { id, .. }) => Some(*id),
         _ => None,
     })
 }
@@ -78,7 +79,7 @@ fn an_answer_may_end_at_any_record() {
 
 /// Another node asks for all keys of the default bucket after this place.
 fn question(bench: &Bench, id: u64, after: Option<RecordKey>) -> Message {
-    Message::Scan {
+    Message::Scan(ScanRequest {
         id: RpcId(id),
         epoch: bench.config().epoch,
         bucket: bench.place("any").bucket,
@@ -87,7 +88,7 @@ fn question(bench: &Bench, id: u64, after: Option<RecordKey>) -> Message {
         after,
         prefix: Bytes::new(),
         limit: 1_000,
-    }
+    })
 }
 
 /// Takes the answers that the node has sent: the number of keys in each, and its end.

@@ -10,7 +10,7 @@ use quorate_ring::{NodeUuid, Ring};
 use super::*;
 use crate::{
     message::{
-        ScannedKey,
+        ScanRequest, ScannedKey,
         maintenance::{MaintenanceMessage, QUARANTINE_ITEMS_MAX, Seen},
     },
     node::fixture::{member, moving},
@@ -29,7 +29,7 @@ fn list(bench: &mut Bench, limit: u32) -> u64 {
 
 fn scans(bench: &mut Bench) -> Vec<(NodeId, RpcId)> {
     bench.take(|message| match message {
-        Message::Scan { id, .. } => Some(*id),
+        Message::Scan(ScanRequest { id, .. }) => Some(*id),
         _ => None,
     })
 }

@@ -9,7 +9,7 @@ use crate::{
     gc::GcCandidate,
     message::{
         gc::{Candidate, GcReadiness, Goal},
-        strong::{RoundName, StrongMessage},
+        strong::StrongMessage,
     },
     node::fixture::moving,
     request::timing::time_in_id,
@@ -113,8 +113,8 @@ fn a_proposer_that_most_owners_refuse_begins_a_higher_round_soon() {
         let StrongMessage::Prepare { round, .. } = question else {
             panic!("promises come first");
         };
-        let stamp = Stamp::next(round.0.stamp);
-        let promised = RoundName(Round { stamp, ..round.0 });
+        let stamp = Stamp::next(round.stamp);
+        let promised = Round { stamp, ..round };
         let body = StrongMessage::Refused { promised };
         bench.answer(from, Message::Strong { id, body });
     }

@@ -1,8 +1,8 @@
 //! Keeps this node's time close to the cluster's.
 //!
 //! Peers report their clocks when they answer heartbeats. While there is a last-write-wins bucket,
-//! the node also stores an upper bound for its stamps. It checks that bound whenever bucket
-//! catalogues are compared, early enough that the time never reaches it.
+//! the node also stores an upper bound for its stamps. It checks that bound every few
+//! seconds, early enough that the time never reaches it.
 
 use quorate_ring::NodeId;
 

@@ -29,7 +29,8 @@ const USUAL_RISE: u64 = 20;
 const MEMORY: u64 = 64;
 /// One request in this many may be slow.
 const MAY_BE_SLOW: u64 = 100;
-/// This many more may be slow, so that one or two requests do not decide when there are few.
+/// Slow requests that are tolerated in addition, so that one or two outliers do not count as
+/// overload under light traffic.
 const SPARE: u64 = 2;
 
 /// A histogram of latencies.
@@ -79,9 +80,10 @@ impl Counts {
 
 /// The latency of one kind of request.
 #[derive(Debug)]
-pub(super) struct Latency {
+pub(super) struct RequestLatency {
     window: Counts,
-    /// Requests while all jobs rested, until there are enough for a measurement.
+    /// Latencies observed while all background jobs paused, collected until there are enough for a
+    /// measurement.
     rested: Counts,
     /// The latest measurements: 99th percentiles in microseconds, the newest last.
     percentiles: VecDeque<u64>,
@@ -93,7 +95,7 @@ pub(super) struct Latency {
     disturbed: bool,
 }
 
-impl Latency {
+impl RequestLatency {
     pub(super) const fn new() -> Self {
         Self {
             window: Counts::NONE,
@@ -111,8 +113,9 @@ impl Latency {
         self.window.add(us);
     }
 
-    /// Closes a window; if all jobs `rested`, the usual latency is learned from it. True if there
-    /// were requests. A request may have spent up to `travel` on the network.
+    /// Ends a measurement window, and returns true if it had requests. If all background jobs
+    /// `rested`, the window updates the usual latency. `travel` is the longest time that a request
+    /// may spend on the network.
     pub(super) fn close(&mut self, rested: bool, travel: Duration) -> bool {
         let travel_us = u64::try_from(travel.as_micros()).unwrap_or(u64::MAX);
         let slow = u64::from(self.window.from(self.limit_us(travel_us)));
@@ -147,7 +150,7 @@ impl Latency {
 
     /// True if too many recent requests were slow.
     pub(super) const fn is_slow(&self) -> bool {
-        self.seen / MAY_BE_SLOW + SPARE * MEMORY < self.slow
+        self.slow > self.seen / MAY_BE_SLOW + SPARE * MEMORY
     }
 
     /// True if too many recent requests were slow, and still are in the last window.
@@ -158,14 +161,15 @@ impl Latency {
     /// Requests that take longer than this are slow.
     fn limit_us(&self, travel_us: u64) -> u64 {
         let unknown = SLOW_UNKNOWN_US.saturating_add(travel_us);
-        // The few requests of a measurement may all have had short ways.
+        // The measured requests may all have gone to nearby nodes, so the limit is at least the
+        // network time.
         self.usual_us.map_or(unknown, |usual| {
             SLOW_LEAST_US.max(usual.max(travel_us).saturating_mul(3) / 2)
         })
     }
 }
 
-/// The bucket of a latency.
+/// Returns the histogram bucket of a latency.
 fn bucket(us: u64) -> usize {
     let Some(octave) = (us / BUCKET_FIRST_US).checked_ilog2() else {
         return 0;
@@ -193,7 +197,7 @@ mod tests {
     }
 
     /// Windows of 100 requests, of which `slow` take 50 ms and the others 4 ms.
-    fn windows(latency: &mut Latency, windows: u32, slow: u32, rested: bool) {
+    fn windows(latency: &mut RequestLatency, windows: u32, slow: u32, rested: bool) {
         for _ in 0..windows {
             for request in 0..100 {
                 latency.observe(if request < slow { ms(50) } else { ms(4) });
@@ -213,7 +217,7 @@ mod tests {
 
     #[test]
     fn slow_is_half_as_long_again_as_usual() {
-        let mut latency = Latency::new();
+        let mut latency = RequestLatency::new();
         assert_eq!(latency.limit_us(0), SLOW_UNKNOWN_US);
         windows(&mut latency, 10, 0, true);
         let limit = latency.limit_us(0);
@@ -225,7 +229,7 @@ mod tests {
 
     #[test]
     fn one_in_a_hundred_is_too_many_and_fewer_are_not() {
-        let mut latency = Latency::new();
+        let mut latency = RequestLatency::new();
         windows(&mut latency, 100, 0, true);
         for _ in 0..20 {
             windows(&mut latency, 1, 1, false);
@@ -240,7 +244,7 @@ mod tests {
 
     #[test]
     fn two_slow_requests_decide_nothing() {
-        let mut latency = Latency::new();
+        let mut latency = RequestLatency::new();
         latency.observe(ms(100));
         latency.observe(ms(100));
         latency.close(false, Duration::ZERO);
@@ -249,7 +253,7 @@ mod tests {
 
     #[test]
     fn what_is_usual_changes_little_at_a_time() {
-        let mut latency = Latency::new();
+        let mut latency = RequestLatency::new();
         windows(&mut latency, 1_000, 0, true);
         let before = latency.limit_us(0);
         windows(&mut latency, 2, 100, true);

@@ -7,28 +7,49 @@ use std::{collections::BTreeMap, fmt};
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
+use quorate_wire::NodeStatus;
 
 use crate::{
-    message::{Class, Message},
+    message::{
+        Class, Message, hint::HintMessage, maintenance::MaintenanceMessage, sync::TreeMessage,
+    },
     runtime::{
         context::Cx,
-        operation::{Answer, Flow, Operation},
+        operation::{Flow, Operation},
     },
 };
 
-/// What is asked, and what becomes of the answers.
+/// The question of a survey: how to read one node's answer, and how to build the reply from all
+/// answers.
 pub(crate) trait Question: fmt::Debug + Send + Sized + 'static {
     /// One node's answer.
     type Found: fmt::Debug + Send;
 
-    /// Reads an answer. None if the message answers something else.
-    fn read(&self, message: Message) -> Option<Self::Found>;
+    /// Extracts a node's answer from a status report, if the question asks for one.
+    fn read_status(_: NodeStatus) -> Option<Self::Found> {
+        None
+    }
 
-    /// Replies with what was found.
+    /// Extracts a node's answer from an answer about hints, if the question asks for one.
+    fn read_hint(_: HintMessage) -> Option<Self::Found> {
+        None
+    }
+
+    /// Extracts a node's answer from an answer about Merkle trees, if the question asks for one.
+    fn read_tree(_: TreeMessage) -> Option<Self::Found> {
+        None
+    }
+
+    /// Extracts a node's answer from an answer about maintenance, if the question asks for one.
+    fn read_maintenance(_: MaintenanceMessage) -> Option<Self::Found> {
+        None
+    }
+
+    /// Sends the client a reply that is built from the nodes' answers.
     fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, Self::Found>);
 }
 
-/// A question in progress.
+/// An operation that asks several nodes one question.
 #[derive(Debug)]
 pub(crate) struct Survey<Q: Question> {
     question: Option<Q>,
@@ -42,7 +63,8 @@ impl<Q: Question> Survey<Q> {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         question: Q,
-        (asked, message): (Vec<NodeId>, &Message),
+        asked: Vec<NodeId>,
+        message: &Message,
         deadline: Instant,
     ) -> Self {
         for node in &asked {
@@ -54,6 +76,18 @@ impl<Q: Question> Survey<Q> {
             found: BTreeMap::new(),
             deadline,
         }
+    }
+
+    /// Records a node's answer, and ends the survey if no node that is up is missing.
+    fn take(&mut self, cx: &mut Cx<'_>, from: NodeId, found: Option<Q::Found>) -> Flow {
+        if let Some(found) = found.filter(|_| self.asked.contains(&from)) {
+            self.found.insert(from, found);
+        }
+        let silent = |node: &NodeId| cx.cluster.is_up(*node) && !self.found.contains_key(node);
+        if self.asked.iter().any(silent) {
+            return self.wait();
+        }
+        self.end(cx)
     }
 
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -69,18 +103,25 @@ impl<Q: Question> Operation for Survey<Q> {
         Flow::Until(self.deadline)
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        if let Answer::Other(message) = answer
-            && self.asked.contains(&from)
-            && let Some(found) = self.question.as_ref().and_then(|q| q.read(*message))
-        {
-            self.found.insert(from, found);
-        }
-        let silent = |node: &NodeId| cx.cluster.is_up(*node) && !self.found.contains_key(node);
-        if self.asked.iter().any(silent) {
-            return self.wait();
-        }
-        self.end(cx)
+    fn on_status(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: NodeStatus) -> Flow {
+        self.take(cx, from, Q::read_status(answer))
+    }
+
+    fn on_hint(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: HintMessage) -> Flow {
+        self.take(cx, from, Q::read_hint(answer))
+    }
+
+    fn on_tree(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: TreeMessage) -> Flow {
+        self.take(cx, from, Q::read_tree(answer))
+    }
+
+    fn on_maintenance(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        answer: MaintenanceMessage,
+    ) -> Flow {
+        self.take(cx, from, Q::read_maintenance(answer))
     }
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {

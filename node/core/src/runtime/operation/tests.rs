@@ -23,7 +23,7 @@ impl Operation for Counter {
         Flow::Until(self.wake)
     }
 
-    fn answer(&mut self, _: &mut Cx<'_>, _: NodeId, _: Answer) -> Flow {
+    fn on_stale(&mut self, _: &mut Cx<'_>, _: NodeId, _: RpcId) -> Flow {
         self.answers += 1;
         if self.answers == self.answers_max {
             return Flow::Over;
@@ -36,8 +36,8 @@ impl Operation for Counter {
         self.wait()
     }
 
-    fn round(&self) -> u8 {
-        self.round
+    fn expects(&self, round: u8) -> bool {
+        round == self.round
     }
 }
 
@@ -66,7 +66,8 @@ fn at(shared: &mut Shared, operations: &mut Operations, time: Duration) -> u32 {
 }
 
 fn answer(shared: &mut Shared, operations: &mut Operations, round: u8) {
-    operations.answer(&mut shared.cx(), node(2), KEY.rpc(round), Answer::Stale);
+    let id = KEY.rpc(round);
+    operations.answer(id, |op| op.on_stale(&mut shared.cx(), node(2), id));
 }
 
 #[test]

@@ -22,19 +22,19 @@ use crate::{
     sync::merkle::leaves::{LeafScan, Room},
 };
 
-/// Maximum number of entries in one list.
+/// Maximum number of keys in one answer to `AskLeaves`.
 const ENTRIES_MAX: usize = 512;
 
-/// An answer in preparation.
+/// An answer to a peer that waits for the local store or replica.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct PendingAnswer {
     pub(super) from: NodeId,
     pub(super) rpc: RpcId,
-    making: Making,
+    making: PendingWork,
 }
 
 #[derive(Debug)]
-enum Making {
+enum PendingWork {
     Leaves {
         ticket: Ticket,
         scan: LeafScan,
@@ -50,7 +50,7 @@ enum Making {
     },
 }
 
-/// The parts whose hashes differ from the peer's.
+/// Returns the subtrees whose local hashes differ from the peer's.
 pub(super) fn sums(
     trees: &Trees<'_>,
     from: NodeId,
@@ -78,17 +78,19 @@ pub(super) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: TreeMessage) {
     cx.out.send(to, Class::Bulk, Message::Tree { id, body });
 }
 
-impl Answer {
-    /// Begins to list the keys of leaves; leaves that the two nodes do not share are skipped.
+impl PendingAnswer {
+    /// Starts listing the keys of these Merkle leaves. Skips leaves that the two nodes do not both
+    /// own.
     pub(super) fn leaves(
         cx: &mut Cx<'_>,
         trees: &mut Trees<'_>,
-        asker: (NodeId, RpcId),
+        from: NodeId,
+        rpc: RpcId,
         placement: Placement,
         leaves: Vec<u32>,
         after: Option<&RecordKey>,
     ) -> Option<Self> {
-        let domain = trees.layout.domain((asker.0, placement));
+        let domain = trees.layout.domain((from, placement));
         let ours = |leaf: &u32| {
             let at = domain.partition_point(|span| span.end <= *leaf);
             domain.get(at).is_some_and(|span| span.first <= *leaf)
@@ -101,21 +103,22 @@ impl Answer {
         let ticket = cx.out.ticket();
         let (scan, command) = LeafScan::start(ticket, placement, leaves, after, room);
         let Some(command) = command else {
-            send(cx, asker.0, asker.1, list(scan));
+            send(cx, from, rpc, list(scan));
             return None;
         };
         cx.out.scan(Purpose::Trees, command);
         Some(Self {
-            from: asker.0,
-            rpc: asker.1,
-            making: Making::Leaves { ticket, scan },
+            from,
+            rpc,
+            making: PendingWork::Leaves { ticket, scan },
         })
     }
 
-    /// Begins to read records.
+    /// Starts reading the records that the peer has asked for.
     pub(super) fn pull(
         cx: &mut Cx<'_>,
-        asker: (NodeId, RpcId),
+        from: NodeId,
+        rpc: RpcId,
         task: u64,
         mut places: Vec<RecordKey>,
     ) -> Self {
@@ -124,9 +127,9 @@ impl Answer {
             cx.submit_for(Caller::Tree(task), place, Job::Read);
         }
         Self {
-            from: asker.0,
-            rpc: asker.1,
-            making: Making::Pull {
+            from,
+            rpc,
+            making: PendingWork::Pull {
                 open: places.len(),
                 bytes: 0,
                 records: Vec::new(),
@@ -134,17 +137,18 @@ impl Answer {
         }
     }
 
-    /// Begins to merge records.
+    /// Starts merging the records that the peer has sent.
     pub(super) fn push(
         cx: &mut Cx<'_>,
-        asker: (NodeId, RpcId),
+        from: NodeId,
+        rpc: RpcId,
         task: u64,
         records: Vec<(RecordKey, Bytes, u64)>,
     ) -> Self {
         let (mut open, mut failed) = (0, 0);
         for (place, bytes, generation) in records {
             if generation < cx.replica.generation(place.token) {
-                cx.tell_behind(asker.0, place.token);
+                cx.tell_behind(from, place.token);
             }
             if !cx.cluster.belongs_here(&place) {
                 // The ring has changed since the comparison began. Do not bring back a record that
@@ -154,7 +158,7 @@ impl Answer {
             }
             let Ok(record) = format::decode(&place, &bytes) else {
                 failed += 1;
-                cx.out.event(Event::DamagedMessage { from: asker.0 });
+                cx.out.event(Event::DamagedMessage { from });
                 continue;
             };
             let job = Job::Merge(Merge::of(record, bytes, generation));
@@ -162,16 +166,17 @@ impl Answer {
             cx.submit_for(Caller::Tree(task), &place, job);
         }
         Self {
-            from: asker.0,
-            rpc: asker.1,
-            making: Making::Push { open, failed },
+            from,
+            rpc,
+            making: PendingWork::Push { open, failed },
         }
     }
 
-    /// A job is done. `generation` is the write generation under which it ran.
+    /// Records the result of one replica job. `generation` is the write generation under which the
+    /// job ran.
     pub(super) fn done(&mut self, address: &RecordKey, done: Done, generation: u64) {
         match &mut self.making {
-            Making::Pull {
+            PendingWork::Pull {
                 open,
                 bytes,
                 records,
@@ -199,33 +204,34 @@ impl Answer {
                     records.push((address.clone(), state, generation));
                 }
             }
-            Making::Push { open, failed } => {
+            PendingWork::Push { open, failed } => {
                 *open = open.saturating_sub(1);
                 if !matches!(done, Done::Stored { .. }) {
                     *failed += 1;
                 }
             }
-            Making::Leaves { .. } => {}
+            PendingWork::Leaves { .. } => {}
         }
     }
 
-    /// A page has been read. None if another scan asked for it; true if the list is complete.
+    /// Handles a page of the store. Returns `None` if the page belongs to another scan, else
+    /// whether the key list is complete.
     pub(super) fn scanned(
         &mut self,
         cx: &mut Cx<'_>,
         trees: &mut Trees<'_>,
         ticket: Ticket,
-        page: (Found<'_>, bool),
+        items: Found<'_>,
+        more: bool,
     ) -> Option<bool> {
-        let Making::Leaves { ticket: own, scan } = &mut self.making else {
+        let PendingWork::Leaves { ticket: own, scan } = &mut self.making else {
             return None;
         };
         if *own != ticket {
             return None;
         }
         let hasher = trees.forest.hasher();
-        let Some(command) = scan.scanned(ticket, page.0, page.1, hasher, &cx.cluster.catalogue)
-        else {
+        let Some(command) = scan.scanned(ticket, items, more, hasher, &cx.cluster.catalogue) else {
             for address in std::mem::take(&mut scan.damaged) {
                 cx.submit_for(Caller::Nobody, &address, Job::Read);
             }
@@ -235,19 +241,19 @@ impl Answer {
         Some(false)
     }
 
-    /// True if no job of this answer is outstanding.
+    /// Returns true once the replica has finished all jobs of this answer.
     pub(super) fn finished(&self) -> bool {
         match &self.making {
-            Making::Leaves { .. } => false,
-            Making::Pull { open, .. } | Making::Push { open, .. } => *open == 0,
+            PendingWork::Leaves { .. } => false,
+            PendingWork::Pull { open, .. } | PendingWork::Push { open, .. } => *open == 0,
         }
     }
 
     pub(super) fn into_message(self) -> TreeMessage {
         match self.making {
-            Making::Leaves { scan, .. } => list(scan),
-            Making::Pull { records, .. } => TreeMessage::Pulled { records },
-            Making::Push { failed, .. } => TreeMessage::Pushed { failed },
+            PendingWork::Leaves { scan, .. } => list(scan),
+            PendingWork::Pull { records, .. } => TreeMessage::Pulled { records },
+            PendingWork::Push { failed, .. } => TreeMessage::Pushed { failed },
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::storage::trie::{LEAF_BITS, Span};
 /// A peer and a placement.
 pub(super) type PairKey = (NodeId, Placement);
 
-/// The parts of the token space that each pair has in common.
+/// For each peer and placement, the token ranges that this node and the peer both own.
 #[derive(Debug, Default)]
 pub(super) struct Layout {
     made_of: Option<(RingEpoch, Vec<Placement>)>,
@@ -20,7 +20,7 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// Follows changes of the ring and the buckets. True if anything changed.
+    /// Recomputes the shared ranges if the ring or the buckets have changed. Returns true if so.
     pub(super) fn refresh(&mut self, ring: &Ring, me: NodeId, placements: Vec<Placement>) -> bool {
         let made_of = Some((ring.epoch(), placements));
         if self.made_of == made_of {
@@ -46,7 +46,7 @@ impl Layout {
         self.domains.keys().copied()
     }
 
-    /// The leaves to compare with that peer; empty if the two nodes have none in common.
+    /// Returns the Merkle leaves to compare with a peer. Empty if the two nodes share no partition.
     pub(super) fn domain(&self, pair: PairKey) -> &[Span] {
         self.domains.get(&pair).map_or(&[], Vec::as_slice)
     }

@@ -22,9 +22,9 @@ use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use self::{
-    answer::Answer,
+    answer::PendingAnswer,
     layout::{Layout, PairKey},
-    session::{Outcome, Session},
+    session::{Session, SessionStatus},
     trees::Trees,
 };
 use super::{
@@ -57,12 +57,12 @@ use crate::{
 
 /// Maximum number of comparisons that this node leads at once.
 const SESSIONS_MAX: usize = 2;
-/// Maximum number of answers in preparation.
+/// Maximum number of peers' requests that wait for the local store at once.
 const ANSWERS_MAX: usize = 32;
 const TICK: Duration = Duration::from_millis(250);
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(512);
-/// How often the sums of leaves are saved that no write could save.
+/// Interval for storing the leaf hashes that could not be stored together with their record.
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The state of synchronisation with one peer, for one placement.
@@ -86,14 +86,14 @@ pub(crate) struct AntiEntropy {
     layout: Layout,
     pairs: BTreeMap<PairKey, Pair>,
     sessions: BTreeMap<u64, Session>,
-    answers: BTreeMap<u64, Answer>,
+    answers: BTreeMap<u64, PendingAnswer>,
     next_task: u64,
     next_tick: Instant,
-    /// The scan of the local store pauses until then.
+    /// The background scan of the local store pauses until this instant.
     scan_rests: Instant,
     /// When the current page was requested.
     scan_begun: Instant,
-    /// When outdated leaves are saved next.
+    /// When the leaf hashes that are outdated on disk are stored next.
     next_save: Instant,
     /// Schedules the scan that reads all records again.
     scrub: Scrub,
@@ -103,8 +103,8 @@ pub(crate) struct AntiEntropy {
     removed: u64,
     /// Number of comparisons that were requested by operators.
     generation: u64,
-    /// Keys known to differ from a peer. The peer whose last agreement is the oldest, and its
-    /// instant.
+    /// The number of keys known to differ from a peer. Also the peer whose last successful
+    /// comparison is the oldest, and the time of that comparison.
     behind: (u64, Option<(NodeId, Instant)>),
 }
 
@@ -135,7 +135,7 @@ impl AntiEntropy {
         self.next_task
     }
 
-    /// Follows changes of the ring and the buckets.
+    /// Updates the pairs to compare after a change of the ring or the buckets.
     fn refresh(&mut self, cx: &mut Cx<'_>) {
         let placements = cx.cluster.catalogue.placements();
         if !self
@@ -164,7 +164,7 @@ impl AntiEntropy {
             .retain(|_, session| !layout.domain((session.peer, session.placement)).is_empty());
     }
 
-    /// When the next tick is due.
+    /// Returns when anti-entropy next checks for work that is due.
     pub(crate) const fn ticks_at(&self) -> Instant {
         self.next_tick
     }
@@ -211,7 +211,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Saves the leaves that no write could save.
+    /// Stores the leaf hashes that could not be stored together with their record.
     fn save(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         if now < self.next_save {
@@ -263,7 +263,7 @@ impl AntiEntropy {
         &mut self,
         cx: &mut Cx<'_>,
         id: u64,
-        act: impl FnOnce(&mut Session, &mut Cx<'_>, &mut Trees<'_>) -> Outcome,
+        act: impl FnOnce(&mut Session, &mut Cx<'_>, &mut Trees<'_>) -> SessionStatus,
     ) {
         let Some(mut session) = self.sessions.remove(&id) else {
             return;
@@ -273,17 +273,17 @@ impl AntiEntropy {
             layout: &self.layout,
         };
         let mut outcome = act(&mut session, cx, &mut trees);
-        if outcome == Outcome::Going {
+        if outcome == SessionStatus::Going {
             outcome = session.advance(cx, &mut trees);
         }
-        if outcome == Outcome::Going {
+        if outcome == SessionStatus::Going {
             self.sessions.insert(id, session);
         } else {
             self.ended(cx, &session, outcome);
         }
     }
 
-    fn ended(&mut self, cx: &mut Cx<'_>, session: &Session, outcome: Outcome) {
+    fn ended(&mut self, cx: &mut Cx<'_>, session: &Session, outcome: SessionStatus) {
         let now = cx.now.mono;
         let interval = cx.limits.anti_entropy_interval;
         let jitter = cx.jitter(interval / 2);
@@ -294,7 +294,7 @@ impl AntiEntropy {
         pair.moved_keys += tally.moved_keys;
         pair.moved_bytes += tally.moved_bytes;
         pair.behind = tally.behind;
-        if let Outcome::Failed(why) = outcome {
+        if let SessionStatus::Failed(why) = outcome {
             pair.trouble = why;
             let wait = pair.after_failure.double();
             pair.next = now + wait.min(interval) + jitter / 4;
@@ -311,13 +311,13 @@ impl AntiEntropy {
         }
         cx.out.event(Event::Compared {
             peer: session.peer,
-            agreed: outcome == Outcome::Agreed,
+            agreed: outcome == SessionStatus::Agreed,
             moved_keys: tally.moved_keys,
             moved_bytes: tally.moved_bytes,
         });
     }
 
-    /// Begins to answer a question that needs the store or the replica.
+    /// Starts answering a peer's request that needs the store or the replica.
     fn make(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, question: TreeMessage) {
         if self.answers.len() >= ANSWERS_MAX {
             cx.out.event(Event::Refused {
@@ -330,16 +330,15 @@ impl AntiEntropy {
             forest: &mut self.forest,
             layout: &self.layout,
         };
-        let asker = (from, id);
         let answer = match question {
             TreeMessage::AskLeaves {
                 placement,
                 leaves,
                 after,
                 ..
-            } => Answer::leaves(cx, &mut trees, asker, placement, leaves, after.as_ref()),
-            TreeMessage::Pull { places } => Some(Answer::pull(cx, asker, task, places)),
-            TreeMessage::Push { records } => Some(Answer::push(cx, asker, task, records)),
+            } => PendingAnswer::leaves(cx, &mut trees, from, id, placement, leaves, after.as_ref()),
+            TreeMessage::Pull { places } => Some(PendingAnswer::pull(cx, from, id, task, places)),
+            TreeMessage::Push { records } => Some(PendingAnswer::push(cx, from, id, task, records)),
             TreeMessage::Ask { .. }
             | TreeMessage::Sums { .. }
             | TreeMessage::Leaves { .. }
@@ -355,7 +354,7 @@ impl AntiEntropy {
     }
 
     fn send_finished(&mut self, cx: &mut Cx<'_>, task: u64) {
-        if self.answers.get(&task).is_some_and(Answer::finished)
+        if self.answers.get(&task).is_some_and(PendingAnswer::finished)
             && let Some(answer) = self.answers.remove(&task)
         {
             let (to, rpc) = (answer.from, answer.rpc);
@@ -462,7 +461,8 @@ impl AntiEntropy {
         self.expiry.found(cx, progress.mortal);
         self.removed += progress.dropped.len() as u64;
         for address in progress.dropped {
-            // A refused job is no loss: the next scan finds the record again.
+            // The result is ignored: if the replica refuses the job, the next scan finds the record
+            // again.
             cx.submit_for(Caller::Nobody, &address, Job::Remove);
         }
         if progress.round && self.removed > 0 {
@@ -497,36 +497,38 @@ impl AntiEntropy {
         }
     }
 
-    /// A stored record has changed; the change is as durable as this node's writes are.
+    /// Updates the Merkle tree after the store has completed a write of a record.
     pub(crate) fn changed(&mut self, cx: &Cx<'_>, change: Change) {
         self.expiry.stored(&change.new);
         self.forest.changed(&change, &cx.cluster.catalogue);
     }
 
-    /// A write is about to go to the store. The sum of its leaf is stored in the same batch.
+    /// Adds the new leaf hash to a batch of writes, so that record and hash are stored atomically.
     pub(crate) fn writing(&mut self, cx: &Cx<'_>, ticket: Ticket, writes: &mut Vec<Write>) {
         let catalogue = &cx.cluster.catalogue;
         self.forest.writing(ticket, writes, &cx.replica, catalogue);
     }
 
-    /// A batch of the stored trees is on disk, or was refused.
+    /// Handles the end of a write of leaf hashes. `is_stored` is false if the disk was full.
     pub(crate) fn saved(&mut self, is_stored: bool) {
         self.forest.saved(is_stored);
     }
 
-    /// A record with this token is unreadable or suspect.
+    /// Schedules a rescan of the leaf of this token, because a record in it is unreadable or
+    /// suspect.
     pub(crate) fn doubted(&mut self, token: u64) {
         self.forest.doubt(leaf_of(token));
     }
 
-    /// The store has lost records that the sums of these leaves may still include.
+    /// Schedules a rescan of the leaves in a gap. Their hashes may include records that the store
+    /// has lost.
     pub(crate) fn lost(&mut self, gap: Gap) {
         for leaf in leaf_of(gap.first)..=leaf_of(gap.last) {
             self.forest.doubt(leaf);
         }
     }
 
-    /// A question or an answer of a peer.
+    /// Handles a peer's anti-entropy request or answer.
     pub(crate) fn message(
         &mut self,
         cx: &mut Cx<'_>,
@@ -552,12 +554,12 @@ impl AntiEntropy {
                     });
                 }
             }
-            // These are answers for `request::maintenance::pairs`, not for a comparison.
+            // `Roots` answers an operator's command. The node routes it to that operation.
             TreeMessage::Roots { .. } => {}
         }
     }
 
-    /// The replica has completed a job of anti-entropy.
+    /// Handles the result of a replica job that anti-entropy has submitted.
     pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &RecordKey, done: Done) {
         if task == LOOK_TASK {
             return self.scrub.looked(cx, address, &done);
@@ -577,12 +579,13 @@ impl AntiEntropy {
         } else {
             self.with_session(cx, task, |session, _, _| {
                 session.done(address, done, generation);
-                Outcome::Going
+                SessionStatus::Going
             });
         }
     }
 
-    /// A page has been read for anti-entropy. The scrub adds the `candidates` for tombstone GC.
+    /// Handles a page of the store that anti-entropy has requested. Keys whose tombstones may be
+    /// collected are added to `candidates`.
     pub(crate) fn scanned(
         &mut self,
         cx: &mut Cx<'_>,
@@ -594,7 +597,8 @@ impl AntiEntropy {
     ) {
         if self.forest.loads(ticket) {
             self.forest.loaded(items, more, &cx.cluster.catalogue);
-            // Half of the time, however busy the node is: peers wait for this.
+            // Loading the stored leaf hashes takes half of the time, however busy the node is.
+            // Peers cannot compare with this node until the hashes are loaded.
             let now = cx.now.mono;
             self.scan_rests = now + now.since(self.scan_begun);
             return;
@@ -607,7 +611,7 @@ impl AntiEntropy {
             layout: &self.layout,
         };
         for (task, answer) in &mut self.answers {
-            match answer.scanned(cx, &mut trees, ticket, (items, more)) {
+            match answer.scanned(cx, &mut trees, ticket, items, more) {
                 None => {}
                 Some(false) => return,
                 Some(true) => {
@@ -622,7 +626,7 @@ impl AntiEntropy {
         }
         let mut found = None;
         for (id, session) in &mut self.sessions {
-            if session.scanned(cx, &mut trees, ticket, (items, more)) {
+            if session.scanned(cx, &mut trees, ticket, items, more) {
                 found = Some(*id);
                 break;
             }
@@ -632,7 +636,7 @@ impl AntiEntropy {
         }
     }
 
-    /// A peer is up again, and may have missed writes.
+    /// Brings the comparisons with a peer forward. The peer was down, and may have missed writes.
     pub(crate) fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
         for (_, pair) in self.pairs.iter_mut().filter(|((node, _), _)| *node == peer) {
             let soon = cx.now.mono + cx.jitter(Duration::from_secs(1));
@@ -641,7 +645,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Time has passed; early calls change nothing. `recovering` damaged records are being recovered.
+    /// Runs the work that is due. Early calls are harmless. `recovering` is the number of damaged
+    /// records that are being recovered.
     pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>, recovering: usize) {
         let now = cx.now.mono;
         if self.next_tick <= now {
@@ -687,7 +692,7 @@ impl AntiEntropy {
         self.pairs_of(me, now)
     }
 
-    /// The progress of the scrub. `begin` starts a new pass now.
+    /// Returns the progress of the scrub. `begin` requests a new pass first.
     pub(crate) fn scrub(&mut self, cx: &Cx<'_>, begin: bool) -> ScrubProgress {
         let now = cx.now.mono;
         if begin {
@@ -699,7 +704,7 @@ impl AntiEntropy {
         self.scrub.progress(now, self.forest.reached_millionths())
     }
 
-    /// How full the tables are: name, size and maximum.
+    /// Returns the name, size and maximum of each bounded table.
     pub(crate) fn load(&self) -> Vec<(&'static str, usize, usize)> {
         vec![
             ("tree_sessions", self.sessions.len(), SESSIONS_MAX),
@@ -708,14 +713,14 @@ impl AntiEntropy {
         ]
     }
 
-    /// Keys known to differ from a peer. The peer whose last agreement is the oldest, and its
-    /// instant.
+    /// The number of keys known to differ from a peer. Also the peer whose last successful
+    /// comparison is the oldest, and the time of that comparison.
     pub(crate) fn behind(&self) -> (u64, Option<(NodeId, Instant)>) {
         self.behind
     }
 
-    /// True if the request for a scrub with this number is fulfilled, and the expired values that the
-    /// scrub found are removed.
+    /// Returns true once the scrub request with this number has had a complete pass, and the
+    /// expired values that the pass found are removed.
     pub(crate) fn has_scrubbed(&self, wish: u64) -> bool {
         self.scrub.has_fulfilled(wish) && self.expiry.wakes(self.next_tick).is_none()
     }
@@ -728,14 +733,20 @@ impl AntiEntropy {
     /// Compares the trees with the records of a store, and describes a difference. None
     /// if there is none, or if the trees are not ready for a comparison.
     pub(crate) fn audit(&self, cluster: &Cluster, objects: &[(Bytes, Bytes)]) -> Option<String> {
-        let secret = (&cluster.context_key, cluster.me);
         self.is_ready()
-            .then(|| self.forest.differs(secret, objects, &cluster.catalogue))
+            .then(|| {
+                self.forest.differs(
+                    &cluster.context_key,
+                    cluster.me,
+                    objects,
+                    &cluster.catalogue,
+                )
+            })
             .flatten()
     }
 
-    /// Describes a difference between these records and the stored trees. None
-    /// if there is none, or if the next process would not use them.
+    /// Checks the leaf hashes on disk against these records, and describes a difference. Returns
+    /// `None` if they agree, or if a restart would not use the hashes.
     pub(crate) fn audit_stored(
         cluster: &Cluster,
         objects: &[(Bytes, Bytes)],
@@ -743,9 +754,15 @@ impl AntiEntropy {
     ) -> Option<String> {
         let mut next = Forest::new(&cluster.context_key, cluster.me, cluster.gossip.life());
         next.loaded(&Ok(stored), false, &cluster.catalogue);
-        let secret = (&cluster.context_key, cluster.me);
         next.is_built()
-            .then(|| next.differs(secret, objects, &cluster.catalogue))
+            .then(|| {
+                next.differs(
+                    &cluster.context_key,
+                    cluster.me,
+                    objects,
+                    &cluster.catalogue,
+                )
+            })
             .flatten()
     }
 

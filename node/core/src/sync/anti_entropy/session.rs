@@ -21,7 +21,7 @@ use crate::{
     message::{
         Class, Message, ReplicaState, RpcId,
         sync::{
-            ASK_LEAVES_MAX, ASK_MAX, Branch, Differing, Entry, PARCEL_BYTES_MAX, PARCEL_KEYS_MAX,
+            ASK_LEAVES_MAX, ASK_MAX, Branch, Differing, LeafKey, PARCEL_BYTES_MAX, PARCEL_KEYS_MAX,
             TreeMessage, TreeReadiness,
         },
     },
@@ -41,9 +41,9 @@ const TRIES_MAX: u32 = 4;
 /// Maximum number of local keys listed for one batch of leaves.
 const OWN_ENTRIES_MAX: usize = 1 << 20;
 
-/// The result of a step.
+/// The state of a comparison after one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum SessionStatus {
     Going,
     /// The roots were equal, or all differences were repaired.
     Agreed,
@@ -55,13 +55,13 @@ pub(super) enum Outcome {
 pub(super) struct Tally {
     pub(super) moved_keys: u64,
     pub(super) moved_bytes: u64,
-    /// Keys that differed and are not known to be repaired.
+    /// Number of keys that differed and are not known to be repaired.
     pub(super) behind: u64,
     pub(super) passes: u8,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct OpenQuestion {
     rpc: RpcId,
     message: TreeMessage,
     sent: Instant,
@@ -70,19 +70,19 @@ struct Asked {
 }
 
 #[derive(Debug)]
-enum Phase {
+enum SessionPhase {
     Compare,
     Leaves {
-        own: Option<Vec<Entry>>,
-        theirs: Vec<Entry>,
+        own: Option<Vec<LeafKey>>,
+        theirs: Vec<LeafKey>,
         complete: bool,
-        /// A part of either store could not be listed.
+        /// True if damage has kept either node from listing some of its keys.
         blind: bool,
     },
     Move {
         pulls: VecDeque<RecordKey>,
         pushes: VecDeque<RecordKey>,
-        /// Records for the next push.
+        /// The records to send in the next `Push`.
         parcel: Vec<(RecordKey, Bytes, u64)>,
         parcel_bytes: usize,
         /// Number of local jobs in progress: reads for the parcel, and merges.
@@ -90,7 +90,7 @@ enum Phase {
     },
 }
 
-/// One comparison.
+/// One comparison of this node's Merkle tree with a peer's.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) peer: NodeId,
@@ -98,18 +98,18 @@ pub(super) struct Session {
     pub(super) generation: u64,
     pub(super) begun: Instant,
     pub(super) tally: Tally,
-    /// Identifies the session's jobs.
+    /// Tags the replica jobs of this session, so that their results find it.
     id: u64,
-    /// Parts of the trie that differ and have to be examined.
+    /// Subtrees whose hashes differ, and whose children have not been compared yet.
     work: Vec<Prefix>,
-    /// Leaves that differ.
+    /// Leaves whose hashes differ, and whose keys have not been listed yet.
     leaves: Vec<u32>,
     batch: Vec<u32>,
     doubtful: Vec<u32>,
-    phase: Phase,
+    phase: SessionPhase,
     own_scan: Option<(Ticket, LeafScan)>,
-    asked: Option<Asked>,
-    /// The session pauses until then.
+    asked: Option<OpenQuestion>,
+    /// The governor has paused the session until this instant.
     rests: Instant,
     moved_in_pass: bool,
     blind_in_pass: bool,
@@ -129,7 +129,7 @@ impl Session {
             leaves: Vec::new(),
             batch: Vec::new(),
             doubtful: Vec::new(),
-            phase: Phase::Compare,
+            phase: SessionPhase::Compare,
             own_scan: None,
             asked: None,
             rests: now,
@@ -143,7 +143,7 @@ impl Session {
         self.id
     }
 
-    /// When the session wants to be called; None while it waits for local work.
+    /// Returns the session's next timeout. `None` while the session waits for the local store.
     pub(super) fn wake(&self) -> Option<Instant> {
         match &self.asked {
             Some(asked) => Some(asked.until),
@@ -155,21 +155,21 @@ impl Session {
     /// True while an answer or local work is outstanding.
     const fn is_waiting(&self) -> bool {
         let open = match &self.phase {
-            Phase::Move { open, .. } => *open,
-            Phase::Compare | Phase::Leaves { .. } => 0,
+            SessionPhase::Move { open, .. } => *open,
+            SessionPhase::Compare | SessionPhase::Leaves { .. } => 0,
         };
         self.asked.is_some() || self.own_scan.is_some() || open > 0
     }
 
-    /// Takes the next steps, unless something is outstanding or the session pauses.
-    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> Outcome {
+    /// Continues the comparison, unless it is paused or waits for the peer or the store.
+    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
         let now = cx.now.mono;
         if let Some(asked) = &mut self.asked
             && asked.until <= now
         {
             asked.tries += 1;
             if asked.tries >= TRIES_MAX {
-                return Outcome::Failed("no answer");
+                return SessionStatus::Failed("no answer");
             }
             asked.until = now + patience(cx, self.peer, asked.tries);
             let (rpc, message) = (asked.rpc, asked.message.clone());
@@ -177,18 +177,18 @@ impl Session {
         }
         while !self.is_waiting() && self.rests <= now {
             let outcome = match &self.phase {
-                Phase::Compare => self.compare(cx, trees),
-                Phase::Leaves { .. } => self.list(cx, trees),
-                Phase::Move { .. } => self.transfer(cx),
+                SessionPhase::Compare => self.compare(cx, trees),
+                SessionPhase::Leaves { .. } => self.list(cx, trees),
+                SessionPhase::Move { .. } => self.transfer(cx),
             };
-            if outcome != Outcome::Going {
+            if outcome != SessionStatus::Going {
                 return outcome;
             }
         }
-        Outcome::Going
+        SessionStatus::Going
     }
 
-    fn compare(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> Outcome {
+    fn compare(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
         let many = self.leaves.len() >= ASK_LEAVES_MAX;
         if self.work.is_empty() || many {
             if self.leaves.is_empty() {
@@ -196,13 +196,13 @@ impl Session {
             }
             let count = ASK_LEAVES_MAX.min(self.leaves.len());
             self.batch = self.leaves.drain(..count).collect();
-            self.phase = Phase::Leaves {
+            self.phase = SessionPhase::Leaves {
                 own: None,
                 theirs: Vec::new(),
                 complete: false,
                 blind: false,
             };
-            return Outcome::Going;
+            return SessionStatus::Going;
         }
         let from = self.work.len().saturating_sub(ASK_MAX);
         let trie = trees.forest.trie(self.placement);
@@ -218,37 +218,38 @@ impl Session {
             doubtful: std::mem::take(&mut self.doubtful),
         };
         self.ask(cx, message);
-        Outcome::Going
+        SessionStatus::Going
     }
 
-    /// All differences of this pass have been handled.
-    fn end_pass(&mut self) -> Outcome {
+    /// Ends a pass over the differences. If records have moved, another pass compares the roots
+    /// again.
+    fn end_pass(&mut self) -> SessionStatus {
         if self.failed_keys != 0 {
-            return Outcome::Failed("some records were refused");
+            return SessionStatus::Failed("some records were refused");
         }
         self.tally.passes += 1;
         if !self.moved_in_pass || self.tally.passes >= PASSES_MAX {
             if self.blind_in_pass {
-                return Outcome::Failed("a part of a store cannot be listed");
+                return SessionStatus::Failed("a part of a store cannot be listed");
             }
-            return Outcome::Agreed;
+            return SessionStatus::Agreed;
         }
         self.moved_in_pass = false;
         self.blind_in_pass = false;
         self.work.push(Prefix::ROOT);
-        Outcome::Going
+        SessionStatus::Going
     }
 
-    /// Lists the keys of the batch on both nodes.
-    fn list(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> Outcome {
-        let Phase::Leaves {
+    /// Starts listing the keys of the next differing leaves, on both nodes.
+    fn list(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
+        let SessionPhase::Leaves {
             own,
             theirs,
             complete,
             ..
         } = &mut self.phase
         else {
-            return Outcome::Going;
+            return SessionStatus::Going;
         };
         if !*complete {
             let after = theirs.last().map(|entry| entry.place.clone());
@@ -259,7 +260,7 @@ impl Session {
                 after,
             };
             self.ask(cx, message);
-            return Outcome::Going;
+            return SessionStatus::Going;
         }
         if own.is_none() {
             let room = Room {
@@ -274,25 +275,26 @@ impl Session {
             } else {
                 *own = Some(Vec::new());
             }
-            return Outcome::Going;
+            return SessionStatus::Going;
         }
         self.settle(trees)
     }
 
-    /// Both lists are complete: decides which records to pull and to push.
-    fn settle(&mut self, trees: &mut Trees<'_>) -> Outcome {
-        let Phase::Leaves {
+    /// Compares the two nodes' key lists, and decides which records to pull and to push.
+    fn settle(&mut self, trees: &mut Trees<'_>) -> SessionStatus {
+        let SessionPhase::Leaves {
             own: Some(own),
             theirs,
             blind,
             ..
         } = &self.phase
         else {
-            return Outcome::Going;
+            return SessionStatus::Going;
         };
         let mut found = compare(own, theirs);
         if *blind {
-            // A node may hold a newer state of a key that is missing from its list.
+            // Damage has left a key list incomplete. That node may hold a newer state of an
+            // unlisted key, so exchange the differing keys in both directions.
             found.pulls.append(&mut found.pushes);
             found.pulls.sort_unstable();
             found.pulls.dedup();
@@ -300,7 +302,8 @@ impl Session {
             self.blind_in_pass = true;
         }
         for leaf in &self.batch {
-            // Equal keys under different hashes: one hash is wrong, or a write came in between.
+            // The leaf's keys agree although its hashes differ. Either a hash is wrong, or a write
+            // came in between. Rescan the leaf.
             if !found.leaves.contains(leaf) && !blind {
                 trees.forest.doubt(*leaf);
                 self.doubtful.push(*leaf);
@@ -309,19 +312,19 @@ impl Session {
         self.doubtful.truncate(ASK_LEAVES_MAX);
         self.tally.behind += found.keys;
         self.moved_in_pass |= found.keys > 0;
-        self.phase = Phase::Move {
+        self.phase = SessionPhase::Move {
             pulls: found.pulls.into(),
             pushes: found.pushes.into(),
             parcel: Vec::new(),
             parcel_bytes: 0,
             open: 0,
         };
-        Outcome::Going
+        SessionStatus::Going
     }
 
     /// Moves the next records: first pulls, then pushes.
-    fn transfer(&mut self, cx: &mut Cx<'_>) -> Outcome {
-        let Phase::Move {
+    fn transfer(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
+        let SessionPhase::Move {
             pulls,
             pushes,
             parcel,
@@ -329,7 +332,7 @@ impl Session {
             open,
         } = &mut self.phase
         else {
-            return Outcome::Going;
+            return SessionStatus::Going;
         };
         if !pulls.is_empty() {
             let places = pulls.iter().take(PARCEL_KEYS_MAX).cloned().collect();
@@ -345,15 +348,15 @@ impl Session {
             *open += 1;
             cx.submit_for(Caller::Tree(self.id), &place, Job::Read);
         } else {
-            self.phase = Phase::Compare;
+            self.phase = SessionPhase::Compare;
         }
-        Outcome::Going
+        SessionStatus::Going
     }
 
     fn ask(&mut self, cx: &mut Cx<'_>, message: TreeMessage) {
         let rpc = RpcId(cx.out.op_key().0);
         let now = cx.now.mono;
-        self.asked = Some(Asked {
+        self.asked = Some(OpenQuestion {
             rpc,
             message: message.clone(),
             sent: now,
@@ -369,7 +372,7 @@ impl Session {
         cx.out.send(self.peer, Class::Bulk, message);
     }
 
-    /// True if this session waits for that answer.
+    /// Returns true if the session waits for the answer with this sender and id.
     pub(super) fn expects(&self, from: NodeId, id: RpcId) -> bool {
         self.peer == from && self.asked.as_ref().is_some_and(|asked| asked.rpc == id)
     }
@@ -379,9 +382,9 @@ impl Session {
         cx: &mut Cx<'_>,
         trees: &mut Trees<'_>,
         answer: TreeMessage,
-    ) -> Outcome {
+    ) -> SessionStatus {
         let Some(asked) = self.asked.take() else {
-            return Outcome::Going;
+            return SessionStatus::Going;
         };
         let now = cx.now.mono;
         let travel = cx.cluster.gossip.round_trip(self.peer);
@@ -393,7 +396,7 @@ impl Session {
                 readiness: TreeReadiness::Ready,
                 differing,
             } => self.descend(trees, &differing),
-            TreeMessage::Sums { readiness, .. } => Outcome::Failed(match readiness {
+            TreeMessage::Sums { readiness, .. } => SessionStatus::Failed(match readiness {
                 TreeReadiness::OtherRing => "the rings differ",
                 TreeReadiness::Building | TreeReadiness::Ready => {
                     "the peer is still loading or building its tree"
@@ -404,7 +407,7 @@ impl Session {
                 more,
                 blind: is_blind,
             } => {
-                if let Phase::Leaves {
+                if let SessionPhase::Leaves {
                     theirs,
                     complete,
                     blind,
@@ -416,27 +419,27 @@ impl Session {
                     *complete = !more;
                     *blind |= is_blind;
                     if stuck {
-                        return Outcome::Failed("the peer cannot list");
+                        return SessionStatus::Failed("the peer cannot list");
                     }
                 }
-                Outcome::Going
+                SessionStatus::Going
             }
             TreeMessage::Pulled { records } => self.merge(cx, records),
             TreeMessage::Pushed { failed } => {
                 self.pushed(failed);
-                Outcome::Going
+                SessionStatus::Going
             }
             TreeMessage::Ask { .. }
             | TreeMessage::AskLeaves { .. }
             | TreeMessage::Pull { .. }
             | TreeMessage::Push { .. }
             | TreeMessage::AskRoots { .. }
-            | TreeMessage::Roots { .. } => Outcome::Failed("an answer of the wrong kind"),
+            | TreeMessage::Roots { .. } => SessionStatus::Failed("an answer of the wrong kind"),
         }
     }
 
     /// Finds the children of the differing parts whose hashes differ from the local ones.
-    fn descend(&mut self, trees: &Trees<'_>, differing: &[Differing]) -> Outcome {
+    fn descend(&mut self, trees: &Trees<'_>, differing: &[Differing]) -> SessionStatus {
         let empty = Trie::default();
         let trie = trees.forest.trie(self.placement).unwrap_or(&empty);
         let domain = trees.layout.domain((self.peer, self.placement));
@@ -457,12 +460,16 @@ impl Session {
         }
         self.leaves.sort_unstable();
         self.leaves.dedup();
-        Outcome::Going
+        SessionStatus::Going
     }
 
-    fn merge(&mut self, cx: &mut Cx<'_>, records: Vec<(RecordKey, ReplicaState, u64)>) -> Outcome {
-        let Phase::Move { pulls, open, .. } = &mut self.phase else {
-            return Outcome::Failed("an answer of the wrong kind");
+    fn merge(
+        &mut self,
+        cx: &mut Cx<'_>,
+        records: Vec<(RecordKey, ReplicaState, u64)>,
+    ) -> SessionStatus {
+        let SessionPhase::Move { pulls, open, .. } = &mut self.phase else {
+            return SessionStatus::Failed("an answer of the wrong kind");
         };
         let before = pulls.len();
         for (place, state, generation) in records {
@@ -490,14 +497,15 @@ impl Session {
             cx.submit_for(Caller::Tree(self.id), &place, job);
         }
         if before == pulls.len() {
-            return Outcome::Failed("the peer has none of the records");
+            return SessionStatus::Failed("the peer has none of the records");
         }
-        Outcome::Going
+        SessionStatus::Going
     }
 
-    /// The replica has merged a pulled record, or read a record for a push.
+    /// Handles the result of a replica job: the merge of a pulled record, or the read of a record
+    /// to push.
     pub(super) fn done(&mut self, address: &RecordKey, done: Done, generation: u64) {
-        let Phase::Move {
+        let SessionPhase::Move {
             parcel,
             parcel_bytes,
             open,
@@ -528,7 +536,7 @@ impl Session {
     }
 
     fn pushed(&mut self, failed: u32) {
-        let Phase::Move {
+        let SessionPhase::Move {
             parcel,
             parcel_bytes,
             ..
@@ -545,19 +553,20 @@ impl Session {
         self.tally.behind = self.tally.behind.saturating_sub(stored);
     }
 
-    /// A page of the local keys has been read. False if this session did not ask for it.
+    /// Handles a page of local keys. Returns false if this session did not request the page.
     pub(super) fn scanned(
         &mut self,
         cx: &mut Cx<'_>,
         trees: &mut Trees<'_>,
         ticket: Ticket,
-        page: (Found<'_>, bool),
+        items: Found<'_>,
+        more: bool,
     ) -> bool {
         let Some((_, mut scan)) = self.own_scan.take_if(|(own, _)| *own == ticket) else {
             return false;
         };
         let hasher = trees.forest.hasher();
-        if let Some(command) = scan.scanned(ticket, page.0, page.1, hasher, &cx.cluster.catalogue) {
+        if let Some(command) = scan.scanned(ticket, items, more, hasher, &cx.cluster.catalogue) {
             self.own_scan = Some((ticket, scan));
             cx.out.scan(Purpose::Trees, command);
             return true;
@@ -565,7 +574,7 @@ impl Session {
         for address in scan.damaged {
             cx.submit_for(Caller::Nobody, &address, Job::Read);
         }
-        if let Phase::Leaves { own, blind, .. } = &mut self.phase {
+        if let SessionPhase::Leaves { own, blind, .. } = &mut self.phase {
             *own = Some(scan.entries);
             *blind |= scan.blind;
         }
@@ -574,6 +583,7 @@ impl Session {
 }
 
 fn patience(cx: &Cx<'_>, peer: NodeId, tries: u32) -> Duration {
-    // The peer syncs a parcel before it answers, and other parcels may be ahead of it.
+    // The timeout is generous: the peer fsyncs pushed records before it answers, and other batches
+    // may be queued first.
     (cx.patience(peer) * 8).max(Duration::from_millis(500)) * (tries + 1)
 }

@@ -1,9 +1,9 @@
-//! The tries and the layout, as sessions and answers use them.
+//! The state that anti-entropy lends to its sessions and answers.
 
 use super::layout::Layout;
 use crate::sync::merkle::forest::Forest;
 
-/// The tries and the layout, borrowed for one step of a session or answer.
+/// This node's Merkle trees, and the ranges that it shares with each peer.
 pub(crate) struct Trees<'a> {
     pub(crate) forest: &'a mut Forest,
     pub(crate) layout: &'a Layout,

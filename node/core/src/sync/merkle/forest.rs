@@ -44,7 +44,7 @@ const PAGE_BYTES: usize = 256 << 10;
 enum Reason {
     /// The leaf has never been scanned.
     First,
-    /// The hash of the leaf was not known after a start, or lacks the records of a new bucket.
+    /// The leaf's hash was not stored before a restart, or lacks the records of a new bucket.
     Unread,
     /// The hash of the leaf may be wrong.
     Doubt,
@@ -60,7 +60,8 @@ struct Scan {
     span: Span,
     /// Where the requested page begins.
     start: Bytes,
-    /// During a search for damage: a span whose first leaf with records cannot be listed.
+    /// During a binary search for a damaged block: the span in which the first unlistable leaf
+    /// lies.
     search: Option<Span>,
     found: Vec<(RecordKey, u64)>,
     /// Keys written since the scan began, with the hashes of their latest states.
@@ -69,7 +70,7 @@ struct Scan {
 
 /// The progress of a scan after a page.
 enum Reach {
-    /// The first leaf is incomplete: read this page next.
+    /// The first leaf has more records. The command reads its next page.
     Further(Command),
     /// All leaves below `end` are complete, except `blind`, which could not be listed.
     Through { end: u32, blind: Option<u32> },
@@ -128,8 +129,8 @@ const fn middle(span: Span) -> u32 {
 
 /// The results of one page.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
-    /// The next page of the same leaves.
+pub(crate) struct PageFindings {
+    /// The command that reads the next page, if the scanned leaves have more records.
     pub(crate) next: Option<Command>,
     /// Number of leaves whose hashes were wrong.
     pub(crate) corrected: u64,
@@ -150,19 +151,20 @@ pub(crate) struct Progress {
 /// The tries, by placement.
 #[derive(Debug)]
 pub(crate) struct Forest {
-    /// The node's data directory, and the number of its starts.
+    /// The uuid of this node's data directory, and its boot counter.
     life: (NodeUuid, u64),
     hasher: Hasher,
     tries: BTreeMap<Placement, Trie>,
     /// The placement of each bucket, which never changes.
     placements: BTreeMap<BucketId, Placement>,
-    /// Leaves that lack the record of an unknown bucket, and the hash of the catalogue without it.
+    /// The leaves with records of a bucket that this node does not know yet, and the catalogue's
+    /// hash at that time. They are rescanned when the catalogue changes.
     strange: Option<(u64, LeafSet)>,
     /// All leaves below this one have been scanned.
     frontier: u32,
     unread: LeafSet,
     doubts: LeafSet,
-    /// The next leaf of the audit.
+    /// The leaf at which the background audit continues.
     cursor: u32,
     scan: Option<Scan>,
     saved: Saved,
@@ -198,12 +200,12 @@ impl Forest {
         self.frontier == LEAVES
     }
 
-    /// True if every hash is known to be right, as far as this node's own writes are concerned.
+    /// Returns true if no leaf waits for a rescan, so that the hashes cover all completed writes.
     pub(crate) fn is_sure(&self) -> bool {
         self.is_built() && !self.has_work() && self.strange.is_none()
     }
 
-    /// True if the current scan has that ticket.
+    /// Returns true if the store command with this ticket belongs to the current scan.
     pub(crate) fn is_waiting_for(&self, ticket: Ticket) -> bool {
         let scan = self.scan.as_ref();
         scan.is_some_and(|scan| scan.ticket == ticket)
@@ -248,8 +250,8 @@ impl Forest {
         u32::try_from(leaves * 1_000_000 / u64::from(LEAVES)).unwrap_or(1_000_000)
     }
 
-    /// Rebuilds the tries if buckets were dropped. If the catalogue has changed, it may now know the
-    /// buckets of records that were left out: scans their leaves again.
+    /// Follows a change of the buckets. Rebuilds the tries if a bucket was dropped, and rescans the
+    /// leaves that held records of an unknown bucket.
     pub(crate) fn learn(&mut self, catalogue: &Catalogue) {
         self.forget_dropped(catalogue);
         let known = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
@@ -268,7 +270,8 @@ impl Forest {
         let before = self.placements.len();
         self.placements.retain(|id, _| !catalogue.is_dropped(*id));
         if self.placements.len() < before {
-            // The sums stay as they are until they are scanned: they equal what is saved.
+            // Keep the leaf hashes until the scan replaces them, because they must equal the hashes
+            // on disk.
             self.unread = LeafSet::default();
             self.doubts = LeafSet::default();
             self.frontier = 0;
@@ -300,7 +303,7 @@ impl Forest {
         Some(placement)
     }
 
-    /// A record has changed: updates its leaf.
+    /// Updates the hash of the leaf that holds a changed record.
     pub(crate) fn changed(&mut self, change: &Change, catalogue: &Catalogue) {
         let Change { location, old, new } = change;
         let address = &location.key;
@@ -316,7 +319,7 @@ impl Forest {
             return;
         }
         if matches!(old, Held::Unreadable) {
-            // The hash that it added while it was readable is unknown.
+            // The record's earlier contribution to the leaf hash is unknown, so rescan the leaf.
             self.doubt(leaf);
         }
         let old = self.hasher.held(address, old);
@@ -328,8 +331,9 @@ impl Forest {
         }
     }
 
-    /// Begins the next scan: of a leaf in doubt, of leaves that were never scanned or, if `audit`,
-    /// of the next leaves of the audit. None if there is nothing to scan.
+    /// Starts the next scan, and returns its first command. Leaves that may be wrong or were never
+    /// scanned come first; with `audit`, the routine audit follows. Returns `None` if there is
+    /// nothing to scan.
     pub(crate) fn begin(&mut self, ticket: Ticket, audit: bool) -> Option<Command> {
         if self.scan.is_some() || self.is_loading() {
             return None;
@@ -360,7 +364,7 @@ impl Forest {
         Some(command)
     }
 
-    /// A page has been read.
+    /// Handles a page of the current scan, and updates the hashes of the leaves that it completes.
     pub(crate) fn scanned(
         &mut self,
         ticket: Ticket,
@@ -368,10 +372,11 @@ impl Forest {
         more: bool,
         replica: &Replica,
         catalogue: &Catalogue,
-    ) -> Progress {
-        // Otherwise an audit would take the sums of a dropped bucket for errors.
+    ) -> PageFindings {
+        // Forget dropped buckets first. Otherwise the audit would report their missing records as
+        // wrong hashes.
         self.forget_dropped(catalogue);
-        let mut progress = Progress::default();
+        let mut progress = PageFindings::default();
         let Some(mut open) = self.scan.take_if(|scan| scan.ticket == ticket) else {
             return progress;
         };
@@ -425,7 +430,7 @@ impl Forest {
         value: &Bytes,
         replica: &Replica,
         catalogue: &Catalogue,
-        told: &mut Progress,
+        told: &mut PageFindings,
     ) {
         let Some(address) = RecordKey::parse(store_key) else {
             return;
@@ -467,7 +472,8 @@ impl Forest {
         }
         let first = first_token(span.first).unwrap_or(u64::MAX);
         let last = first_token(span.end).map_or(u64::MAX, |end| end - 1);
-        // Keys with writes in progress: their last completed state counts, not what the scan read.
+        // For a key with a write in progress, hash its last completed state. The scan may have read
+        // either state.
         for (address, held) in replica.durable(first..=last) {
             let hash = self.hasher.held(address, held);
             states.insert(address.clone(), hash);
@@ -519,11 +525,12 @@ impl Forest {
     /// stored.
     pub(crate) fn differs(
         &self,
-        secret: (&ContextKey, NodeId),
+        secret: &ContextKey,
+        me: NodeId,
         objects: &[(Bytes, Bytes)],
         catalogue: &Catalogue,
     ) -> Option<String> {
-        let mut hasher = Hasher::new(secret.0, secret.1);
+        let mut hasher = Hasher::new(secret, me);
         let mut right: BTreeMap<Placement, Trie> = BTreeMap::new();
         for (store_key, value) in objects {
             let key = RecordKey::parse(store_key)?;

@@ -94,26 +94,29 @@ impl Hasher {
         self.finish()
     }
 
-    /// The hash of a record's bytes. Not part of a leaf: ids of superseded operations count.
+    /// Returns the hash of a record's stored bytes. Unlike a leaf hash, it covers the remembered
+    /// operation ids.
     pub(crate) fn stored(&mut self, store_key: &[u8], record: &[u8]) -> u64 {
         self.begin_other(0, store_key);
         self.scratch.put_slice(record);
         self.finish()
     }
 
-    /// A hash for a damaged record, which only this node can add.
+    /// Returns a hash for a damaged record. It differs on every node, so the record never compares
+    /// as equal.
     pub(crate) fn doubt(&mut self, key: &RecordKey) -> u64 {
         self.begin(key);
         self.finish_as_own()
     }
 
-    /// The same for a leaf in which not even the keys can be read.
+    /// Returns a hash for a leaf whose keys cannot be read. It differs on every node.
     pub(crate) fn doubt_of_leaf(&mut self, leaf: u32) -> u64 {
         self.begin_other(u64::MAX, &leaf.to_le_bytes());
         self.finish_as_own()
     }
 
-    /// A value that differs if leaves are hashed in another way, or in another life of the node.
+    /// Returns a check value for stored leaf hashes. It depends on the hash key, the data directory
+    /// and its boot counter.
     pub(crate) fn life(&mut self, (uuid, boot): (NodeUuid, u64)) -> u64 {
         self.begin_other(boot, &uuid.get().to_le_bytes());
         self.finish_as_own()
@@ -124,7 +127,7 @@ impl Hasher {
         key.bind(|part| self.scratch.put_slice(part));
     }
 
-    /// Starts the hash of something that is no record.
+    /// Starts hashing an input that is not a record. `kind` keeps it apart from other inputs.
     fn begin_other(&mut self, kind: u64, name: &[u8]) {
         self.scratch.clear();
         self.scratch.put_u64_le(kind);
@@ -132,7 +135,7 @@ impl Hasher {
         self.scratch.put_slice(name);
     }
 
-    /// Finishes a hash that no other node has.
+    /// Finishes the hash with this node's id, so that no other node computes the same one.
     fn finish_as_own(&mut self) -> u64 {
         self.scratch.put_u64_le(self.me.get());
         self.finish()

@@ -7,7 +7,7 @@ use crate::storage::trie::Span;
 /// A set of leaves.
 #[derive(Debug, Default)]
 pub(crate) struct LeafSet {
-    /// A bit for each leaf, by the number of its group of 64.
+    /// A bitmap for each group of 64 leaves, by group number.
     groups: BTreeMap<u32, u64>,
     len: usize,
 }
@@ -42,14 +42,14 @@ impl LeafSet {
         }
     }
 
-    /// Removes the members that lie in the span.
+    /// Removes the leaves that lie in the span.
     pub(crate) fn clear(&mut self, span: Span) {
         while let Some(leaf) = self.next(span.first).filter(|leaf| *leaf < span.end) {
             self.remove(leaf);
         }
     }
 
-    /// The first member that is not below `from`.
+    /// Returns the first leaf in the set at or after `from`.
     pub(crate) fn next(&self, from: u32) -> Option<u32> {
         let mut groups = self.groups.range(from / 64..);
         groups.find_map(|(group, bits)| {

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     cluster::buckets::Catalogue,
-    message::sync::{Entry, Holds},
+    message::sync::{Holds, LeafKey},
     replica::Held,
     storage::{Command, Found, RecordKey, Table, Ticket, trie::leaf_of},
 };
@@ -20,13 +20,13 @@ use crate::{
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 512 << 10;
 
-/// The maximum length of a list.
+/// The maximum size of one list of keys.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Room {
     pub(crate) entries: usize,
 }
 
-/// A list in preparation.
+/// A scan that lists the keys and clocks in some Merkle leaves.
 #[derive(Debug)]
 pub(crate) struct LeafScan {
     placement: Placement,
@@ -34,17 +34,17 @@ pub(crate) struct LeafScan {
     /// The leaves to read, in ascending order.
     leaves: Vec<u32>,
     at: usize,
-    pub(crate) entries: Vec<Entry>,
+    pub(crate) entries: Vec<LeafKey>,
     /// True if there are more keys than the list may hold.
     pub(crate) more: bool,
-    /// True if a part could not be listed at all.
+    /// True if damage has kept the store from listing some keys.
     pub(crate) blind: bool,
     /// Unreadable or suspect records.
     pub(crate) damaged: Vec<RecordKey>,
 }
 
 impl LeafScan {
-    /// Begins a list. The caller must pass the command to the store.
+    /// Starts listing keys. The caller must pass the returned command to the store.
     pub(crate) fn start(
         ticket: Ticket,
         placement: Placement,
@@ -82,7 +82,8 @@ impl LeafScan {
         })
     }
 
-    /// A page has been read. Returns the next command, or None when the list is complete.
+    /// Adds a page of the store to the list. Returns the next command, or `None` when the list is
+    /// complete.
     pub(crate) fn scanned(
         &mut self,
         ticket: Ticket,
@@ -140,13 +141,13 @@ impl LeafScan {
             Held::Absent => return,
             Held::Unreadable => Holds::Unreadable,
         };
-        self.entries.push(Entry { place, holds });
+        self.entries.push(LeafKey { place, holds });
     }
 }
 
-/// What has to move to make two lists equal.
+/// The records that two replicas must exchange to become equal.
 #[derive(Debug, Default)]
-pub(crate) struct Difference {
+pub(crate) struct LeafDifference {
     /// Keys for which the peer has versions that we lack.
     pub(crate) pulls: Vec<RecordKey>,
     /// Keys for which we have versions that the peer lacks.
@@ -158,8 +159,8 @@ pub(crate) struct Difference {
 }
 
 /// Compares two lists of the same leaves, both in order.
-pub(crate) fn compare(ours: &[Entry], theirs: &[Entry]) -> Difference {
-    let mut found = Difference::default();
+pub(crate) fn compare(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
+    let mut found = LeafDifference::default();
     let (mut a, mut b) = (ours.iter().peekable(), theirs.iter().peekable());
     loop {
         let order = match (a.peek(), b.peek()) {
@@ -191,9 +192,10 @@ pub(crate) fn compare(ours: &[Entry], theirs: &[Entry]) -> Difference {
     }
 }
 
-/// (pull, push) for one key. A record that the other clock covers is not sent.
-fn directions(our: Option<&Entry>, their: Option<&Entry>) -> (bool, bool) {
-    let readable = |entry: Option<&Entry>| match entry.map(|entry| &entry.holds) {
+/// Returns whether a key has to be pulled, and whether it has to be pushed. A record that the other
+/// node's clock covers is not sent.
+fn directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
+    let readable = |entry: Option<&LeafKey>| match entry.map(|entry| &entry.holds) {
         Some(Holds::Record { clock, hash }) => Some((clock.clone(), *hash)),
         Some(Holds::Unreadable) | None => None,
     };
@@ -220,14 +222,14 @@ mod tests {
         versions::{Actor, Clock, Dot},
     };
 
-    fn entry(key: u8, counters: &[(u8, u64)], hash: u64) -> Entry {
+    fn entry(key: u8, counters: &[(u8, u64)], hash: u64) -> LeafKey {
         let mut clock = Clock::new();
         for (uuid, n) in counters {
             let uuid = NodeUuid::new(u128::from(*uuid));
             let actor = Actor { uuid, epoch: 1 };
             clock.insert(Dot { actor, n: *n });
         }
-        Entry {
+        LeafKey {
             place: RecordKey {
                 token: u64::from(key) << 56,
                 bucket: BucketId(1),
@@ -237,9 +239,9 @@ mod tests {
         }
     }
 
-    fn unreadable(key: u8) -> Entry {
+    fn unreadable(key: u8) -> LeafKey {
         let holds = Holds::Unreadable;
-        Entry {
+        LeafKey {
             holds,
             ..entry(key, &[], 0)
         }

@@ -29,22 +29,18 @@ impl Compactions {
             body: MaintenanceMessage::Compact { begin },
         };
         let deadline = cx.now.mono + cx.limits.status_wait;
-        Survey::start(cx, Self { origin }, (members, &message), deadline)
+        Survey::start(cx, Self { origin }, members, &message, deadline)
     }
 }
 
 impl Question for Compactions {
     type Found = CompactionStatus;
 
-    fn read(&self, message: Message) -> Option<CompactionStatus> {
-        if let Message::Maintenance {
-            body: MaintenanceMessage::Compacting(status),
-            ..
-        } = message
-        {
-            return Some(*status);
-        }
-        None
+    fn read_maintenance(answer: MaintenanceMessage) -> Option<CompactionStatus> {
+        let MaintenanceMessage::Compacting(status) = answer else {
+            return None;
+        };
+        Some(*status)
     }
 
     fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], mut found: BTreeMap<NodeId, Self::Found>) {

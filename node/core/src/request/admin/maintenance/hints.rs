@@ -33,22 +33,18 @@ impl AllHints {
             body: HintMessage::Count,
         };
         let deadline = cx.now.mono + cx.limits.status_wait;
-        Survey::start(cx, Self { origin }, (nodes, &message), deadline)
+        Survey::start(cx, Self { origin }, nodes, &message, deadline)
     }
 }
 
 impl Question for AllHints {
     type Found = (bool, Vec<(NodeId, HintTotals)>);
 
-    fn read(&self, message: Message) -> Option<Self::Found> {
-        if let Message::Hint {
-            body: HintMessage::Counted { complete, kept },
-            ..
-        } = message
-        {
-            return Some((complete, kept));
-        }
-        None
+    fn read_hint(answer: HintMessage) -> Option<Self::Found> {
+        let HintMessage::Counted { complete, kept } = answer else {
+            return None;
+        };
+        Some((complete, kept))
     }
 
     fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, Self::Found>) {

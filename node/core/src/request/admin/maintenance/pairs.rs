@@ -55,29 +55,20 @@ impl RepairStatus {
             body: TreeMessage::AskRoots { compare },
         };
         let deadline = cx.now.mono + cx.limits.status_wait;
-        Survey::start(
-            cx,
-            Self { origin, placement },
-            (members, &message),
-            deadline,
-        )
+        Survey::start(cx, Self { origin, placement }, members, &message, deadline)
     }
 }
 
 impl Question for RepairStatus {
     type Found = Roots;
 
-    fn read(&self, message: Message) -> Option<Roots> {
-        let Message::Tree {
-            body:
-                TreeMessage::Roots {
-                    ready,
-                    hints,
-                    generation,
-                    pairs,
-                },
-            ..
-        } = message
+    fn read_tree(answer: TreeMessage) -> Option<Roots> {
+        let TreeMessage::Roots {
+            ready,
+            hints,
+            generation,
+            pairs,
+        } = answer
         else {
             return None;
         };

@@ -23,7 +23,7 @@ use crate::{
     request::admin::status,
     runtime::{
         context::{Cx, Origin},
-        operation::{Answer, Flow, Operation},
+        operation::{Flow, Operation},
     },
     storage::RecordKey,
 };
@@ -259,19 +259,19 @@ impl Operation for VerifyOp {
         Flow::Until(self.again.min(self.deadline))
     }
 
-    fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: Answer) -> Flow {
-        if let Answer::Other(message) = answer
-            && let Message::Maintenance {
-                body:
-                    MaintenanceMessage::Inspected {
-                        look,
-                        records,
-                        bytes,
-                        next,
-                        blind_until,
-                    },
-                ..
-            } = *message
+    fn on_maintenance(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        answer: MaintenanceMessage,
+    ) -> Flow {
+        if let MaintenanceMessage::Inspected {
+            look,
+            records,
+            bytes,
+            next,
+            blind_until,
+        } = answer
             && self.asked.contains(&from)
             && !self.resting
             && look == self.look

@@ -1,14 +1,15 @@
-//! Keeps the sums of the leaves on disk, so that a start does not have to read the records.
+//! Keeps the hashes (sums) of the Merkle leaves on disk, so that a restart does not have to read
+//! the records.
 //!
 //! Every write of a record carries the new sum of its leaf in the same batch. If that sum is not
 //! certain, it carries *unknown*: another record of the leaf is being written, which may still be
 //! refused, or the leaf itself is in doubt. Such leaves are saved soon after the writes have ended.
 //! If the process ends before that, the next one reads the records of these leaves again.
 //!
-//! So on disk, every leaf is right or unknown after every batch, and it does not matter where a
-//! crash cuts. A *seal* says so. Then all records are read if it is missing, as after records were
-//! moved without their leaves. Each process renews it: if the last one did not, it was a release that
-//! changes records without their leaves.
+//! So after every batch, each leaf on disk is either correct or marked unknown, whenever the
+//! process crashes. A stored marker, the *seal*, states that this holds. Without a seal, for
+//! example after a quarantine has moved records, a restart scans all records. Each process renews
+//! the seal, and trusts only its own or its predecessor's.
 //!
 //! In memory, each leaf has the sums that are on disk, except the *outdated* leaves. That also holds
 //! before the first scan is complete, so the scan saves only what it has changed.
@@ -32,22 +33,23 @@ use crate::{
 const PAGE_BYTES: usize = 256 << 10;
 
 impl Forest {
-    /// True until all sums on disk have been read. Writes go on meanwhile.
+    /// Returns true until the stored leaf hashes are loaded. Writes continue meanwhile.
     pub(crate) const fn is_loading(&self) -> bool {
         self.saved.load.is_some()
     }
 
-    /// True while a page of the sums is being read.
+    /// Returns true while a page of stored leaf hashes is being read.
     pub(super) const fn awaits_page(&self) -> bool {
         matches!(self.saved.load, Some((_, Some(_))))
     }
 
-    /// True if the load waits for the page with that ticket.
+    /// Returns true if this ticket belongs to the read of stored leaf hashes.
     pub(crate) fn loads(&self, ticket: Ticket) -> bool {
         matches!(self.saved.load, Some((_, Some(asked))) if asked == ticket)
     }
 
-    /// Requests the next page of the sums. None if it was requested already.
+    /// Returns the command that reads the next page of stored leaf hashes. `None` if a read is in
+    /// progress.
     pub(crate) fn load(&mut self, ticket: Ticket) -> Option<Command> {
         let (start, asked) = self.saved.load.as_mut()?;
         if asked.is_some() {
@@ -64,7 +66,7 @@ impl Forest {
         })
     }
 
-    /// A page of the sums has been read.
+    /// Loads a page of stored leaf hashes into the tries.
     pub(crate) fn loaded(&mut self, items: Found<'_>, more: bool, catalogue: &Catalogue) {
         for (key, value) in items.iter().flatten() {
             match trees::parse(key, value) {
@@ -73,7 +75,8 @@ impl Forest {
                         let id = BucketId(id);
                         Some((id, catalogue.placement(id)?))
                     });
-                    // None if a bucket was dropped: the sums still include its records.
+                    // A dropped bucket voids the seal, because the stored hashes still include its
+                    // records.
                     self.saved.sealed = replicas.collect();
                 }
                 Some(Item::Leaf(leaf, sums)) if leaf < LEAVES => {
@@ -96,7 +99,7 @@ impl Forest {
             return;
         }
         if last.is_err() {
-            // It is not known which leaves are on disk, so save all of them.
+            // The stored hashes cannot be trusted, so all leaves have to be stored again.
             self.saved.sealed = None;
             (0..LEAVES).for_each(|leaf| self.saved.outdated.insert(leaf));
         }
@@ -107,7 +110,7 @@ impl Forest {
         };
         self.placements.clone_from(sealed);
         self.frontier = LEAVES;
-        // No peer may take an unknown leaf for equal.
+        // Give each unknown leaf a hash that no peer can have, so that it never compares as equal.
         let mut next = self.unread.next(0);
         while let Some(leaf) = next {
             let sum = self.hasher.doubt_of_leaf(leaf);
@@ -118,7 +121,7 @@ impl Forest {
         }
     }
 
-    /// Whether a seal is of this process or of the last one.
+    /// Returns true if this process, or the one before it, wrote the seal.
     fn is_current(&mut self, check: u64) -> bool {
         let (uuid, boot) = self.life;
         let lives = [(uuid, boot), (uuid, boot.saturating_sub(1))];
@@ -127,7 +130,7 @@ impl Forest {
             .any(|life| self.hasher.life(life) == check)
     }
 
-    /// A write of a record is about to go to the store: adds the sum that its leaf will have.
+    /// Adds the new hash of a record's leaf to the batch that writes the record.
     pub(crate) fn writing(
         &mut self,
         ticket: Ticket,
@@ -158,8 +161,8 @@ impl Forest {
         writes.push(trees::leaf(leaf, sums));
     }
 
-    /// What a write adds to the sum of its leaf, and for which placement. None if the sum after it is
-    /// uncertain.
+    /// Returns how a write changes the hash of its leaf, and in which trie. `None` if the resulting
+    /// hash is uncertain.
     fn certain_change(
         &mut self,
         ticket: Ticket,
@@ -190,15 +193,15 @@ impl Forest {
             && !strange.is_some_and(|(_, leaves)| leaves.contains(leaf))
     }
 
-    /// The writes that bring outdated leaves up to date, and the seal if it is due. None if there
-    /// is nothing to save, or if a batch is on its way.
+    /// Returns the writes that store outdated leaf hashes, and the seal if it is due. `None` if
+    /// there is nothing to store, or if the previous batch is still being written.
     pub(crate) fn save(&mut self, replica: &Replica) -> Option<Vec<Write>> {
         if self.is_loading() || self.saved.saving.is_some() {
             return None;
         }
         let sealed = self.saved.sealed.as_ref();
-        // A seal stays true while buckets are only added. The first one, and one after a bucket was
-        // dropped, must wait until no leaf is left that is neither right nor unknown.
+        // A seal stays valid while buckets are only added. The first seal, and the first after a
+        // drop, must wait until every leaf on disk is correct or marked unknown.
         let holds = sealed.is_some_and(|sealed| {
             let mut buckets = sealed.keys();
             buckets.all(|id| self.placements.contains_key(id))
@@ -240,7 +243,8 @@ impl Forest {
         Some(writes)
     }
 
-    /// The last batch of [`save`](Self::save) is on disk, or was refused.
+    /// Handles the end of the last batch from [`save`](Self::save). `is_stored` is false if the
+    /// disk was full.
     pub(crate) fn saved(&mut self, is_stored: bool) {
         let Some(saving) = self.saved.saving.take() else {
             return;

@@ -1,4 +1,4 @@
-//! What a node knows about the sums of its leaves on disk (`persistence`).
+//! Tracks which Merkle leaf hashes are on disk. `persistence` reads and writes them.
 
 use std::collections::BTreeMap;
 
@@ -7,25 +7,27 @@ use quorate_ring::Placement;
 
 use crate::{message::BucketId, storage::Ticket, sync::merkle::leaf_set::LeafSet};
 
-/// Number of leaves that one batch saves, and that one page has.
+/// Maximum number of leaf hashes in one write, and in one page that is read.
 pub(crate) const BATCH_LEAVES: usize = 4_096;
 
-/// What is known about the sums on disk.
+/// The state of the leaf hashes on disk.
 #[derive(Debug)]
 pub(super) struct Saved {
-    /// The next page of the sums, and its ticket if it was requested. None once all are loaded.
+    /// The start of the next page of leaf hashes to load, and its ticket while it is being read.
+    /// `None` once all are loaded.
     pub(super) load: Option<(Bytes, Option<Ticket>)>,
-    /// The buckets that the seal names. None if there is no seal.
+    /// The buckets that the stored hashes cover, as listed in the seal (see `persistence`). `None`
+    /// without a seal.
     pub(super) sealed: Option<BTreeMap<BucketId, Placement>>,
-    /// Whether this process has written a seal.
+    /// True once this process has renewed the marker that declares the stored hashes valid.
     pub(super) is_renewed: bool,
     /// Leaves whose sums on disk are unknown, or differ from those in memory.
     pub(super) outdated: LeafSet,
-    /// The batch on its way to the disk.
+    /// The batch of leaf hashes that is being written.
     pub(super) saving: Option<Saving>,
 }
 
-/// A batch that saves leaves.
+/// A batch of leaf hashes that is being written.
 #[derive(Debug)]
 pub(super) struct Saving {
     pub(super) leaves: Vec<u32>,
@@ -45,8 +47,8 @@ impl Default for Saved {
 }
 
 impl Saved {
-    /// True if the sums on disk may include records of this bucket: a seal must name it. Otherwise
-    /// the next process would not notice that the bucket was dropped.
+    /// Returns true if the stored leaf hashes may include records of this bucket. The seal must
+    /// list such a bucket, or the next process would not notice that the bucket was dropped.
     pub(super) fn may_include(&self, bucket: BucketId) -> bool {
         let next = self.saving.as_ref().and_then(|saving| saving.seal.as_ref());
         let mut seals = self.sealed.iter().chain(next);

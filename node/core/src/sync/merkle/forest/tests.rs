@@ -152,7 +152,7 @@ impl Bench {
     }
 
     /// Reads one page. `between` runs after the page was read and before it arrives.
-    fn page(&mut self, command: Command, between: impl FnOnce(&mut Self)) -> Progress {
+    fn page(&mut self, command: Command, between: impl FnOnce(&mut Self)) -> PageFindings {
         let Command::Scan {
             ticket,
             start,
@@ -196,8 +196,9 @@ impl Bench {
             .disk
             .scan(&Bytes::new(), &Bytes::new(), usize::MAX)
             .unwrap();
-        let secret = (&self.secret, NodeId::new(1));
-        let differs = self.forest.differs(secret, &items, &self.catalogue);
+        let differs = self
+            .forest
+            .differs(&self.secret, NodeId::new(1), &items, &self.catalogue);
         assert_eq!(differs, None);
     }
 }

@@ -1,0 +1,653 @@
+//! At least one message of each kind, with every shape that its fields can take.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_gossip::{Kind, Message as Gossip, State, Update};
+use quorate_ring::{NodeId, NodeUuid, Placement, RingEpoch};
+use quorate_wire::{
+    CompactionStatus, Condition, ErrorBody, ErrorCode, Limit, NodeStatus, Response, WriteRequest,
+};
+
+use crate::{
+    identity::{
+        Incarnations,
+        table::{Announcement, KnownIncarnation, Opinion},
+    },
+    message::{gc::*, hint::*, maintenance::*, ring::*, strong::*, sync::*, *},
+    rebalance::paxos::{Ballot, Vote},
+    storage::{RecordKey, trie::Prefix},
+    versions::{Actor, Clock, Dot, Stamp, strong::Round},
+};
+
+const ID: RpcId = RpcId(0x0102);
+const KEY: Bytes = Bytes::from_static(b"key");
+const VALUE: Bytes = Bytes::from_static(b"value");
+const RECORD: Bytes = Bytes::from_static(b"\x00record");
+
+/// Returns all samples, in the order of `golden.txt`.
+pub(super) fn samples() -> Vec<Message> {
+    let heartbeats = vec![
+        Message::Heartbeat { id: ID },
+        Message::HeartbeatAnswer { id: ID, wall_ms: 7 },
+    ];
+    [
+        hot(),
+        digest().to_vec(),
+        rare(),
+        gossip(),
+        greetings(),
+        heartbeats,
+        hint(),
+        sync(),
+        maintenance(),
+        ring(),
+        gc(),
+        strong(),
+    ]
+    .concat()
+}
+
+fn key(token: u64) -> RecordKey {
+    RecordKey::new(token, BucketId(1), KEY)
+}
+
+fn update(node: u64, state: State) -> Update {
+    Update {
+        node: NodeId::new(node),
+        uuid: NodeUuid::new(0xabcd),
+        boot: 2,
+        incarnation: 5,
+        state,
+    }
+}
+
+fn write() -> WriteRequest {
+    WriteRequest {
+        bucket: "default".to_owned(),
+        key: KEY,
+        value: Some(Bytes::from_static(b"value")),
+        context: Some(Bytes::from_static(b"context")),
+        w: Some(2),
+        pw: Some(0),
+        sloppy: Some(true),
+        op_id: Bytes::from_static(&[7; 16]),
+        retry: true,
+        issued_ms: 0,
+        ttl_ms: Some(60_000),
+        condition: Condition::IfMatch,
+        timeout_ms: 5_000,
+        ..WriteRequest::default()
+    }
+}
+
+fn digest() -> [Message; 2] {
+    let ask = Message::Fetch {
+        id: ID,
+        epoch: RingEpoch::FIRST,
+        key: key(3),
+        full_max: Some(4_096),
+    };
+    let answer = Message::Fetched {
+        id: ID,
+        state: ReplicaState::Present(RECORD),
+        suspect: false,
+        digest: true,
+        generation: 0,
+        accepted: false,
+    };
+    [ask, answer]
+}
+
+fn hot() -> Vec<Message> {
+    let verdicts = [
+        Verdict::Durable,
+        Verdict::Stored,
+        Verdict::Overloaded(Limit::StoreQueueBytes),
+        Verdict::Failed("poisoned".to_owned()),
+    ];
+    let states = [
+        ReplicaState::Absent,
+        ReplicaState::Present(RECORD),
+        ReplicaState::Unreadable,
+    ];
+    let mut all = vec![
+        Message::Replicate {
+            id: ID,
+            epoch: RingEpoch::FIRST,
+            key: key(u64::MAX),
+            record: RECORD,
+            generation: 0,
+        },
+        Message::Fetch {
+            id: ID,
+            epoch: RingEpoch::FIRST,
+            key: key(3),
+            full_max: None,
+        },
+    ];
+    all.extend(verdicts.map(|verdict| Message::Replicated { id: ID, verdict }));
+    all.extend(states.map(|state| Message::Fetched {
+        id: ID,
+        suspect: state == ReplicaState::Absent,
+        state,
+        digest: false,
+        generation: 0,
+        accepted: false,
+    }));
+    all
+}
+
+fn rare() -> Vec<Message> {
+    let error = ErrorBody::new(ErrorCode::Conflict, "no");
+    let report = Message::StatusReport {
+        id: ID,
+        status: Box::new(NodeStatus {
+            name: "n1".to_owned(),
+            weight: 4,
+            ..NodeStatus::default()
+        }),
+    };
+    vec![
+        Message::Forward(ForwardRequest {
+            id: ID,
+            principal: Principal {
+                name: "ann".to_owned(),
+                role: Role::Write,
+            },
+            budget: Duration::from_millis(4_999),
+            write: write(),
+            is_fallback: false,
+            generation: 0,
+        }),
+        Message::Forwarded {
+            id: ID,
+            response: Response::Error(error),
+        },
+        Message::Scan(ScanRequest {
+            id: ID,
+            epoch: RingEpoch::new(0),
+            bucket: BucketId(1),
+            first: 0,
+            last: u64::MAX,
+            after: Some(key(9)),
+            prefix: Bytes::from_static(b"k"),
+            limit: 100,
+        }),
+        Message::Scanned {
+            id: ID,
+            items: vec![ScannedKey {
+                key: key(9),
+                record: RECORD,
+            }],
+            end: Some(key(9)),
+            error: None,
+        },
+        Message::Scanned {
+            id: ID,
+            items: Vec::new(),
+            end: None,
+            error: Some("unreadable".to_owned()),
+        },
+        Message::Members {
+            members: Bytes::from_static(b"members"),
+        },
+        Message::Status { id: ID },
+        report,
+    ]
+}
+
+fn gossip() -> Vec<Message> {
+    let message = |kind, updates| {
+        Message::Gossip(Gossip {
+            kind,
+            me: update(1, State::Up),
+            updates,
+        })
+    };
+    let request = Kind::PingRequest {
+        number: 8,
+        target: NodeId::new(2),
+    };
+    let page = Kind::Push {
+        first: NodeId::new(1),
+        last: NodeId::new(9),
+    };
+    vec![
+        message(Kind::Ping(8), Vec::new()),
+        message(Kind::Ack(8), vec![update(2, State::Suspect)]),
+        message(request, vec![update(3, State::Down)]),
+        message(Kind::Nack(8), Vec::new()),
+        message(page, vec![update(2, State::Up)]),
+        message(Kind::Pull, vec![update(2, State::Down)]),
+    ]
+}
+
+fn greetings() -> Vec<Message> {
+    let incarnations = Incarnations::default().and(0x11).and(0x22);
+    let (uuid, boot) = (NodeUuid::new(0xabcd), 2);
+    let who = Announcement {
+        uuid,
+        boot,
+        incarnations,
+    };
+    let known = KnownIncarnation {
+        node: NodeId::new(3),
+        uuid: NodeUuid::new(0xef),
+        number: 7,
+        mark: 8,
+        cloned: true,
+    };
+    let announce = |left, heard| Message::Announce { who, left, heard };
+    vec![
+        announce(None, Vec::new()),
+        announce(Some(NodeUuid::new(1)), vec![known]),
+        Message::Announced(AnnounceAnswer {
+            uuid,
+            number: 2,
+            mark: 0x22,
+            opinion: Opinion::Refused,
+            epoch: RingEpoch::new(4),
+            counts: false,
+        }),
+        Message::Announced(AnnounceAnswer {
+            uuid,
+            number: 3,
+            mark: 0x33,
+            opinion: Opinion::Welcome,
+            epoch: RingEpoch::new(5),
+            counts: true,
+        }),
+    ]
+}
+
+const fn empty_page(error: Option<String>, generations: Vec<(u8, u64)>) -> RingMessage {
+    RingMessage::Page {
+        after: Bytes::new(),
+        items: Vec::new(),
+        next: Bytes::new(),
+        error,
+        share: 0,
+        generations,
+    }
+}
+
+pub(super) fn place() -> RecordKey {
+    RecordKey {
+        token: u64::MAX,
+        bucket: BucketId(1),
+        key: KEY,
+    }
+}
+
+fn report() -> PairReport {
+    PairReport {
+        peer: NodeId::new(2),
+        placement: Placement::new(3),
+        root: 4,
+        leads: true,
+        generation: 5,
+        agreed_ms_ago: Some(6),
+        behind_keys: 7,
+        moved_keys: 8,
+        moved_bytes: 9,
+        trouble: "t".to_owned(),
+    }
+}
+
+fn gc() -> Vec<Message> {
+    let epoch = RingEpoch::FIRST;
+    let place = RecordKey {
+        token: u64::MAX,
+        bucket: BucketId(1),
+        key: Bytes::from_static(b"key"),
+    };
+    let candidate = |goal| Candidate {
+        place: place.clone(),
+        digest: 1 << 64 | 2,
+        goal,
+    };
+    let (slot, generation) = (255, 1 << 32);
+    let bodies = [
+        GcMessage::Vote {
+            epoch,
+            slot,
+            candidates: vec![candidate(Goal::Collect), candidate(Goal::Compact)],
+        },
+        GcMessage::Voted {
+            readiness: GcReadiness::Good,
+            generation,
+            agreed: vec![true, false],
+        },
+        GcMessage::Fence {
+            epoch,
+            slot,
+            generation,
+        },
+        GcMessage::Fenced {
+            readiness: GcReadiness::Hints,
+        },
+        GcMessage::Commit {
+            epoch,
+            slot,
+            generation,
+            candidates: vec![candidate(Goal::Collect)],
+        },
+        GcMessage::Committed { done: 1 },
+        GcMessage::Behind { slot, generation },
+    ];
+    let id = ID;
+    bodies.map(|body| Message::Gc { id, body }).to_vec()
+}
+
+fn hint() -> Vec<Message> {
+    let key = RecordKey::new(u64::MAX, BucketId(1), "key".into());
+    let epoch = RingEpoch::new(1);
+    let (uuid, owner) = (NodeUuid::new(0xabcd), NodeId::new(2));
+    let mut clock = Clock::new();
+    let actor = Actor { uuid, epoch: 3 };
+    clock.insert(Dot { actor, n: 5 });
+    let kept = HintTotals {
+        count: 3,
+        bytes: 4,
+        oldest_ms: 5,
+        per_minute: 6,
+        trouble: "t".to_owned(),
+    };
+    let bodies = vec![
+        HintMessage::Store {
+            epoch,
+            key: key.clone(),
+            owner,
+            record: RECORD,
+            generation: 9,
+        },
+        HintMessage::Deliver {
+            epoch,
+            key: key.clone(),
+            record: RECORD,
+            generation: 9,
+        },
+        HintMessage::Delivered {
+            verdict: Verdict::Durable,
+            clock,
+        },
+        HintMessage::Delivered {
+            verdict: Verdict::Overloaded(Limit::DiskFull),
+            clock: Clock::new(),
+        },
+        HintMessage::Ask { key },
+        HintMessage::Held {
+            complete: true,
+            hints: vec![(owner, RECORD)],
+            generation: 9,
+        },
+        HintMessage::Count,
+        HintMessage::Counted {
+            complete: false,
+            kept: vec![(owner, kept)],
+        },
+    ];
+    let id = ID;
+    let message = |body| Message::Hint { id, body };
+    bodies.into_iter().map(message).collect()
+}
+
+fn maintenance() -> Vec<Message> {
+    let seen = |hash, suspect| Seen {
+        place: RecordKey {
+            token: u64::MAX,
+            bucket: BucketId(1),
+            key: Bytes::from_static(b"key"),
+        },
+        hash,
+        suspect,
+    };
+    let progress = ScrubProgress {
+        wished: 2,
+        fulfilled: 1,
+        passes: 3,
+        running: true,
+        reached_millionths: 500_000,
+        records: 4,
+        bytes: 5,
+        damaged: 6,
+        ended_ms_ago: Some(7),
+    };
+    let bodies = [
+        MaintenanceMessage::Scrub { begin: true },
+        MaintenanceMessage::Scrubbing(progress),
+        MaintenanceMessage::Inspect {
+            first: Bytes::from_static(b"f"),
+            end: Bytes::new(),
+            look: 2,
+        },
+        MaintenanceMessage::Inspected {
+            look: 2,
+            records: vec![seen(Some(9), false), seen(None, false), seen(Some(0), true)],
+            bytes: 10,
+            next: Bytes::from_static(b"n"),
+            blind_until: Bytes::from_static(b"b"),
+        },
+        MaintenanceMessage::Drain { on: true },
+        MaintenanceMessage::Drained { on: false },
+        MaintenanceMessage::ListQuarantine {
+            first: Bytes::from_static(b"f"),
+        },
+        MaintenanceMessage::QuarantinePage {
+            records: vec![(Bytes::from_static(b"k"), Bytes::from_static(b"v"))],
+            next: Bytes::from_static(b"n"),
+        },
+        MaintenanceMessage::Discard {
+            keys: vec![Bytes::from_static(b"k"), Bytes::from_static(b"l")],
+        },
+        MaintenanceMessage::Discarded { count: 2 },
+        MaintenanceMessage::Compact { begin: true },
+        MaintenanceMessage::Compacting(Box::new(CompactionStatus {
+            wished: 2,
+            fulfilled: 1,
+            percent: 3,
+            disk_bytes: 4,
+            failure: Some("f".to_owned()),
+            ..CompactionStatus::default()
+        })),
+    ];
+    let id = ID;
+    bodies
+        .map(|body| Message::Maintenance { id, body })
+        .to_vec()
+}
+
+fn ring() -> Vec<Message> {
+    let epoch = RingEpoch::new(7);
+    let ballot = |round| Ballot {
+        round,
+        uuid: 1 << 64 | 2,
+        boot: 3,
+    };
+    let voted = |vote| RingMessage::Voted {
+        epoch,
+        ballot: ballot(4),
+        vote,
+    };
+    let progress = Progress {
+        epoch: 7,
+        uuid: 1 << 64 | 2,
+        staged: 3,
+        done: 4,
+        total: 5,
+        bytes: 6,
+        disk_bytes: 7,
+        disk_free: 8,
+        clean: true,
+        draining: false,
+    };
+    let item = |generation| Item {
+        key: RecordKey::new(u64::MAX, BucketId(1), "key".into()),
+        record: Bytes::from_static(b"\x00record"),
+        generation,
+    };
+    let messages = [
+        RingMessage::Prepare {
+            epoch,
+            ballot: ballot(4),
+        },
+        RingMessage::Propose {
+            epoch,
+            ballot: ballot(4),
+            value: VALUE,
+        },
+        voted(Vote::Promise(None)),
+        voted(Vote::Promise(Some((ballot(3), VALUE)))),
+        voted(Vote::Accepted),
+        voted(Vote::Refused(ballot(5))),
+        RingMessage::ClusterConfig(VALUE),
+        RingMessage::Stale(VALUE),
+        RingMessage::Want,
+        RingMessage::Confirm { epoch },
+        RingMessage::Confirmed,
+        RingMessage::Beat(progress),
+        RingMessage::Staged(VALUE),
+        RingMessage::StagedIs(9),
+        RingMessage::Pull(PullRequest {
+            epoch,
+            first: 1,
+            last: u64::MAX,
+            after: VALUE,
+            held: Vec::new(),
+        }),
+        RingMessage::Pull(PullRequest {
+            epoch,
+            first: 0,
+            last: 1,
+            after: Bytes::new(),
+            held: Vec::new(),
+        }),
+        RingMessage::Page {
+            after: VALUE,
+            items: vec![item(0), item(9)],
+            next: Bytes::from_static(b"next"),
+            error: None,
+            share: 500,
+            generations: Vec::new(),
+        },
+        empty_page(Some("no".to_owned()), Vec::new()),
+        RingMessage::Pull(PullRequest {
+            epoch,
+            first: 0,
+            last: 1,
+            after: Bytes::new(),
+            held: vec![1, u64::MAX],
+        }),
+        empty_page(None, vec![(3, 9)]),
+    ];
+    let id = ID;
+    messages
+        .map(|message| Message::Ring { id, message })
+        .to_vec()
+}
+
+fn strong() -> Vec<Message> {
+    let epoch = RingEpoch::new(7);
+    let key = RecordKey::new(u64::MAX, BucketId(1), "key".into());
+    let record = Bytes::from_static(b"\x00record");
+
+    let round = Round {
+        stamp: Stamp::new(7 << 32 | 1),
+        actor: Actor {
+            uuid: NodeUuid::new(1 << 64 | 2),
+            epoch: 3,
+        },
+    };
+    let messages = [
+        StrongMessage::Prepare {
+            epoch,
+            key: key.clone(),
+            round,
+        },
+        StrongMessage::Promised {
+            record: record.clone(),
+            generation: 0,
+        },
+        StrongMessage::Accept {
+            epoch,
+            key,
+            record,
+            generation: 1 << 32,
+        },
+        StrongMessage::Accepted { round, n: 4 },
+        StrongMessage::Refused { promised: round },
+    ];
+    let id = ID;
+    messages.map(|body| Message::Strong { id, body }).to_vec()
+}
+
+fn sync() -> Vec<Message> {
+    let prefix = Prefix::new(8, 3).unwrap();
+    let mut clock = Clock::new();
+    let uuid = NodeUuid::new(7);
+    let actor = Actor { uuid, epoch: 2 };
+    clock.insert(Dot { actor, n: 5 });
+    let epoch = RingEpoch::FIRST;
+    let entry = |holds| LeafKey {
+        place: place(),
+        holds,
+    };
+    let bodies = [
+        TreeMessage::Ask {
+            epoch,
+            placement: Placement::new(3),
+            branches: vec![Branch { prefix, sum: 9 }],
+            doubtful: vec![1],
+        },
+        TreeMessage::Sums {
+            readiness: TreeReadiness::Ready,
+            differing: vec![Differing {
+                prefix,
+                sums: vec![0, u64::MAX],
+            }],
+        },
+        TreeMessage::AskLeaves {
+            epoch,
+            placement: Placement::new(3),
+            leaves: vec![4],
+            after: Some(place()),
+        },
+        TreeMessage::Leaves {
+            entries: vec![
+                entry(Holds::Record { clock, hash: 6 }),
+                entry(Holds::Unreadable),
+            ],
+            more: true,
+            blind: false,
+        },
+        TreeMessage::Pull {
+            places: vec![place()],
+        },
+        TreeMessage::Pulled {
+            records: vec![
+                (place(), ReplicaState::Present(RECORD), 0),
+                (place(), ReplicaState::Absent, 0),
+                (place(), ReplicaState::Unreadable, 0),
+            ],
+        },
+        TreeMessage::Push {
+            records: vec![(place(), RECORD, 0)],
+        },
+        TreeMessage::Pushed { failed: 1 },
+        TreeMessage::AskRoots { compare: true },
+        TreeMessage::Roots {
+            ready: true,
+            hints: 1,
+            generation: 2,
+            pairs: vec![report()],
+        },
+        TreeMessage::Leaves {
+            entries: Vec::new(),
+            more: false,
+            blind: true,
+        },
+    ];
+    let id = ID;
+    bodies.map(|body| Message::Tree { id, body }).to_vec()
+}
