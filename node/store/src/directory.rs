@@ -1,7 +1,7 @@
 //! A node's data directory: its lock, its format, and its files.
 //!
 //! ```text
-//! DIR/FORMAT             "quorate data 1"; checked before anything else is read
+//! DIR/FORMAT             "quorate store 1"; checked before anything else is read
 //! DIR/lock               locked while a process uses the directory
 //! DIR/mark               the number of the last durable commit, see `mark`
 //! DIR/engine/            the engine's own files
@@ -18,15 +18,18 @@
 )]
 
 use std::{
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, File, OpenOptions, Permissions, TryLockError},
     io::{self, Write},
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
 
-/// The format that this version writes, and the newest that it can read.
+/// The format of data directories that this version reads and writes.
 pub const FORMAT: u32 = 1;
 
-const FORMAT_PREFIX: &str = "quorate data ";
+const FORMAT_PREFIX: &str = "quorate store ";
+/// The marker of development builds. Their formats have the same version numbers, and other bytes.
+const DEVELOPMENT_PREFIX: &str = "quorate data ";
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +40,18 @@ pub enum OpenError {
         /// The directory.
         dir: PathBuf,
     },
-    /// A newer version of Quorate wrote it.
+    /// A development build wrote the directory, in formats that no release reads.
+    #[error(
+        "the data directory {} was written by an earlier build, in a format that this version does not \
+         read, and is unchanged. To move the data, run `quorate backup` with the build that wrote it, \
+         start a new cluster on empty directories, then run `quorate restore`",
+        dir.display()
+)]
+    Older {
+        /// The directory.
+        dir: PathBuf,
+    },
+    /// A newer version of Quorate wrote the directory.
     #[error(
         "the data directory {} has format {found}, this version reads up to {FORMAT}",
         dir.display()
@@ -86,6 +100,8 @@ impl Directory {
     /// Creates the directory if necessary, locks it, and checks its format.
     pub(super) fn open(path: &Path) -> Result<Self, OpenError> {
         let io = |error: io::Error| OpenError::io(path, &error);
+        // The first check comes before the lock file is created, so that a refusal changes nothing.
+        has_format(path)?;
         fs::create_dir_all(path).map_err(io)?;
         let lock_path = path.join("lock");
         let lock = OpenOptions::new()
@@ -107,7 +123,10 @@ impl Directory {
             path: path.to_owned(),
             _lock: lock,
         };
-        directory.check_format()?;
+        // Another process may have created the directory before this one got the lock.
+        if !has_format(path)? {
+            directory.write_format().map_err(io)?;
+        }
         Ok(directory)
     }
 
@@ -152,53 +171,53 @@ impl Directory {
         File::open(&self.path)?.sync_all()
     }
 
-    fn check_format(&self) -> Result<(), OpenError> {
-        let path = self.path.join("FORMAT");
-        let foreign = |reason: &str| OpenError::Foreign {
-            dir: self.path.clone(),
-            reason: reason.to_owned(),
-        };
-        match fs::read_to_string(&path) {
-            Ok(text) => {
-                let number = text.strip_prefix(FORMAT_PREFIX).map(str::trim_end);
-                let found: u32 = number
-                    .and_then(|number| number.parse().ok())
-                    .ok_or_else(|| foreign("its FORMAT file makes no sense"))?;
-                if found > FORMAT {
-                    return Err(OpenError::Newer {
-                        dir: self.path.clone(),
-                        found,
-                    });
-                }
-                Ok(())
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if self.engine().exists() || self.mark().exists() {
-                    return Err(foreign("its FORMAT file is missing"));
-                }
-                self.write_format(&path)
-                    .map_err(|error| OpenError::io(&path, &error))
-            }
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                Err(foreign("its FORMAT file is not text"))
-            }
-            Err(error) => Err(OpenError::io(&path, &error)),
-        }
-    }
-
-    /// Writes a draft and renames it: a torn FORMAT file would make the directory unusable.
-    fn write_format(&self, path: &Path) -> io::Result<()> {
+    /// Writes the FORMAT file atomically: a torn one would make the directory unusable.
+    fn write_format(&self) -> io::Result<()> {
         // The directory holds keys and user data. In a git checkout they could be committed by
         // accident.
         if let Ok(mut rules) = File::create_new(self.path.join(".gitignore")) {
             writeln!(rules, "*")?;
         }
-        let draft = self.path.join("FORMAT.new");
-        let mut file = File::create(&draft)?;
+        let mut file = tempfile::Builder::new()
+            .permissions(Permissions::from_mode(0o666))
+            .tempfile_in(&self.path)?;
         writeln!(file, "{FORMAT_PREFIX}{FORMAT}")?;
-        file.sync_all()?;
-        fs::rename(&draft, path)?;
+        file.as_file().sync_all()?;
+        file.persist(self.path.join("FORMAT"))?;
         self.sync()
+    }
+}
+
+/// Returns true if the directory has this version's format, and false if it holds no store yet. Refuses
+/// every other directory. Only reads.
+fn has_format(dir: &Path) -> Result<bool, OpenError> {
+    let path = dir.join("FORMAT");
+    let foreign = |reason: &str| OpenError::Foreign {
+        dir: dir.to_owned(),
+        reason: reason.to_owned(),
+    };
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            if dir.join("engine").exists() || dir.join("mark").exists() {
+                return Err(foreign("its FORMAT file is missing"));
+            }
+            return Ok(false);
+        }
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            return Err(foreign("its FORMAT file is not text"));
+        }
+        Err(error) => return Err(OpenError::io(&path, &error)),
+    };
+    let dir = dir.to_owned();
+    if text.starts_with(DEVELOPMENT_PREFIX) {
+        return Err(OpenError::Older { dir });
+    }
+    let number = text.strip_prefix(FORMAT_PREFIX).map(str::trim_end);
+    match number.and_then(|number| number.parse().ok()) {
+        Some(FORMAT) => Ok(true),
+        Some(found) if found > FORMAT => Err(OpenError::Newer { dir, found }),
+        Some(_) | None => Err(foreign("its FORMAT file makes no sense")),
     }
 }
 
@@ -219,14 +238,39 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("FORMAT"), "quorate data 2\n").unwrap();
+        fs::write(dir.path().join("FORMAT"), "quorate store 2\n").unwrap();
         let error = Directory::open(dir.path()).unwrap_err();
         assert!(
             matches!(error, OpenError::Newer { found: 2, .. }),
             "{error}"
         );
         let left = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(left, "quorate data 2\n");
+        assert_eq!(left, "quorate store 2\n");
+    }
+
+    #[test]
+    fn a_new_directory_has_this_marker() {
+        let dir = tempfile::tempdir().unwrap();
+        Directory::open(dir.path()).unwrap();
+        let marker = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
+        assert_eq!(marker, "quorate store 1\n");
+    }
+
+    #[test]
+    fn a_directory_of_a_development_build_is_left_alone_and_the_way_over_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = [("FORMAT", "quorate data 1\n"), ("mark", "old")];
+        for (name, text) in files {
+            fs::write(dir.path().join(name), text).unwrap();
+        }
+        let error = Directory::open(dir.path()).unwrap_err();
+        assert!(matches!(error, OpenError::Older { .. }), "{error}");
+        let message = error.to_string();
+        assert!(message.contains("`quorate backup`") && message.contains("`quorate restore`"));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), files.len());
+        for (name, text) in files {
+            assert_eq!(fs::read_to_string(dir.path().join(name)).unwrap(), text);
+        }
     }
 
     #[test]

@@ -108,7 +108,7 @@ pub struct Amnesia {
     pub reason: String,
 }
 
-/// An engine that did not open.
+/// Describes an engine whose files did not open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
     /// The directory that holds its files now.

@@ -9,7 +9,6 @@
 //! - Every batch carries the number of its commit, for the mark and for the audit of the journals.
 //!   Otherwise damage in a journal would silently drop acknowledged batches, and a mere power cut
 //!   could keep the engine from opening.
-//! - An insert costs a search of the memtable. So the sums of leaves go to a log first (`tree_log`).
 //! - Files that do not open are quarantined, never deleted, and the node starts empty.
 //!
 //! A panic inside the engine, on any thread, leaves locks poisoned. The process must not continue
@@ -30,7 +29,7 @@ mod mend;
 mod orders;
 mod reader;
 mod space;
-mod tree_log;
+
 #[cfg(test)]
 mod upkeep;
 mod writer;
@@ -45,14 +44,13 @@ pub use self::{database::FjallOptions, reader::FjallReader};
 use self::{
     database::{SEQUENCE_KEY, WORKERS, is_damage},
     keeper::KeeperThread,
-    tree_log::TreeLog,
     writer::{Halt, SharedWriter, Writer},
 };
 use crate::{
     directory::{Directory, OpenError},
     engine::{Amnesia, Bounds, CommitError, Engine, Opened, Page, Persist, Refused, Trimmed},
     journal::Audit,
-    mark::{Found, Mark},
+    mark::{Mark, MarkContent},
 };
 
 /// How many damaged tables a start mends to read the node's own state.
@@ -98,9 +96,9 @@ impl FjallEngine {
             (
                 mark,
                 if existed {
-                    Found::Damaged
+                    MarkContent::Damaged
                 } else {
-                    Found::Sequence(0)
+                    MarkContent::Sequence(0)
                 },
             )
         };
@@ -110,7 +108,7 @@ impl FjallEngine {
         } else {
             Default::default()
         };
-        let any = existed && found != Found::Sequence(0);
+        let any = existed && found != MarkContent::Sequence(0);
         let expected = Expected {
             in_journals: audit.last,
             any,
@@ -124,23 +122,24 @@ impl FjallEngine {
         // A crash while the engine was being created leaves one that does not open. It never had a
         // commit, so nothing is lost. Otherwise, a power cut during the first start of a cluster
         // could leave several nodes that wait for each other to be rebuilt.
-        let unused = found == Found::Sequence(0) && audit.last.is_none() && audit.tail.is_none();
+        let unused =
+            found == MarkContent::Sequence(0) && audit.last.is_none() && audit.tail.is_none();
         let refused = refused.filter(|_| !unused);
         let (reason, last) = match found {
-            Found::Damaged => (Some("its mark is unreadable".to_owned()), sequence),
-            Found::Sequence(mark) if sequence < mark => (
+            MarkContent::Damaged => (Some("its mark is unreadable".to_owned()), sequence),
+            MarkContent::Sequence(mark) if sequence < mark => (
                 Some(format!(
                     "the engine is at commit {sequence}, its mark at {mark}"
                 )),
                 mark,
             ),
-            Found::Sequence(_) => (None, sequence),
+            MarkContent::Sequence(_) => (None, sequence),
         };
         if reason.is_none() {
             mark.write(sequence).map_err(mark_io)?;
         }
         let writer = Writer {
-            reader: FjallReader::new(keyspace.clone(), TreeLog::read(&keyspace, sequence)),
+            reader: FjallReader::new(keyspace.clone()),
             open: Some((db, keyspace)),
             mark,
             sequence: last,
@@ -210,8 +209,8 @@ impl FjallEngine {
         self.writer.lock().load_meta()
     }
 
-    /// Repeats `write` until no failed compaction keeps the database from taking it. The keeper
-    /// mends a table for each attempt, or ends the writer.
+    /// Calls `write`, and repeats it while a failed compaction blocks the database. Before each
+    /// repetition, the keeper mends a damaged table or stops the writer for good.
     fn write(&self, write: impl Fn(&mut Writer) -> Result<(), Halt>) -> Result<(), CommitError> {
         loop {
             let outcome = write(&mut self.writer.lock());
@@ -313,7 +312,8 @@ fn start(
     Ok(start)
 }
 
-/// `Ok` with a reason if the files are damaged; `Err` if the machine is at fault.
+/// Why an engine did not start: `Ok` with a reason if its files are damaged, `Err` if the operating
+/// system reported an error.
 type NotStarted = Result<String, OpenError>;
 
 fn try_start(

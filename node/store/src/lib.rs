@@ -12,10 +12,11 @@
 //! [`Worker`] turns commands into commits. [`FjallEngine`] stores on disk; [`MemoryEngine`] is the
 //! disk of the simulator. The tests in `conformance` run against both.
 
+mod commit_loop;
 #[cfg(test)]
 mod conformance;
 mod directory;
-mod drain;
+
 pub mod engine;
 pub mod fjall;
 mod journal;
@@ -25,8 +26,8 @@ mod probe;
 pub mod worker;
 
 pub use self::{
+    commit_loop::run,
     directory::{FORMAT, OpenError},
-    drain::run,
     engine::{Amnesia, Bounds, CommitError, Engine, Opened, Page, Persist, Refused, Trimmed},
     fjall::{FjallEngine, FjallOptions, FjallReader},
     memory::MemoryEngine,

@@ -39,7 +39,7 @@ pub(super) struct Mark {
 
 /// The content of an existing mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum MarkContent {
     /// The last commit known to have been durable.
     Sequence(u64),
     /// Neither slot can be read.
@@ -69,13 +69,13 @@ impl Mark {
     }
 
     /// Opens an existing mark.
-    pub(super) fn open(path: &Path) -> io::Result<(Self, Found)> {
+    pub(super) fn open(path: &Path) -> io::Result<(Self, MarkContent)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let slots = [read(&file, 0), read(&file, 1)];
         let found = slots.iter().flatten().max().copied();
         // The next write must not overwrite the only intact record.
         let slot = u64::from(slots[0].is_some() && slots[0] == found);
-        let found = found.map_or(Found::Damaged, Found::Sequence);
+        let found = found.map_or(MarkContent::Damaged, MarkContent::Sequence);
         Ok((
             Self {
                 file,
@@ -135,7 +135,7 @@ mod tests {
         for sequence in 1..8 {
             mark.write(sequence).unwrap();
             let (reopened, found) = Mark::open(&path).unwrap();
-            assert_eq!(found, Found::Sequence(sequence));
+            assert_eq!(found, MarkContent::Sequence(sequence));
             mark = reopened;
         }
     }
@@ -149,7 +149,7 @@ mod tests {
         mark.write(2).unwrap();
         damage(&path, 1);
         let (mut mark, found) = Mark::open(&path).unwrap();
-        assert_eq!(found, Found::Sequence(1));
+        assert_eq!(found, MarkContent::Sequence(1));
         mark.write(3).unwrap();
         assert_eq!(
             read(&mark.file, 0),
@@ -158,6 +158,6 @@ mod tests {
         );
         damage(&path, 0);
         damage(&path, 1);
-        assert_eq!(Mark::open(&path).unwrap().1, Found::Damaged);
+        assert_eq!(Mark::open(&path).unwrap().1, MarkContent::Damaged);
     }
 }

@@ -319,7 +319,8 @@ impl MemoryEngine {
         self.image.sequence += 1;
     }
 
-    /// Where a write really goes. A faulty disk may lose or misdirect it.
+    /// Returns the table, key and value that the disk really writes. A faulty disk may lose or
+    /// misdirect a write.
     fn aim(&mut self, write: &Write) -> Option<(Table, Bytes, Option<Bytes>)> {
         match write {
             Write::Put { table, key, value } => {

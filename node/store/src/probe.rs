@@ -8,7 +8,7 @@
 )]
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, Write},
     path::Path,
     time::{Duration, Instant},
@@ -18,16 +18,12 @@ const ROUNDS: usize = 200;
 
 /// The median time of 200 `fdatasync` calls, each after appending 4 KiB to a file in `dir`.
 pub fn fdatasync_probe(dir: &Path) -> io::Result<Duration> {
-    let path = dir.join(format!("fdatasync-probe-{}", std::process::id()));
-    let times = measure(&path);
-    fs::remove_file(&path)?;
-    let mut times = times?;
+    let mut times = measure(&tempfile::tempfile_in(dir)?)?;
     times.sort_unstable();
     Ok(times[times.len() / 2])
 }
 
-fn measure(path: &Path) -> io::Result<Vec<Duration>> {
-    let mut file = File::create(path)?;
+fn measure(mut file: &File) -> io::Result<Vec<Duration>> {
     let block = [0x5a; 4096];
     (0..ROUNDS)
         .map(|_| {
@@ -47,6 +43,6 @@ mod tests {
     fn the_probe_leaves_nothing_behind() {
         let dir = tempfile::tempdir().unwrap();
         assert!(Duration::ZERO < fdatasync_probe(dir.path()).unwrap());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -49,8 +49,8 @@ pub struct Worker<E> {
 }
 
 /// A command whose writes are in the batch, and whose completion is still to be made.
-enum Pending {
-    /// With the place of its writes in the batch.
+enum Uncompleted {
+    /// A write, with the range of its changes in the batch.
     Written(Ticket, Range<usize>),
     Read(Ticket, Table, Bytes),
     Scan(Ticket, Table, Bounds),
@@ -105,9 +105,9 @@ impl<E: Engine> Worker<E> {
                 Command::Write { ticket, writes } => {
                     let first = self.batch.len();
                     self.batch.extend(writes);
-                    Pending::Written(ticket, first..self.batch.len())
+                    Uncompleted::Written(ticket, first..self.batch.len())
                 }
-                Command::Read { ticket, table, key } => Pending::Read(ticket, table, key),
+                Command::Read { ticket, table, key } => Uncompleted::Read(ticket, table, key),
                 Command::Scan {
                     ticket,
                     table,
@@ -122,7 +122,7 @@ impl<E: Engine> Worker<E> {
                         items_max,
                         bytes_max,
                     };
-                    Pending::Scan(ticket, table, bounds)
+                    Uncompleted::Scan(ticket, table, bounds)
                 }
             });
         }
@@ -132,8 +132,9 @@ impl<E: Engine> Worker<E> {
         let mut completions = Vec::with_capacity(pending.len());
         for pending in pending {
             let outcome = match (&pending, &outcome) {
-                // A value that has no room must not keep the deletes of its group from making room.
-                (Pending::Written(_, writes), Err(CommitError::Full)) => {
+                // On a full disk, each command is retried alone, so that a refused put does not block
+                // the deletes of its group.
+                (Uncompleted::Written(_, writes), Err(CommitError::Full)) => {
                     self.commit(writes.clone(), persist)
                 }
                 _ => outcome.clone(),
@@ -208,30 +209,30 @@ impl<E: Engine> Worker<E> {
 
     fn complete(
         &self,
-        pending: Pending,
+        pending: Uncompleted,
         outcome: &Result<(), CommitError>,
         persist: Persist,
     ) -> Completion {
         if let Err(CommitError::Failed(reason)) = outcome {
-            let (Pending::Written(ticket, _)
-            | Pending::Read(ticket, ..)
-            | Pending::Scan(ticket, ..)) = pending;
+            let (Uncompleted::Written(ticket, _)
+            | Uncompleted::Read(ticket, ..)
+            | Uncompleted::Scan(ticket, ..)) = pending;
             return Completion::Failed {
                 ticket,
                 reason: reason.clone(),
             };
         }
         match pending {
-            Pending::Written(ticket, _) if outcome.is_err() => Completion::Full { ticket },
-            Pending::Written(ticket, _) => Completion::Written {
+            Uncompleted::Written(ticket, _) if outcome.is_err() => Completion::Full { ticket },
+            Uncompleted::Written(ticket, _) => Completion::Written {
                 ticket,
                 durable: persist == Persist::Now,
             },
-            Pending::Read(ticket, table, key) => Completion::Read {
+            Uncompleted::Read(ticket, table, key) => Completion::Read {
                 ticket,
                 value: self.engine.get(table, &key),
             },
-            Pending::Scan(ticket, table, bounds) => match self.engine.scan(table, &bounds) {
+            Uncompleted::Scan(ticket, table, bounds) => match self.engine.scan(table, &bounds) {
                 Ok(page) => Completion::Scanned {
                     ticket,
                     items: Ok(page.items),

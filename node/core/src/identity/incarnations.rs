@@ -55,7 +55,8 @@ impl Incarnations {
         &self.marks[..count.min(INCARNATIONS_MAX)]
     }
 
-    /// Whether the directory has been through this incarnation; none if that is too long ago.
+    /// Returns whether the directory has been through this incarnation, or `None` if it no longer
+    /// remembers that number.
     #[must_use]
     pub fn include(&self, number: u64, mark: u64) -> Option<bool> {
         let Some(ago) = self.number.checked_sub(number) else {

@@ -37,7 +37,7 @@ pub use self::incarnations::{INCARNATIONS_MAX, Incarnations};
 /// Key of the identity in [`Table::Meta`].
 pub const META_IDENTITY_KEY: &[u8] = b"identity";
 
-const VERSION: u16 = 2;
+const VERSION: u16 = 1;
 const FORMAT: Format = Format {
     magic: *b"QIDN",
     version: VERSION,
@@ -110,7 +110,7 @@ pub fn start(
             expected: cluster,
         });
     }
-    let copied = before.is_some_and(|before| before.node != node && before.node != UNKNOWN);
+    let copied = before.is_some_and(|before| before.node != node);
     let mark = mark_of(fresh_uuid);
     let identity = match before {
         Some(before) if !amnesia && !copied => Identity {
@@ -134,11 +134,12 @@ pub fn start(
         } else {
             QuarantineReason::Lossy
         }));
-        // The lost writes may be any, so the Merkle trees may not fit the records.
+        // Any write may be among the lost ones, so the stored Merkle trees may not match the records.
         writes.push(trees::unseal());
     }
     if amnesia {
-        // The new uuid settles the loss. From here on, `rebuilding` stands for it.
+        // The new uuid makes it safe to mint dots again, so the store's marker can go. `rebuilding` now
+        // records that data is missing.
         writes.push(Write::Delete {
             table: Table::Meta,
             key: Bytes::from_static(AMNESIA_KEY),
@@ -146,9 +147,6 @@ pub fn start(
     }
     Ok((identity, writes))
 }
-
-/// The member in an identity of the first format, which does not name one.
-const UNKNOWN: NodeId = NodeId::new(0);
 
 fn mark_of(random: NodeUuid) -> u64 {
     (random.get() >> 64) as u64
@@ -177,7 +175,8 @@ impl Identity {
         decode(bytes)
     }
 
-    /// The same directory under a new uuid, because it must not continue under the old one.
+    /// Returns the identity of this directory under a new uuid, for a directory that must not continue
+    /// under its old one.
     #[must_use]
     pub fn renamed(&self, uuid: NodeUuid) -> Self {
         Self {
@@ -210,7 +209,7 @@ fn encode(identity: &Identity) -> Bytes {
 }
 
 fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
-    let (version, mut rest) = FORMAT.decode(bytes).map_err(|bad| match bad {
+    let mut rest = FORMAT.decode(bytes).map_err(|bad| match bad {
         BadFact::Damaged => IdentityError::Damaged,
         BadFact::Newer(version) => IdentityError::NewerFormat(version),
     })?;
@@ -219,20 +218,16 @@ fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
     let boot = u64::from_le_bytes(take(&mut rest)?);
     let lease_end = u64::from_le_bytes(take(&mut rest)?);
     let [rebuilding] = take::<1>(&mut rest)?;
-    let mut identity = Identity {
+    let identity = Identity {
         cluster,
-        node: UNKNOWN,
+        node: NodeId::new(u64::from_le_bytes(take(&mut rest)?)),
         uuid,
         boot,
         lease_start: lease_end,
         lease_end,
         rebuilding: rebuilding != 0,
-        incarnations: Incarnations::default(),
+        incarnations: Incarnations::take(&mut rest).ok_or(IdentityError::Damaged)?,
     };
-    if version == VERSION {
-        identity.node = NodeId::new(u64::from_le_bytes(take(&mut rest)?));
-        identity.incarnations = Incarnations::take(&mut rest).ok_or(IdentityError::Damaged)?;
-    }
     if rest.is_empty() {
         Ok(identity)
     } else {
@@ -291,24 +286,6 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_of_the_first_format_is_still_read() {
-        let mut bytes = bytes::BytesMut::from(&b"QIDN\x01\0"[..]);
-        bytes.put_u128_le(1);
-        bytes.put_u128_le(UUID.get());
-        bytes.put_u64_le(4);
-        bytes.put_u64_le(20_001);
-        bytes.put_u8(0);
-        let crc = crc32c::crc32c(&bytes);
-        bytes.put_u32_le(crc);
-        let (identity, _) = start(Some(&bytes), 1, ME, false, OTHER).unwrap();
-        assert_eq!((identity.uuid, identity.boot, identity.node), (UUID, 5, ME));
-        assert_eq!(
-            (identity.lease_start, identity.incarnations.newest().0),
-            (20_001, 1)
-        );
-    }
-
-    #[test]
     fn an_identity_has_these_bytes() {
         let (identity, write) = start(None, 1, ME, false, UUID).unwrap();
         let later = Identity {
@@ -326,11 +303,11 @@ mod tests {
     }
 
     const GOLDEN: [&str; 2] = [
-        "5149444e0200010000000000000000000000000000000700000000000000000000000000000001000000\
-         00000000112700000000000000030000000000000001000000000000000000000000000000d5e5460f",
-        "5149444e0200010000000000000000000000000000000700000000000000000000000000000001000000\
+        "5149444e0100010000000000000000000000000000000700000000000000000000000000000001000000\
+         00000000112700000000000000030000000000000001000000000000000000000000000000a1bfc795",
+        "5149444e0100010000000000000000000000000000000700000000000000000000000000000001000000\
          000000001127000000000000000300000000000000020000000000000002010000000000000000000000\
-         000000ed123576",
+         00000009d2641b",
     ];
 
     #[test]

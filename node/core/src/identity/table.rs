@@ -66,7 +66,7 @@ pub struct KnownIncarnation {
 pub enum Opinion {
     /// The directory continues from the last known incarnation, or the member is new.
     Welcome,
-    /// The same, but the member has had another directory before.
+    /// The directory is accepted, but the member has had another directory before.
     Another,
     /// The process must not continue under the directory's uuid.
     Refused,
@@ -213,7 +213,7 @@ impl IncarnationTable {
     /// other members know the same.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         let mut incarnation_table = Self::default();
-        let (_, body) = FORMAT.decode(bytes).unwrap_or_default();
+        let body = FORMAT.decode(bytes).unwrap_or_default();
         for incarnation in body.as_chunks::<KNOWN_BYTES>().0 {
             let word = |at: usize| {
                 let bytes: [u8; 8] = std::array::from_fn(|byte| incarnation[at + byte]);

@@ -15,7 +15,7 @@ pub(super) fn check(local: Option<&Container>, intent: &Intent) -> Result<(), Re
     if local.is_some_and(|local| local.knows(intent.write.op).is_some()) {
         return Ok(());
     }
-    // Deletes are accepted, because they free space in the end.
+    // A delete is accepted on a full disk, because it frees space later.
     if intent.disk_low && intent.write.value.is_some() {
         return Err(Refusal::Limit(Limit::DiskFull));
     }
@@ -25,8 +25,8 @@ pub(super) fn check(local: Option<&Container>, intent: &Intent) -> Result<(), Re
             Precondition::None | Precondition::Absent => Ok(()),
         };
     };
-    // If the last write wins, there are no siblings.
-    if !intent.last_wins
+    // A write with a stamp replaces the only version, so it creates no sibling.
+    if intent.write.stamp.is_none()
         && let Some(value) = &intent.write.value
     {
         check_siblings(local, intent, value.len())?;
@@ -60,11 +60,11 @@ fn check_siblings(local: &Container, intent: &Intent, bytes: usize) -> Result<()
             replaced_bytes += size;
         }
     }
-    if intent.siblings_max <= count && replaced == 0 {
+    if count >= intent.siblings_max && replaced == 0 {
         return Err(Refusal::TooManySiblings(count));
     }
     let left = held - replaced_bytes;
-    if replaced < count && intent.siblings_bytes_max < left + bytes && replaced_bytes < bytes {
+    if replaced < count && left + bytes > intent.siblings_bytes_max && bytes > replaced_bytes {
         return Err(Refusal::SiblingsTooLarge {
             held: left,
             bytes,
@@ -77,7 +77,10 @@ fn check_siblings(local: &Container, intent: &Intent, bytes: usize) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::versions::tests::sample::{coordinated, minter, put, write};
+    use crate::versions::{
+        Stamp,
+        tests::sample::{coordinated, minter, put, write},
+    };
 
     fn intent(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize) -> Intent {
         Intent {
@@ -86,7 +89,7 @@ mod tests {
             generation: 0,
             siblings_max,
             siblings_bytes_max: 10,
-            last_wins: false,
+
             disk_low,
             precondition: Precondition::None,
         }
@@ -110,7 +113,7 @@ mod tests {
     fn where_the_last_write_wins_one_version_is_not_too_many() {
         let one = put(None, &mut minter(1), 1, &[], Some("milk"));
         let mut second = intent(2, Some("eggs"), false, 1);
-        second.last_wins = true;
+        second.write.stamp = Some(Stamp::at_ms(1));
         check(Some(&one), &second).unwrap();
     }
 

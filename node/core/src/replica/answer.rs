@@ -1,12 +1,10 @@
-//! Translates the replica's state into answers for peers, and merge errors into refusals.
+//! Builds the answer to another node's read of a record.
 
 use bytes::Bytes;
 
-use quorate_wire::Limit;
-
 use super::{
+    Replica,
     held::{Held, Stored},
-    job::Refusal,
 };
 use crate::{
     message::{Message, ReplicaState, RpcId},
@@ -14,42 +12,44 @@ use crate::{
         RecordKey,
         format::{self, Record},
     },
-    versions::ReceiveError,
 };
 
-/// The answer to a peer's read. It is a digest if the values have more bytes than `full_max`. A
-/// suspect record is always sent whole: it does not count towards the quorum, but the reader needs
-/// its values. `accepted` is for strong keys.
-pub(crate) fn fetched(
-    id: RpcId,
-    (key, held): (&RecordKey, &Held),
-    counts: bool,
-    generation: u64,
-    (full_max, accepted): (Option<u32>, bool),
-) -> Message {
-    let doubtful = !counts;
-    let mut digest = false;
-    let (state, suspect) = match held {
-        Held::Absent => (ReplicaState::Absent, doubtful),
-        Held::Unreadable => (ReplicaState::Unreadable, true),
-        Held::Present(stored) => {
-            let suspect = doubtful || stored.record.suspect;
-            digest = !suspect && full_max.is_some_and(|max| is_larger(stored, max));
-            let bytes = if digest {
-                without_values(key, &stored.record)
-            } else {
-                stored.bytes.clone()
-            };
-            (ReplicaState::Present(bytes), suspect)
+impl Replica {
+    /// Builds the answer to a peer's read. The answer is a digest if the values have more than `full_max`
+    /// bytes. A suspect record is always sent whole: it does not count towards the quorum, but the reader
+    /// needs its values. `accepted` tells the reader of a strong key whether this copy proves its state.
+    pub(crate) fn fetched(
+        &self,
+        id: RpcId,
+        key: &RecordKey,
+        held: &Held,
+        full_max: Option<u32>,
+        accepted: bool,
+    ) -> Message {
+        let doubtful = !self.counts;
+        let mut digest = false;
+        let (state, suspect) = match held {
+            Held::Absent => (ReplicaState::Absent, doubtful),
+            Held::Unreadable => (ReplicaState::Unreadable, true),
+            Held::Present(stored) => {
+                let suspect = doubtful || stored.record.suspect;
+                digest = !suspect && full_max.is_some_and(|max| is_larger(stored, max));
+                let bytes = if digest {
+                    without_values(key, &stored.record)
+                } else {
+                    stored.bytes.clone()
+                };
+                (ReplicaState::Present(bytes), suspect)
+            }
+        };
+        Message::Fetched {
+            id,
+            state,
+            suspect,
+            digest,
+            generation: self.generation(key.token),
+            accepted,
         }
-    };
-    Message::Fetched {
-        id,
-        state,
-        suspect,
-        digest,
-        generation,
-        accepted,
     }
 }
 
@@ -61,7 +61,7 @@ fn is_larger(stored: &Stored, max: u32) -> bool {
         let values = siblings.filter_map(|(_, sibling)| sibling.value.as_ref());
         values.map(Bytes::len).sum::<usize>()
     };
-    max < stored.bytes.len() && max < values()
+    stored.bytes.len() > max && values() > max
 }
 
 fn without_values(key: &RecordKey, record: &Record) -> Bytes {
@@ -71,11 +71,4 @@ fn without_values(key: &RecordKey, record: &Record) -> Bytes {
         vote: record.vote,
     };
     format::encode(key, &record)
-}
-
-pub(super) fn refusal(error: &ReceiveError) -> Refusal {
-    match error {
-        ReceiveError::EqualDotsDiffer(_) => Refusal::EqualDotsDiffer,
-        ReceiveError::LeaseExhausted(_) => Refusal::Limit(Limit::EpochLease),
-    }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{
     Replica,
     held::{Held, hold},
-    job::{Caller, Done, Entry, GcRequest, InFlight, Refusal},
+    job::{ActiveKey, Caller, Done, GcRequest, Refusal, WriteInFlight},
     location::Location,
 };
 use crate::{
@@ -20,19 +20,20 @@ impl Replica {
     pub(super) fn collect(
         &mut self,
         tickets: &mut u64,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
-        (idle, agreed): (bool, GcRequest),
+        agreed: GcRequest,
     ) {
         let stored = match &entry.durable {
-            Held::Present(stored) if idle && !stored.record.suspect => Arc::clone(stored),
+            Held::Present(stored) if !stored.record.suspect => Arc::clone(stored),
             Held::Present(_) | Held::Absent | Held::Unreadable => {
                 return self.not_collected(location, caller);
             }
         };
         let container = &stored.record.container;
-        // A proposer is about to replace the tombstone, and needs the promise.
+        // A promise above the record's ballot means that a proposer is about to replace the tombstone.
+        // Deleting the record would lose that promise.
         let ballot = container.ballot();
         let open = |vote: Vote| ballot.is_none_or(|ballot| ballot.round < vote.promised);
         if stored.record.vote.is_some_and(open) {
@@ -64,7 +65,7 @@ impl Replica {
         };
         let done = Done::GcRequest(stored);
         self.done.push_back((caller, location.clone(), done));
-        entry.writes.push(InFlight {
+        entry.writes.push(WriteInFlight {
             ticket,
             state: entry.latest.clone(),
             callers: [(caller, None)].into(),
@@ -72,7 +73,6 @@ impl Replica {
     }
 
     fn not_collected(&mut self, location: &Location, caller: Caller) {
-        let done = Done::Refused(Refusal::PreconditionFailed);
-        self.done.push_back((caller, location.clone(), done));
+        self.refuse_for(caller, location.clone(), Refusal::PreconditionFailed);
     }
 }

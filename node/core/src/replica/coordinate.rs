@@ -6,17 +6,16 @@ use quorate_wire::Limit;
 
 use super::{
     Replica, admission,
-    answer::refusal,
     held::{Held, hold},
-    job::{Caller, Done, Entry, Intent, Refusal, Waits},
+    job::{ActiveKey, Caller, Done, Intent, Refusal, Waits},
     location::Location,
 };
-use crate::versions::{Coordinated, Kept, coordinate, receive};
+use crate::versions::{Coordinated, ExpiredLimits, coordinate, receive};
 
 impl Replica {
     pub(super) fn coordinate(
         &mut self,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
         intent: Intent,
@@ -27,8 +26,7 @@ impl Replica {
                 waits
             }
             Err(refusal) => {
-                let done = Done::Refused(refusal);
-                self.done.push_back((caller, location.clone(), done));
+                self.refuse_for(caller, location.clone(), refusal);
                 Waits::No
             }
         }
@@ -36,7 +34,7 @@ impl Replica {
 
     fn try_coordinate(
         &mut self,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
         intent: Intent,
     ) -> Result<(Done, Waits), Refusal> {
@@ -44,8 +42,7 @@ impl Replica {
         let merged = match (&entry.latest, &intent.base) {
             (Held::Unreadable, None) => return Err(Refusal::Unreadable),
             (latest, Some(base)) => {
-                let received = receive(latest.container(), base.clone(), &mut self.minter)
-                    .map_err(|error| refusal(&error))?;
+                let received = receive(latest.container(), base.clone(), &mut self.minter)?;
                 // Merging an empty base into an absent key leaves it absent.
                 let nothing = received.container.clock().is_empty();
                 (!nothing).then_some((Cow::Owned(received.container), received.changed))
@@ -59,7 +56,7 @@ impl Replica {
             None => (None, false),
         };
         admission::check(local.as_deref(), &intent)?;
-        let kept = Kept {
+        let kept = ExpiredLimits {
             count: intent.siblings_max,
             bytes: intent.siblings_bytes_max,
         };

@@ -6,10 +6,10 @@
 //! none of the answers contains. So each damage has an id, and a recovery names the damage it
 //! repairs.
 //!
-//! Another replica may have lost its record too. While its record is unreadable, its answer does
-//! not count. Once something has been written over it, the answer counts like any other: nobody can
-//! learn more from that replica, so the merge of all answers is all that is left. This way, two of
-//! three copies that are damaged at the same time do not wait for each other.
+//! Another replica may have lost its record too. While that record is unreadable, the replica's answer
+//! does not count. Once the record has been overwritten, the answer counts like any other, because that
+//! replica will never know more. So two copies that are damaged at the same time do not wait for each
+//! other.
 //!
 //! The number of tracked records is limited; beyond it, the oldest is dropped. The next access to
 //! its key finds the damage again. A recovery already in progress does not repair it.
@@ -40,7 +40,7 @@ impl Damage {
 }
 
 #[derive(Debug)]
-struct Known {
+struct TrackedDamage {
     id: DamageId,
     /// True if something was written over the unreadable record.
     written: bool,
@@ -51,7 +51,7 @@ struct Known {
 pub(super) struct Damages {
     max: usize,
     last: u64,
-    known: BTreeMap<Location, Known>,
+    known: BTreeMap<Location, TrackedDamage>,
     order: BTreeMap<DamageId, Location>,
 }
 
@@ -69,7 +69,7 @@ impl Damages {
         self.known.len()
     }
 
-    /// The known damage of a record, if there is any.
+    /// Returns the id of the record's damage, or `None` if no damage is known.
     pub(super) fn id(&self, location: &Location) -> Option<DamageId> {
         self.known.get(location).map(|known| known.id)
     }
@@ -87,7 +87,7 @@ impl Damages {
         if self.known.contains_key(location) {
             return;
         }
-        if self.max <= self.known.len()
+        if self.known.len() >= self.max
             && let Some((_, oldest)) = self.order.pop_first()
         {
             self.known.remove(&oldest);
@@ -95,7 +95,8 @@ impl Damages {
         self.last += 1;
         let id = DamageId(self.last);
         self.order.insert(id, location.clone());
-        self.known.insert(location.clone(), Known { id, written });
+        self.known
+            .insert(location.clone(), TrackedDamage { id, written });
     }
 
     /// Notes that a record is being written, but is still suspect.

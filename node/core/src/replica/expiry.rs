@@ -2,12 +2,12 @@
 
 use super::{
     held::hold,
-    job::{Entry, Waits},
+    job::{ActiveKey, Waits},
     location::Location,
 };
 
 /// Removes the values that expired before or at `before_ms`.
-pub(super) fn expire(entry: &mut Entry, location: &Location, before_ms: u64) -> Waits {
+pub(super) fn expire(entry: &mut ActiveKey, location: &Location, before_ms: u64) -> Waits {
     let Some(mut container) = entry.latest.container().cloned() else {
         return Waits::ForWhatIsThere;
     };

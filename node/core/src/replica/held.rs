@@ -72,11 +72,12 @@ impl Held {
     }
 }
 
+/// Encodes a container as the record of `key`, and returns it as the key's new state.
 pub(crate) fn hold(key: &RecordKey, container: Container, suspect: bool) -> Held {
     hold_vote(key, container, suspect, None)
 }
 
-/// As [`hold`], with this replica's vote on a strong key.
+/// Like [`hold`], but also stores this replica's vote on a strong key.
 pub(crate) fn hold_vote(
     key: &RecordKey,
     container: Container,

@@ -67,8 +67,8 @@ impl Replica {
                 .any(Location::is_hint)
     }
 
-    /// Requires a synced write for `MergeSynced`. If the state is already present, it is written
-    /// again, since it may never have been synced.
+    /// Makes a `MergeSynced` job wait for a synced write. If the record already contains the merged
+    /// state, it is written again, since it may never have been synced.
     pub(super) fn insist(&self, waits: Waits, present: bool, sync: &mut bool) -> Waits {
         if self.durable_writes || !present {
             return waits;

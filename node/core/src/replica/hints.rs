@@ -1,9 +1,9 @@
 //! An index of the hints that this node keeps: for which replicas, of which keys, and how large.
 //!
-//! It is held in memory and updated with every write. After a start it is filled from the store in
-//! the background. Until that is complete, new hints are refused, because their total size is
-//! unknown. The index tells at once whether a key or range has a hint; hints on their way to the
-//! disk count too.
+//! The index is held in memory and updated with every write. After a start it is filled from the store
+//! in the background. Until then, new hints are refused, because the total size of hints is unknown.
+//! The index tells at once whether a key or range has a hint, including hints that are still being
+//! written.
 //!
 //! Not decided here: when hints are delivered, and to which node.
 
@@ -24,19 +24,18 @@ use crate::storage::{RecordKey, Table, Write, format::Record};
 const HINT_BYTES: usize = 256;
 const RECEIPT_KEY: &[u8] = b"hint-receipt";
 
-/// An index entry.
+/// What the index knows of one hint.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known {
+pub(super) struct IndexedHint {
     bytes: usize,
-    /// When the newest version of the hint was written, in Unix milliseconds. Later versions do not
-    /// change it.
+    /// When the newest version was written at the time the hint was created, in unix milliseconds.
     since_ms: u64,
 }
 
 /// All hints for one replica.
 #[derive(Debug, Default)]
 pub(super) struct Owed {
-    pub(super) keys: BTreeMap<RecordKey, Known>,
+    pub(super) keys: BTreeMap<RecordKey, IndexedHint>,
     bytes: usize,
 }
 
@@ -60,8 +59,8 @@ pub(crate) struct Sum {
     pub(crate) oldest_ms: Option<u64>,
 }
 
-/// A small write to the `Meta` table, which is always synced. The sync also covers all earlier
-/// writes.
+/// Returns a small write that forces a sync of its batch, because the store syncs every write to the
+/// `Meta` table. The sync also covers all earlier writes.
 pub(super) fn receipt() -> Write {
     Write::Put {
         table: Table::Meta,
@@ -91,7 +90,7 @@ impl HintIndex {
         self.complete = true;
     }
 
-    /// Bytes counted for hints, and their limit.
+    /// Returns the bytes that hints use, and their limit.
     pub(crate) const fn load(&self) -> (usize, usize) {
         (self.bytes + self.in_flight, self.bytes_max)
     }
@@ -115,7 +114,7 @@ impl HintIndex {
         })
     }
 
-    /// The keys of hints for a replica, starting after the given one.
+    /// Returns the keys of the hints for `owner` in order, starting behind `after`.
     pub(crate) fn after<'a>(
         &'a self,
         owner: NodeId,
@@ -127,7 +126,7 @@ impl HintIndex {
         keys.into_iter().flatten().map(|(key, _)| key)
     }
 
-    /// The replicas for which there is a hint of this key.
+    /// Returns the replicas for which this node keeps a hint of the key.
     pub(crate) fn of_key(&self, key: &RecordKey) -> Vec<NodeId> {
         let kept = |(_, owed): &(&NodeId, &Owed)| owed.keys.contains_key(key);
         let owners = self.owners.iter().filter(kept);
@@ -155,7 +154,7 @@ impl HintIndex {
         let known = owed
             .keys
             .entry(key.clone())
-            .or_insert(Known { bytes: 0, since_ms });
+            .or_insert(IndexedHint { bytes: 0, since_ms });
         let before = std::mem::replace(&mut known.bytes, bytes);
         owed.bytes = owed.bytes - before + bytes;
         self.bytes = self.bytes - before + bytes;
@@ -200,11 +199,11 @@ impl HintIndex {
         }
     }
 
-    /// The limit that forbids this job on a hint, if there is one.
+    /// Returns the limit that forbids this job on a hint, if there is one.
     pub(super) const fn refuses(&self, job: &Job) -> Option<Limit> {
         match job {
             Job::Merge(_) | Job::Coordinate(_) if !self.complete => Some(Limit::HintIndex),
-            Job::Merge(_) | Job::Coordinate(_) if self.bytes_max <= self.bytes + self.in_flight => {
+            Job::Merge(_) | Job::Coordinate(_) if self.bytes + self.in_flight >= self.bytes_max => {
                 Some(Limit::HintBytes)
             }
             Job::Merge(_)

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     message::{RpcId, gc::Goal},
     storage::{Ticket, format::Record},
-    versions::{Container, Dot, Rule, Write as VersionWrite, strong::Round},
+    versions::{Container, Dot, ReceiveError, Rule, Write as VersionWrite, strong::Round},
 };
 
 /// Identifies an operation of this node. Its requests to peers carry it in their [`RpcId`].
@@ -32,7 +32,7 @@ impl OpKey {
         (Self(id.0 & ((1 << OP_BITS) - 1)), (id.0 >> OP_BITS) as u8)
     }
 
-    /// The id for the operation's requests in a round.
+    /// Returns the id for the requests that the operation sends in one round.
     pub(crate) const fn rpc(self, round: u8) -> RpcId {
         RpcId(self.0 | (round as u64) << OP_BITS)
     }
@@ -70,7 +70,8 @@ pub(crate) enum Caller {
 }
 
 impl Caller {
-    /// The peer whose quorum counts this replica's answer.
+    /// Returns the peer that counts this job's result towards a write quorum, and the id of its
+    /// request.
     pub(crate) const fn voted_for(self) -> Option<(NodeId, RpcId)> {
         match self {
             Self::Peer(node, id) | Self::Holder(node, id) | Self::Proposer(node, id) => {
@@ -87,7 +88,7 @@ impl Caller {
     }
 }
 
-/// A write to be coordinated here.
+/// A client's write that this node coordinates, with the limits that it must respect.
 #[derive(Debug)]
 pub(crate) struct Intent {
     pub(crate) write: VersionWrite,
@@ -99,8 +100,7 @@ pub(crate) struct Intent {
     pub(crate) siblings_max: usize,
     /// Maximum total bytes of live versions.
     pub(crate) siblings_bytes_max: usize,
-    /// True if the last write wins, so that there are no siblings.
-    pub(crate) last_wins: bool,
+
     /// True if disk space runs out. New values are refused, deletes are accepted.
     pub(crate) disk_low: bool,
     /// Checked on the merged state just before the version is minted.
@@ -124,7 +124,7 @@ pub(crate) enum Job {
     Read,
     /// Reads the durable state from the disk, not from the cache.
     ReadDurable,
-    /// Reads the state in memory, on which the next write is based.
+    /// Reads the latest state, including changes that are not durable yet.
     ReadLatest,
     Merge(Merge),
     /// Like `Merge`, but synced whatever the node's durability, because the sender deletes its hint
@@ -135,11 +135,12 @@ pub(crate) enum Job {
     Expire {
         before_ms: u64,
     },
-    /// Deletes the record if it still has these bytes and no work in progress. The nodes that own
-    /// it have it. Empty bytes mean that the key must be absent.
+    /// Deletes the record if it still has these bytes and no write is in progress. The caller has
+    /// confirmed that the key's owners hold it. Empty bytes mean that the key must be absent.
     Drop(Bytes),
-    /// Moves the record into quarantine if it still has these bytes. It is so old that tombstones
-    /// of its key may have been collected since, so no node would merge it.
+    /// Moves the record into quarantine if it still has these bytes. The number is the current time in
+    /// unix milliseconds. The record is so old that tombstones of its key may have been collected
+    /// since, so no node would merge it.
     Quarantine(Bytes, u64),
     /// Deletes the record whatever its state, because its bucket was dropped.
     Remove,
@@ -173,7 +174,7 @@ pub(crate) struct Merge {
 }
 
 impl Merge {
-    /// The merge of a decoded record from another node.
+    /// Makes the merge of a record that another node has sent.
     pub(crate) fn of(record: Record, bytes: Bytes, generation: u64) -> Self {
         Self {
             incoming: record.container,
@@ -208,6 +209,15 @@ pub(crate) enum Refusal {
     Limit(Limit),
 }
 
+impl From<ReceiveError> for Refusal {
+    fn from(error: ReceiveError) -> Self {
+        match error {
+            ReceiveError::EqualDotsDiffer(_) => Self::EqualDotsDiffer,
+            ReceiveError::LeaseExhausted(_) => Self::Limit(Limit::EpochLease),
+        }
+    }
+}
+
 impl Refusal {
     /// The name of the refusal in messages between nodes.
     pub(crate) fn name(&self) -> String {
@@ -239,28 +249,31 @@ pub(crate) enum Done {
     Refused(Refusal),
 }
 
+/// A write of a record that the store has not completed.
 #[derive(Debug)]
-pub(crate) struct InFlight {
+pub(crate) struct WriteInFlight {
     pub(crate) ticket: Ticket,
     pub(crate) state: Held,
-    /// Each with its answer, if that is another one than [`Done::Stored`].
+    /// The callers that wait for this write. A caller with a vote gets that instead of
+    /// [`Done::Stored`].
     pub(crate) callers: SmallVec<[(Caller, Option<Voted>); 1]>,
 }
 
+/// A key that has jobs or writes in progress.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct ActiveKey {
     pub(crate) loading: bool,
     /// True if the state comes from the cache. The record on disk may have been damaged since.
     pub(crate) remembered: bool,
     pub(crate) queue: VecDeque<(Caller, Job)>,
     pub(crate) latest: Held,
     pub(crate) durable: Held,
-    /// Oldest first.
-    pub(crate) writes: SmallVec<[InFlight; 1]>,
+    /// The writes that the store has not completed, oldest first.
+    pub(crate) writes: SmallVec<[WriteInFlight; 1]>,
 }
 
-impl Entry {
-    /// The entry of a key whose record is in the cache.
+impl ActiveKey {
+    /// Activates a key whose record is in the cache.
     pub(crate) fn cached(held: Held) -> Self {
         Self {
             loading: false,
@@ -272,7 +285,7 @@ impl Entry {
         }
     }
 
-    /// The entry of a key that has to be read before its first job.
+    /// Activates a key whose record has to be read before its first job.
     pub(crate) fn loading(caller: Caller, job: Job) -> Self {
         Self {
             loading: true,
@@ -301,17 +314,31 @@ impl Entry {
     }
 }
 
+/// What a command for the store was sent for: a record, or the lease of epochs.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
-pub(crate) enum Pending {
+pub(crate) enum StoreWork {
     Key,
     Lease { uuid: NodeUuid, end: u64 },
 }
 
+/// What the jobs of one turn ask of the write that follows them.
+#[derive(Debug, Default)]
+pub(crate) struct NextWrite {
+    /// True if the state in memory is newer than the last write.
+    pub(crate) changed: bool,
+    /// True if the write must be synced, whatever the node's durability.
+    pub(crate) must_sync: bool,
+}
+
+/// What the answer to a job has to wait for.
 pub(crate) enum Waits {
+    /// Nothing: the job is already answered, or needs no answer.
     No,
+    /// The job changed the record, and waits for the write of that change.
     ForNextWrite,
+    /// The job changed nothing, and waits until the present state is durable.
     ForWhatIsThere,
-    /// The caller gets this vote when it is on disk. True if it changes the record.
+    /// The caller gets this vote once it is on disk. The flag is true if the vote changes the record.
     ForVote(Voted, bool),
 }
 
@@ -320,7 +347,8 @@ pub(crate) fn next_ticket(tickets: &mut u64) -> Ticket {
     Ticket(*tickets)
 }
 
-/// The state that the owners agreed on, and what to do with it.
+/// A garbage collection that all owners have agreed on: the digest of the state, and what to do with
+/// it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GcRequest {
     pub(crate) digest: u128,
@@ -328,7 +356,8 @@ pub(crate) struct GcRequest {
 }
 
 impl Job {
-    /// The write generation of the foreign state that the job merges. None if it merges none.
+    /// Returns the write generation of the state that the job brings from another node, if it brings
+    /// any.
     pub(crate) const fn generation(&self) -> Option<u64> {
         match self {
             Self::Merge(merge) | Self::MergeSynced(merge) => Some(merge.generation),

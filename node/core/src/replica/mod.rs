@@ -1,9 +1,9 @@
 //! Holds this node's copies of keys, and is the only place that changes them.
 //!
-//! All work on a key passes through its entry, in order. The first access reads the key from the
-//! store. Merges and mints then change the state in memory, and one write stores all their changes.
-//! So each dot is minted on top of everything merged before it, without a lock and without a wait
-//! for the disk. Reads return only durable state, because a power cut could undo anything newer.
+//! All jobs on a key run in order, through its [`ActiveKey`]. The first job reads the key from the
+//! store. Merges and mints then change the state in memory, and one write stores all their changes. So
+//! each dot is minted on top of everything merged before it, without a lock and without a wait for the
+//! disk. Reads return only durable state, because a power cut could undo anything newer.
 //!
 //! An unreadable record is neither present nor absent. The node mints no dots on it, and its answer
 //! does not count towards a quorum. A record merged over it is marked *suspect* until all other
@@ -13,6 +13,7 @@
 
 mod admission;
 mod answer;
+mod cache;
 mod collect;
 mod coordinate;
 mod damage;
@@ -24,7 +25,6 @@ mod job;
 mod location;
 pub(crate) mod naming;
 mod ownership;
-mod recent;
 mod strong;
 mod vote;
 mod withdraw;
@@ -42,13 +42,12 @@ use smallvec::SmallVec;
 use quorate_wire::Limit;
 
 use self::{
-    answer::refusal,
+    cache::RecordCache,
     damage::Damages,
     expiry::expire,
     held::hold,
     hints::HintIndex,
-    job::{Entry, InFlight, Pending, Waits, next_ticket},
-    recent::Recent,
+    job::{ActiveKey, NextWrite, StoreWork, Waits, WriteInFlight, next_ticket},
 };
 use crate::{
     identity::{Identity, state::Lifecycle},
@@ -63,7 +62,6 @@ use crate::{
 };
 
 pub(crate) use self::{
-    answer::fetched,
     damage::{Damage, DamageId},
     held::{Held, Stored},
     hints::Sum,
@@ -72,7 +70,7 @@ pub(crate) use self::{
     vote::{Agreed, Proposal, Voted},
 };
 
-/// The state of all keys that have work in progress, and caches and indexes beside it.
+/// The keys that have jobs in progress, the cache of records, and the index of hints.
 #[derive(Debug)]
 pub(crate) struct Replica {
     identity: Identity,
@@ -86,15 +84,16 @@ pub(crate) struct Replica {
     counts: bool,
     /// Number of writes sent to the store so far.
     written: u64,
+    /// True while an extension of the epoch lease is being written.
     extending: bool,
     /// True if completed writes survive a power cut (`durability = sync`).
     durable_writes: bool,
-    entries: BTreeMap<Location, Box<Entry>>,
-    recent: Recent,
+    entries: BTreeMap<Location, Box<ActiveKey>>,
+    cache: RecordCache,
     hints: HintIndex,
-    /// The commands that are with the store, each with its bytes.
+    /// The commands that the store has not completed, each with its size in bytes.
     #[expect(clippy::disallowed_types, reason = "it is never iterated")]
-    tickets: std::collections::HashMap<Ticket, (Pending, Location, usize), FxBuildHasher>,
+    tickets: std::collections::HashMap<Ticket, (StoreWork, Location, usize), FxBuildHasher>,
     store_bytes: usize,
     commands: VecDeque<Command>,
     done: VecDeque<(Caller, Location, Done)>,
@@ -121,7 +120,7 @@ impl Replica {
             extending: false,
             durable_writes,
             entries: BTreeMap::new(),
-            recent: Recent::new(limits.recent_bytes_max),
+            cache: RecordCache::new(limits.recent_bytes_max),
             hints: HintIndex::new(limits.hint_bytes_max),
             tickets: <_>::default(),
             store_bytes: 0,
@@ -137,7 +136,7 @@ impl Replica {
         &self.identity
     }
 
-    /// The write generation of records that are read or created now.
+    /// Returns the write generation for a record with this token that is read or created now.
     pub(crate) fn generation(&self, token: u64) -> u64 {
         self.generations.of(slot_of(token))
     }
@@ -174,7 +173,7 @@ impl Replica {
         self.damaged.pop_front()
     }
 
-    /// Identifies the known damage of a record, if there is any.
+    /// Returns the id of the record's damage, or `None` if no damage is known.
     pub(crate) fn damage(&self, key: &RecordKey) -> Option<DamageId> {
         self.damages.id(&key.into())
     }
@@ -189,7 +188,7 @@ impl Replica {
         self.changes.pop_front()
     }
 
-    /// The durable state of each key with work in progress whose token lies in the range. Skips
+    /// Returns the durable state of each active key whose token lies in the range. Skips hints, and
     /// keys that are still being read.
     pub(crate) fn durable(
         &self,
@@ -203,15 +202,20 @@ impl Replica {
             .map(|(location, entry)| (&location.key, &entry.durable))
     }
 
-    /// The leaf of the record that a write changes. None for hints, and for the node's own state.
+    /// Returns the Merkle leaf of the record that a write changes. Returns `None` for hints, and for
+    /// the node's own state.
     pub(crate) fn leaf_of_write(&self, ticket: Ticket) -> Option<u32> {
         let (pending, location, _) = self.tickets.get(&ticket)?;
-        let is_record = *pending == Pending::Key && !location.is_hint();
+        let is_record = *pending == StoreWork::Key && !location.is_hint();
         is_record.then(|| leaf_of(location.key.token))
     }
 
-    /// The writes in progress to the records of a leaf, each with the record's durable state.
-    pub(crate) fn writes(&self, leaf: u32) -> impl Iterator<Item = (&RecordKey, &Held, &InFlight)> {
+    /// Returns the writes in progress to the records of a Merkle leaf, each with the record's durable
+    /// state.
+    pub(crate) fn writes(
+        &self,
+        leaf: u32,
+    ) -> impl Iterator<Item = (&RecordKey, &Held, &WriteInFlight)> {
         let first = Location::own(RecordKey::first(first_token(leaf).unwrap_or(u64::MAX)));
         let entries = self.entries.range(first..);
         let entries = entries.take_while(move |(location, _)| leaf_of(location.key.token) == leaf);
@@ -225,7 +229,7 @@ impl Replica {
     /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
     /// bytes.
     pub(crate) fn decoded(&self, location: &Location, bytes: &Bytes) -> Held {
-        match self.recent.same(location, bytes) {
+        match self.cache.same(location, bytes) {
             Some(stored) => Held::Present(Arc::clone(stored)),
             None => Held::decode(&location.key, bytes),
         }
@@ -236,7 +240,7 @@ impl Replica {
         self.durable_writes
     }
 
-    /// Keys with work in progress, and bytes on their way to the store.
+    /// Returns the number of active keys, and the bytes of writes that the store has not completed.
     pub(crate) fn load(&self) -> (usize, usize) {
         (self.entries.len(), self.store_bytes)
     }
@@ -252,12 +256,12 @@ impl Replica {
     ) {
         self.quarantined += u64::from(matches!(job, Job::Quarantine(..)));
         let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
-        if writes && limits.store_bytes_max <= self.store_bytes {
+        if writes && self.store_bytes >= limits.store_bytes_max {
             return self.refuse(caller, location, Limit::StoreQueueBytes);
         }
         if let Some(entry) = self.entries.get_mut(&location) {
             if entry.loading {
-                if limits.key_queue_max <= entry.queue.len() {
+                if entry.queue.len() >= limits.key_queue_max {
                     return self.refuse(caller, location, Limit::KeyQueue);
                 }
                 entry.queue.push_back((caller, job));
@@ -266,12 +270,12 @@ impl Replica {
             }
             return;
         }
-        if limits.replica_keys_max <= self.entries.len() {
+        if self.entries.len() >= limits.replica_keys_max {
             return self.refuse(caller, location, Limit::ReplicaKeys);
         }
-        let remembered = self.recent.find(&location).map(Held::Present);
+        let remembered = self.cache.find(&location).map(Held::Present);
         match remembered {
-            // Most reads end here. They wait for nothing, so they need no entry.
+            // A read of a cached record is answered at once, so the key does not become active.
             Some(held) if matches!(job, Job::Read) => {
                 self.extend_lease(tickets);
                 self.done.push_back((caller, location, Done::Read(held)));
@@ -279,12 +283,12 @@ impl Replica {
             Some(held) => self.work(
                 tickets,
                 location,
-                Box::new(Entry::cached(held)),
+                Box::new(ActiveKey::cached(held)),
                 Some((caller, job)),
             ),
             None => {
                 self.entries
-                    .insert(location.clone(), Box::new(Entry::loading(caller, job)));
+                    .insert(location.clone(), Box::new(ActiveKey::loading(caller, job)));
                 self.load_key(tickets, location);
             }
         }
@@ -297,7 +301,7 @@ impl Replica {
             table: location.table(),
             key: location.store_key(),
         });
-        self.tickets.insert(ticket, (Pending::Key, location, 0));
+        self.tickets.insert(ticket, (StoreWork::Key, location, 0));
     }
 
     /// Refuses a job because a limit is reached.
@@ -312,10 +316,10 @@ impl Replica {
 
     /// Empties the cache of records, because the store may no longer have them.
     pub(crate) fn forget_cached(&mut self) {
-        self.recent.clear();
+        self.cache.clear();
     }
 
-    /// Handles a completed read. False if the ticket belongs to another component.
+    /// Handles a completed read. Returns false if the ticket belongs to another part of the node.
     pub(crate) fn handle_read(
         &mut self,
         tickets: &mut u64,
@@ -362,7 +366,7 @@ impl Replica {
         true
     }
 
-    /// Handles a completed write. False if the ticket belongs to another component.
+    /// Handles a completed write. Returns false if the ticket belongs to another part of the node.
     pub(crate) fn handle_written(&mut self, ticket: Ticket, durable: bool) -> bool {
         let Some((pending, location, bytes)) = self.tickets.remove(&ticket) else {
             return false;
@@ -370,8 +374,8 @@ impl Replica {
         self.store_bytes -= bytes;
         self.hints.ended(&location, bytes);
         match pending {
-            Pending::Lease { uuid, end } => self.lease_stored(uuid, end),
-            Pending::Key => {
+            StoreWork::Lease { uuid, end } => self.lease_stored(uuid, end),
+            StoreWork::Key => {
                 let Some(mut entry) = self.entries.remove(&location) else {
                     return true;
                 };
@@ -411,7 +415,7 @@ impl Replica {
         self.store_bytes -= bytes;
         self.hints.ended(&location, bytes);
         self.renew_epochs();
-        if matches!(pending, Pending::Lease { .. }) {
+        if matches!(pending, StoreWork::Lease { .. }) {
             self.extending = false;
         }
         let Some(mut entry) = self.entries.remove(&location) else {
@@ -423,39 +427,38 @@ impl Replica {
                 entry.latest = entry.durable.clone();
             }
             for (caller, _) in refused.callers {
-                let done = Done::Refused(Refusal::Limit(Limit::DiskFull));
-                self.done.push_back((caller, location.clone(), done));
+                self.refuse(caller, location.clone(), Limit::DiskFull);
             }
         }
         self.put_back(location, entry);
         true
     }
 
-    /// Keeps the entry of a key while it has work in progress. Otherwise only the cache keeps its
-    /// record.
-    fn put_back(&mut self, location: Location, entry: Box<Entry>) {
+    /// Keeps a key active while it has jobs or writes in progress. Otherwise moves its record to the
+    /// cache, unless the record is suspect.
+    fn put_back(&mut self, location: Location, entry: Box<ActiveKey>) {
         if entry.loading || !entry.queue.is_empty() || !entry.writes.is_empty() {
             self.entries.insert(location, entry);
         } else if let Held::Present(stored) = &entry.durable
             && !stored.record.suspect
         {
-            self.recent.keep(&location, stored);
+            self.cache.keep(&location, stored);
         } else {
-            self.recent.forget(&location);
+            self.cache.forget(&location);
         }
     }
 
-    /// Performs the queued jobs of a loaded key and a new one, then writes once if anything changed.
+    /// Performs the queued jobs of a loaded key, and then the `new` one. Writes the record once if any
+    /// job changed it.
     fn work(
         &mut self,
         tickets: &mut u64,
         location: Location,
-        mut entry: Box<Entry>,
+        mut entry: Box<ActiveKey>,
         mut new: Option<(Caller, Job)>,
     ) {
         let mut callers = SmallVec::new();
-        let mut changed = false;
-        let mut sync = false;
+        let mut next = NextWrite::default();
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
             if location.is_hint()
                 && let Some(limit) = self.hints.refuses(&job)
@@ -464,30 +467,24 @@ impl Replica {
                 continue;
             }
             // A cached state does not prove that the record is still on disk. Read it again first.
-            if !changed && entry.has_to_look(&job) {
+            if !next.changed && entry.has_to_look(&job) {
                 entry.queue.push_front((caller, job));
                 entry.queue.extend(new);
                 entry.loading = true;
                 self.load_key(tickets, location.clone());
                 break;
             }
-            let waits = self.perform(
-                tickets,
-                &mut entry,
-                &location,
-                (caller, job),
-                (changed, &mut sync),
-            );
+            let waits = self.perform(tickets, &mut entry, &location, caller, job, &mut next);
             let (writes, vote) = match waits {
                 Waits::No => continue,
                 Waits::ForNextWrite => (true, None),
                 Waits::ForWhatIsThere => (false, None),
                 Waits::ForVote(vote, writes) => (writes, Some(vote)),
             };
-            changed |= writes;
-            // If nothing changed, the state may still not be durable yet. Acknowledge it with the
-            // write that contains it.
-            if changed {
+            next.changed |= writes;
+            // A job that changed nothing may have seen state that is not durable yet. Its caller then
+            // waits for the write that contains this state.
+            if next.changed {
                 callers.push((caller, vote));
             } else if let Some(write) = entry.writes.last_mut() {
                 write.callers.push((caller, vote));
@@ -497,17 +494,19 @@ impl Replica {
                 self.done.push_back((caller, location.clone(), done));
             }
         }
-        if changed && let Held::Present(stored) = &entry.latest {
+        if next.changed
+            && let Held::Present(stored) = &entry.latest
+        {
             if stored.record.suspect {
                 self.damages.written(&location);
             } else {
                 self.damages.recovered(&location);
             }
             let state = entry.latest.clone();
-            // A lost vote could undo what others have agreed on.
-            let sync = sync || !self.durable_writes && stored.record.vote.is_some();
+            // A Paxos vote is always synced: losing it could undo what a majority has agreed on.
+            let sync = next.must_sync || !self.durable_writes && stored.record.vote.is_some();
             let ticket = self.put(tickets, &location, &stored.bytes, sync);
-            entry.writes.push(InFlight {
+            entry.writes.push(WriteInFlight {
                 ticket,
                 state,
                 callers,
@@ -517,17 +516,23 @@ impl Replica {
         self.put_back(location, entry);
     }
 
-    /// Performs one job on a loaded key. `changed` is true if the state in memory is newer than the
-    /// last write. The job sets `sync` if its write must be synced whatever the node's durability.
+    /// Performs one job on a loaded key, and returns what the job's answer has to wait for.
     fn perform(
         &mut self,
         tickets: &mut u64,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
-        (caller, job): (Caller, Job),
-        (changed, sync): (bool, &mut bool),
+        caller: Caller,
+        job: Job,
+        next: &mut NextWrite,
     ) -> Waits {
+        let is_idle = !next.changed && entry.writes.is_empty();
         match job {
+            // These jobs compare with the durable record, so they would miss a change that is in progress.
+            Job::Drop(_) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
+                self.refuse_for(caller, location.clone(), Refusal::PreconditionFailed);
+                Waits::No
+            }
             Job::Read | Job::ReadDurable => {
                 let done = Done::Read(entry.durable.clone());
                 self.done.push_back((caller, location.clone(), done));
@@ -542,30 +547,26 @@ impl Replica {
             Job::MergeSynced(merge) => {
                 let waits = self.apply(entry, location, caller, merge);
                 let present = entry.latest.container().is_some();
-                self.insist(waits, present, sync)
+                self.insist(waits, present, &mut next.must_sync)
             }
             Job::Coordinate(intent) => self.coordinate(entry, location, caller, *intent),
             Job::Expire { before_ms } => expire(entry, location, before_ms),
             Job::Drop(record) => {
-                let idle = !changed && entry.writes.is_empty();
-                self.drop_record(tickets, entry, location, caller, (idle, &record));
+                self.drop_record(tickets, entry, location, caller, &record);
                 Waits::No
             }
             Job::Quarantine(record, now_ms) => {
-                let idle = !changed && entry.writes.is_empty();
-                let what = (idle, &record, now_ms);
-                self.quarantine(tickets, entry, location, caller, what);
+                self.quarantine(tickets, entry, location, caller, &record, now_ms);
                 Waits::No
             }
             Job::Remove => {
-                if !changed {
+                if !next.changed {
                     self.remove(tickets, entry, location);
                 }
                 Waits::No
             }
             Job::Gc(agreed) => {
-                let idle = !changed && entry.writes.is_empty();
-                self.collect(tickets, entry, location, caller, (idle, agreed));
+                self.collect(tickets, entry, location, caller, agreed);
                 Waits::No
             }
             Job::Promise(round) => {
@@ -587,18 +588,19 @@ impl Replica {
                 }
             },
             Job::Recover(damage, round, state) => {
-                self.recover(entry, location, (damage, round, state))
+                self.recover(entry, location, damage, round, state)
             }
         }
     }
 
+    /// Starts the write of a record. With `sync`, the store syncs it whatever the node's durability.
     fn put(&mut self, tickets: &mut u64, location: &Location, bytes: &Bytes, sync: bool) -> Ticket {
         let write = Write::Put {
             table: location.table(),
             key: location.store_key(),
             value: bytes.clone(),
         };
-        // The sum of the record's leaf will follow.
+        // `sync` adds the new sum of the record's Merkle leaf to this batch.
         let mut writes = Vec::with_capacity(2);
         writes.push(write);
         if sync {
@@ -615,13 +617,14 @@ impl Replica {
         self.hints.begun(location, size);
         self.commands.push_back(Command::Write { ticket, writes });
         self.tickets
-            .insert(ticket, (Pending::Key, location.clone(), size));
+            .insert(ticket, (StoreWork::Key, location.clone(), size));
         ticket
     }
 
+    /// Merges a state from another node into the key's latest state.
     fn apply(
         &mut self,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
         merge: Merge,
@@ -633,8 +636,7 @@ impl Replica {
         let received = match receive(local, merge.incoming, &mut self.minter) {
             Ok(received) => received,
             Err(error) => {
-                let done = Done::Refused(refusal(&error));
-                self.done.push_back((caller, location.clone(), done));
+                self.refuse_for(caller, location.clone(), error.into());
                 return Waits::No;
             }
         };

@@ -9,11 +9,11 @@ use quorate_ring::NodeUuid;
 
 use super::{
     Replica,
+    cache::RecordCache,
     damage::Damages,
     hints::HintIndex,
-    job::{Pending, next_ticket},
+    job::{StoreWork, next_ticket},
     location::Location,
-    recent::Recent,
 };
 use crate::{
     identity::{Identity, state::Lifecycle},
@@ -73,7 +73,7 @@ impl Replica {
 
     /// Clears all caches and indexes. No data may be left in the store, and no job in progress.
     pub(crate) fn forget_all(&mut self, limits: &Limits) {
-        self.recent = Recent::new(limits.recent_bytes_max);
+        self.cache = RecordCache::new(limits.recent_bytes_max);
         self.hints = HintIndex::new(limits.hint_bytes_max);
         self.damages = Damages::new(limits.damages_max);
         self.damaged.clear();
@@ -84,8 +84,8 @@ impl Replica {
         self.written
     }
 
-    /// The identity to store. It must not shorten a lease whose extension is on its way to the
-    /// disk.
+    /// Returns the identity to store. It includes an extension of the lease that is being written, so
+    /// that it cannot undo that extension.
     fn to_store(&self) -> Identity {
         let ahead = if self.extending { EPOCH_LEASE } else { 0 };
         Identity {
@@ -115,7 +115,7 @@ impl Replica {
         });
         let nowhere = Location::own(RecordKey::first(0));
         self.tickets
-            .insert(ticket, (Pending::Lease { uuid, end }, nowhere, 0));
+            .insert(ticket, (StoreWork::Lease { uuid, end }, nowhere, 0));
     }
 
     pub(super) fn lease_stored(&mut self, uuid: NodeUuid, end: u64) {
@@ -128,7 +128,8 @@ impl Replica {
         }
     }
 
-    /// Starts a new boot epoch, so that rule 0 ends every actor that this node has used so far.
+    /// Starts a new boot epoch, as a restart does. The next write of every key then gets a new actor
+    /// ([`Rule::Restart`](crate::versions::Rule::Restart)).
     pub(super) fn renew_epochs(&mut self) {
         let end = self.minter.lease_end();
         let start = self.minter.take().map_or(end, |used| used + 1);

@@ -11,7 +11,7 @@ use quorate_wire::QuarantineReason;
 use super::{
     Replica,
     held::Held,
-    job::{Caller, Done, Entry, InFlight, Job, Refusal},
+    job::{ActiveKey, Caller, Job, Refusal, WriteInFlight},
     location::Location,
 };
 use crate::{
@@ -23,31 +23,25 @@ use crate::{
 };
 
 impl Replica {
-    /// The keys with work in progress. A scan of the store may not see their latest state.
+    /// Returns the locations that have jobs or writes in progress. A scan of the store may not see
+    /// their latest state.
     pub(crate) fn in_work(&self) -> impl Iterator<Item = &Location> {
         self.entries.keys()
     }
 
-    /// The peers whose writes were accepted but not yet acknowledged.
+    /// Returns the peers whose writes were accepted but not yet acknowledged.
     pub(crate) fn peers_waiting(&self) -> Vec<(NodeId, RpcId)> {
-        let peer = |caller: &Caller| match caller {
-            Caller::Peer(node, id) | Caller::Holder(node, id) | Caller::Proposer(node, id) => {
-                Some((*node, *id))
-            }
-            Caller::Op(_)
-            | Caller::Reader(..)
-            | Caller::Tree(_)
-            | Caller::Receipt(..)
-            | Caller::Inquiry(_)
-            | Caller::Gc(_)
-            | Caller::Nobody => None,
-        };
         let mut peers = Vec::new();
         for entry in self.entries.values() {
             let queued = entry.queue.iter().filter(|(_, job)| is_write(job));
-            peers.extend(queued.filter_map(|(caller, _)| peer(caller)));
+            peers.extend(queued.filter_map(|(caller, _)| caller.voted_for()));
             for write in &entry.writes {
-                peers.extend(write.callers.iter().filter_map(|(caller, _)| peer(caller)));
+                peers.extend(
+                    write
+                        .callers
+                        .iter()
+                        .filter_map(|(caller, _)| caller.voted_for()),
+                );
             }
         }
         peers
@@ -57,27 +51,27 @@ impl Replica {
     pub(super) fn drop_record(
         &mut self,
         tickets: &mut u64,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
-        (idle, record): (bool, &Bytes),
+        record: &Bytes,
     ) {
         let write = Write::Delete {
             table: location.table(),
             key: location.store_key(),
         };
-        let what = (idle, record, vec![write]);
-        self.take_out(tickets, entry, location, caller, what);
+        self.take_out(tickets, entry, location, caller, record, vec![write]);
     }
 
     /// Moves the record into quarantine if its durable state is still `record`.
     pub(super) fn quarantine(
         &mut self,
         tickets: &mut u64,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
-        (idle, record, since_ms): (bool, &Bytes, u64),
+        record: &Bytes,
+        since_ms: u64,
     ) {
         let quarantined = Quarantined {
             key: location.key.clone(),
@@ -95,12 +89,12 @@ impl Replica {
                 key: location.store_key(),
             },
         ];
-        let what = (idle, record, writes);
-        self.take_out(tickets, entry, location, caller, what);
+
+        self.take_out(tickets, entry, location, caller, record, writes);
     }
 
     /// Deletes the record, whatever its state.
-    pub(super) fn remove(&mut self, tickets: &mut u64, entry: &mut Entry, location: &Location) {
+    pub(super) fn remove(&mut self, tickets: &mut u64, entry: &mut ActiveKey, location: &Location) {
         if matches!(entry.latest, Held::Absent) {
             return;
         }
@@ -110,20 +104,22 @@ impl Replica {
             key: location.store_key(),
         };
         let ticket = self.write(tickets, location, vec![write]);
-        entry.writes.push(InFlight {
+        entry.writes.push(WriteInFlight {
             ticket,
             state: Held::Absent,
             callers: <_>::default(),
         });
     }
 
+    /// Applies `writes`, which remove the record, if its durable state is still `record`.
     fn take_out(
         &mut self,
         tickets: &mut u64,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
-        (idle, record, writes): (bool, &Bytes, Vec<Write>),
+        record: &Bytes,
+        writes: Vec<Write>,
     ) {
         // A record that changed since the caller read it may contain writes that no other node has.
         let same = match &entry.durable {
@@ -131,14 +127,12 @@ impl Replica {
             Held::Absent => record.is_empty(),
             Held::Unreadable => false,
         };
-        if !idle || !same {
-            let done = Done::Refused(Refusal::PreconditionFailed);
-            self.done.push_back((caller, location.clone(), done));
-            return;
+        if !same {
+            return self.refuse_for(caller, location.clone(), Refusal::PreconditionFailed);
         }
         entry.latest = Held::Absent;
         let ticket = self.write(tickets, location, writes);
-        entry.writes.push(InFlight {
+        entry.writes.push(WriteInFlight {
             ticket,
             state: Held::Absent,
             callers: [(caller, None)].into(),
@@ -146,7 +140,7 @@ impl Replica {
     }
 }
 
-/// True for what peers want to have stored.
+/// Returns true for the jobs that store something for a peer.
 const fn is_write(job: &Job) -> bool {
     matches!(
         job,

@@ -6,8 +6,8 @@
 //! before it answers, whatever the node's durability. A damaged record has lost its promise as well,
 //! so it does neither until it is recovered.
 //!
-//! A copy from repair or a transfer is always taken if its ballot is greater, so that replicas
-//! converge. It counts as accepted only if the replica could accept it now.
+//! A copy from repair or a transfer is always stored if its ballot is greater, so that replicas
+//! converge. The copy counts as accepted only if the replica could accept it now.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::{
     Replica,
     damage::DamageId,
     held::{Held, hold_vote},
-    job::{Caller, Done, Entry, Merge, Refusal, Waits},
+    job::{ActiveKey, Caller, Done, Merge, Refusal, Waits},
     location::Location,
     vote::{Agreed, Proposal, Voted},
 };
@@ -45,7 +45,8 @@ struct Votable {
 }
 
 impl Replica {
-    /// A round for this node's proposals, above another one and in this ring epoch or a later one.
+    /// Returns a new round for this node's proposals. It is higher than `above`, and belongs to ring
+    /// epoch `epoch` or a later one.
     pub(crate) fn next_round(
         &mut self,
         above: Round,
@@ -61,25 +62,26 @@ impl Replica {
         })
     }
 
-    /// Who proposed the state of a strong key that this node has in memory.
+    /// Returns the proposer of a strong key's current state, if the record is active or cached.
     pub(crate) fn last_proposer(&self, key: &RecordKey) -> Option<Actor> {
         let location = &Location::from(key);
-        let latest = |entry: &Entry| entry.latest.container().and_then(Container::ballot);
+        let latest = |entry: &ActiveKey| entry.latest.container().and_then(Container::ballot);
         let ballot = match self.entries.get(location) {
             Some(entry) => latest(entry),
-            None => self.recent.peek(location)?.record.container.ballot(),
+            None => self.cache.peek(location)?.record.container.ballot(),
         };
         ballot.map(|ballot| ballot.round.actor)
     }
 
-    fn votable(&self, entry: &Entry, location: &Location) -> Option<Votable> {
+    fn votable(&self, entry: &ActiveKey, location: &Location) -> Option<Votable> {
         let (container, vote) = match &entry.latest {
             Held::Unreadable => return None,
             Held::Present(stored) if stored.record.suspect => return None,
             Held::Present(stored) => (stored.record.container.clone(), stored.record.vote),
             Held::Absent => (Container::new(), None),
         };
-        // What the replica has forgotten with a collected record, its write generation stands for.
+        // An absent record may have been collected together with its promise. The write generation is
+        // above every such promise, so it serves as the lower bound.
         let generation = self.generations.of(slot_of(location.key.token));
         let held = container.ballot().map(|ballot| ballot.round);
         let held = held.unwrap_or_else(|| Round::first(generation));
@@ -91,7 +93,7 @@ impl Replica {
         })
     }
 
-    /// Lets the caller wait until its vote is on disk.
+    /// Delays the answer to the caller until this replica's vote is on disk.
     pub(super) fn vote(
         &mut self,
         location: &Location,
@@ -110,7 +112,7 @@ impl Replica {
     /// Promises to ignore lower rounds.
     pub(super) fn promise(
         &self,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
         round: Round,
     ) -> Result<(Voted, bool), Refusal> {
@@ -136,7 +138,7 @@ impl Replica {
     /// Accepts a proposed state.
     pub(super) fn accept(
         &self,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
         incoming: Container,
     ) -> Result<(Voted, bool), Refusal> {
@@ -166,7 +168,7 @@ impl Replica {
     /// Applies operations, and accepts the result as the first replica.
     pub(super) fn propose(
         &self,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
         proposal: Proposal,
     ) -> Result<(Done, Waits), Refusal> {
@@ -175,7 +177,8 @@ impl Replica {
         let is_prepared = proposal.prepared.is_some();
         let known = apply::marks(&held.container);
         let (round, base, n) = match proposal.prepared {
-            // The round is used only while this replica itself holds to it.
+            // The prepared round is valid only while it is still the round that this replica has
+            // promised.
             Some((round, base, _)) if promised == Some(round) => (round, base, 0),
             None if self.may_continue(&held, proposal.epoch_min, proposal.above) => {
                 let ballot = held.container.ballot();
@@ -204,7 +207,7 @@ impl Replica {
         let next = next
             .or_else(|| is_prepared.then(|| apply::renewed(&base, ballot, floor, proposal.now_ms)));
         let changed = next.is_some();
-        // If nothing has changed, the others confirm the state as it is.
+        // If the operations changed nothing, the other owners are asked to accept the present state.
         if let Some(next) = next {
             let vote = Vote {
                 promised: round,
@@ -243,8 +246,9 @@ impl Replica {
             && above.is_none_or(|above| above <= round)
     }
 
-    /// Takes a copy of a state. It counts as accepted if this replica could accept it now.
-    pub(super) fn copy(&self, entry: &mut Entry, location: &Location, merge: Merge) -> Waits {
+    /// Stores a state that arrived by repair or transfer, if its ballot is greater. The state counts as
+    /// accepted if this replica could accept it now.
+    pub(super) fn copy(&self, entry: &mut ActiveKey, location: &Location, merge: Merge) -> Waits {
         let Some(held) = self.votable(entry, location) else {
             return copy_over_damage(entry, location, merge.incoming);
         };
@@ -276,9 +280,11 @@ impl Replica {
     /// nobody else knows.
     pub(super) fn recover(
         &self,
-        entry: &mut Entry,
+        entry: &mut ActiveKey,
         location: &Location,
-        (damage, round, state): (DamageId, Round, Container),
+        damage: DamageId,
+        round: Round,
+        state: Container,
     ) -> Waits {
         if self.damages.id(location) != Some(damage) || !entry.latest.is_suspect() {
             return Waits::No;
@@ -296,12 +302,13 @@ impl Replica {
     }
 }
 
-fn ballot_of(entry: &Entry) -> Option<Ballot> {
+fn ballot_of(entry: &ActiveKey) -> Option<Ballot> {
     entry.latest.container().and_then(Container::ballot)
 }
 
-/// A copy is kept over a damaged record, but the replica does not vote before it is recovered.
-fn copy_over_damage(entry: &mut Entry, location: &Location, incoming: Container) -> Waits {
+/// Stores a copied state over a damaged record. The record stays suspect, so the replica does not vote
+/// before it is recovered.
+fn copy_over_damage(entry: &mut ActiveKey, location: &Location, incoming: Container) -> Waits {
     if matches!(entry.latest, Held::Present(_)) && incoming.ballot() <= ballot_of(entry) {
         return Waits::ForWhatIsThere;
     }

@@ -24,7 +24,7 @@ pub(crate) struct Proposal {
     pub(crate) epoch_min: RingEpoch,
     /// The highest round that another replica has promised, as far as known.
     pub(crate) above: Option<Round>,
-    /// The bucket's setting.
+    /// The bucket's lower bound for version numbers. It is set when a bucket is restored.
     pub(crate) version_floor: u64,
     pub(crate) now_ms: u64,
     /// False if `now_ms` is only a guess. A proposal that depends on it is refused.
@@ -34,7 +34,7 @@ pub(crate) struct Proposal {
 /// A replica's answer to a proposer.
 #[derive(Clone, Debug)]
 pub(crate) enum Voted {
-    /// The round is promised. This was the state at that time.
+    /// The replica has promised the round. This was its record at that time.
     Promised(Arc<Stored>),
     /// The state is accepted, or a later one of the same round.
     Accepted(Ballot),
@@ -47,13 +47,13 @@ pub(crate) enum Voted {
 pub(crate) enum Agreed {
     /// This replica's vote. A promise or an accepted state is on disk.
     Voted(Voted),
-    /// Operations were applied, with these answers. This replica's vote on the result follows.
-    /// `known` has the marks of the operations that this node knew before.
+    /// The operations were applied, with these answers. This replica's vote on the new state follows.
+    /// `known` identifies the operations that the record listed before.
     Proposed {
         stored: Arc<Stored>,
         answers: Vec<Answer>,
         known: Arc<[u64]>,
     },
-    /// The node needs promises for a new round above this one first.
+    /// Nothing was applied: the proposer must first collect promises for a round higher than `above`.
     Unprepared { above: Round, known: Arc<[u64]> },
 }

@@ -11,8 +11,8 @@ use super::{
 };
 
 impl Replica {
-    /// Removes an operation's waiting jobs from the key's queue. False if there are none: they were
-    /// already done, or never submitted.
+    /// Removes an operation's waiting jobs from the key's queue. Returns false if there are none: they
+    /// were already done, or never submitted.
     pub(crate) fn withdraw(&mut self, location: impl Into<Location>, op: OpKey) -> bool {
         let Some(entry) = self.entries.get_mut(&location.into()) else {
             return false;

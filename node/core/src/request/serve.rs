@@ -6,7 +6,7 @@ use quorate_wire::Limit;
 
 use crate::{
     message::{Class, Message, RpcId, Verdict},
-    replica::{Caller, Done, Job, Merge, Refusal, fetched},
+    replica::{Caller, Done, Job, Merge, Refusal},
     runtime::{context::Cx, event::Event, operation::Operations},
     storage::{RecordKey, format},
 };
@@ -92,16 +92,8 @@ pub(crate) fn read(
 ) {
     let message = match done {
         Done::Read(held) => {
-            let generation = cx.replica.generation(address.token);
-            let what = (address, &held);
             let accepted = cx.has_accepted(address, &held);
-            fetched(
-                id,
-                what,
-                cx.replica.counts(),
-                generation,
-                (full_max, accepted),
-            )
+            cx.replica.fetched(id, address, &held, full_max, accepted)
         }
         Done::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });

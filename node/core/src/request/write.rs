@@ -256,7 +256,7 @@ impl WriteOp {
             generation,
             siblings_max: write.bucket.info.siblings_max as usize,
             siblings_bytes_max: cx.limits.siblings_bytes(write.bucket.info.siblings_max),
-            last_wins: lww,
+
             disk_low: cx.cluster.surroundings.disk_low,
             precondition: write.precondition.clone(),
         };
@@ -282,7 +282,7 @@ impl WriteOp {
             .map(|_| Stamp::at_ms(self.write.timing.issued_ms));
         own.map_or_else(
             || issued.max(self.write.context.stamp.map(Stamp::next)),
-            |(_, version)| version.stamp,
+            |_| container.stamp(),
         )
     }
 

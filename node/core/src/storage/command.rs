@@ -17,7 +17,8 @@ pub const KEY_BYTES_MAX: usize = 32 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// The key of the seal in [`Table::Trees`]. Without it, no entry of that table counts.
+/// The key in [`Table::Trees`] of the seal, which declares that the stored sums match the records.
+/// Without the seal, the table is ignored.
 pub const SEAL_KEY: &[u8] = &[0];
 
 /// An ordered map with its own keys. A batch can write to several tables atomically.

@@ -1,12 +1,12 @@
-//! The frame around the facts that a node stores about itself: magic, version, body, checksum.
+//! Frames the small records (*facts*) that a node stores about itself: magic, version, body, checksum.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-/// A kind of fact.
+/// The magic and version of one kind of fact.
 #[derive(Debug)]
 pub(crate) struct Format {
     pub(crate) magic: [u8; 4],
-    /// The version that this release writes. Versions begin at 1.
+    /// The version that this release reads and writes.
     pub(crate) version: u16,
 }
 
@@ -27,16 +27,19 @@ impl Format {
         with_checksum(out)
     }
 
-    /// Returns the version and the body.
-    pub(crate) fn decode<'a>(&self, bytes: &'a [u8]) -> Result<(u16, &'a [u8]), BadFact> {
+    /// Checks the frame, and returns the body.
+    pub(crate) fn decode<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8], BadFact> {
         let split = |bytes: &'a [u8]| {
             let (version, body) = bytes.strip_prefix(&self.magic)?.split_first_chunk()?;
             Some((u16::from_le_bytes(*version), body))
         };
         // The version comes first: a later release may use another checksum.
         match split(bytes) {
-            Some((version, _)) if self.version < version => Err(BadFact::Newer(version)),
-            _ => checked(bytes).and_then(split).ok_or(BadFact::Damaged),
+            Some((version, _)) if version > self.version => Err(BadFact::Newer(version)),
+            _ => match checked(bytes).and_then(split) {
+                Some((version, body)) if version == self.version => Ok(body),
+                Some(_) | None => Err(BadFact::Damaged),
+            },
         }
     }
 }
@@ -58,19 +61,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_facts_are_read_and_newer_or_damaged_ones_are_not() {
+    fn only_intact_facts_of_this_version_are_read() {
         let format = |version| Format {
             magic: *b"TEST",
             version,
         };
         let bytes = format(2).encode(|out| out.put_slice(b"body"));
-        assert_eq!(format(3).decode(&bytes), Ok((2, &b"body"[..])));
+        assert_eq!(format(2).decode(&bytes), Ok(&b"body"[..]));
+        assert_eq!(format(3).decode(&bytes), Err(BadFact::Damaged));
         assert_eq!(format(1).decode(&bytes), Err(BadFact::Newer(2)));
         for at in 0..bytes.len() {
             let mut flipped = bytes.to_vec();
             flipped[at] ^= 1;
-            assert!(format(3).decode(&flipped).is_err());
-            assert_eq!(format(3).decode(&bytes[..at]), Err(BadFact::Damaged));
+            assert!(format(2).decode(&flipped).is_err());
+            assert_eq!(format(2).decode(&bytes[..at]), Err(BadFact::Damaged));
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The encoding of a record: what is stored for a key, and what replicas send each other.
 //!
 //! ```text
-//! magic 'Q' | version 1 | flags | crc32c u32 | body
+//! magic 'Q' | version 1 | mode and flags | crc32c u32 | body
+//! body: clock | versions | recent operations | forgotten time? | state of the mode | vote?
 //! ```
 //!
 //! The checksum covers the bucket, the key, the first three bytes and the body. So it also detects
@@ -12,14 +13,16 @@
 //! The checksum detects accidents. It does not protect against an attacker who can write to the
 //! disk.
 
+mod strong;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
+pub use self::strong::Vote;
 use super::key::RecordKey;
 use crate::versions::{
-    Actor, Clock, Container, Dot, OpHash, OpId, RecentOp, Sibling, Stamp,
+    Actor, Clock, Container, Dot, ModeState, OpHash, OpId, RecentOp, Sibling, Stamp,
     codec::{self, Malformed, Reader},
-    strong::{KnownOp, Outcome, Round, Strong, Why},
 };
 
 /// The format version that this release writes.
@@ -28,15 +31,18 @@ pub const RECORD_VERSION: u8 = 1;
 const MAGIC: u8 = b'Q';
 const HEADER_BYTES: usize = 7;
 const FLAG_SUSPECT: u8 = 1;
-/// Operation ids were forgotten. The body ends with the time up to which they were.
+/// Operation ids were forgotten. The body has the time up to which they were.
 const FLAG_FORGOTTEN: u8 = 2;
-/// The record of a strong key. What the key remembers follows.
-const FLAG_STRONG: u8 = 4;
-/// The replica's [`Vote`] follows.
-const FLAG_VOTE: u8 = 8;
+/// The body ends with the replica's [`Vote`].
+const FLAG_VOTE: u8 = 4;
+/// The upper half of the flags is the mode.
+const MODE_MASK: u8 = 0xf0;
+const MODE_SIBLINGS: u8 = 0x00;
+const MODE_LATEST: u8 = 0x10;
+const MODE_STRONG: u8 = 0x20;
 const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
-const HAS_STAMP: u8 = 4;
+
 /// Minimum size of a version without its value.
 const SIBLING_BYTES_MIN: usize = 36;
 /// Typical size of a version without its value.
@@ -44,15 +50,6 @@ const SIBLING_BYTES: usize = 33 + 2 + 2 + 6 + 6 + 3;
 /// Minimum and typical size of a recent operation.
 const RECENT_BYTES_MIN: usize = 8 + 4 + 1;
 const RECENT_BYTES: usize = 8 + 4 + 2;
-/// Minimum and typical size of an operation of a strong key.
-const OP_BYTES_MIN: usize = 8 + 4 + 1 + 1;
-const OP_BYTES: usize = OP_BYTES_MIN + 8 + 2;
-const VOTE_BYTES: usize = 1 + 8 + 16 + 3;
-// Outcomes of these operations; lower codes are reasons of refusals.
-const APPLIED: u8 = 0x80;
-const COUNTED: u8 = 0x81;
-/// Added to the outcome if the operation has the ballot of the one before.
-const SAME_BALLOT: u8 = 0x40;
 
 /// The record of a key on a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,15 +62,6 @@ pub struct Record {
     /// What this replica has promised and accepted for a strong key. It belongs to the replica, not
     /// to the state: other replicas ignore it.
     pub vote: Option<Vote>,
-}
-
-/// A replica's part in the agreement on a strong key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Vote {
-    /// The replica ignores all lower rounds.
-    pub promised: Round,
-    /// True if it has accepted the state. Otherwise it is only a copy, and proves nothing.
-    pub accepted: bool,
 }
 
 impl Record {
@@ -130,7 +118,8 @@ pub(crate) fn encode_and_share(key: &RecordKey, record: &mut Record) -> Bytes {
     bytes
 }
 
-/// Tells `ended` where each version ends. Its value is its last field.
+/// Encodes a record, and calls `ended` with the offset at which each version ends. The value is the
+/// last field of a version.
 fn encode_with(key: &RecordKey, record: &Record, mut ended: impl FnMut(usize)) -> Bytes {
     let container = &record.container;
     let mut out = BytesMut::with_capacity(bytes_likely(container));
@@ -142,13 +131,10 @@ fn encode_with(key: &RecordKey, record: &Record, mut ended: impl FnMut(usize)) -
     } else {
         FLAG_FORGOTTEN
     };
-    let strong = if container.strong().is_some() {
-        FLAG_STRONG
-    } else {
-        0
-    };
+
     let vote = if record.vote.is_some() { FLAG_VOTE } else { 0 };
-    out.put_u8(suspect | forgotten | strong | vote);
+    // The flags and the checksum are known only at the end.
+    out.put_u8(0);
     out.put_u32_le(0);
     codec::put_clock(&mut out, container.clock());
     codec::put_count(&mut out, container.siblings().len());
@@ -160,11 +146,10 @@ fn encode_with(key: &RecordKey, record: &Record, mut ended: impl FnMut(usize)) -
     if forgotten != 0 {
         codec::put_varint(&mut out, container.forgotten_ms());
     }
-    if let Some(strong) = container.strong() {
-        put_strong(&mut out, strong);
-    }
+    let mode = put_mode(&mut out, container.mode());
+    out[2] = mode | suspect | forgotten | vote;
     if let Some(vote) = record.vote {
-        put_vote(&mut out, vote);
+        strong::put_vote(&mut out, vote);
     }
     let crc = checksum(key, &out);
     out[3..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
@@ -180,46 +165,37 @@ fn bytes_likely(container: &Container) -> usize {
         .sum();
     let forgotten = if container.forgotten_ms() == 0 { 0 } else { 6 };
     let recent = container.recent().len() * RECENT_BYTES + 8 + forgotten;
-    let strong = container.strong();
-    let strong = strong.map_or(0, |strong| 16 + OP_BYTES * strong.ops.len() + VOTE_BYTES);
-    HEADER_BYTES + codec::clock_bytes(container.clock()) + 2 + values + recent + strong
+    let mode = 8 + container.strong().map_or(0, strong::bytes_likely);
+    HEADER_BYTES + codec::clock_bytes(container.clock()) + 2 + values + recent + mode
 }
 
-fn put_strong(out: &mut BytesMut, strong: &Strong) {
-    codec::put_varint(out, strong.version);
-    codec::put_varint(out, strong.touched_ms);
-    codec::put_varint(out, strong.forgot_ms);
-    codec::put_count(out, strong.ops.len());
-    let mut before = None;
-    for known in &strong.ops {
-        let outcome = match known.outcome {
-            Outcome::Refused(why) => why as u8,
-            Outcome::Applied { number: None, .. } => APPLIED,
-            Outcome::Applied { .. } => COUNTED,
-        };
-        let same = before.replace(known.mark) == Some(known.mark);
-        out.put_u8(outcome | if same { SAME_BALLOT } else { 0 });
-        if !same {
-            out.put_u64_le(known.mark);
+/// Appends the state that only this mode has, and returns the mode's code.
+fn put_mode(out: &mut BytesMut, mode: &ModeState) -> u8 {
+    match mode {
+        ModeState::Siblings => MODE_SIBLINGS,
+        ModeState::Latest { stamp } => {
+            out.put_u64_le(stamp.get());
+            MODE_LATEST
         }
-        out.put_u64_le(known.op.get());
-        out.put_u32_le(known.request_hash);
-        // Nearly always small numbers, and reversible if they are not.
-        codec::put_varint(out, strong.touched_ms.wrapping_sub(known.sent_ms));
-        if let Outcome::Applied { version, number } = known.outcome {
-            codec::put_varint(out, strong.version.wrapping_sub(version));
-            if let Some(number) = number {
-                out.put_i64_le(number);
-            }
+        ModeState::Strong { round, state } => {
+            out.put_u64_le(round.get());
+            strong::put_strong(out, state);
+            MODE_STRONG
         }
     }
 }
 
-fn put_vote(out: &mut BytesMut, vote: Vote) {
-    out.put_u8(u8::from(vote.accepted));
-    out.put_u64_le(vote.promised.stamp.get());
-    out.put_u128_le(vote.promised.actor.uuid.get());
-    codec::put_varint(out, vote.promised.actor.epoch);
+fn read_mode(reader: &mut Reader<'_>, code: u8) -> Result<ModeState, Malformed> {
+    let mut stamp = || Ok(Stamp::new(u64::from_le_bytes(reader.array()?)));
+    Ok(match code {
+        MODE_SIBLINGS => ModeState::Siblings,
+        MODE_LATEST => ModeState::Latest { stamp: stamp()? },
+        MODE_STRONG => ModeState::Strong {
+            round: stamp()?,
+            state: Box::new(strong::read_strong(reader)?),
+        },
+        _ => return Err(Malformed),
+    })
 }
 
 fn put_sibling(out: &mut BytesMut, clock: &Clock, dot: Dot, sibling: &Sibling) {
@@ -238,12 +214,8 @@ fn put_sibling(out: &mut BytesMut, clock: &Clock, dot: Dot, sibling: &Sibling) {
     } else {
         0
     };
-    let stamp = if sibling.stamp.is_some() {
-        HAS_STAMP
-    } else {
-        0
-    };
-    out.put_u8(value | expiry | stamp);
+
+    out.put_u8(value | expiry);
     out.put_u64_le(sibling.op.principal);
     out.put_u128_le(sibling.op.id);
     out.put_u64_le(sibling.request_hash);
@@ -251,9 +223,7 @@ fn put_sibling(out: &mut BytesMut, clock: &Clock, dot: Dot, sibling: &Sibling) {
     if let Some(at) = sibling.expires_at_ms {
         codec::put_varint(out, at);
     }
-    if let Some(stamp) = sibling.stamp {
-        out.put_u64_le(stamp.get());
-    }
+
     if let Some(value) = &sibling.value {
         codec::put_count(out, value.len());
         out.put_slice(value);
@@ -302,7 +272,7 @@ pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, CorruptRecord> {
     if u32::from_le_bytes(crc) != checksum(key, bytes) {
         return Err(CorruptRecord::Checksum);
     }
-    if flags & !(FLAG_SUSPECT | FLAG_FORGOTTEN | FLAG_STRONG | FLAG_VOTE) != 0 {
+    if flags & !(FLAG_SUSPECT | FLAG_FORGOTTEN | FLAG_VOTE | MODE_MASK) != 0 {
         return Err(CorruptRecord::Malformed);
     }
     let mut reader = Reader::new(body);
@@ -315,105 +285,18 @@ pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, CorruptRecord> {
             .filter(|at| *at != 0)
             .ok_or(Malformed)?,
     };
-    let is_strong = flags & FLAG_STRONG != 0;
-    let strong = is_strong.then(|| read_strong(&mut reader)).transpose()?;
+    let mode = read_mode(&mut reader, flags & MODE_MASK)?;
     let has_vote = flags & FLAG_VOTE != 0;
-    let vote = has_vote.then(|| read_vote(&mut reader)).transpose()?;
+    let vote = has_vote
+        .then(|| strong::read_vote(&mut reader))
+        .transpose()?;
     reader.end()?;
-    let mut container =
-        Container::from_parts(siblings, clock, recent, forgotten_ms).ok_or(Malformed)?;
-    if let Some(strong) = strong {
-        let only = container.siblings().next();
-        let (dot, sibling) = only
-            .map(|(dot, only)| (dot, only.clone()))
-            .ok_or(Malformed)?;
-        if sibling.stamp.is_none() {
-            return Err(CorruptRecord::Malformed);
-        }
-        let strong = Container::of_strong(dot, sibling, strong);
-        // There is only one version, and the clock covers nothing else.
-        if strong.siblings().len() != container.siblings().len()
-            || strong.clock() != container.clock()
-            || !container.recent().is_empty()
-            || forgotten_ms != 0
-        {
-            return Err(CorruptRecord::Malformed);
-        }
-        container = strong;
-    }
+    let container =
+        Container::from_parts(mode, siblings, clock, recent, forgotten_ms).ok_or(Malformed)?;
     Ok(Record {
         container,
         suspect: flags & FLAG_SUSPECT != 0,
         vote,
-    })
-}
-
-fn read_flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
-    match reader.byte()? {
-        0 => Ok(false),
-        1 => Ok(true),
-        _ => Err(Malformed),
-    }
-}
-
-fn read_strong(reader: &mut Reader<'_>) -> Result<Strong, Malformed> {
-    let version = reader.varint()?;
-    let touched_ms = reader.varint()?;
-    let forgot_ms = reader.varint()?;
-    let count = reader.count(OP_BYTES_MIN)?;
-    let mut ops: Vec<KnownOp> = Vec::with_capacity(count);
-    for _ in 0..count {
-        let code = reader.byte()?;
-        let before = ops.last().map(|known| known.mark);
-        let mark = if code & SAME_BALLOT != 0 {
-            before.ok_or(Malformed)?
-        } else {
-            let mark = u64::from_le_bytes(reader.array()?);
-            (before != Some(mark)).then_some(mark).ok_or(Malformed)?
-        };
-        let op = OpHash::new(u64::from_le_bytes(reader.array()?));
-        let request_hash = u32::from_le_bytes(reader.array()?);
-        let sent_ms = touched_ms.wrapping_sub(reader.varint()?);
-        let outcome = match code & !SAME_BALLOT {
-            code @ (APPLIED | COUNTED) => Outcome::Applied {
-                version: version.wrapping_sub(reader.varint()?),
-                number: if code == COUNTED {
-                    Some(i64::from_le_bytes(reader.array()?))
-                } else {
-                    None
-                },
-            },
-            code => {
-                let mut reasons = Why::ALL.into_iter();
-                Outcome::Refused(reasons.find(|why| *why as u8 == code).ok_or(Malformed)?)
-            }
-        };
-        ops.push(KnownOp {
-            op,
-            request_hash,
-            outcome,
-            mark,
-            sent_ms,
-        });
-    }
-    Ok(Strong {
-        version,
-        ops,
-        forgot_ms,
-        touched_ms,
-    })
-}
-
-fn read_vote(reader: &mut Reader<'_>) -> Result<Vote, Malformed> {
-    Ok(Vote {
-        accepted: read_flag(reader)?,
-        promised: Round {
-            stamp: Stamp::new(u64::from_le_bytes(reader.array()?)),
-            actor: Actor {
-                uuid: quorate_ring::NodeUuid::new(u128::from_le_bytes(reader.array()?)),
-                epoch: reader.varint()?,
-            },
-        },
     })
 }
 
@@ -429,7 +312,7 @@ fn read_siblings(
         let (actor, _): (Actor, u64) = *clock.entries().get(index).ok_or(Malformed)?;
         let n = reader.varint()?;
         let flags = reader.byte()?;
-        if flags & !(HAS_VALUE | HAS_EXPIRY | HAS_STAMP) != 0 {
+        if flags & !(HAS_VALUE | HAS_EXPIRY) != 0 {
             return Err(Malformed);
         }
         let op = OpId {
@@ -440,11 +323,7 @@ fn read_siblings(
         let written_at_ms = reader.varint()?;
         let has_expiry = flags & HAS_EXPIRY != 0;
         let expires_at_ms = has_expiry.then(|| reader.varint()).transpose()?;
-        let stamp = if flags & HAS_STAMP != 0 {
-            Some(Stamp::new(u64::from_le_bytes(reader.array()?)))
-        } else {
-            None
-        };
+
         let value = if flags & HAS_VALUE != 0 {
             let length = reader.count(1)?;
             Some(bytes.slice_ref(reader.slice(length)?))
@@ -457,7 +336,6 @@ fn read_siblings(
             request_hash,
             written_at_ms,
             expires_at_ms,
-            stamp,
         };
         siblings.push((Dot { actor, n }, sibling));
     }

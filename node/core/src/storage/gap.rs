@@ -1,9 +1,9 @@
 //! Describes the records that a store has lost with a damaged block.
 //!
-//! Nobody knows which keys the block held, only between which keys it lay. The store drops the block,
-//! and notes that range of tokens as a *gap* in the `Meta` table. While a gap exists, every store
-//! reports an absent key in it as unreadable. Records that are there are read as usual, and scans
-//! return them.
+//! The keys of a damaged block are unknown; only the keys before and after it are known. The store
+//! drops the block, and notes that range of tokens as a *gap* in the `Meta` table. While a gap exists,
+//! every store reports an absent key in it as unreadable. Records that are present are read as usual,
+//! and scans return them.
 //!
 //! Not decided here: when the node deletes the note (`rebalance::refill`).
 
@@ -24,7 +24,7 @@ pub struct Gap {
 }
 
 impl Gap {
-    /// The gap that a key of the `Meta` table notes, if it notes one.
+    /// Parses a key of the `Meta` table. Returns `None` if the key does not describe a gap.
     #[must_use]
     pub fn parse(key: &[u8]) -> Option<Self> {
         let (first, last) = key.strip_prefix(GAP_PREFIX)?.split_first_chunk()?;
@@ -34,7 +34,7 @@ impl Gap {
         })
     }
 
-    /// The write that notes the gap.
+    /// Returns the write that stores the gap.
     #[must_use]
     pub fn open(self) -> Write {
         Write::Put {
@@ -44,7 +44,7 @@ impl Gap {
         }
     }
 
-    /// The write after which absent keys in the gap count as absent again.
+    /// Returns the write that deletes the gap. Absent keys in its range then count as absent again.
     #[must_use]
     pub fn close(self) -> Write {
         Write::Delete {

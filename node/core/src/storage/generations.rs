@@ -1,14 +1,16 @@
-//! Stores this node's write generations, which decide how old a state may be and still be merged.
+//! Stores this node's write generations: fences against old copies of deleted data. Each record travels
+//! with the generation under which it was read. Garbage collection raises the generation before it
+//! removes tombstones, and nodes refuse records of lower generations.
 //!
 //! The key space has 256 slots, one for each first byte of the token. Slots do not depend on the
 //! ring's partitions, so a ring change leaves them as they are, and all generations fit into one
 //! small record.
 //!
-//! The upper 32 bits of a generation are the epoch under which it was agreed on. The lower ones tell
-//! when tombstones of the slot were collected last. If their highest bit is set, that was in this
-//! epoch, and they count the rounds. Otherwise they are the epoch of the last round before, and all
-//! slots were raised because a member was suspended. So a node that has left the ring knows whether
-//! what it holds may still be merged.
+//! The upper 32 bits of a generation are the ring epoch in which it was agreed on. If bit 31 is set,
+//! the generation was raised to collect tombstones, and the lower bits count the rounds. Otherwise it
+//! was raised because a member was suspended, and the lower bits are the last epoch in which tombstones
+//! were collected. From this, a node that has left the ring can tell whether its records may still be
+//! merged.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +31,7 @@ const FORMAT: Format = Format {
 /// Set in a generation that was agreed on to collect tombstones.
 const COLLECTED: u64 = 1 << 31;
 
-/// The epoch in which tombstones were collected last.
+/// Returns the last ring epoch in which tombstones of the slot were collected.
 const fn collected_in(generation: u64) -> u64 {
     if generation & COLLECTED == 0 {
         generation & (COLLECTED - 1)
@@ -54,8 +56,9 @@ pub(crate) struct Generations {
     /// The first epoch without this node, while the node may still hold data from its previous
     /// membership. Zero if there is no such data.
     away: u64,
-    /// Slots in which tombstones were collected since this node left the ring, each with the
-    /// generation that another node reported. No node merges what this node held there.
+    /// The slots in which tombstones were collected since this node left the ring, each with the
+    /// generation that another node reported. Other nodes refuse the records that this node still holds
+    /// in these slots.
     refused: BTreeMap<u8, u64>,
 }
 
@@ -86,7 +89,8 @@ impl Generations {
         }
     }
 
-    /// The epoch from which on this node is not in the ring; 0 if it is in the ring, or empty.
+    /// Returns the first epoch without this node. Returns epoch 0 if the node is in the ring, or has no
+    /// old data.
     pub(crate) const fn left_at(&self) -> RingEpoch {
         RingEpoch::new(self.away)
     }
@@ -103,8 +107,8 @@ impl Generations {
         *told = generation.max(*told);
     }
 
-    /// The generation of a client's request that this node forwards. The node's own records do not
-    /// matter to the request, so a node that has left the ring uses the generation that others
+    /// Returns the generation for a client's request that this node forwards. A request carries none of
+    /// the node's own records, so a node that has left the ring may use the generation that others
     /// reported.
     pub(crate) fn of_requests(&self, slot: u8) -> u64 {
         let told = self.refused.get(&slot).copied().unwrap_or_default();
@@ -116,14 +120,14 @@ impl Generations {
         self.refused.contains_key(&slot)
     }
 
-    /// True if this node may take part in a generation: no tombstones were collected since the node
-    /// left the ring, or it has not left.
+    /// Returns true if this node may adopt the generation: it has not left the ring, or no tombstones
+    /// were collected since it left.
     pub(crate) const fn concerns(&self, generation: u64) -> bool {
         self.away == 0 || collected_in(generation) < self.away
     }
 
-    /// The generation of a slot for the next round that collects tombstones: above `most`, and above
-    /// all generations of earlier epochs.
+    /// Returns a slot's generation for the next round of garbage collection. It is above `most`, and
+    /// above all generations of earlier epochs.
     pub(crate) fn next(most: u64, epoch: RingEpoch) -> u64 {
         (most + 1).max(epoch.get() << 32) | COLLECTED
     }
@@ -178,7 +182,7 @@ impl Generations {
     /// If the record is damaged or was written by a newer release. The node cannot start without
     /// it: it would not know which states it must refuse.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, BadRing> {
-        let (_, body) = FORMAT.decode(bytes).map_err(|bad| match bad {
+        let body = FORMAT.decode(bytes).map_err(|bad| match bad {
             BadFact::Damaged => BadRing::Damaged,
             BadFact::Newer(version) => BadRing::OtherFormat(version),
         })?;

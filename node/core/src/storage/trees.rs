@@ -6,7 +6,8 @@
 //! 0 u8     -> version 1 | check u64 | buckets: (id u64), ascending
 //! ```
 //!
-//! The entries count only under a seal. It names all buckets whose records they include.
+//! The seal declares that the entries match the records. Without a seal, the entries are ignored. The
+//! seal names all buckets whose records the sums include.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_ring::Placement;
@@ -25,7 +26,8 @@ pub(crate) enum Item {
     Leaf(u32, Vec<(Placement, u64)>),
 }
 
-/// Stores the sums of a leaf, except those that are zero. None if they are unknown.
+/// Returns the write that stores the sums of a leaf, one for each placement. `None` marks the
+/// sums as unknown.
 pub(crate) fn leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)>>) -> Write {
     let (table, key) = (Table::Trees, Bytes::copy_from_slice(&leaf.to_be_bytes()));
     let is_known = sums.is_some();
@@ -41,7 +43,8 @@ pub(crate) fn leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)
     Write::Put { table, key, value }
 }
 
-/// Declares that every entry is right or unknown.
+/// Returns the write of the seal, which declares that every entry is either correct or marked as
+/// unknown.
 pub(crate) fn seal(check: u64, buckets: impl Iterator<Item = u64>) -> Write {
     let mut value = BytesMut::new();
     value.put_u8(VERSION);
@@ -54,8 +57,8 @@ pub(crate) fn seal(check: u64, buckets: impl Iterator<Item = u64>) -> Write {
     }
 }
 
-/// Makes the next process build the trees from the records. It belongs into every batch that
-/// changes records without their leaves.
+/// Returns the write that deletes the seal, so that the next start builds the trees from the records.
+/// Every batch that changes records without their leaves must include it.
 pub(crate) fn unseal() -> Write {
     Write::Delete {
         table: Table::Trees,
@@ -78,7 +81,7 @@ pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<Item> {
         let is_whole = bytes.len() == SUM_BYTES;
         is_whole.then(|| (Placement::from_id(bytes.get_u8()), bytes.get_u64_le()))
     });
-    // A damaged entry is as good as none.
+    // A damaged entry is read as unknown sums.
     let sums = sums.collect::<Option<_>>().unwrap_or_default();
     Some(Item::Leaf(leaf, sums))
 }

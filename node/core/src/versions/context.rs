@@ -25,8 +25,7 @@ use crate::storage::key::RecordKey;
 pub const SEEN_MAX: usize = 128;
 
 const FORMAT: u8 = 1;
-/// Like `FORMAT`, followed by a stamp.
-const FORMAT_STAMPED: u8 = 2;
+
 const MAC_BYTES: usize = 16;
 const OP_BYTES: usize = 24;
 
@@ -49,7 +48,7 @@ pub enum BadContext {
     #[error("the context belongs to another key")]
     OtherKey,
     /// This release does not know the format.
-    #[error("the context has format {0}; this release knows {FORMAT_STAMPED}")]
+    #[error("the context has format {0}; this release knows {FORMAT}")]
     UnknownFormat(u8),
     /// This cluster did not issue the context for this bucket and key, or it was changed since.
     #[error("the context is damaged, forged, or of another cluster or bucket")]
@@ -112,8 +111,7 @@ impl ContextKey {
         let clock_bytes = codec::clock_bytes(&context.clock);
         let bytes = 1 + 8 + clock_bytes + 10 + 8 + context.seen.len() * OP_BYTES + MAC_BYTES;
         let mut out = BytesMut::with_capacity(bytes);
-        let stamped = context.stamp.is_some();
-        out.put_u8(if stamped { FORMAT_STAMPED } else { FORMAT });
+        out.put_u8(FORMAT);
         out.put_u64_le(xxh3_64(&key.key));
         codec::put_clock(&mut out, &context.clock);
         codec::put_count(&mut out, context.seen.len());
@@ -144,12 +142,11 @@ impl ContextKey {
             .split_last_chunk::<MAC_BYTES>()
             .ok_or(BadContext::NotOurs)?;
         let mut reader = Reader::new(body);
-        let stamped = match reader.byte() {
-            Ok(FORMAT) => false,
-            Ok(FORMAT_STAMPED) => true,
+        match reader.byte() {
+            Ok(FORMAT) => {}
             Ok(other) => return Err(BadContext::UnknownFormat(other)),
             Err(Malformed) => return Err(BadContext::NotOurs),
-        };
+        }
         if !same(&self.mac(cluster, key, body), mac) {
             // The context is refused in any case. The unauthenticated hash of the key only selects
             // a more helpful error.
@@ -159,7 +156,7 @@ impl ContextKey {
                 Ok(_) | Err(Malformed) => Err(BadContext::NotOurs),
             };
         }
-        read_body(reader, stamped).map_err(|Malformed| BadContext::NotOurs)
+        read_body(reader).map_err(|Malformed| BadContext::NotOurs)
     }
 
     fn mac(&self, cluster: u128, key: &RecordKey, body: &[u8]) -> [u8; MAC_BYTES] {
@@ -177,7 +174,7 @@ impl ContextKey {
     }
 }
 
-fn read_body(mut reader: Reader<'_>, stamped: bool) -> Result<Context, Malformed> {
+fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
     reader.array::<8>()?;
     let clock = reader.clock()?;
     let count = reader.count(OP_BYTES)?;
@@ -188,7 +185,8 @@ fn read_body(mut reader: Reader<'_>, stamped: bool) -> Result<Context, Malformed
             id: u128::from_le_bytes(reader.array()?),
         });
     }
-    let stamp = if stamped {
+    // The stamp is the last field, and is present if any bytes are left.
+    let stamp = if reader.end().is_err() {
         Some(Stamp::new(u64::from_le_bytes(reader.array()?)))
     } else {
         None

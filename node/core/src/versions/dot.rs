@@ -41,14 +41,14 @@ pub struct OpId {
 /// A hash of an operation's id. A key remembers its superseded operations by it, because a key that is
 /// often written remembers many.
 ///
-/// A write whose hash equals one of them would be taken for a repetition. With 1,024 remembered
-/// operations, that happens to one write in 10^16. Nobody can use it against others who could not
-/// also delete the key.
+/// A new write whose hash equals a remembered one would be taken for a retry. With 1,024 remembered
+/// operations, that happens to one write in 10^16. An attacker gains nothing by it: whoever can write
+/// the key can also delete it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpHash(u64);
 
 impl OpHash {
-    /// A hash that was stored before.
+    /// Wraps a number that [`get`](Self::get) returned.
     #[must_use]
     pub const fn new(hash: u64) -> Self {
         Self(hash)
@@ -62,7 +62,7 @@ impl OpHash {
 }
 
 impl OpId {
-    /// What a key remembers of this id.
+    /// Returns the hash under which a key remembers this id.
     #[must_use]
     pub fn hash(self) -> OpHash {
         let mut out = [0; 24];
@@ -72,7 +72,7 @@ impl OpId {
     }
 }
 
-/// What a key remembers of a request: half of its hash, and never zero.
+/// Returns the 32 bits of a request hash that a key remembers. They are never zero.
 #[must_use]
 pub(super) fn short_hash(request_hash: u64) -> u32 {
     let lower = u32::try_from(request_hash & u64::from(u32::MAX)).expect("half of 64 bits");

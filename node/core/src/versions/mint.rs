@@ -88,8 +88,8 @@ impl Minter {
         Ok(epoch)
     }
 
-    /// The end of a longer lease, once four fifths of the current one are used. Make it durable,
-    /// then pass it to [`extended`](Self::extended).
+    /// Returns the end of a longer lease once four fifths of the current one are used. The caller makes
+    /// it durable, and then passes it to [`extended`](Self::extended).
     #[must_use]
     pub const fn wants_extension(&self) -> Option<u64> {
         if self.lease_end - self.next <= EPOCHS_LOW {
@@ -134,8 +134,8 @@ pub struct Write {
     pub written_at_ms: u64,
     /// When the value expires, in unix milliseconds.
     pub expires_at_ms: Option<u64>,
-    /// The write's stamp, in buckets where the last write wins. For a first attempt it is a lower
-    /// bound.
+    /// The write's stamp, in buckets where the last write wins. A first attempt may get a higher one,
+    /// above the versions that it replaces.
     pub stamp: Option<Stamp>,
     /// True if an earlier attempt may have been applied.
     pub repeated: bool,
@@ -224,10 +224,9 @@ pub fn coordinate_under(
         request_hash: write.request_hash,
         written_at_ms: write.written_at_ms,
         expires_at_ms: write.expires_at_ms,
-        stamp,
     };
-    if stamp.is_some() {
-        container.add_latest(dot, sibling);
+    if let Some(stamp) = stamp {
+        container.add_latest(dot, sibling, stamp);
     } else {
         container.add(dot, sibling);
     }
@@ -238,7 +237,8 @@ pub fn coordinate_under(
     }
 }
 
-/// The next dot under the node's current epoch. Requires that its history of the key is unbroken.
+/// Returns the next dot of the node's current actor. The clock must cover all dots that this actor has
+/// minted.
 fn next(clock: &Clock, uuid: NodeUuid) -> Dot {
     let (epoch, n) = clock.highest(uuid);
     let actor = Actor { uuid, epoch };
@@ -309,7 +309,8 @@ pub fn receive_under(
         None => !container.clock().is_empty(),
     };
     if rule.is_some() {
-        // Cover a dot of a new epoch that names no version. The next write here counts on from it.
+        // Start the new epoch now, by a dot without a version. The next write here continues that
+        // epoch.
         container.cover(minter.fresh()?);
         changed = true;
     }

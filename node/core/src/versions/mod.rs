@@ -28,14 +28,14 @@ pub mod strong;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use container::Kept;
+pub(crate) use container::ExpiredLimits;
 pub(crate) use digest::digest;
 pub use digest::listed_digest;
 
 pub use clock::Clock;
 pub use container::{
-    Container, EqualDotsDiffer, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
-    RecentOp, Sibling,
+    Container, EqualDotsDiffer, ModeState, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN,
+    RECENT_WINDOW_MS, RecentOp, Sibling,
 };
 pub use context::{BadContext, Context, ContextKey, SEEN_MAX};
 pub use dot::{Actor, Dot, OpHash, OpId};

@@ -6,7 +6,7 @@
 //! with the greatest ballot is the newest.
 //!
 //! This module defines the state, and `apply` applies operations to it. `replica::strong` promises and
-//! accepts, `request::strong` proposes and reads.
+//! accepts, and the crate's module `strong` proposes and reads.
 
 pub mod apply;
 
@@ -23,12 +23,13 @@ use super::{
 /// A key remembers the outcomes of this many operations.
 pub const OPS_MAX: usize = 64;
 
-/// Proposals of one proposer to one key. A replica that has promised a round ignores lower ones.
+/// A Paxos round: a series of proposals by one proposer for one key. A replica that has promised a
+/// round refuses lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Round {
     /// The ring epoch in the upper 32 bits, and a counter. It is not a time.
     pub stamp: Stamp,
-    /// Used for this round only.
+    /// Identifies the proposer. Each round has a new actor, so no two rounds are equal.
     pub actor: Actor,
 }
 
@@ -39,13 +40,13 @@ impl Round {
         RingEpoch::new(self.stamp.get() >> 32)
     }
 
-    /// Its number in that epoch.
+    /// The round's number within its ring epoch.
     #[must_use]
     pub const fn number(self) -> u64 {
         self.stamp.get() & u32::MAX as u64
     }
 
-    /// A bound below all rounds of this stamp.
+    /// Returns a lower bound of all rounds with this stamp.
     #[must_use]
     pub const fn first(stamp: u64) -> Self {
         Self {
@@ -58,17 +59,17 @@ impl Round {
     }
 }
 
-/// One proposal.
+/// Names one proposal. The state with the greatest ballot is the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ballot {
-    /// Its round.
+    /// The round of the proposal.
     pub round: Round,
     /// Counts the proposals of the round, from one.
     pub n: u64,
 }
 
 impl Ballot {
-    /// Identifies the proposal, with 64 bits.
+    /// Returns a 64-bit hash of the ballot, called its *mark*.
     fn mark(self) -> u64 {
         let mut out = BytesMut::with_capacity(40);
         out.put_u64_le(self.round.stamp.get());
@@ -82,7 +83,7 @@ impl Ballot {
 /// The part of a strong key's state that other keys do not have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Strong {
-    /// Rises by one with each write.
+    /// The version number that clients compare. It rises by one with each write.
     pub version: u64,
     /// The latest operations, in order.
     pub ops: Vec<KnownOp>,
@@ -97,27 +98,29 @@ pub struct Strong {
 pub struct KnownOp {
     /// The operation.
     pub op: OpHash,
-    /// Half of the hash of its request, to distinguish a retry from a reused id.
+    /// 32 bits of the hash of its request, to distinguish a retry from a reused id.
     pub request_hash: u32,
-    /// What it did.
+    /// The operation's outcome, which a retry gets as its answer.
     pub outcome: Outcome,
-    /// Identifies the ballot under which it was applied: a lost proposal may have applied it too.
+    /// The mark of the ballot under which the operation was applied. The id alone is ambiguous, because
+    /// a lost proposal may have applied the operation too.
     pub mark: u64,
-    /// When it was first sent, in unix milliseconds. The time of the proposal if that is unknown.
+    /// When the client first sent the operation, in unix milliseconds. The time of the proposal if that
+    /// is unknown.
     pub sent_ms: u64,
 }
 
 /// What became of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was applied.
+    /// The operation was applied.
     Applied {
-        /// The key's version after it.
+        /// The key's version after the operation.
         version: u64,
         /// The sum, for an increment.
         number: Option<i64>,
     },
-    /// It was refused, and changed nothing.
+    /// The operation was refused, and changed nothing.
     Refused(Why),
 }
 
@@ -125,7 +128,7 @@ pub enum Outcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Why {
-    /// Its condition does not hold.
+    /// The operation's condition does not hold.
     Condition = 1,
     /// The value is no integer.
     NoNumber = 2,

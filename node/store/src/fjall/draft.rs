@@ -15,17 +15,19 @@ use std::{
 };
 
 use lsm_tree::{InternalValue, Table, table::Writer};
+use tempfile::TempPath;
 
 /// A finished copy of a table. Dropping it deletes its file.
 #[derive(Debug)]
 pub(super) struct Draft {
-    path: PathBuf,
-    /// The file that it replaces.
+    path: TempPath,
+    /// The file that the draft replaces.
     pub(super) original: PathBuf,
 }
 
 impl Draft {
     /// Writes these entries of the table, in its order, to a durable file in the folder `drafts`.
+    /// The next start removes any draft that a crash has left there.
     pub(super) fn write(
         drafts: &Path,
         table: &Table,
@@ -33,10 +35,10 @@ impl Draft {
     ) -> lsm_tree::Result<Self> {
         fs::create_dir_all(drafts)?;
         let draft = Self {
-            path: drafts.join(table.id().to_string()),
+            path: TempPath::try_from_path(drafts.join(table.id().to_string()))?,
             original: table.path.to_path_buf(),
         };
-        let mut writer = Writer::new(draft.path.clone(), table.id(), 0)?
+        let mut writer = Writer::new(draft.path.to_path_buf(), table.id(), 0)?
             .use_data_block_compression(table.metadata.data_block_compression);
         if table.regions.index.is_some() {
             writer = writer.use_partitioned_index().use_partitioned_filter();
@@ -56,20 +58,13 @@ impl Draft {
     }
 
     /// Replaces the table, unless a compaction has removed it since. The database must be closed.
-    pub(super) fn install(&self) -> io::Result<()> {
+    pub(super) fn install(self) -> io::Result<()> {
         if self.original.try_exists()? {
-            fs::rename(&self.path, &self.original)?;
+            self.path.persist(&self.original)?;
             self.original
                 .parent()
                 .map_or(Ok(()), |tables| File::open(tables)?.sync_all())?;
         }
         Ok(())
-    }
-}
-
-impl Drop for Draft {
-    fn drop(&mut self) {
-        // The file is gone if it was installed. Otherwise the next start removes it.
-        let _ = fs::remove_file(&self.path);
     }
 }

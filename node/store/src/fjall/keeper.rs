@@ -23,16 +23,16 @@ use super::{database::MIB, mend::mend, orders::Orders, space::Space, writer::Sha
 const TICK: Duration = Duration::from_millis(250);
 /// The pause after a search for damage that mended nothing. Such a search reads every table.
 const SEARCH_PAUSE: Duration = Duration::from_secs(30);
-/// The least pause between two looks at the space, and the same on a nearly full disk.
+/// The minimum pause between two measurements of dead space, and the same on a nearly full disk.
 const LOOK_PAUSE: Duration = Duration::from_secs(10);
 const LOW_LOOK_PAUSE: Duration = Duration::from_secs(2);
-/// A look takes a hundredth of the time, but the pause is at most this long.
+/// Measurements use a hundredth of the time, but the pause between two is at most this long.
 const LOOK_PAUSE_MAX: Duration = Duration::from_mins(2);
-/// One look measures at most this many tables.
+/// One measurement reads at most this many tables.
 const SAMPLE_TABLES: usize = 16;
-/// How many looks follow a write. One sample may miss the tables with dead values.
+/// How many measurements follow a write. A single sample may miss the tables with dead values.
 const LOOKS: u8 = 4;
-/// On request, a table is rewritten for one part in so many.
+/// When an operator asks for a compaction, a table is rewritten if more than 1/200 of it is dead.
 const REQUESTED_PARTS: u64 = 200;
 
 /// Stops the thread when it is dropped.
@@ -77,12 +77,12 @@ struct Keeper {
     writer: SharedWriter,
     orders: Arc<Orders>,
     search_at: Instant,
-    /// The next look at the space on a nearly full disk, and on any other.
+    /// When space is measured next: `look_at` on a nearly full disk, `calm_until` on any other.
     look_at: Instant,
     calm_until: Instant,
     looks_left: u8,
     turn: usize,
-    /// What the writer had written at the last look.
+    /// The writer's count of written bytes at the last measurement.
     written_bytes: u64,
 }
 
@@ -121,7 +121,8 @@ impl Keeper {
             return;
         }
         let error = match mend(&self.writer, &suspect.unwrap_or_default()) {
-            // Reads that failed meanwhile have probably met the same damage. Others fail again.
+            // Reads that failed meanwhile have probably met the same damage. Other damage is reported
+            // again by the next read.
             Ok(true) => return self.orders.state().suspect = None,
             Ok(false) => "no file is damaged; the log has the engine's error".into(),
             Err(error) => error,
@@ -134,7 +135,7 @@ impl Keeper {
         }
     }
 
-    /// Fulfils the request of an operator.
+    /// Runs the compaction that an operator has requested.
     fn compact(&self, wished: u64) {
         let failure = loop {
             let failure = self.space().reclaim(REQUESTED_PARTS).err();
@@ -186,7 +187,8 @@ impl Keeper {
         let took = began.elapsed();
         self.look_at = Instant::now() + LOW_LOOK_PAUSE.max(took * 4);
         self.calm_until = began + (took * 100).clamp(LOOK_PAUSE, LOOK_PAUSE_MAX);
-        // The least dead bytes that are worth a compaction, as a number and as a part of all bytes.
+        // A compaction needs at least `least` dead bytes, which must be at least 1/`parts` of all
+        // bytes.
         let (least, parts) = if is_low {
             (MIB, 50)
         } else if written < options.memtable_bytes_max {

@@ -70,12 +70,13 @@ pub(super) fn mend(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dy
         .commit(&commit, Persist::Now)
         .map_err(|halt| halt.to_string())?;
     let kept = writer.directory.unused("engine.damaged-");
-    let kept = fs::hard_link(&draft.original, &kept).ok().map(|()| kept);
+    let original = draft.original.clone();
+    let kept = fs::hard_link(&original, &kept).ok().map(|()| kept);
     writer
         .reopen(WORKERS, || draft.install())
         .map_err(|halt| halt.to_string())?;
     tracing::error!(
-        file = %draft.original.display(),
+        file = %original.display(),
         lost_ranges = lost.len(),
         ?kept,
         "a file of the store was damaged, and is replaced by what could be read of it; the node \
@@ -97,7 +98,8 @@ fn is_damaged(file: &File, suspect: &[u8]) -> bool {
     read().map_err(loss).is_err_and(|loss| loss.is_ok())
 }
 
-/// `Ok` if the error means that bytes are lost. Otherwise another attempt may succeed.
+/// Returns `Ok` if the error means that bytes are lost for good, and `Err` if another attempt may
+/// succeed.
 fn loss(error: lsm_tree::Error) -> fjall::Result<()> {
     let is_bad_sector = matches!(&error, lsm_tree::Error::Io(io) if io.raw_os_error() == Some(EIO));
     let error = fjall::Error::Storage(error);
@@ -150,7 +152,8 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
     Ok((draft, lost))
 }
 
-/// The writes that have to be durable before the entries of this range are dropped.
+/// Returns the writes that record the loss of this range. They must be durable before its entries are
+/// dropped.
 fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
     let put = |table, key: &[u8], value| Write::Put {
         table,
@@ -206,7 +209,8 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
     batch
 }
 
-/// The keys in the range that have an older value, which the damaged block may have replaced.
+/// Returns the keys in the range that have a value in an older table. The damaged block may have
+/// replaced or deleted these values.
 fn hidden(keyspace: &Keyspace, lost: &Lost) -> BTreeSet<Slice> {
     let mut keys = BTreeSet::new();
     for file in keyspace.tree.current_version().iter_tables() {

@@ -10,12 +10,12 @@ use quorate_core::runtime::api::Compaction;
 /// The state that the keeper shares with other threads.
 #[derive(Debug, Default)]
 pub(super) struct Orders {
-    state: Mutex<State>,
+    state: Mutex<KeeperState>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct KeeperState {
     /// True once the engine closes.
     pub(super) stop: bool,
     /// A key at or after which a read has failed.
@@ -27,20 +27,20 @@ pub(super) struct State {
     pub(super) compaction: Compaction,
 }
 
-impl State {
-    /// True if a compaction has to make way.
+impl KeeperState {
+    /// Returns true if the keeper must interrupt a compaction: the engine closes, or the writer waits.
     pub(super) const fn is_urgent(&self) -> bool {
         self.stop || self.is_awaited
     }
 }
 
 impl Orders {
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, KeeperState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Changes the state, and wakes the threads that wait for that.
-    pub(super) fn change(&self, change: impl FnOnce(&mut State)) {
+    pub(super) fn change(&self, change: impl FnOnce(&mut KeeperState)) {
         change(&mut self.state());
         self.changed.notify_all();
     }
@@ -56,7 +56,7 @@ impl Orders {
 
     /// Lets the keeper rest for this long, or until another thread waits for it.
     pub(super) fn rest(&self, time: Duration) {
-        let is_idle = |state: &mut State| !state.is_urgent();
+        let is_idle = |state: &mut KeeperState| !state.is_urgent();
         drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    sync::{Arc, PoisonError, RwLock, RwLockWriteGuard},
 };
 
 use bytes::Bytes;
@@ -12,11 +12,7 @@ use quorate_core::{
     storage::{Table, Unreadable, gap::Gap},
 };
 
-use super::{
-    database::prefixed,
-    orders::Orders,
-    tree_log::{self, Item, TreeLog},
-};
+use super::{database::prefixed, orders::Orders};
 use crate::engine::{Bounds, Page};
 
 /// A handle for reads, also while the writer commits. Clones share everything.
@@ -24,7 +20,7 @@ use crate::engine::{Bounds, Page};
 pub struct FjallReader {
     /// Every read holds this lock until its end. None if the database did not open again.
     keyspace: Arc<RwLock<Option<Keyspace>>>,
-    pub(super) tree_log: Arc<RwLock<TreeLog>>,
+
     pub(super) gaps: Arc<RwLock<Vec<Gap>>>,
     pub(super) orders: Arc<Orders>,
 }
@@ -36,10 +32,10 @@ impl fmt::Debug for FjallReader {
 }
 
 impl FjallReader {
-    pub(super) fn new(keyspace: Keyspace, tree_log: TreeLog) -> Self {
+    pub(super) fn new(keyspace: Keyspace) -> Self {
         Self {
             keyspace: Arc::new(RwLock::new(Some(keyspace))),
-            tree_log: Arc::new(RwLock::new(tree_log)),
+
             gaps: Arc::default(),
             orders: Arc::default(),
         }
@@ -48,11 +44,7 @@ impl FjallReader {
     /// As [`Engine::get`](crate::Engine::get).
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
         let full_key = &prefixed(table as u8, key)[..];
-        if table == Table::Trees
-            && let Some(value) = self.tree_log().latest(full_key..=full_key).get(full_key)
-        {
-            return Ok(value.map(Bytes::copy_from_slice));
-        }
+
         let value = self.read(|keyspace| keyspace.get(full_key))?;
         let value = value.map_err(|error| self.suspect(full_key, &error))?;
         if value.is_none() && table == Table::Objects {
@@ -73,16 +65,7 @@ impl FjallReader {
         } else {
             prefixed(table as u8, &bounds.end)
         };
-        let keys = &start[..]..&end[..];
-        // The lock comes first: a checkpoint must not empty the log after the table was looked at.
-        let log = (table == Table::Trees).then(|| self.tree_log());
-        let page = self.read(|keyspace| {
-            let items = keyspace.range(keys.clone()).map(Guard::into_inner);
-            match &log {
-                Some(log) => page(tree_log::apply(log.latest(keys), items), bounds),
-                None => page(items, bounds),
-            }
-        })?;
+        let page = self.read(|keyspace| page(keyspace.range(&start[..]..&end[..]), bounds))?;
         page.map_err(|error| self.suspect(&start, &error))
     }
 
@@ -93,7 +76,8 @@ impl FjallReader {
         self.read(bytes).unwrap_or(0)
     }
 
-    /// Where records may be missing, because damaged blocks were dropped.
+    /// Returns the ranges of tokens in which records may be missing, because damaged blocks were
+    /// dropped.
     pub fn gaps(&self) -> Vec<Gap> {
         let gaps = self.gaps.read().unwrap_or_else(PoisonError::into_inner);
         gaps.clone()
@@ -108,10 +92,6 @@ impl FjallReader {
     /// The progress with the requests of [`compact`](Self::compact).
     pub fn compaction(&self) -> Compaction {
         self.orders.state().compaction.clone()
-    }
-
-    pub(super) fn tree_log(&self) -> RwLockReadGuard<'_, TreeLog> {
-        self.tree_log.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits for the end of all reads, and keeps new ones waiting.
@@ -137,15 +117,15 @@ impl FjallReader {
     }
 }
 
-/// The first items, as many as the bounds allow.
-fn page(items: impl Iterator<Item = Item>, bounds: &Bounds) -> fjall::Result<Page> {
+/// Collects the first items, as many as the bounds allow.
+fn page(items: impl Iterator<Item = Guard>, bounds: &Bounds) -> fjall::Result<Page> {
     let (mut page, mut bytes) = (Page::default(), 0);
     for item in items {
-        if bounds.items_max <= page.items.len() || bounds.bytes_max <= bytes {
+        if page.items.len() >= bounds.items_max || bytes >= bounds.bytes_max {
             page.more = true;
             break;
         }
-        match item {
+        match item.into_inner() {
             Ok((key, value)) => {
                 bytes += key.len() - 1 + value.len();
                 let key = Bytes::copy_from_slice(&key[1..]);

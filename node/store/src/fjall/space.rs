@@ -35,7 +35,7 @@ const SAMPLE_BYTES: u64 = 8 << 10;
 /// The longest wait for the memtable to be written.
 const FLUSH_WAIT: Duration = Duration::from_secs(10);
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type SpaceResult<T> = Result<T, Box<dyn Error>>;
 
 /// The size of one table, and about how much of it is dead values.
 #[derive(Clone, Copy, Debug)]
@@ -51,19 +51,19 @@ impl Usage {
     }
 }
 
-/// What the keeper needs to give space back.
+/// The handles with which the keeper measures and frees disk space.
 pub(super) struct Space<'a> {
     pub(super) writer: &'a SharedWriter,
     pub(super) orders: &'a Orders,
 }
 
 impl Space<'_> {
-    pub(super) fn free_bytes(&self) -> Outcome<u64> {
+    pub(super) fn free_bytes(&self) -> SpaceResult<u64> {
         Ok(fs4::available_space(self.writer.lock().directory.path())?)
     }
 
     /// Measures at most `tables_max` tables, which are spread over all. Each `turn` takes others.
-    pub(super) fn measure(&self, tables_max: usize, turn: usize) -> Outcome<Vec<Usage>> {
+    pub(super) fn measure(&self, tables_max: usize, turn: usize) -> SpaceResult<Vec<Usage>> {
         let keyspace = self.keyspace()?;
         let version = keyspace.tree.current_version();
         let step = version.table_count().div_ceil(tables_max).max(1);
@@ -80,8 +80,8 @@ impl Space<'_> {
         Ok(usages)
     }
 
-    /// Removes the dead values. A table is not rewritten for less than one part in `parts` of it.
-    pub(super) fn reclaim(&self, parts: u64) -> Outcome<()> {
+    /// Removes the dead values. A table is rewritten only if more than 1/`parts` of it is dead.
+    pub(super) fn reclaim(&self, parts: u64) -> SpaceResult<()> {
         let mut usages = self.measure(usize::MAX, 0)?;
         let live: u64 = usages.iter().map(Usage::live_bytes).sum();
         let options = self.writer.lock().options;
@@ -91,7 +91,8 @@ impl Space<'_> {
             return self.compact_whole();
         }
         usages.retain(|usage| usage.dead_bytes > usage.bytes / parts);
-        // The tables that need the least room make room for the others.
+        // Tables with little live data come first: their drafts fit on a full disk, and free space for
+        // the others.
         usages.sort_by_key(Usage::live_bytes);
         let mut done = 0;
         while done < usages.len() {
@@ -99,7 +100,7 @@ impl Space<'_> {
             let mut writer = self.writer.lock();
             // The entries that replace the dead values must not be lost in a power cut.
             writer.flush().map_err(|halt| halt.to_string())?;
-            let install = || drafts.iter().try_for_each(Draft::install);
+            let install = || drafts.into_iter().try_for_each(Draft::install);
             writer
                 .reopen(WORKERS, install)
                 .map_err(|halt| halt.to_string())?;
@@ -109,7 +110,7 @@ impl Space<'_> {
 
     /// Deletes the files of tables that compactions have replaced. fjall keeps them for old readers,
     /// and checks that only when the next memtable is full.
-    pub(super) fn release(&self) -> Outcome<()> {
+    pub(super) fn release(&self) -> SpaceResult<()> {
         let keyspace = self.keyspace()?;
         if keyspace.tree.version_free_list_len() > 0 {
             let oldest = self.oldest_reader()?;
@@ -119,7 +120,7 @@ impl Space<'_> {
         Ok(())
     }
 
-    fn compact_whole(&self) -> Outcome<()> {
+    fn compact_whole(&self) -> SpaceResult<()> {
         let keyspace = self.keyspace()?;
         keyspace.rotate_memtable()?;
         let began = Instant::now();
@@ -134,7 +135,7 @@ impl Space<'_> {
     }
 
     /// Writes drafts for the tables from `done` on, until they take half of the free space.
-    fn draft_some(&self, usages: &[Usage], done: &mut usize) -> Outcome<Vec<Draft>> {
+    fn draft_some(&self, usages: &[Usage], done: &mut usize) -> SpaceResult<Vec<Draft>> {
         let (keyspace, folder) = (self.keyspace()?, self.writer.lock().directory.drafts());
         let (mut drafts, floor) = (Vec::new(), self.free_bytes()? / 2);
         for usage in &usages[*done..] {
@@ -165,9 +166,9 @@ impl Space<'_> {
         Ok(drafts)
     }
 
-    /// Reports the progress within the half of the work that begins at `percent`. Fails if the keeper
-    /// has something more urgent to do.
-    fn step(&self, percent: u8, done: usize, all: usize) -> Outcome<()> {
+    /// Reports progress. The work has two halves, and `percent` (0 or 50) is where the current one
+    /// begins. Fails if the keeper must interrupt the compaction.
+    fn step(&self, percent: u8, done: usize, all: usize) -> SpaceResult<()> {
         let mut state = self.orders.state();
         state.compaction.percent = percent + u8::try_from(50 * done / all).unwrap_or(50);
         if state.is_urgent() {
@@ -176,15 +177,15 @@ impl Space<'_> {
         Ok(())
     }
 
-    /// A sequence number such that no present or future read sees an earlier state.
-    fn oldest_reader(&self) -> Outcome<SeqNo> {
+    /// Returns the oldest sequence number that a present or future read can see.
+    fn oldest_reader(&self) -> SpaceResult<SeqNo> {
         let writer = self.writer.lock();
         let (db, _) = writer.open.as_ref().ok_or("the store is closed")?;
         let _no_reads = writer.reader.exclude_reads();
         Ok(db.visible_seqno())
     }
 
-    fn keyspace(&self) -> Outcome<Keyspace> {
+    fn keyspace(&self) -> SpaceResult<Keyspace> {
         let open = self.writer.lock().open.clone();
         Ok(open.ok_or("the store is closed")?.1)
     }

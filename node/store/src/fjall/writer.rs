@@ -234,8 +234,7 @@ impl Writer {
             .durability(Some(mode));
         // Sorted writes are faster to insert. If a key is written several times, only its last
         // write has to be in the journal.
-        let direct = writes.iter().filter(|write| write.table() != Table::Trees);
-        let mut sorted: Vec<_> = direct.map(|w| ((w.table(), w.key()), w)).collect();
+        let mut sorted: Vec<_> = writes.iter().map(|w| ((w.table(), w.key()), w)).collect();
         sorted.sort_by_key(|(place, _)| *place);
         let mut full_key = Vec::new();
         for of_key in sorted.chunk_by(|(a, _), (b, _)| a == b) {
@@ -250,19 +249,16 @@ impl Writer {
                 Write::Delete { .. } => batch.remove(keyspace, key),
             }
         }
-        let log = self.reader.tree_log();
-        let entry = log.write((&mut batch, keyspace), sequence, writes);
-        drop(log);
+
         batch.insert(keyspace, SEQUENCE_KEY, sequence.to_le_bytes());
         batch.commit()?;
-        let log = self.reader.tree_log.write();
-        log.unwrap_or_else(PoisonError::into_inner).append(entry);
+
         (self.sequence, self.journaled) = (sequence, sequence);
         self.note(writes);
         Ok(())
     }
 
-    /// Keeps what is in memory in step with a commit.
+    /// Applies a commit to the copy of the `Meta` table, and counts its bytes.
     fn note(&mut self, writes: &[Write]) {
         let mut has_gap = false;
         for write in writes.iter().filter(|write| write.table() != Table::Trees) {

@@ -78,7 +78,7 @@ impl World {
         for (_, version) in state.siblings() {
             if let Some(index) = self.history.find_number(version.op.id) {
                 let history = &mut self.history;
-                self.session.collected(history, index, version.stamp);
+                self.session.collected(history, index, state.stamp());
                 self.history.collected_ops.insert(index);
             }
         }

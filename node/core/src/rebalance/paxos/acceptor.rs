@@ -100,7 +100,7 @@ impl Acceptor {
 
     /// The reverse of [`to_bytes`](Self::to_bytes).
     pub(crate) fn from_bytes(bytes: &Bytes) -> Result<Self, BadAcceptor> {
-        let (_, body) = FORMAT.decode(bytes).map_err(|_| BadAcceptor)?;
+        let body = FORMAT.decode(bytes).map_err(|_| BadAcceptor)?;
         if body.len() < FIXED_BYTES {
             return Err(BadAcceptor);
         }

@@ -10,7 +10,7 @@ use crate::{
     versions::{
         Minter,
         strong::{
-            Ballot,
+            Ballot, KnownOp, Outcome, Round, Strong, Why,
             apply::{Anchor, Command, Condition, Update, VersionFloor, apply},
         },
         tests::sample,
@@ -18,6 +18,7 @@ use crate::{
 };
 
 const GOLDEN: &str = include_str!("../../../../../tests/fixtures/format-v1/record.hex");
+const GOLDEN_LATEST: &str = include_str!("../../../../../tests/fixtures/format-v1/latest.hex");
 const GOLDEN_STRONG: &str = include_str!("../../../../../tests/fixtures/format-v1/strong.hex");
 const BUCKET: u64 = 7;
 static KEY: RecordKey = RecordKey::new(0, BucketId(BUCKET), Bytes::from_static(b"key"));
@@ -40,6 +41,18 @@ fn golden() -> Record {
         suspect: true,
         vote: None,
     }
+}
+
+/// A key whose second write has won over the first.
+fn golden_latest() -> Record {
+    let mut minter = sample::minter(1);
+    let mut put = |local: Option<&Container>, id| {
+        let mut write = sample::write(id, Some("hello"));
+        write.stamp = Some(Stamp::at_ms(sample::NOW_MS));
+        sample::coordinated(local, &mut minter, write)
+    };
+    let first = put(None, 1);
+    Record::of(put(Some(&first), 2))
 }
 
 /// A strong key with an increment and a refused write, accepted and promised.
@@ -103,7 +116,11 @@ fn sealed(flags: u8, body: &[u8]) -> Bytes {
 
 #[test]
 fn a_record_keeps_its_bytes_for_ever() {
-    for (record, golden) in [(golden(), GOLDEN), (golden_strong(), GOLDEN_STRONG)] {
+    for (record, golden) in [
+        (golden(), GOLDEN),
+        (golden_latest(), GOLDEN_LATEST),
+        (golden_strong(), GOLDEN_STRONG),
+    ] {
         let bytes = encode(&KEY, &record);
         assert_eq!(hex(&bytes), golden.trim_end());
         assert_eq!(decode(&KEY, &bytes), Ok(record));
@@ -112,7 +129,7 @@ fn a_record_keeps_its_bytes_for_ever() {
 
 #[test]
 fn every_flipped_bit_and_every_truncation_is_noticed() {
-    for record in [golden(), golden_strong()] {
+    for record in [golden(), golden_latest(), golden_strong()] {
         let bytes = encode(&KEY, &record);
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.to_vec();
@@ -174,8 +191,25 @@ fn other_shapes_of_the_same_content_are_refused() {
     assert!(decode(&KEY, &sealed(0, &one)).is_ok());
 }
 
+#[test]
+fn a_mode_is_refused_without_its_one_version_and_so_is_an_unknown_mode() {
+    let stamped = [&[0, 0, 0][..], &[9; 8]].concat();
+    let strong = [&stamped[..], &[0; 4]].concat();
+    for (mode, body) in [
+        (MODE_LATEST, stamped),
+        (MODE_STRONG, strong),
+        (0x30, vec![0; 3]),
+    ] {
+        assert_eq!(
+            decode(&KEY, &sealed(mode, &body)),
+            Err(CorruptRecord::Malformed)
+        );
+    }
+}
+
 fn record() -> impl Strategy<Value = Record> {
-    let container = prop_oneof![3 => sample::container(), 1 => strong_container()];
+    let latest = Just(golden_latest().container);
+    let container = prop_oneof![3 => sample::container(), 1 => strong_container(), 1 => latest];
     (container, any::<bool>()).prop_map(|(container, suspect)| Record {
         container,
         suspect,
@@ -203,14 +237,18 @@ fn strong_container() -> impl Strategy<Value = Container> {
     (any::<[u64; 3]>(), prop::collection::vec(op, 0..6)).prop_map(|(numbers, ops)| {
         let [version, forgot_ms, touched_ms] = numbers;
         let last = golden_strong().container;
-        let (dot, sibling) = last.siblings().next().expect("it has one version");
+        let (_, sibling) = last.siblings().next().expect("it has one version");
         let strong = Strong {
             version,
             ops,
             forgot_ms,
             touched_ms,
         };
-        Container::of_strong(dot, sibling.clone(), strong)
+        Container::of_strong(
+            last.ballot().expect("it is strong"),
+            sibling.clone(),
+            strong,
+        )
     })
 }
 

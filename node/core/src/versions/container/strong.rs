@@ -1,41 +1,57 @@
-//! The state of a strong key as a container: one version, and what the key remembers.
+//! The mode of strong keys: one version, and the state with the greatest ballot replaces all others.
 
 use bytes::Bytes;
 
-use super::{Container, Sibling};
+use super::{Container, ModeState, RecentOps, Sibling};
 use crate::versions::{
     Context, Stamp,
-    clock::Clock,
     dot::Dot,
     strong::{Ballot, Round, Strong},
 };
 
 impl Container {
-    /// The state of a strong key. Its only version must have a stamp.
-    pub(crate) fn of_strong(dot: Dot, sibling: Sibling, strong: Strong) -> Self {
-        let mut clock = Clock::new();
-        clock.insert(dot);
-        Self {
-            siblings: vec![(dot, sibling)],
-            clock,
-            strong: Some(Box::new(strong)),
-            ..Self::new()
-        }
+    /// Makes the state of a strong key that was proposed under `ballot`.
+    pub(crate) fn of_strong(ballot: Ballot, sibling: Sibling, state: Strong) -> Self {
+        let dot = Dot {
+            actor: ballot.round.actor,
+            n: ballot.n,
+        };
+        let mut container = Self::new();
+        container.add(dot, sibling);
+        container.mode = ModeState::Strong {
+            round: ballot.round.stamp,
+            state: Box::new(state),
+        };
+        container
     }
 
-    /// What a strong key remembers. None for other keys, and for absent ones.
+    /// Returns true if there is one version, the clock covers nothing else, and no id is remembered.
+    pub(super) fn has_strong_shape(&self) -> bool {
+        let dots = self.siblings().map(|(dot, _)| (dot.actor, dot.n));
+        self.siblings.len() == 1
+            && self.clock.iter().eq(dots)
+            && self.recent == RecentOps::default()
+    }
+
+    /// Returns a strong key's version number and operations. Returns `None` for other modes, and for
+    /// absent keys.
     #[must_use]
     pub fn strong(&self) -> Option<&Strong> {
-        self.strong.as_deref()
+        let ModeState::Strong { state, .. } = &self.mode else {
+            return None;
+        };
+        Some(state)
     }
 
     /// The ballot under which a strong key got this state.
     #[must_use]
     pub fn ballot(&self) -> Option<Ballot> {
-        self.strong()?;
-        let (dot, sibling) = self.siblings().next()?;
+        let ModeState::Strong { round: stamp, .. } = self.mode else {
+            return None;
+        };
+        let (dot, _) = self.siblings().next()?;
         let round = Round {
-            stamp: sibling.stamp?,
+            stamp,
             actor: dot.actor,
         };
         Some(Ballot { round, n: dot.n })
@@ -50,7 +66,7 @@ impl Container {
         }
     }
 
-    /// The context for a strong key, which only names its version.
+    /// Returns the context of a strong key, which holds only its version number.
     pub(super) fn strong_context(strong: &Strong) -> Context {
         Context::default().with_stamp(Some(Stamp::new(strong.version)))
     }

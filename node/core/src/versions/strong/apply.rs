@@ -7,22 +7,22 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use super::{Ballot, KnownOp, OPS_MAX, Outcome, Strong, Why};
 use crate::versions::{
     container::{Container, RECENT_WINDOW_MS, Sibling},
-    dot::{Dot, OpId, short_hash},
+    dot::{OpId, short_hash},
 };
 
 /// What an operation does to the value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Update {
-    /// Nothing.
+    /// Leaves the value as it is.
     Read,
-    /// Replaces it, or deletes it if there is none.
+    /// Replaces the value, or deletes it if the new one is `None`.
     Set(Option<Bytes>),
     /// Adds to a decimal number. An absent key counts as 0.
     Increment(i64),
-    /// Appends to it.
+    /// Appends bytes to the value.
     Append(Bytes),
-    /// Deletes it if it still has this version, whatever this node's clock says: another node has
-    /// seen that it is expired.
+    /// Deletes the value if the key still has this version. This node's clock is not asked, because
+    /// another node has seen that the value is expired.
     Expire(u64),
 }
 
@@ -40,12 +40,14 @@ pub enum Condition {
     Absent,
 }
 
-/// Keeps versions from falling when earlier ones are forgotten.
+/// Lower bounds for version numbers, so that a key never repeats a number after a restore or after its
+/// tombstone was collected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VersionFloor {
-    /// Above all versions of the cluster from which the bucket was restored.
+    /// A number above all versions in the cluster from which the bucket was restored.
     pub bucket: u64,
-    /// The key's write generation: above the versions of collected tombstones, less `bucket`.
+    /// The key's write generation. Added to `bucket`, it is above the version of every collected
+    /// tombstone.
     pub generation: u64,
 }
 
@@ -59,42 +61,44 @@ impl VersionFloor {
 /// An operation on a strong key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// Its id.
+    /// The operation's id.
     pub op: OpId,
     /// Hash of the request. Not zero.
     pub request_hash: u64,
-    /// What it does.
+    /// What the operation does to the value.
     pub update: Update,
-    /// When it may be applied.
+    /// The condition under which the operation is applied.
     pub condition: Condition,
     /// When the new value expires, in unix milliseconds.
     pub expires_at_ms: Option<u64>,
     /// Maximum size of the result in bytes.
     pub value_bytes_max: usize,
-    /// True if the same operation may be under way elsewhere. Its refusal is then remembered, so
-    /// that the others come to the same end.
+    /// True if another proposer may be working on the same operation. A refusal is then recorded in the
+    /// state, so that every attempt gets the same answer.
     pub is_elsewhere: bool,
-    /// What proves that the operation is new.
+    /// The evidence that the operation was not applied earlier and forgotten since.
     pub anchor: Anchor,
-    /// When it was first sent, in unix milliseconds; the same in every attempt. Zero if unknown.
+    /// When the client first sent the operation, in unix milliseconds; the same in every attempt. Zero
+    /// if unknown.
     pub sent_ms: u64,
     /// True if the value keeps its expiry.
     pub keeps_expiry: bool,
 }
 
-/// What a proposer knew when an operation arrived. If any of that is still remembered, then so is
-/// everything since, and an unknown operation is certainly new.
+/// The operations that a key listed when a request arrived at the proposer. The key forgets operations
+/// in order. So if it still lists one of these, it lists all later ones, and an unlisted request is
+/// certainly new.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Anchor {
-    /// The state to which the operation is applied.
+    /// The request arrived when the key had the state to which it is now applied.
     Now,
-    /// The operations with these marks.
+    /// The key listed operations with these marks.
     After(Arc<[u64]>),
-    /// Nothing. Only the time at which the operation was first sent can prove it.
+    /// The proposer knew nothing. Only the time at which the operation was first sent can prove it new.
     Nothing,
 }
 
-/// The marks of the operations that a state remembers.
+/// Returns the marks of the operations that a state lists.
 pub(crate) fn marks(state: &Container) -> Arc<[u64]> {
     let ops = state.strong().map_or(&[][..], |strong| &strong.ops);
     ops.iter().map(|known| known.mark).collect()
@@ -107,9 +111,9 @@ pub enum Answer {
     Done(Outcome),
     /// The id was used for another request.
     OpIdReused,
-    /// It may have been applied and forgotten.
+    /// The operation may have been applied and forgotten.
     Unknown,
-    /// The state is the answer.
+    /// The operation was a read: the caller answers with the state.
     Read,
 }
 
@@ -126,9 +130,9 @@ impl Strong {
     }
 }
 
-/// A state to which operations are applied, and the new state.
+/// The next state of a key, while operations are applied to it.
 #[derive(Debug)]
-struct Draft {
+struct NextState {
     value: Option<Bytes>,
     op: OpId,
     request_hash: u64,
@@ -141,7 +145,7 @@ struct Draft {
     changed: bool,
 }
 
-impl Draft {
+impl NextState {
     fn new(base: &Container, floor: VersionFloor) -> Self {
         let last = base.siblings().next().map(|(_, sibling)| sibling.clone());
         let strong = base.strong().cloned().unwrap_or_else(|| Strong {
@@ -157,7 +161,6 @@ impl Draft {
             request_hash: 0,
             written_at_ms: 0,
             expires_at_ms: None,
-            stamp: None,
         });
         Self {
             value: last.value,
@@ -176,7 +179,8 @@ impl Draft {
         self.value = value;
         self.expires_at_ms = expires_at_ms;
         self.written_at_ms = now_ms;
-        // The key is older than the restore. It has kept its version so far, for conditions.
+        // A restored key keeps its old version until its first write, so that conditions still match.
+        // That write jumps above the floor.
         if self.strong.version < self.floor.bucket {
             self.strong.version = self.floor.first();
         }
@@ -240,7 +244,7 @@ impl Draft {
         Answer::Done(outcome)
     }
 
-    /// The new value, and the sum if it is a number.
+    /// Returns the new value and, for an increment, the sum. `Err` says why the operation is refused.
     fn result(&self, command: &Command) -> Result<(Option<Bytes>, Option<i64>), Why> {
         let version = self.strong.version;
         let applied = |known: &KnownOp| matches!(known.outcome, Outcome::Applied { .. });
@@ -287,7 +291,7 @@ impl Draft {
     }
 }
 
-/// A decimal number without sign or with a minus, as [`Update::Increment`] writes it.
+/// Parses a decimal number in exactly the form that [`Update::Increment`] writes.
 fn number(value: &[u8]) -> Result<i64, Why> {
     let text = std::str::from_utf8(value).map_err(|_| Why::NoNumber)?;
     let number: i64 = text.parse().map_err(|_| Why::NoNumber)?;
@@ -308,7 +312,7 @@ pub fn apply(
     commands: &[Command],
     now_ms: u64,
 ) -> (Option<Container>, Vec<Answer>) {
-    let mut draft = Draft::new(base, floor);
+    let mut draft = NextState::new(base, floor);
     let mark = ballot.mark();
     let answers = commands.iter().map(|command| {
         let is_new = base
@@ -324,10 +328,10 @@ pub fn apply(
     (Some(draft.into_container(ballot)), answers)
 }
 
-/// The same state under another ballot. An absent key becomes a tombstone.
+/// Returns the same state under another ballot. An absent key becomes a tombstone.
 #[must_use]
 pub fn renewed(base: &Container, ballot: Ballot, floor: VersionFloor, now_ms: u64) -> Container {
-    let mut draft = Draft::new(base, floor);
+    let mut draft = NextState::new(base, floor);
     if base.strong().is_none() {
         draft.strong.touched_ms = now_ms;
         draft.written_at_ms = now_ms;
@@ -335,7 +339,7 @@ pub fn renewed(base: &Container, ballot: Ballot, floor: VersionFloor, now_ms: u6
     draft.into_container(ballot)
 }
 
-impl Draft {
+impl NextState {
     fn into_container(self, ballot: Ballot) -> Container {
         let sibling = Sibling {
             value: self.value,
@@ -343,13 +347,8 @@ impl Draft {
             request_hash: self.request_hash,
             written_at_ms: self.written_at_ms,
             expires_at_ms: self.expires_at_ms,
-            stamp: Some(ballot.round.stamp),
         };
-        let dot = Dot {
-            actor: ballot.round.actor,
-            n: ballot.n,
-        };
-        Container::of_strong(dot, sibling, self.strong)
+        Container::of_strong(ballot, sibling, self.strong)
     }
 }
 

@@ -48,14 +48,14 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..40)
 }
 
-type Known = BTreeSet<(Stamp, Dot)>;
+type SeenWrites = BTreeSet<(Stamp, Dot)>;
 
 struct World {
     held: Vec<Option<Container>>,
-    known: Vec<Known>,
+    known: Vec<SeenWrites>,
     minters: Vec<Minter>,
     /// The latest context of the only client, and the pair it stands for in the model.
-    read: (Context, Known),
+    read: (Context, SeenWrites),
     writes: u128,
 }
 
@@ -64,9 +64,9 @@ impl World {
         let nodes = 1..=u8::try_from(REPLICAS).expect("a few");
         Self {
             held: vec![None; REPLICAS],
-            known: vec![Known::new(); REPLICAS],
+            known: vec![SeenWrites::new(); REPLICAS],
             minters: nodes.map(sample::minter).collect(),
-            read: (Context::default(), Known::new()),
+            read: (Context::default(), SeenWrites::new()),
             writes: 0,
         }
     }
@@ -115,8 +115,8 @@ impl World {
         write.context = self.read.0.clone();
         let local = self.held[replica].as_ref();
         let container = sample::coordinated(local, &mut self.minters[replica], write);
-        let (dot, sibling) = container.siblings().next().expect("just written");
-        let stamp = sibling.stamp.expect("every version has one");
+        let (dot, _) = container.siblings().next().expect("just written");
+        let stamp = container.stamp().expect("every version has one");
         let read = self.read.1.clone();
         let known = &mut self.known[replica];
         known.extend(read);
@@ -182,7 +182,7 @@ proptest! {
             world.step(step);
             for replica in 0..REPLICAS {
                 let held = world.held(replica);
-                let versions = held.siblings().map(|(dot, sibling)| (sibling.stamp, dot));
+                let versions = held.siblings().map(|(dot, _)| (held.stamp(), dot));
                 let last = world.known[replica].last().map(|(stamp, dot)| (Some(*stamp), *dot));
                 prop_assert_eq!(versions.collect::<Vec<_>>(), Vec::from_iter(last));
             }
@@ -237,7 +237,7 @@ fn a_request_coordinated_twice_is_live_once_and_can_be_stored() {
         assert_eq!(merged.stamp(), Some(Stamp::at_ms(30)));
         let parts: Vec<_> = merged.siblings().map(|(dot, s)| (dot, s.clone())).collect();
         let (clock, recent) = (merged.clock().clone(), merged.recent().to_vec());
-        assert!(Container::from_parts(parts, clock, recent, 0).is_some());
+        assert!(Container::from_parts(merged.mode().clone(), parts, clock, recent, 0).is_some());
     }
     let known = coordinate(Some(&replaced), &mut one, stamped(1, 40));
     assert_eq!(known, crate::versions::Coordinated::AlreadyApplied);

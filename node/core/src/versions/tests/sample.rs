@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use quorate_ring::NodeUuid;
 
 use crate::versions::{
-    Actor, Clock, Container, Context, Coordinated, Dot, Minter, OpHash, OpId, RecentOp, Sibling,
-    Write, coordinate,
+    Actor, Clock, Container, Context, Coordinated, Dot, Minter, ModeState, OpHash, OpId, RecentOp,
+    Sibling, Write, coordinate,
 };
 
 /// The time of all test writes, in unix milliseconds.
@@ -102,7 +102,6 @@ fn sibling() -> impl Strategy<Value = Sibling> {
         request_hash,
         written_at_ms: times.0,
         expires_at_ms: times.1,
-        stamp: None,
     })
 }
 
@@ -137,7 +136,13 @@ pub(crate) fn container() -> impl Strategy<Value = Container> {
             });
         let alive: BTreeSet<_> = siblings.values().map(|live| live.op.hash()).collect();
         let recent = recent.filter(|known| !alive.contains(&known.op)).collect();
-        Container::from_parts(siblings.into_iter().collect(), clock, recent, forgotten_ms)
-            .expect("the parts obey the invariants")
+        Container::from_parts(
+            ModeState::Siblings,
+            siblings.into_iter().collect(),
+            clock,
+            recent,
+            forgotten_ms,
+        )
+        .expect("the parts obey the invariants")
     })
 }

@@ -3,9 +3,9 @@
 use proptest::prelude::*;
 
 use super::sample::{NOW_MS, coordinated, minter, put, write};
-use crate::versions::{Container, Context, Kept, Minter, receive};
+use crate::versions::{Container, Context, ExpiredLimits, Minter, receive};
 
-const KEPT: Kept = Kept {
+const KEPT: ExpiredLimits = ExpiredLimits {
     count: 2,
     bytes: 10,
 };
@@ -134,7 +134,7 @@ fn of_expired_values_those_stay_that_expire_last() {
     };
     let rest = held.without_spent(NOW_MS, KEPT).expect("three are dropped");
     assert_eq!(ids(&rest), [4, 5]);
-    let few = Kept { count: 5, bytes: 7 };
+    let few = ExpiredLimits { count: 5, bytes: 7 };
     let rest = held.without_spent(NOW_MS, few).expect("four are dropped");
     assert_eq!(ids(&rest), [5]);
     assert!(rest.without_spent(NOW_MS, few).is_none());

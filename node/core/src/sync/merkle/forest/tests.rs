@@ -14,7 +14,7 @@ use crate::{
         format::{self, Record},
         generations::Generations,
     },
-    versions::{Actor, Clock, Container, Dot, OpId, Sibling},
+    versions::{Actor, Clock, Container, Dot, ModeState, OpId, Sibling},
 };
 
 const BUCKET: &str = "carts";
@@ -79,11 +79,16 @@ fn record(n: u64) -> Record {
         request_hash: 1,
         written_at_ms: 1,
         expires_at_ms: None,
-        stamp: None,
     };
     let mut clock = Clock::new();
     clock.insert(dot);
-    let parts = Container::from_parts(vec![(dot, sibling)], clock, Vec::new(), 0);
+    let parts = Container::from_parts(
+        ModeState::Siblings,
+        vec![(dot, sibling)],
+        clock,
+        Vec::new(),
+        0,
+    );
     let container = parts.expect("the clock covers the version");
     Record::of(container)
 }

@@ -22,24 +22,24 @@ const RECORD_BYTES: usize = 1_200;
 /// A record larger than this fraction of the cache is not cached.
 const SHARE: usize = 16;
 
-/// The key of the cache. Whole locations are long, and scattered in memory.
-/// If two locations share a key, the later record replaces the earlier one.
-type Short = (u64, Option<NodeId>);
+/// The key of the hash map: a token, and the owner of a hint. It is shorter than a location, and needs
+/// no allocation. If two locations share it, the later record replaces the earlier one.
+type CacheKey = (u64, Option<NodeId>);
 
-fn short(location: &Location) -> Short {
+fn cache_key(location: &Location) -> CacheKey {
     (location.key.token, location.hint_for)
 }
 
 #[derive(Debug)]
-struct Kept {
-    /// Has its own buffer: the key of a location may be a slice of a large one.
+struct CachedRecord {
+    /// A copy with its own buffer: the key of a location may be a slice of a large frame.
     key: RecordKey,
     /// None if the record was forgotten. Its entry stays until the clock hand reaches it.
     stored: Option<Arc<Stored>>,
     used: bool,
 }
 
-impl Kept {
+impl CachedRecord {
     fn new(location: &Location, stored: Option<Arc<Stored>>) -> Self {
         Self {
             key: location.key.detached(),
@@ -48,27 +48,28 @@ impl Kept {
         }
     }
 
-    /// True if this is the record of a location that has the same [`Short`].
+    /// Returns true if this is the record at `location`, and not another one with the same
+    /// [`CacheKey`].
     fn is_at(&self, location: &Location) -> bool {
         self.key == location.key
     }
 }
 
-/// In a tree, every level of a lookup would miss the processor's cache.
+/// A hash map, because a lookup in a tree would miss the processor's cache at every level.
 #[expect(clippy::disallowed_types, reason = "it is never iterated")]
-type Records = std::collections::HashMap<Short, Kept, FxBuildHasher>;
+type Records = std::collections::HashMap<CacheKey, CachedRecord, FxBuildHasher>;
 
-/// The cache.
+/// The cached records, within a limit of bytes.
 #[derive(Debug)]
-pub(super) struct Recent {
+pub(super) struct RecordCache {
     bytes_max: usize,
     bytes: usize,
     records: Records,
-    /// The clock's order. Contains each record once.
-    hand: VecDeque<Short>,
+    /// The order in which the clock hand visits the records. Contains each record once.
+    hand: VecDeque<CacheKey>,
 }
 
-impl Recent {
+impl RecordCache {
     pub(super) const fn new(bytes_max: usize) -> Self {
         Self {
             bytes_max,
@@ -91,7 +92,7 @@ impl Recent {
 
     /// Returns the cached record. Does not mark it as used.
     pub(super) fn peek(&self, location: &Location) -> Option<&Arc<Stored>> {
-        let kept = self.records.get(&short(location))?;
+        let kept = self.records.get(&cache_key(location))?;
         kept.stored.as_ref().filter(|_| kept.is_at(location))
     }
 
@@ -101,8 +102,8 @@ impl Recent {
         self.peek(location).filter(|stored| stored.has_bytes(bytes))
     }
 
-    fn kept(&mut self, location: &Location) -> Option<&mut Kept> {
-        let kept = self.records.get_mut(&short(location))?;
+    fn kept(&mut self, location: &Location) -> Option<&mut CachedRecord> {
+        let kept = self.records.get_mut(&cache_key(location))?;
         kept.is_at(location).then_some(kept)
     }
 
@@ -110,23 +111,24 @@ impl Recent {
     pub(super) fn keep(&mut self, location: &Location, stored: &Arc<Stored>) {
         let stored = Some(Arc::clone(stored));
         let size = size(stored.as_ref());
-        if self.bytes_max < size * SHARE {
+        if size * SHARE > self.bytes_max {
             return self.forget(location);
         }
-        let short = short(location);
-        if let Some(kept) = self.records.get_mut(&short) {
+        let cache_key = cache_key(location);
+        if let Some(kept) = self.records.get_mut(&cache_key) {
             self.bytes -= self::size(kept.stored.as_ref());
             if kept.is_at(location) {
                 kept.stored = stored;
             } else {
-                *kept = Kept::new(location, stored);
+                *kept = CachedRecord::new(location, stored);
             }
         } else {
-            self.records.insert(short, Kept::new(location, stored));
-            self.hand.push_back(short);
+            self.records
+                .insert(cache_key, CachedRecord::new(location, stored));
+            self.hand.push_back(cache_key);
         }
         self.bytes += size;
-        while self.bytes_max < self.bytes {
+        while self.bytes > self.bytes_max {
             self.pass();
         }
     }
@@ -142,11 +144,11 @@ impl Recent {
     /// Moves the clock hand by one record: a used record stays for another round, any other is
     /// evicted.
     fn pass(&mut self) {
-        let short = self.hand.pop_front().expect("bytes are those of records");
-        let kept = self.records.get_mut(&short).expect("each record once");
+        let cache_key = self.hand.pop_front().expect("bytes are those of records");
+        let kept = self.records.get_mut(&cache_key).expect("each record once");
         if std::mem::take(&mut kept.used) {
-            self.hand.push_back(short);
-        } else if let Some(gone) = self.records.remove(&short) {
+            self.hand.push_back(cache_key);
+        } else if let Some(gone) = self.records.remove(&cache_key) {
             self.bytes -= size(gone.stored.as_ref());
         }
     }
@@ -177,65 +179,65 @@ mod tests {
 
     #[test]
     fn the_last_one_kept_is_found_until_it_is_forgotten() {
-        let mut recent = Recent::new(1 << 20);
-        recent.keep(&location(1), &stored(b"old"));
-        recent.keep(&location(1), &stored(b"new"));
-        assert_eq!(recent.find(&location(1)).unwrap().bytes, "new");
-        recent.forget(&location(1));
-        assert!(recent.find(&location(1)).is_none());
-        assert_eq!((recent.bytes, recent.hand.len()), (RECORD_BYTES, 1));
-        recent.keep(&location(1), &stored(b"again"));
-        assert_eq!(recent.find(&location(1)).unwrap().bytes, "again");
-        assert_eq!(recent.hand.len(), 1);
+        let mut cache = RecordCache::new(1 << 20);
+        cache.keep(&location(1), &stored(b"old"));
+        cache.keep(&location(1), &stored(b"new"));
+        assert_eq!(cache.find(&location(1)).unwrap().bytes, "new");
+        cache.forget(&location(1));
+        assert!(cache.find(&location(1)).is_none());
+        assert_eq!((cache.bytes, cache.hand.len()), (RECORD_BYTES, 1));
+        cache.keep(&location(1), &stored(b"again"));
+        assert_eq!(cache.find(&location(1)).unwrap().bytes, "again");
+        assert_eq!(cache.hand.len(), 1);
     }
 
     #[test]
     fn what_was_decoded_from_the_same_bytes_is_found_by_them() {
-        let mut recent = Recent::new(1 << 20);
-        recent.keep(&location(1), &stored(b"value"));
+        let mut cache = RecordCache::new(1 << 20);
+        cache.keep(&location(1), &stored(b"value"));
         let [value, other] = [b"value", b"other"].map(|bytes| Bytes::from_static(bytes));
-        assert!(recent.same(&location(1), &value).is_some());
-        assert!(recent.same(&location(1), &other).is_none());
-        assert!(recent.same(&location(2), &value).is_none());
-        recent.forget(&location(1));
-        assert!(recent.same(&location(1), &value).is_none());
+        assert!(cache.same(&location(1), &value).is_some());
+        assert!(cache.same(&location(1), &other).is_none());
+        assert!(cache.same(&location(2), &value).is_none());
+        cache.forget(&location(1));
+        assert!(cache.same(&location(1), &value).is_none());
     }
 
     #[test]
     fn of_two_with_one_token_the_later_is_kept() {
-        let mut recent = Recent::new(1 << 20);
+        let mut cache = RecordCache::new(1 << 20);
         let mut other = location(1);
         other.key.key = Bytes::from_static(b"other");
-        recent.keep(&location(1), &stored(b"value"));
-        recent.forget(&other);
-        assert!(recent.find(&other).is_none());
-        assert_eq!(recent.find(&location(1)).unwrap().bytes, "value");
-        recent.keep(&other, &stored(b"another"));
-        assert!(recent.find(&location(1)).is_none());
-        assert_eq!(recent.find(&other).unwrap().bytes, "another");
-        assert_eq!(recent.bytes, RECORD_BYTES + 7);
-        assert_eq!(recent.hand.len(), 1);
+        cache.keep(&location(1), &stored(b"value"));
+        cache.forget(&other);
+        assert!(cache.find(&other).is_none());
+        assert_eq!(cache.find(&location(1)).unwrap().bytes, "value");
+        cache.keep(&other, &stored(b"another"));
+        assert!(cache.find(&location(1)).is_none());
+        assert_eq!(cache.find(&other).unwrap().bytes, "another");
+        assert_eq!(cache.bytes, RECORD_BYTES + 7);
+        assert_eq!(cache.hand.len(), 1);
     }
 
     #[test]
     fn one_too_large_to_keep_takes_its_predecessor_with_it() {
-        let mut recent = Recent::new(RECORD_BYTES * SHARE + 100);
-        recent.keep(&location(1), &stored(b"small"));
-        assert!(recent.find(&location(1)).is_some());
-        recent.keep(&location(1), &stored(&[0; 100]));
-        assert!(recent.find(&location(1)).is_none());
+        let mut cache = RecordCache::new(RECORD_BYTES * SHARE + 100);
+        cache.keep(&location(1), &stored(b"small"));
+        assert!(cache.find(&location(1)).is_some());
+        cache.keep(&location(1), &stored(&[0; 100]));
+        assert!(cache.find(&location(1)).is_none());
     }
 
     #[test]
     fn it_stays_within_its_bytes_and_keeps_what_is_used() {
-        let mut recent = Recent::new(RECORD_BYTES * 20);
+        let mut cache = RecordCache::new(RECORD_BYTES * 20);
         for key in 0..200 {
-            recent.keep(&location(key), &stored(b"value"));
-            assert!(recent.find(&location(0)).is_some(), "{key}");
-            assert!(recent.bytes <= recent.bytes_max);
-            assert_eq!(recent.records.len(), recent.hand.len());
+            cache.keep(&location(key), &stored(b"value"));
+            assert!(cache.find(&location(0)).is_some(), "{key}");
+            assert!(cache.bytes <= cache.bytes_max);
+            assert_eq!(cache.records.len(), cache.hand.len());
         }
-        assert!(recent.find(&location(199)).is_some());
-        assert!(recent.find(&location(100)).is_none());
+        assert!(cache.find(&location(199)).is_some());
+        assert!(cache.find(&location(100)).is_none());
     }
 }

@@ -1,0 +1,140 @@
+//! The encoding of what only strong records have: remembered operations, and the replica's vote.
+
+use bytes::{BufMut as _, BytesMut};
+
+use crate::versions::{
+    Actor, OpHash, Stamp,
+    codec::{self, Malformed, Reader},
+    strong::{KnownOp, Outcome, Round, Strong, Why},
+};
+
+/// Minimum and typical size of an operation.
+const OP_BYTES_MIN: usize = 8 + 4 + 1 + 1;
+const OP_BYTES: usize = OP_BYTES_MIN + 8 + 2;
+const VOTE_BYTES: usize = 1 + 8 + 16 + 3;
+/// The outcome of an applied operation. Lower codes are the reasons of refusals.
+const APPLIED: u8 = 0x80;
+/// The outcome of an applied increment, whose sum follows.
+const COUNTED: u8 = 0x81;
+/// Added to the outcome if the operation has the ballot of the one before.
+const SAME_BALLOT: u8 = 0x40;
+
+/// A replica's part in the agreement on a strong key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Vote {
+    /// The replica ignores all lower rounds.
+    pub promised: Round,
+    /// True if it has accepted the state. Otherwise it is only a copy, and proves nothing.
+    pub accepted: bool,
+}
+
+/// Returns the approximate size of an encoded state and vote.
+pub(super) const fn bytes_likely(strong: &Strong) -> usize {
+    16 + OP_BYTES * strong.ops.len() + VOTE_BYTES
+}
+
+pub(super) fn put_strong(out: &mut BytesMut, strong: &Strong) {
+    codec::put_varint(out, strong.version);
+    codec::put_varint(out, strong.touched_ms);
+    codec::put_varint(out, strong.forgot_ms);
+    codec::put_count(out, strong.ops.len());
+    let mut before = None;
+    for known in &strong.ops {
+        let outcome = match known.outcome {
+            Outcome::Refused(why) => why as u8,
+            Outcome::Applied { number: None, .. } => APPLIED,
+            Outcome::Applied { .. } => COUNTED,
+        };
+        let same = before.replace(known.mark) == Some(known.mark);
+        out.put_u8(outcome | if same { SAME_BALLOT } else { 0 });
+        if !same {
+            out.put_u64_le(known.mark);
+        }
+        out.put_u64_le(known.op.get());
+        out.put_u32_le(known.request_hash);
+        // Nearly always small numbers, and reversible if they are not.
+        codec::put_varint(out, strong.touched_ms.wrapping_sub(known.sent_ms));
+        if let Outcome::Applied { version, number } = known.outcome {
+            codec::put_varint(out, strong.version.wrapping_sub(version));
+            if let Some(number) = number {
+                out.put_i64_le(number);
+            }
+        }
+    }
+}
+
+pub(super) fn read_strong(reader: &mut Reader<'_>) -> Result<Strong, Malformed> {
+    let version = reader.varint()?;
+    let touched_ms = reader.varint()?;
+    let forgot_ms = reader.varint()?;
+    let count = reader.count(OP_BYTES_MIN)?;
+    let mut ops: Vec<KnownOp> = Vec::with_capacity(count);
+    for _ in 0..count {
+        let code = reader.byte()?;
+        let before = ops.last().map(|known| known.mark);
+        let mark = if code & SAME_BALLOT != 0 {
+            before.ok_or(Malformed)?
+        } else {
+            let mark = u64::from_le_bytes(reader.array()?);
+            (before != Some(mark)).then_some(mark).ok_or(Malformed)?
+        };
+        let op = OpHash::new(u64::from_le_bytes(reader.array()?));
+        let request_hash = u32::from_le_bytes(reader.array()?);
+        let sent_ms = touched_ms.wrapping_sub(reader.varint()?);
+        let outcome = match code & !SAME_BALLOT {
+            code @ (APPLIED | COUNTED) => Outcome::Applied {
+                version: version.wrapping_sub(reader.varint()?),
+                number: if code == COUNTED {
+                    Some(i64::from_le_bytes(reader.array()?))
+                } else {
+                    None
+                },
+            },
+            code => {
+                let mut reasons = Why::ALL.into_iter();
+                Outcome::Refused(reasons.find(|why| *why as u8 == code).ok_or(Malformed)?)
+            }
+        };
+        ops.push(KnownOp {
+            op,
+            request_hash,
+            outcome,
+            mark,
+            sent_ms,
+        });
+    }
+    Ok(Strong {
+        version,
+        ops,
+        forgot_ms,
+        touched_ms,
+    })
+}
+
+pub(super) fn put_vote(out: &mut BytesMut, vote: Vote) {
+    out.put_u8(u8::from(vote.accepted));
+    out.put_u64_le(vote.promised.stamp.get());
+    out.put_u128_le(vote.promised.actor.uuid.get());
+    codec::put_varint(out, vote.promised.actor.epoch);
+}
+
+pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<Vote, Malformed> {
+    Ok(Vote {
+        accepted: read_flag(reader)?,
+        promised: Round {
+            stamp: Stamp::new(u64::from_le_bytes(reader.array()?)),
+            actor: Actor {
+                uuid: quorate_ring::NodeUuid::new(u128::from_le_bytes(reader.array()?)),
+                epoch: reader.varint()?,
+            },
+        },
+    })
+}
+
+fn read_flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
+    match reader.byte()? {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(Malformed),
+    }
+}
