@@ -20,7 +20,9 @@ use std::{
     time::Instant,
 };
 
-use quorate_core::versions::{Container, Coordinated, Minter, OpId, Write, coordinate, receive};
+use quorate_core::versions::{
+    Container, Coordinated, Minter, OpId, VersionWrite, coordinate, receive,
+};
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -394,7 +396,7 @@ impl GcSearch {
         let made = self.pool.make([store, 0], call, |pool| {
             let local = pool.container(store);
             let context = local.filter(|_| !value).map(Container::context);
-            let write = Write {
+            let write = VersionWrite {
                 op: OpId {
                     principal: 1,
                     id: u128::from(at),

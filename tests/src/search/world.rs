@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_core::versions::{
-    Clock, Container, Context, Coordinated, Minter, OpId, Received, Rule, Stamp, Write, coordinate,
-    coordinate_under, receive, receive_under, rules,
+    Clock, Container, Context, Coordinated, Minter, OpId, Received, Rule, Stamp, VersionWrite,
+    coordinate, coordinate_under, receive, receive_under, rules,
 };
 use quorate_ring::NodeUuid;
 
@@ -389,8 +389,8 @@ fn minter(at: usize, node: ModelNode) -> Minter {
     minter
 }
 
-fn request(write: usize, context: Context) -> Write {
-    Write {
+fn request(write: usize, context: Context) -> VersionWrite {
+    VersionWrite {
         op: OpId {
             principal: 0,
             id: write as u128,

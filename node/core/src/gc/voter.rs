@@ -19,7 +19,7 @@ use crate::{
     },
     replica::{Caller, Done, GcRequest, Held, Job},
     runtime::{context::Cx, event::Event},
-    storage::{RecordKey, format::Vote},
+    storage::{RecordKey, format::KeyVote},
     versions::{Container, digest},
 };
 
@@ -266,7 +266,7 @@ fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
         Goal::Compact => true,
     };
     // A promise above the tombstone belongs to a proposer that is about to replace it.
-    let open = |vote: Vote| {
+    let open = |vote: KeyVote| {
         container
             .ballot()
             .is_none_or(|held| held.round < vote.promised)

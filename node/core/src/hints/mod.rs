@@ -28,9 +28,9 @@ use self::inquiry::Inquiries;
 use crate::{
     cluster::Cluster,
     message::hint::HintTotals,
-    replica::{OpKey, Replica, Sum},
+    replica::{HintSum, OpKey, Replica},
     runtime::{context::Cx, event::Event, notice::HintOutcome, outbox::Purpose, resend::Resend},
-    storage::{Command, Found, RecordKey, Table},
+    storage::{Command, RecordKey, ScanResult, Table},
 };
 
 /// Maximum and minimum number of hints in one batch.
@@ -259,7 +259,7 @@ impl Hints {
     }
 
     /// Requests the next page of stored hints, after the replica has indexed this one.
-    pub(crate) fn scanned(&mut self, cx: &mut Cx<'_>, items: Found<'_>, more: bool) {
+    pub(crate) fn scanned(&mut self, cx: &mut Cx<'_>, items: ScanResult<'_>, more: bool) {
         self.is_scanning = false;
         let Ok(items) = items else {
             // The store may be able to read the page later: the next tick tries again.
@@ -283,7 +283,7 @@ impl Hints {
             .collect()
     }
 
-    fn row(&self, cluster: &Cluster, sum: Sum) -> HintTotals {
+    fn row(&self, cluster: &Cluster, sum: HintSum) -> HintTotals {
         let lane = self.lanes.get(&sum.owner);
         let known = sum.oldest_ms.filter(|since| *since != 0);
         let down = cluster.config.member(sum.owner).is_some() && !cluster.reaches(sum.owner);

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     message::gc::Goal,
-    storage::{Table, Write, format::Vote},
+    storage::{Table, Write, format::KeyVote},
     versions::digest,
 };
 
@@ -35,7 +35,7 @@ impl Replica {
         // A promise above the record's ballot means that a proposer is about to replace the tombstone.
         // Deleting the record would lose that promise.
         let ballot = container.ballot();
-        let open = |vote: Vote| ballot.is_none_or(|ballot| ballot.round < vote.promised);
+        let open = |vote: KeyVote| ballot.is_none_or(|ballot| ballot.round < vote.promised);
         if stored.record.vote.is_some_and(open) {
             return self.not_collected(location, caller);
         }

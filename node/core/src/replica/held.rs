@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::{
     storage::{
         RecordKey,
-        format::{self, Record, Vote},
+        format::{self, KeyVote, Record},
     },
     versions::Container,
 };
@@ -82,7 +82,7 @@ pub(crate) fn hold_vote(
     key: &RecordKey,
     container: Container,
     suspect: bool,
-    vote: Option<Vote>,
+    vote: Option<KeyVote>,
 ) -> Held {
     let mut record = Record {
         container,

@@ -8,7 +8,7 @@ use super::{
     job::Waits,
     location::Location,
 };
-use crate::storage::{Found, RecordKey, format};
+use crate::storage::{RecordKey, ScanResult, format};
 
 impl Replica {
     pub(crate) const fn hints(&self) -> &HintIndex {
@@ -16,7 +16,7 @@ impl Replica {
     }
 
     /// Adds a page of stored hints to the index. The last page completes the index.
-    pub(crate) fn index_hints(&mut self, items: Found<'_>, more: bool) {
+    pub(crate) fn index_hints(&mut self, items: ScanResult<'_>, more: bool) {
         let Ok(items) = items else {
             return;
         };

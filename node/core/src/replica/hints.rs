@@ -52,7 +52,7 @@ pub(crate) struct HintIndex {
 
 /// Totals of the hints for one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Sum {
+pub(crate) struct HintSum {
     pub(crate) owner: NodeId,
     pub(crate) count: usize,
     pub(crate) bytes: usize,
@@ -104,8 +104,8 @@ impl HintIndex {
     }
 
     /// Totals for each replica.
-    pub(crate) fn sums(&self) -> impl Iterator<Item = Sum> + '_ {
-        self.owners.iter().map(|(owner, owed)| Sum {
+    pub(crate) fn sums(&self) -> impl Iterator<Item = HintSum> + '_ {
+        self.owners.iter().map(|(owner, owed)| HintSum {
             owner: *owner,
             count: owed.keys.len(),
             bytes: owed.bytes,

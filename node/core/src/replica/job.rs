@@ -16,7 +16,7 @@ use super::{
 use crate::{
     message::{RpcId, gc::Goal},
     storage::{Ticket, format::Record},
-    versions::{Container, Dot, ReceiveError, Rule, Write as VersionWrite, strong::Round},
+    versions::{Container, Dot, ReceiveError, Rule, VersionWrite, strong::Round},
 };
 
 /// Identifies an operation of this node. Its requests to peers carry it in their [`RpcId`].
@@ -40,7 +40,7 @@ impl OpKey {
 
 /// A completed write of a record, with the state before and after.
 #[derive(Debug)]
-pub(crate) struct Change {
+pub(crate) struct RecordChange {
     pub(crate) location: Location,
     pub(crate) old: Held,
     pub(crate) new: Held,
@@ -382,7 +382,7 @@ impl Job {
     }
 }
 
-impl Change {
+impl RecordChange {
     /// True if an unreadable record became readable.
     pub(crate) fn mends(&self) -> bool {
         matches!(self.old, Held::Unreadable) && !matches!(self.new, Held::Unreadable)

@@ -64,8 +64,10 @@ use crate::{
 pub(crate) use self::{
     damage::{Damage, DamageId},
     held::{Held, Stored},
-    hints::Sum,
-    job::{Caller, Change, Done, GcRequest, Intent, Job, Merge, OpKey, Precondition, Refusal},
+    hints::HintSum,
+    job::{
+        Caller, Done, GcRequest, Intent, Job, Merge, OpKey, Precondition, RecordChange, Refusal,
+    },
     location::Location,
     vote::{Agreed, Proposal, Voted},
 };
@@ -99,7 +101,7 @@ pub(crate) struct Replica {
     done: VecDeque<(Caller, Location, Done)>,
     damaged: VecDeque<Damage>,
     damages: Damages,
-    changes: VecDeque<Change>,
+    changes: VecDeque<RecordChange>,
 }
 
 impl Replica {
@@ -184,7 +186,7 @@ impl Replica {
     }
 
     /// Takes the next completed change of a record.
-    pub(crate) fn poll_change(&mut self) -> Option<Change> {
+    pub(crate) fn poll_change(&mut self) -> Option<RecordChange> {
         self.changes.pop_front()
     }
 
@@ -387,7 +389,7 @@ impl Replica {
                     self.hints.written(&location, &new);
                     let old = std::mem::replace(&mut entry.durable, new.clone());
                     let changed = location.clone();
-                    self.changes.push_back(Change {
+                    self.changes.push_back(RecordChange {
                         location: changed,
                         old,
                         new,

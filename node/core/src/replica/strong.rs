@@ -23,7 +23,7 @@ use super::{
     vote::{Agreed, Proposal, Voted},
 };
 use crate::{
-    storage::{RecordKey, format::Vote, generations::slot_of},
+    storage::{RecordKey, format::KeyVote, generations::slot_of},
     versions::{
         Actor, Container, LeaseExhausted, Stamp,
         strong::{Ballot, Round, apply},
@@ -40,7 +40,7 @@ impl Done {
 /// still vote in.
 struct Votable {
     container: Container,
-    vote: Option<Vote>,
+    vote: Option<KeyVote>,
     bound: Round,
 }
 
@@ -121,7 +121,7 @@ impl Replica {
             return Ok((Voted::Refused(held.bound), false));
         }
         let accepted = held.vote.is_some_and(|vote| vote.accepted);
-        let vote = Some(Vote {
+        let vote = Some(KeyVote {
             promised: round,
             accepted,
         });
@@ -154,7 +154,7 @@ impl Replica {
         } else {
             incoming
         };
-        let vote = Some(Vote {
+        let vote = Some(KeyVote {
             promised: proposed.round,
             accepted: true,
         });
@@ -209,7 +209,7 @@ impl Replica {
         let changed = next.is_some();
         // If the operations changed nothing, the other owners are asked to accept the present state.
         if let Some(next) = next {
-            let vote = Vote {
+            let vote = KeyVote {
                 promised: round,
                 accepted: true,
             };
@@ -237,7 +237,7 @@ impl Replica {
         let round = ballot.round;
         let own =
             round.actor.uuid == self.minter.uuid() && self.minter.boot_epoch() <= round.actor.epoch;
-        let accepted = Vote {
+        let accepted = KeyVote {
             promised: round,
             accepted: true,
         };
@@ -260,13 +260,13 @@ impl Replica {
             return Waits::ForWhatIsThere;
         }
         let vote = if may {
-            theirs.map(|ballot| Vote {
+            theirs.map(|ballot| KeyVote {
                 promised: ballot.round,
                 accepted: true,
             })
         } else {
             let promised = held.vote.map(|vote| vote.promised);
-            promised.map(|promised| Vote {
+            promised.map(|promised| KeyVote {
                 promised,
                 accepted: false,
             })
@@ -293,7 +293,7 @@ impl Replica {
             Some(copied) if state.ballot() < copied.ballot() => copied.clone(),
             Some(_) | None => state,
         };
-        let vote = Vote {
+        let vote = KeyVote {
             promised: round,
             accepted: false,
         };

@@ -9,14 +9,14 @@ use crate::versions::{
     Container,
     strong::{
         Ballot, Round,
-        apply::{Answer, Command},
+        apply::{OpAnswer, StrongCommand},
     },
 };
 
 /// Operations that this node proposes for a strong key.
 #[derive(Debug)]
 pub(crate) struct Proposal {
-    pub(crate) commands: Vec<Command>,
+    pub(crate) commands: Vec<StrongCommand>,
     /// The round that a majority has promised, the newest state among them, and the write generation
     /// under which it was read. Without it, the node continues a round of its own, if it may.
     pub(crate) prepared: Option<(Round, Container, u64)>,
@@ -51,7 +51,7 @@ pub(crate) enum Agreed {
     /// `known` identifies the operations that the record listed before.
     Proposed {
         stored: Arc<Stored>,
-        answers: Vec<Answer>,
+        answers: Vec<OpAnswer>,
         known: Arc<[u64]>,
     },
     /// Nothing was applied: the proposer must first collect promises for a round higher than `above`.

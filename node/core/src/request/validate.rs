@@ -71,7 +71,7 @@ impl EventualWrite {
 #[derive(Debug)]
 pub(crate) struct StrongWrite {
     pub(crate) address: RecordKey,
-    pub(crate) command: apply::Command,
+    pub(crate) command: apply::StrongCommand,
     /// True if the value has a ttl, but this node does not know the cluster's time. This node can
     /// then forward the write, but not propose it.
     pub(crate) lacks_time: bool,
@@ -204,7 +204,7 @@ fn strong(
         request.issued_ms = cx.cluster_time_ms().unwrap_or(0);
     }
     let timing = Timing::of_strong(cx, &parts.bucket, request, parts.op.id);
-    let command = apply::Command {
+    let command = apply::StrongCommand {
         op: parts.op,
         request_hash: request_hash(request, request.condition),
         keeps_expiry: request.ttl_ms.is_none() && request.update != Update::Set,

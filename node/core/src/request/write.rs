@@ -46,7 +46,7 @@ use crate::{
         resend::Resend,
     },
     storage::generations::slot_of,
-    versions::{Container, Dot, Stamp, Write as VersionWrite},
+    versions::{Container, Dot, Stamp, VersionWrite},
 };
 
 /// The role in which a node coordinates a write.

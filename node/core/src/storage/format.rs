@@ -18,7 +18,7 @@ mod strong;
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
-pub use self::strong::Vote;
+pub use self::strong::KeyVote;
 use super::key::RecordKey;
 use crate::versions::{
     Actor, Clock, Container, Dot, ModeState, OpHash, OpId, RecentOp, Sibling, Stamp,
@@ -33,7 +33,7 @@ const HEADER_BYTES: usize = 7;
 const FLAG_SUSPECT: u8 = 1;
 /// Operation ids were forgotten. The body has the time up to which they were.
 const FLAG_FORGOTTEN: u8 = 2;
-/// The body ends with the replica's [`Vote`].
+/// The body ends with the replica's [`KeyVote`].
 const FLAG_VOTE: u8 = 4;
 /// The upper half of the flags is the mode.
 const MODE_MASK: u8 = 0xf0;
@@ -61,7 +61,7 @@ pub struct Record {
     pub suspect: bool,
     /// What this replica has promised and accepted for a strong key. It belongs to the replica, not
     /// to the state: other replicas ignore it.
-    pub vote: Option<Vote>,
+    pub vote: Option<KeyVote>,
 }
 
 impl Record {

@@ -21,4 +21,4 @@ pub use command::{
 pub use key::{BucketId, RecordKey};
 
 /// The result of a scan.
-pub(crate) type Found<'a> = &'a Result<Vec<(Bytes, Bytes)>, Unreadable>;
+pub(crate) type ScanResult<'a> = &'a Result<Vec<(Bytes, Bytes)>, Unreadable>;

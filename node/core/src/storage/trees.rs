@@ -19,7 +19,7 @@ const SUM_BYTES: usize = 9;
 
 /// An item of the table.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Item {
+pub(crate) enum TreeItem {
     /// The check value, and the ids of the buckets.
     Seal(u64, Vec<u64>),
     /// A leaf, and its sum for each placement. No sums if they are unknown.
@@ -67,13 +67,13 @@ pub(crate) fn unseal() -> Write {
 }
 
 /// Decodes an item. None if it is a seal of another version, or no item.
-pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<Item> {
+pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeItem> {
     if key == SEAL_KEY {
         let is_ours = value.len() % 8 == 1 && value.get_u8() == VERSION;
         return is_ours.then(|| {
             let mut numbers = value.chunks_exact(8).map(|mut bytes| bytes.get_u64_le());
             let check = numbers.next().unwrap_or(0);
-            Item::Seal(check, numbers.collect())
+            TreeItem::Seal(check, numbers.collect())
         });
     }
     let leaf = u32::from_be_bytes(key.try_into().ok()?);
@@ -83,7 +83,7 @@ pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<Item> {
     });
     // A damaged entry is read as unknown sums.
     let sums = sums.collect::<Option<_>>().unwrap_or_default();
-    Some(Item::Leaf(leaf, sums))
+    Some(TreeItem::Leaf(leaf, sums))
 }
 
 #[cfg(test)]
@@ -104,7 +104,7 @@ mod tests {
         assert_eq!(key[..], [0, 1, 2, 3]);
         let sums = [2, 5, 0, 0, 0, 0, 0, 0, 0, 3, 2, 1, 0, 0, 0, 0, 0, 0];
         assert_eq!(value[..], sums);
-        let item = Item::Leaf(0x1_0203, by_placement.to_vec());
+        let item = TreeItem::Leaf(0x1_0203, by_placement.to_vec());
         assert_eq!(parse(&key, &value), Some(item));
         let (key, value) = stored(seal(7, [9].into_iter()));
         assert_eq!(key[..], [0]);
@@ -112,13 +112,16 @@ mod tests {
             value[..],
             [1, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]
         );
-        assert_eq!(parse(&key, &value), Some(Item::Seal(7, vec![9])));
+        assert_eq!(parse(&key, &value), Some(TreeItem::Seal(7, vec![9])));
     }
 
     #[test]
     fn damage_is_unknown_and_a_newer_seal_is_none() {
-        assert_eq!(parse(&[0, 0, 0, 1], &[1; 10]), Some(Item::Leaf(1, vec![])));
-        assert_eq!(parse(&[0, 0, 0, 1], &[]), Some(Item::Leaf(1, vec![])));
+        assert_eq!(
+            parse(&[0, 0, 0, 1], &[1; 10]),
+            Some(TreeItem::Leaf(1, vec![]))
+        );
+        assert_eq!(parse(&[0, 0, 0, 1], &[]), Some(TreeItem::Leaf(1, vec![])));
         assert_eq!(parse(&[0], &[2, 7, 0, 0, 0, 0, 0, 0, 0]), None);
         assert_eq!(parse(&[0], &[]), None);
         assert_eq!(parse(&[1, 2], &[]), None);

@@ -33,8 +33,8 @@ use crate::{
     versions::{
         Container,
         strong::{
-            Ballot, Outcome, Round, Why,
-            apply::{Anchor, Answer, Command, marks},
+            Ballot, OpOutcome, OpRefusal, Round,
+            apply::{Anchor, OpAnswer, StrongCommand, marks},
         },
     },
 };
@@ -49,14 +49,14 @@ const AFTER_STALE: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     origin: Origin,
-    command: Command,
+    command: StrongCommand,
     deadline: Instant,
     /// True if its result was sent to other owners: it may be applied whatever happens here.
     sent: bool,
 }
 
 impl PendingWrite {
-    pub(crate) const fn new(origin: Origin, command: Command, deadline: Instant) -> Self {
+    pub(crate) const fn new(origin: Origin, command: StrongCommand, deadline: Instant) -> Self {
         Self {
             origin,
             command,
@@ -84,7 +84,7 @@ enum ProposalPhase {
     },
     /// Waiting until a quorum has accepted the result.
     Accepting {
-        writes: Vec<(PendingWrite, Answer)>,
+        writes: Vec<(PendingWrite, OpAnswer)>,
         ballot: Ballot,
         stored: Arc<Stored>,
         accepted: BTreeSet<NodeId>,
@@ -410,27 +410,27 @@ impl ProposeOp {
     fn response(
         &self,
         cx: &Cx<'_>,
-        command: &Command,
-        answer: Answer,
+        command: &StrongCommand,
+        answer: OpAnswer,
         state: &Container,
         accepted: &BTreeSet<NodeId>,
     ) -> Response {
         let shown = show_key(&self.address.key);
         let error = |code, message| Response::Error(ErrorBody::new(code, message));
         let (number, counted) = match answer {
-            Answer::Read => {
+            OpAnswer::Read => {
                 let asked = self.quorum.voters().count();
 
                 return Response::Got(got(cx, &self.address, state, asked, accepted.len()));
             }
-            Answer::Done(Outcome::Applied { version, number }) => (version, number),
-            Answer::Done(Outcome::Refused(why)) => return refused(why, &shown),
-            Answer::OpIdReused => {
+            OpAnswer::Done(OpOutcome::Applied { version, number }) => (version, number),
+            OpAnswer::Done(OpOutcome::Refused(why)) => return refused(why, &shown),
+            OpAnswer::OpIdReused => {
                 let message =
                     format!("this operation id did something else to key {shown}; use a new one");
                 return error(ErrorCode::OpIdReused, message);
             }
-            Answer::Unknown => {
+            OpAnswer::Unknown => {
                 let message = format!(
                     "key {shown} was written so often that it may have forgotten this operation. Repeat \
                      operations soon, and use UUIDs of version 7 as their ids"
@@ -460,23 +460,23 @@ impl ProposeOp {
     }
 }
 
-fn refused(why: Why, key: &str) -> Response {
+fn refused(why: OpRefusal, key: &str) -> Response {
     let (code, message) = match why {
-        Why::Condition => (
+        OpRefusal::Condition => (
             ErrorCode::Conflict,
             format!(
                 "the condition does not hold for key {key}, and nothing was applied; read it again"
             ),
         ),
-        Why::NoNumber => (
+        OpRefusal::NoNumber => (
             ErrorCode::Conflict,
             format!("the value of key {key} is no integer; nothing was applied"),
         ),
-        Why::Range => (
+        OpRefusal::Range => (
             ErrorCode::Conflict,
             format!("the sum for key {key} does not fit 64 bits; nothing was applied"),
         ),
-        Why::TooLarge => (
+        OpRefusal::TooLarge => (
             ErrorCode::InvalidArgument,
             format!(
                 "the value of key {key} would exceed the bucket's maximum; nothing was applied"

@@ -23,7 +23,7 @@ use crate::{
     replica::Held,
     runtime::{context::Cx, outbox::Purpose},
     storage::{
-        Command, Found, RecordKey, Table, Ticket,
+        Command, RecordKey, ScanResult, Table, Ticket,
         gap::token_of,
         trie::{LEAVES, leaf_of},
     },
@@ -99,7 +99,7 @@ impl Inspections {
         &mut self,
         cx: &mut Cx<'_>,
         ticket: Ticket,
-        items: Found<'_>,
+        items: ScanResult<'_>,
         more: bool,
     ) {
         let Some(mut page) = self.running.remove(&ticket) else {

@@ -121,7 +121,7 @@ impl Minter {
 
 /// A write to be coordinated.
 #[derive(Clone, Debug)]
-pub struct Write {
+pub struct VersionWrite {
     /// The id of the request.
     pub op: OpId,
     /// Hash of the request, to distinguish a retry from a reused id. Not zero.
@@ -168,7 +168,11 @@ pub enum Coordinated {
 /// Applies a write to this node's state of the key. `local` is none if the key is absent or
 /// unreadable.
 #[must_use]
-pub fn coordinate(local: Option<&Container>, minter: &mut Minter, write: Write) -> Coordinated {
+pub fn coordinate(
+    local: Option<&Container>,
+    minter: &mut Minter,
+    write: VersionWrite,
+) -> Coordinated {
     let clock = local.map(Container::clock);
     let rule = rules::coordinating(minter.uuid, minter.boot_epoch, clock, &write.context.clock);
     coordinate_under(rule, local, minter, write)
@@ -181,7 +185,7 @@ pub fn coordinate_under(
     rule: Option<Rule>,
     local: Option<&Container>,
     minter: &mut Minter,
-    write: Write,
+    write: VersionWrite,
 ) -> Coordinated {
     if let Some(hash) = local.and_then(|local| local.knows(write.op)) {
         return if hash == 0 || hash == short_hash(write.request_hash) {

@@ -40,8 +40,8 @@ pub use container::{
 pub use context::{BadContext, Context, ContextKey, SEEN_MAX};
 pub use dot::{Actor, Dot, OpHash, OpId};
 pub use mint::{
-    Coordinated, EPOCH_LEASE, LeaseExhausted, Minter, ReceiveError, Received, Write, coordinate,
-    coordinate_under, receive, receive_under,
+    Coordinated, EPOCH_LEASE, LeaseExhausted, Minter, ReceiveError, Received, VersionWrite,
+    coordinate, coordinate_under, receive, receive_under,
 };
 pub use rules::Rule;
 pub use stamp::Stamp;

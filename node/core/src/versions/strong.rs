@@ -101,7 +101,7 @@ pub struct KnownOp {
     /// 32 bits of the hash of its request, to distinguish a retry from a reused id.
     pub request_hash: u32,
     /// The operation's outcome, which a retry gets as its answer.
-    pub outcome: Outcome,
+    pub outcome: OpOutcome,
     /// The mark of the ballot under which the operation was applied. The id alone is ambiguous, because
     /// a lost proposal may have applied the operation too.
     pub mark: u64,
@@ -112,7 +112,7 @@ pub struct KnownOp {
 
 /// What became of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum OpOutcome {
     /// The operation was applied.
     Applied {
         /// The key's version after the operation.
@@ -121,13 +121,13 @@ pub enum Outcome {
         number: Option<i64>,
     },
     /// The operation was refused, and changed nothing.
-    Refused(Why),
+    Refused(OpRefusal),
 }
 
 /// Why an operation was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Why {
+pub enum OpRefusal {
     /// The operation's condition does not hold.
     Condition = 1,
     /// The value is no integer.
@@ -138,7 +138,7 @@ pub enum Why {
     TooLarge = 4,
 }
 
-impl Why {
+impl OpRefusal {
     /// All reasons.
     pub const ALL: [Self; 4] = [Self::Condition, Self::NoNumber, Self::Range, Self::TooLarge];
 }

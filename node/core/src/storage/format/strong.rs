@@ -5,7 +5,7 @@ use bytes::{BufMut as _, BytesMut};
 use crate::versions::{
     Actor, OpHash, Stamp,
     codec::{self, Malformed, Reader},
-    strong::{KnownOp, Outcome, Round, Strong, Why},
+    strong::{KnownOp, OpOutcome, OpRefusal, Round, Strong},
 };
 
 /// Minimum and typical size of an operation.
@@ -21,7 +21,7 @@ const SAME_BALLOT: u8 = 0x40;
 
 /// A replica's part in the agreement on a strong key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Vote {
+pub struct KeyVote {
     /// The replica ignores all lower rounds.
     pub promised: Round,
     /// True if it has accepted the state. Otherwise it is only a copy, and proves nothing.
@@ -41,9 +41,9 @@ pub(super) fn put_strong(out: &mut BytesMut, strong: &Strong) {
     let mut before = None;
     for known in &strong.ops {
         let outcome = match known.outcome {
-            Outcome::Refused(why) => why as u8,
-            Outcome::Applied { number: None, .. } => APPLIED,
-            Outcome::Applied { .. } => COUNTED,
+            OpOutcome::Refused(why) => why as u8,
+            OpOutcome::Applied { number: None, .. } => APPLIED,
+            OpOutcome::Applied { .. } => COUNTED,
         };
         let same = before.replace(known.mark) == Some(known.mark);
         out.put_u8(outcome | if same { SAME_BALLOT } else { 0 });
@@ -54,7 +54,7 @@ pub(super) fn put_strong(out: &mut BytesMut, strong: &Strong) {
         out.put_u32_le(known.request_hash);
         // Nearly always small numbers, and reversible if they are not.
         codec::put_varint(out, strong.touched_ms.wrapping_sub(known.sent_ms));
-        if let Outcome::Applied { version, number } = known.outcome {
+        if let OpOutcome::Applied { version, number } = known.outcome {
             codec::put_varint(out, strong.version.wrapping_sub(version));
             if let Some(number) = number {
                 out.put_i64_le(number);
@@ -82,7 +82,7 @@ pub(super) fn read_strong(reader: &mut Reader<'_>) -> Result<Strong, Malformed> 
         let request_hash = u32::from_le_bytes(reader.array()?);
         let sent_ms = touched_ms.wrapping_sub(reader.varint()?);
         let outcome = match code & !SAME_BALLOT {
-            code @ (APPLIED | COUNTED) => Outcome::Applied {
+            code @ (APPLIED | COUNTED) => OpOutcome::Applied {
                 version: version.wrapping_sub(reader.varint()?),
                 number: if code == COUNTED {
                     Some(i64::from_le_bytes(reader.array()?))
@@ -91,8 +91,8 @@ pub(super) fn read_strong(reader: &mut Reader<'_>) -> Result<Strong, Malformed> 
                 },
             },
             code => {
-                let mut reasons = Why::ALL.into_iter();
-                Outcome::Refused(reasons.find(|why| *why as u8 == code).ok_or(Malformed)?)
+                let mut reasons = OpRefusal::ALL.into_iter();
+                OpOutcome::Refused(reasons.find(|why| *why as u8 == code).ok_or(Malformed)?)
             }
         };
         ops.push(KnownOp {
@@ -111,15 +111,15 @@ pub(super) fn read_strong(reader: &mut Reader<'_>) -> Result<Strong, Malformed> 
     })
 }
 
-pub(super) fn put_vote(out: &mut BytesMut, vote: Vote) {
+pub(super) fn put_vote(out: &mut BytesMut, vote: KeyVote) {
     out.put_u8(u8::from(vote.accepted));
     out.put_u64_le(vote.promised.stamp.get());
     out.put_u128_le(vote.promised.actor.uuid.get());
     codec::put_varint(out, vote.promised.actor.epoch);
 }
 
-pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<Vote, Malformed> {
-    Ok(Vote {
+pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<KeyVote, Malformed> {
+    Ok(KeyVote {
         accepted: read_flag(reader)?,
         promised: Round {
             stamp: Stamp::new(u64::from_le_bytes(reader.array()?)),

@@ -10,8 +10,8 @@ use crate::{
     versions::{
         Minter,
         strong::{
-            Ballot, KnownOp, Outcome, Round, Strong, Why,
-            apply::{Anchor, Command, Condition, Update, VersionFloor, apply},
+            Ballot, KnownOp, OpOutcome, OpRefusal, Round, Strong,
+            apply::{Anchor, Condition, StrongCommand, Update, VersionFloor, apply},
         },
         tests::sample,
     },
@@ -64,7 +64,7 @@ fn golden_strong() -> Record {
             epoch: 6,
         },
     };
-    let command = |id, update, condition| Command {
+    let command = |id, update, condition| StrongCommand {
         op: OpId { principal: 8, id },
         request_hash: 9,
         update,
@@ -90,7 +90,7 @@ fn golden_strong() -> Record {
     Record {
         container: container.expect("the increment changes the key"),
         suspect: false,
-        vote: Some(Vote {
+        vote: Some(KeyVote {
             promised: round,
             accepted: true,
         }),
@@ -221,8 +221,8 @@ fn record() -> impl Strategy<Value = Record> {
 fn strong_container() -> impl Strategy<Value = Container> {
     let outcome = prop_oneof![
         (any::<u64>(), any::<Option<i64>>())
-            .prop_map(|(version, number)| Outcome::Applied { version, number }),
-        prop::sample::select(&Why::ALL[..]).prop_map(Outcome::Refused),
+            .prop_map(|(version, number)| OpOutcome::Applied { version, number }),
+        prop::sample::select(&OpRefusal::ALL[..]).prop_map(OpOutcome::Refused),
     ];
     // Few marks, so that some operations have the ballot of the one before.
     let op = (any::<(u64, u32, u64)>(), 0..3_u64, outcome).prop_map(

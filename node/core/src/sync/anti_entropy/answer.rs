@@ -18,7 +18,7 @@ use crate::{
     },
     replica::{Caller, Done, Held, Job, Merge},
     runtime::{context::Cx, event::Event, outbox::Purpose},
-    storage::{Found, RecordKey, Ticket, format},
+    storage::{RecordKey, ScanResult, Ticket, format},
     sync::merkle::leaves::{LeafScan, Room},
 };
 
@@ -221,7 +221,7 @@ impl PendingAnswer {
         cx: &mut Cx<'_>,
         trees: &mut Trees<'_>,
         ticket: Ticket,
-        items: Found<'_>,
+        items: ScanResult<'_>,
         more: bool,
     ) -> Option<bool> {
         let PendingWork::Leaves { ticket: own, scan } = &mut self.making else {

@@ -40,7 +40,7 @@ use crate::{
         maintenance::ScrubProgress,
         sync::{ASK_LEAVES_MAX, PairReport, TreeMessage, TreeReadiness},
     },
-    replica::{Caller, Change, Done, Job, Refusal},
+    replica::{Caller, Done, Job, RecordChange, Refusal},
     runtime::{
         context::Cx,
         event::Event,
@@ -49,7 +49,7 @@ use crate::{
         resend::Resend,
     },
     storage::{
-        Found, RecordKey, Ticket, Write,
+        RecordKey, ScanResult, Ticket, Write,
         gap::Gap,
         trie::{LEAVES, Prefix, leaf_of},
     },
@@ -445,7 +445,7 @@ impl AntiEntropy {
         candidates: &mut Queue,
         recovering: usize,
         ticket: Ticket,
-        items: Found<'_>,
+        items: ScanResult<'_>,
         more: bool,
     ) {
         let (replica, catalogue) = (&cx.replica, &cx.cluster.catalogue);
@@ -498,7 +498,7 @@ impl AntiEntropy {
     }
 
     /// Updates the Merkle tree after the store has completed a write of a record.
-    pub(crate) fn changed(&mut self, cx: &Cx<'_>, change: Change) {
+    pub(crate) fn changed(&mut self, cx: &Cx<'_>, change: RecordChange) {
         self.expiry.stored(&change.new);
         self.forest.changed(&change, &cx.cluster.catalogue);
     }
@@ -592,7 +592,7 @@ impl AntiEntropy {
         candidates: &mut Queue,
         recovering: usize,
         ticket: Ticket,
-        items: Found<'_>,
+        items: ScanResult<'_>,
         more: bool,
     ) {
         if self.forest.loads(ticket) {

@@ -28,7 +28,7 @@ use crate::{
     replica::{Caller, Done, Held, Job, Merge},
     runtime::{context::Cx, governor::Work, outbox::Purpose},
     storage::{
-        Found, RecordKey, Ticket, format,
+        RecordKey, ScanResult, Ticket, format,
         trie::{Prefix, Trie},
     },
     sync::merkle::leaves::{LeafScan, Room, compare},
@@ -559,7 +559,7 @@ impl Session {
         cx: &mut Cx<'_>,
         trees: &mut Trees<'_>,
         ticket: Ticket,
-        items: Found<'_>,
+        items: ScanResult<'_>,
         more: bool,
     ) -> bool {
         let Some((_, mut scan)) = self.own_scan.take_if(|(own, _)| *own == ticket) else {

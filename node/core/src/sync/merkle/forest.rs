@@ -27,9 +27,9 @@ use crate::{
     cluster::buckets::Catalogue,
     gc::GcCandidate,
     message::BucketId,
-    replica::{Change, Held, Replica},
+    replica::{Held, RecordChange, Replica},
     storage::{
-        Command, Found, RecordKey, Table, Ticket,
+        Command, RecordKey, ScanResult, Table, Ticket,
         trie::{LEAVES, Span, Trie, first_token, leaf_of},
     },
     versions::{Container, ContextKey},
@@ -77,7 +77,7 @@ enum Reach {
 }
 
 impl Scan {
-    fn reach(&mut self, items: Found<'_>, more: bool) -> Reach {
+    fn reach(&mut self, items: ScanResult<'_>, more: bool) -> Reach {
         let last = items.as_ref().ok().and_then(|items| items.last());
         let search = match (last, self.search) {
             (Some((last, _)), search) if more || search.is_some() => {
@@ -304,8 +304,8 @@ impl Forest {
     }
 
     /// Updates the hash of the leaf that holds a changed record.
-    pub(crate) fn changed(&mut self, change: &Change, catalogue: &Catalogue) {
-        let Change { location, old, new } = change;
+    pub(crate) fn changed(&mut self, change: &RecordChange, catalogue: &Catalogue) {
+        let RecordChange { location, old, new } = change;
         let address = &location.key;
         let leaf = leaf_of(address.token);
         let new = self.hasher.held(address, new);
@@ -368,7 +368,7 @@ impl Forest {
     pub(crate) fn scanned(
         &mut self,
         ticket: Ticket,
-        items: Found<'_>,
+        items: ScanResult<'_>,
         more: bool,
         replica: &Replica,
         catalogue: &Catalogue,

@@ -14,7 +14,7 @@ use crate::{
     cluster::buckets::Catalogue,
     message::sync::{Holds, LeafKey},
     replica::Held,
-    storage::{Command, Found, RecordKey, Table, Ticket, trie::leaf_of},
+    storage::{Command, RecordKey, ScanResult, Table, Ticket, trie::leaf_of},
 };
 
 const PAGE_ITEMS: usize = 256;
@@ -87,7 +87,7 @@ impl LeafScan {
     pub(crate) fn scanned(
         &mut self,
         ticket: Ticket,
-        items: Found<'_>,
+        items: ScanResult<'_>,
         more: bool,
         hasher: &mut Hasher,
         catalogue: &Catalogue,

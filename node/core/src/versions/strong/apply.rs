@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use super::{Ballot, KnownOp, OPS_MAX, Outcome, Strong, Why};
+use super::{Ballot, KnownOp, OPS_MAX, OpOutcome, OpRefusal, Strong};
 use crate::versions::{
     container::{Container, RECENT_WINDOW_MS, Sibling},
     dot::{OpId, short_hash},
@@ -60,7 +60,7 @@ impl VersionFloor {
 
 /// An operation on a strong key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Command {
+pub struct StrongCommand {
     /// The operation's id.
     pub op: OpId,
     /// Hash of the request. Not zero.
@@ -106,9 +106,9 @@ pub(crate) fn marks(state: &Container) -> Arc<[u64]> {
 
 /// The answer to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum OpAnswer {
     /// The operation has this outcome, now or since an earlier attempt.
-    Done(Outcome),
+    Done(OpOutcome),
     /// The id was used for another request.
     OpIdReused,
     /// The operation may have been applied and forgotten.
@@ -119,7 +119,7 @@ pub enum Answer {
 
 impl Strong {
     /// True if the key would still know this operation, had it been applied.
-    fn remembers(&self, command: &Command, now_ms: u64) -> bool {
+    fn remembers(&self, command: &StrongCommand, now_ms: u64) -> bool {
         let known = match &command.anchor {
             Anchor::Now => true,
             Anchor::After(marks) => self.ops.iter().any(|known| marks.contains(&known.mark)),
@@ -189,17 +189,17 @@ impl NextState {
         self.strong.version
     }
 
-    fn apply(&mut self, command: &Command, is_new: bool, mark: u64, now_ms: u64) -> Answer {
+    fn apply(&mut self, command: &StrongCommand, is_new: bool, mark: u64, now_ms: u64) -> OpAnswer {
         if self.expires_at_ms.is_some_and(|at| at <= now_ms) && self.value.is_some() {
             self.write(None, None, now_ms);
         }
         match command.update {
-            Update::Read => return Answer::Read,
+            Update::Read => return OpAnswer::Read,
             Update::Expire(version) => {
                 if self.strong.version == version && self.expires_at_ms.is_some() {
                     self.write(None, None, now_ms);
                 }
-                return Answer::Read;
+                return OpAnswer::Read;
             }
             Update::Set(_) | Update::Increment(_) | Update::Append(_) => {}
         }
@@ -207,13 +207,13 @@ impl NextState {
         let mut known = self.strong.ops.iter().chain(&self.applied);
         if let Some(known) = known.find(|known| known.op == op) {
             return if known.request_hash == request_hash {
-                Answer::Done(known.outcome)
+                OpAnswer::Done(known.outcome)
             } else {
-                Answer::OpIdReused
+                OpAnswer::OpIdReused
             };
         }
         if !is_new {
-            return Answer::Unknown;
+            return OpAnswer::Unknown;
         }
         let outcome = match self.result(command) {
             Ok((value, number)) => {
@@ -224,11 +224,11 @@ impl NextState {
                     command.expires_at_ms.filter(|_| value.is_some())
                 };
                 let version = self.write(value, expires, now_ms);
-                Outcome::Applied { version, number }
+                OpOutcome::Applied { version, number }
             }
-            Err(why) => Outcome::Refused(why),
+            Err(why) => OpOutcome::Refused(why),
         };
-        if matches!(outcome, Outcome::Applied { .. }) || command.is_elsewhere {
+        if matches!(outcome, OpOutcome::Applied { .. }) || command.is_elsewhere {
             self.remember(KnownOp {
                 op,
                 request_hash,
@@ -241,13 +241,13 @@ impl NextState {
                 },
             });
         }
-        Answer::Done(outcome)
+        OpAnswer::Done(outcome)
     }
 
     /// Returns the new value and, for an increment, the sum. `Err` says why the operation is refused.
-    fn result(&self, command: &Command) -> Result<(Option<Bytes>, Option<i64>), Why> {
+    fn result(&self, command: &StrongCommand) -> Result<(Option<Bytes>, Option<i64>), OpRefusal> {
         let version = self.strong.version;
-        let applied = |known: &KnownOp| matches!(known.outcome, Outcome::Applied { .. });
+        let applied = |known: &KnownOp| matches!(known.outcome, OpOutcome::Applied { .. });
         let holds = match command.condition {
             Condition::None => true,
             Condition::Version(wanted) => version == wanted,
@@ -255,14 +255,14 @@ impl NextState {
             Condition::Absent => self.value.is_none(),
         };
         if !holds {
-            return Err(Why::Condition);
+            return Err(OpRefusal::Condition);
         }
         let held = self.value.as_deref();
         let (value, number) = match &command.update {
             Update::Set(value) => (value.clone(), None),
             Update::Increment(by) => {
                 let before = held.map_or(Ok(0), number)?;
-                let sum = before.checked_add(*by).ok_or(Why::Range)?;
+                let sum = before.checked_add(*by).ok_or(OpRefusal::Range)?;
                 (Some(sum.to_string().into()), Some(sum))
             }
             Update::Append(more) => {
@@ -275,7 +275,7 @@ impl NextState {
             Update::Read | Update::Expire(_) => (self.value.clone(), None),
         };
         if value.as_ref().map_or(0, Bytes::len) > command.value_bytes_max {
-            return Err(Why::TooLarge);
+            return Err(OpRefusal::TooLarge);
         }
         Ok((value, number))
     }
@@ -292,13 +292,13 @@ impl NextState {
 }
 
 /// Parses a decimal number in exactly the form that [`Update::Increment`] writes.
-fn number(value: &[u8]) -> Result<i64, Why> {
-    let text = std::str::from_utf8(value).map_err(|_| Why::NoNumber)?;
-    let number: i64 = text.parse().map_err(|_| Why::NoNumber)?;
+fn number(value: &[u8]) -> Result<i64, OpRefusal> {
+    let text = std::str::from_utf8(value).map_err(|_| OpRefusal::NoNumber)?;
+    let number: i64 = text.parse().map_err(|_| OpRefusal::NoNumber)?;
     if text == number.to_string() {
         Ok(number)
     } else {
-        Err(Why::NoNumber)
+        Err(OpRefusal::NoNumber)
     }
 }
 
@@ -309,9 +309,9 @@ pub fn apply(
     base: &Container,
     ballot: Ballot,
     floor: VersionFloor,
-    commands: &[Command],
+    commands: &[StrongCommand],
     now_ms: u64,
-) -> (Option<Container>, Vec<Answer>) {
+) -> (Option<Container>, Vec<OpAnswer>) {
     let mut draft = NextState::new(base, floor);
     let mark = ballot.mark();
     let answers = commands.iter().map(|command| {

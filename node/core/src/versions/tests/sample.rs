@@ -8,7 +8,7 @@ use quorate_ring::NodeUuid;
 
 use crate::versions::{
     Actor, Clock, Container, Context, Coordinated, Dot, Minter, ModeState, OpHash, OpId, RecentOp,
-    Sibling, Write, coordinate,
+    Sibling, VersionWrite, coordinate,
 };
 
 /// The time of all test writes, in unix milliseconds.
@@ -31,9 +31,9 @@ pub(crate) fn op(id: u128) -> OpId {
 }
 
 /// A blind write whose request hash depends on its value.
-pub(crate) fn write(id: u128, value: Option<&str>) -> Write {
+pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
     let value = value.map(|text| Bytes::copy_from_slice(text.as_bytes()));
-    Write {
+    VersionWrite {
         op: op(id),
         request_hash: value.as_ref().map_or(1, |value| 2 + value.len() as u64),
         context: Context::default(),
@@ -50,7 +50,7 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> Write {
 pub(crate) fn coordinated(
     local: Option<&Container>,
     minter: &mut Minter,
-    write: Write,
+    write: VersionWrite,
 ) -> Container {
     let Coordinated::Minted { container, .. } = coordinate(local, minter, write) else {
         panic!("the write was not given a dot");

@@ -26,7 +26,11 @@ use crate::{
     cluster::buckets::Catalogue,
     message::BucketId,
     replica::{Held, Replica},
-    storage::{Command, Found, Table, Ticket, Write, trees, trees::Item, trie::LEAVES},
+    storage::{
+        Command, ScanResult, Table, Ticket, Write,
+        trees::{self, TreeItem},
+        trie::LEAVES,
+    },
     sync::merkle::leaf_set::LeafSet,
 };
 
@@ -67,10 +71,10 @@ impl Forest {
     }
 
     /// Loads a page of stored leaf hashes into the tries.
-    pub(crate) fn loaded(&mut self, items: Found<'_>, more: bool, catalogue: &Catalogue) {
+    pub(crate) fn loaded(&mut self, items: ScanResult<'_>, more: bool, catalogue: &Catalogue) {
         for (key, value) in items.iter().flatten() {
             match trees::parse(key, value) {
-                Some(Item::Seal(check, buckets)) if self.is_current(check) => {
+                Some(TreeItem::Seal(check, buckets)) if self.is_current(check) => {
                     let replicas = buckets.into_iter().map(|id| {
                         let id = BucketId(id);
                         Some((id, catalogue.placement(id)?))
@@ -79,7 +83,7 @@ impl Forest {
                     // records.
                     self.saved.sealed = replicas.collect();
                 }
-                Some(Item::Leaf(leaf, sums)) if leaf < LEAVES => {
+                Some(TreeItem::Leaf(leaf, sums)) if leaf < LEAVES => {
                     if sums.is_empty() {
                         self.unread.insert(leaf);
                         self.saved.outdated.insert(leaf);
@@ -88,7 +92,7 @@ impl Forest {
                         self.tries.entry(placement).or_default().set(leaf, sum);
                     }
                 }
-                Some(Item::Seal(..) | Item::Leaf(..)) | None => {}
+                Some(TreeItem::Seal(..) | TreeItem::Leaf(..)) | None => {}
             }
         }
         let last = items.as_ref().map(|items| items.last());

@@ -142,7 +142,7 @@ impl Bench {
             Some(old) => Held::decode(&address, &old),
         };
         if told {
-            let change = Change {
+            let change = RecordChange {
                 location: (&address).into(),
                 old,
                 new,

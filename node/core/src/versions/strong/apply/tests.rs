@@ -12,8 +12,8 @@ fn ballot(n: u64) -> Ballot {
     }
 }
 
-fn command(id: u128, update: Update) -> Command {
-    Command {
+fn command(id: u128, update: Update) -> StrongCommand {
+    StrongCommand {
         op: OpId { principal: 1, id },
         request_hash: 1,
         update,
@@ -36,7 +36,7 @@ fn set(text: &'static str) -> Update {
 struct Key(Container, u64);
 
 impl Key {
-    fn run(&mut self, command: &Command, now_ms: u64) -> Answer {
+    fn run(&mut self, command: &StrongCommand, now_ms: u64) -> OpAnswer {
         self.1 += 1;
         let commands = std::slice::from_ref(command);
         let (next, answers) = apply(
@@ -51,7 +51,7 @@ impl Key {
     }
 
     /// Runs a new operation.
-    fn new_op(&mut self, update: Update) -> Answer {
+    fn new_op(&mut self, update: Update) -> OpAnswer {
         let id = 1_000 + u128::from(self.1);
         self.run(&command(id, update), NOW_MS)
     }
@@ -61,18 +61,18 @@ impl Key {
     }
 }
 
-fn applied(version: u64) -> Answer {
+fn applied(version: u64) -> OpAnswer {
     let number = None;
-    Answer::Done(Outcome::Applied { version, number })
+    OpAnswer::Done(OpOutcome::Applied { version, number })
 }
 
-fn sum(version: u64, number: i64) -> Answer {
+fn sum(version: u64, number: i64) -> OpAnswer {
     let number = Some(number);
-    Answer::Done(Outcome::Applied { version, number })
+    OpAnswer::Done(OpOutcome::Applied { version, number })
 }
 
-const fn refused(why: Why) -> Answer {
-    Answer::Done(Outcome::Refused(why))
+const fn refused(why: OpRefusal) -> OpAnswer {
+    OpAnswer::Done(OpOutcome::Refused(why))
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn a_number_is_what_an_increment_writes() {
         key.new_op(Update::Increment(i64::MAX)),
         sum(2, i64::MAX - 3)
     );
-    assert_eq!(key.new_op(Update::Increment(4)), refused(Why::Range));
+    assert_eq!(key.new_op(Update::Increment(4)), refused(OpRefusal::Range));
     for text in [
         "",
         "a",
@@ -95,7 +95,10 @@ fn a_number_is_what_an_increment_writes() {
         "9223372036854775808",
     ] {
         key.new_op(set(text));
-        assert_eq!(key.new_op(Update::Increment(1)), refused(Why::NoNumber));
+        assert_eq!(
+            key.new_op(Update::Increment(1)),
+            refused(OpRefusal::NoNumber)
+        );
     }
 }
 
@@ -106,7 +109,7 @@ fn a_value_grows_up_to_the_maximum() {
     assert_eq!(key.new_op(half()), applied(1));
     assert_eq!(key.new_op(half()), applied(2));
     let one = Update::Append(Bytes::from_static(b"x"));
-    assert_eq!(key.new_op(one), refused(Why::TooLarge));
+    assert_eq!(key.new_op(one), refused(OpRefusal::TooLarge));
     assert_eq!(key.value(NOW_MS), Some(&[b'x'; 100][..]));
 }
 
@@ -116,7 +119,7 @@ fn a_condition_is_about_the_version_or_about_a_missing_value() {
     let mut id = 0;
     let mut put = |key: &mut Key, condition| {
         id += 1;
-        let write = Command {
+        let write = StrongCommand {
             condition,
             ..command(id, set("v"))
         };
@@ -124,14 +127,17 @@ fn a_condition_is_about_the_version_or_about_a_missing_value() {
     };
     assert_eq!(
         put(&mut key, Condition::Version(1)),
-        refused(Why::Condition)
+        refused(OpRefusal::Condition)
     );
     assert_eq!(put(&mut key, Condition::Absent), applied(1));
-    assert_eq!(put(&mut key, Condition::Absent), refused(Why::Condition));
+    assert_eq!(
+        put(&mut key, Condition::Absent),
+        refused(OpRefusal::Condition)
+    );
     assert_eq!(put(&mut key, Condition::Version(1)), applied(2));
     assert_eq!(
         put(&mut key, Condition::Version(1)),
-        refused(Why::Condition)
+        refused(OpRefusal::Condition)
     );
     assert_eq!(key.new_op(Update::Set(None)), applied(3));
     assert_eq!(put(&mut key, Condition::Version(3)), applied(4));
@@ -143,16 +149,16 @@ fn a_repeated_operation_gets_its_first_answer() {
     let add = command(7, Update::Increment(1));
     assert_eq!(key.run(&add, NOW_MS), sum(1, 1));
     assert_eq!(key.new_op(Update::Increment(5)), sum(2, 6));
-    let retry = Command {
+    let retry = StrongCommand {
         anchor: Anchor::Nothing,
         ..add.clone()
     };
     assert_eq!(key.run(&retry, NOW_MS), sum(1, 1));
-    let other = Command {
+    let other = StrongCommand {
         request_hash: 2,
         ..add
     };
-    assert_eq!(key.run(&other, NOW_MS), Answer::OpIdReused);
+    assert_eq!(key.run(&other, NOW_MS), OpAnswer::OpIdReused);
     assert_eq!(key.value(NOW_MS), Some(&b"6"[..]));
 }
 
@@ -161,15 +167,15 @@ fn a_refusal_is_remembered_if_the_operation_may_be_elsewhere() {
     for is_elsewhere in [false, true] {
         let mut key = Key::default();
         key.new_op(set("v"));
-        let create = Command {
+        let create = StrongCommand {
             condition: Condition::Absent,
             is_elsewhere,
             ..command(7, set("w"))
         };
-        assert_eq!(key.run(&create, NOW_MS), refused(Why::Condition));
+        assert_eq!(key.run(&create, NOW_MS), refused(OpRefusal::Condition));
         key.new_op(Update::Set(None));
         let second = key.run(&create, NOW_MS);
-        assert_eq!(second == refused(Why::Condition), is_elsewhere);
+        assert_eq!(second == refused(OpRefusal::Condition), is_elsewhere);
     }
 }
 
@@ -184,16 +190,16 @@ fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
         known = marks(&key.0);
         key.new_op(Update::Increment(1));
     }
-    let retry = |anchor| Command {
+    let retry = |anchor| StrongCommand {
         anchor,
         ..add.clone()
     };
-    assert_eq!(key.run(&retry(Anchor::Nothing), NOW_MS), Answer::Unknown);
-    let sent = |sent_ms| Command {
+    assert_eq!(key.run(&retry(Anchor::Nothing), NOW_MS), OpAnswer::Unknown);
+    let sent = |sent_ms| StrongCommand {
         sent_ms,
         ..retry(Anchor::Nothing)
     };
-    assert_eq!(key.run(&sent(NOW_MS), NOW_MS), Answer::Unknown);
+    assert_eq!(key.run(&sent(NOW_MS), NOW_MS), OpAnswer::Unknown);
     let arrived = Anchor::After(known);
     assert_eq!(key.run(&retry(arrived), NOW_MS), sum(66, 66));
 }
@@ -207,13 +213,13 @@ fn the_time_of_an_operation_proves_that_it_was_not_forgotten() {
         }
         key
     };
-    let retry = |sent_ms| Command {
+    let retry = |sent_ms| StrongCommand {
         anchor: Anchor::Nothing,
         sent_ms,
         ..command(7, Update::Increment(1))
     };
     assert_eq!(forgot().run(&retry(NOW_MS + 1), NOW_MS), sum(66, 66));
-    assert_eq!(forgot().run(&retry(0), NOW_MS), Answer::Unknown);
+    assert_eq!(forgot().run(&retry(0), NOW_MS), OpAnswer::Unknown);
     let later = NOW_MS + RECENT_WINDOW_MS + 1;
     assert_eq!(forgot().run(&retry(0), later), sum(66, 66));
 }
@@ -221,19 +227,19 @@ fn the_time_of_an_operation_proves_that_it_was_not_forgotten() {
 #[test]
 fn an_expired_value_is_deleted_by_whoever_finds_it() {
     let mut key = Key::default();
-    let short = Command {
+    let short = StrongCommand {
         expires_at_ms: Some(NOW_MS + 5),
         ..command(1, Update::Increment(1))
     };
     assert_eq!(key.run(&short, NOW_MS), sum(1, 1));
-    let keeps = Command {
+    let keeps = StrongCommand {
         keeps_expiry: true,
         ..command(2, Update::Increment(1))
     };
     assert_eq!(key.run(&keeps, NOW_MS + 4), sum(2, 2));
     assert_eq!(key.value(NOW_MS + 5), None);
     let read = command(3, Update::Read);
-    assert_eq!(key.run(&read, NOW_MS + 5), Answer::Read);
+    assert_eq!(key.run(&read, NOW_MS + 5), OpAnswer::Read);
     assert_eq!(
         key.value(NOW_MS),
         None,
