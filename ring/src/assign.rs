@@ -1,4 +1,4 @@
-//! Placement: which nodes hold which partition, and in which order.
+//! Assigns partitions to nodes: computes the preference lists.
 //!
 //! The first ring fills the preference lists position by position. Each position goes to the node
 //! with the least load for its weight, and zones that the list does not contain yet come first.
@@ -7,16 +7,16 @@
 //! least loaded nodes. A joining node takes its fair share from the most loaded ones. If zones have
 //! changed, lists are spread over them again.
 //!
-//! Load is counted for each prefix of the lists, since a bucket with n replicas uses the first n
-//! places. Everything is a function of its arguments.
+//! A *place* is a position in a list. Load is counted for each prefix of the lists, since a bucket
+//! with n replicas uses the first n places.
 //!
 //! Not decided here: who the members are, and how data follows its partition.
 
 use std::collections::BTreeSet;
 
-/// A node, as placement sees it.
+/// The properties of a node that matter for the assignment.
 #[derive(Clone, Debug)]
-pub(crate) struct Candidate {
+pub(crate) struct WeightedNode {
     pub(crate) zone: usize,
     pub(crate) weight: u64,
 }
@@ -24,14 +24,14 @@ pub(crate) struct Candidate {
 /// Lists of candidate indices, one per partition.
 pub(crate) type Lists = Vec<Vec<usize>>;
 
-struct Load<'a> {
-    nodes: &'a [Candidate],
+struct ReplicaLoad<'a> {
+    nodes: &'a [WeightedNode],
     /// `held[k][node]`: the number of lists that have the node among their first k + 1 places.
     held: Vec<Vec<u64>>,
 }
 
-impl<'a> Load<'a> {
-    fn new(nodes: &'a [Candidate], length: usize) -> Self {
+impl<'a> ReplicaLoad<'a> {
+    fn new(nodes: &'a [WeightedNode], length: usize) -> Self {
         Self {
             nodes,
             held: vec![vec![0; nodes.len()]; length],
@@ -90,8 +90,8 @@ impl<'a> Load<'a> {
 }
 
 /// Computes all lists from scratch. `length` is at most the number of nodes.
-pub(crate) fn found(nodes: &[Candidate], partitions: usize, length: usize) -> Lists {
-    let mut load = Load::new(nodes, length);
+pub(crate) fn found(nodes: &[WeightedNode], partitions: usize, length: usize) -> Lists {
+    let mut load = ReplicaLoad::new(nodes, length);
     let mut lists = Vec::with_capacity(partitions);
     for _ in 0..partitions {
         let mut list = vec![None; length];
@@ -107,8 +107,8 @@ pub(crate) fn found(nodes: &[Candidate], partitions: usize, length: usize) -> Li
 
 /// Adapts lists to new members with as few moves as possible. `old` contains `None` where a node
 /// has left, or where a list was shorter.
-pub(crate) fn adapt(nodes: &[Candidate], old: Vec<Vec<Option<usize>>>, length: usize) -> Lists {
-    let mut load = Load::new(nodes, length);
+pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length: usize) -> Lists {
+    let mut load = ReplicaLoad::new(nodes, length);
     let mut lists = old;
     // Count the load of the places that stay.
     for list in &mut lists {
@@ -129,7 +129,8 @@ pub(crate) fn adapt(nodes: &[Candidate], old: Vec<Vec<Option<usize>>>, length: u
             }
         }
     }
-    // Restore distinct zones before balancing, which never gives up a zone.
+    // Spread over zones first. The balancing that follows never reduces the zones of a list, but
+    // never adds one either.
     for list in &mut lists {
         spread(nodes, &mut load, list);
     }
@@ -145,7 +146,7 @@ pub(crate) fn adapt(nodes: &[Candidate], old: Vec<Vec<Option<usize>>>, length: u
 /// Gives each prefix of a list as many zones as possible, since zones may have changed or been
 /// added. A place whose zone is a duplicate gets a node from further back in the list, or else the
 /// least loaded node of a new zone.
-fn spread(nodes: &[Candidate], load: &mut Load<'_>, list: &mut Vec<Option<usize>>) {
+fn spread(nodes: &[WeightedNode], load: &mut ReplicaLoad<'_>, list: &mut Vec<Option<usize>>) {
     for place in 1..list.len() {
         let used: BTreeSet<usize> = list[..place]
             .iter()
@@ -169,7 +170,12 @@ fn spread(nodes: &[Candidate], load: &mut Load<'_>, list: &mut Vec<Option<usize>
 
 /// Moves replicas at this place from the most to the least loaded nodes, one by one, while that
 /// improves the balance.
-fn level(nodes: &[Candidate], load: &mut Load<'_>, lists: &mut [Vec<Option<usize>>], place: usize) {
+fn level(
+    nodes: &[WeightedNode],
+    load: &mut ReplicaLoad<'_>,
+    lists: &mut [Vec<Option<usize>>],
+    place: usize,
+) {
     let mut stuck = BTreeSet::new();
     loop {
         let order = |a: &usize, b: &usize| load.fuller(place, *a, *b);
@@ -206,7 +212,7 @@ fn level(nodes: &[Candidate], load: &mut Load<'_>, lists: &mut [Vec<Option<usize
 /// True if `poor` may replace `rich` at this place: `poor` must not have an earlier place in the
 /// list, and no prefix of the list may lose a zone.
 fn may_take(
-    nodes: &[Candidate],
+    nodes: &[WeightedNode],
     list: &[Option<usize>],
     place: usize,
     rich: usize,

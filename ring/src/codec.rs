@@ -24,13 +24,13 @@ pub enum BadRing {
     /// Written in a format that this release does not read.
     #[error("ring format {0} is not one that this release reads")]
     OtherFormat(u16),
-    /// A member that cannot be.
+    /// The description of a member is invalid.
     #[error(transparent)]
     Member(#[from] MemberError),
 }
 
 impl Ring {
-    /// This ring's bytes.
+    /// Encodes this ring.
     ///
     /// # Panics
     ///
@@ -65,7 +65,7 @@ impl Ring {
         out
     }
 
-    /// Identifies this ring and all before it.
+    /// Returns a hash that identifies this ring and all its predecessors.
     ///
     /// # Panics
     ///

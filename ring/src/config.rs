@@ -182,8 +182,8 @@ impl ClusterConfig {
         })
     }
 
-    /// The stable configuration that has the ring which reads ask now. It follows from a change
-    /// that is aborted in its first step, or ends in its second.
+    /// Returns the stable configuration with the ring that reads ask now. That aborts a change in
+    /// its first step, and completes one in its second.
     #[must_use]
     pub fn ended(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         match self.phase {
@@ -248,8 +248,8 @@ impl ClusterConfig {
         self.directory(node) == Some(NodeUuid::NONE)
     }
 
-    /// Keeps the directory that is already named, since only a rebuild may change it. A member
-    /// without one gets it when it begins to vote.
+    /// Returns the data directory that votes for a member. A named directory stays, since only a
+    /// rebuild may change it. A member without one gets `uuid(node)`.
     fn kept(&self, node: NodeId, uuid: &impl Fn(NodeId) -> NodeUuid) -> NodeUuid {
         self.strong_directory(node).unwrap_or_else(|| uuid(node))
     }
@@ -315,8 +315,8 @@ impl ClusterConfig {
         }
     }
 
-    /// True if writes accepted under an older epoch, but not acknowledged yet, must not be
-    /// acknowledged.
+    /// True if adopting this configuration forbids acknowledging the token's unfinished writes of
+    /// older epochs.
     #[must_use]
     pub fn fences(&self, token: Token) -> bool {
         self.base == self.epoch || self.moved(token)
@@ -329,7 +329,8 @@ impl ClusterConfig {
         self.ring.member(id).or(old)
     }
 
-    /// The members that a change needs: those of both rings, without the dead.
+    /// Returns the members that take part in a change: those of both rings that were not declared
+    /// dead.
     #[must_use]
     pub fn concerned(&self) -> Vec<NodeId> {
         let old = self.old.iter().flat_map(Ring::members);
@@ -479,7 +480,7 @@ fn take_voters(rest: &mut &[u8], most: usize) -> Result<Vec<Voter>, BadRing> {
 
 fn take_count(rest: &mut &[u8], most: usize) -> Result<usize, BadRing> {
     let count = u32::from_le_bytes(take(rest)?) as usize;
-    if most < count {
+    if count > most {
         return Err(BadRing::Damaged);
     }
     Ok(count)

@@ -142,7 +142,8 @@ fn owner_count(ring: &Ring, placement: Placement) -> usize {
 
 fn outcome(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<NodeId>), PlanError> {
     let old = &config.ring;
-    // The members wait for a node of the previous ring until it has delivered its records.
+    // A node that has left the ring may still be declared dead, because the members wait until it
+    // has handed over its records.
     let has_left = |id: NodeId| old.member(id).is_none() && config.concerned().contains(&id);
     let mut members = old.members().to_vec();
     let mut fallbacks = BTreeMap::new();
@@ -279,8 +280,8 @@ fn minimum(old: &Ring, ring: &Ring, placement: Placement) -> f64 {
         let (share, weights) = shares.get(member.zone.as_str()).copied().unwrap_or((0, 1));
         let fair = (share * u64::from(member.weight) / weights).min(most);
         let (before, after) = held.get(&member.id).copied().unwrap_or_default();
-        // Weights may ask for more than one replica of each partition. Then the actual placement
-        // counts.
+        // A weight may call for more than one replica of each partition. The share that the node
+        // really gets is the limit.
         fair.min(after).saturating_sub(before)
     });
     let lacks: u64 = lacks.sum();
@@ -326,7 +327,7 @@ fn crowded(old: &Ring, ring: &Ring, placement: Placement) -> u64 {
         let kept = here.len();
         here.sort_unstable();
         here.dedup();
-        // The places of leaving nodes are filled in any case.
+        // Replicas of leaving nodes move in any case, so they are not counted here.
         (kept - here.len()).min(zones.saturating_sub(here.len())) as u64
     });
     lacks.sum()

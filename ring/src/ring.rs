@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    assign::{self, Candidate, Lists},
+    assign::{self, Lists, WeightedNode},
     ids::{NodeId, RingEpoch},
     member::Member,
     partition::{Partition, Partitions},
@@ -107,7 +107,7 @@ impl Ring {
             old.map(|list| list.iter().map(place).collect()).collect();
         let nodes = candidates(&members);
         let lists = if self.places_stay(&members, fallbacks) {
-            // All shares stay the same, so no other replica may move.
+            // Every member keeps its share, so only the replicas of replaced members move.
             let list = |list: Vec<Option<usize>>| list.into_iter().flatten().collect();
             Vec::into_iter(old).map(list).collect()
         } else {
@@ -135,7 +135,7 @@ impl Ring {
         members.len() == self.members.len() && self.members.iter().all(same)
     }
 
-    /// The same ring with twice or half as many partitions; `None` for other numbers. Two
+    /// Returns this ring with twice or half as many partitions, or None for other numbers. Two
     /// partitions that are merged get the owners of the first.
     pub(crate) fn resized(&self, partitions: Partitions) -> Option<Self> {
         let (before, after) = (self.partitions.count(), partitions.count());
@@ -195,13 +195,13 @@ impl Ring {
         self.partitions
     }
 
-    /// Most replicas that a key can have with the present members.
+    /// Returns the maximum number of replicas of a key with the present members.
     #[must_use]
     pub fn replicas_max(&self) -> u8 {
         u8::try_from(self.length).unwrap_or(u8::MAX)
     }
 
-    /// Most replicas that a key can have with any number of members.
+    /// Returns the maximum number of replicas of a key, however many members join.
     #[must_use]
     pub const fn replicas_limit(&self) -> u8 {
         self.replicas_max
@@ -279,7 +279,7 @@ fn sorted(mut members: Vec<Member>) -> Result<Vec<Member>, RingError> {
     Ok(members)
 }
 
-fn candidates(members: &[Member]) -> Vec<Candidate> {
+fn candidates(members: &[Member]) -> Vec<WeightedNode> {
     let mut zones: Vec<&str> = members.iter().map(|member| member.zone.as_str()).collect();
     zones.sort_unstable();
     zones.dedup();
@@ -288,7 +288,7 @@ fn candidates(members: &[Member]) -> Vec<Candidate> {
             .binary_search(&name)
             .expect("collected from the same members")
     };
-    let candidate = |member: &Member| Candidate {
+    let candidate = |member: &Member| WeightedNode {
         zone: zone(&member.zone),
         weight: u64::from(member.weight),
     };

@@ -71,7 +71,7 @@ impl Change {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Entry {
+struct StampedChange {
     stamp: (u64, NodeId),
     /// `None` if the change was withdrawn.
     change: Option<Change>,
@@ -81,7 +81,7 @@ struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Staged {
     base: RingEpoch,
-    entries: BTreeMap<String, Entry>,
+    entries: BTreeMap<String, StampedChange>,
 }
 
 impl Staged {
@@ -119,7 +119,8 @@ impl Staged {
         }
         let stamp = (self.latest() + 1, by);
         let change = Some(change);
-        self.entries.insert(subject, Entry { stamp, change });
+        self.entries
+            .insert(subject, StampedChange { stamp, change });
         true
     }
 
@@ -127,7 +128,7 @@ impl Staged {
     pub fn clear(&mut self, by: NodeId) {
         let stamp = (self.latest() + 1, by);
         for entry in self.entries.values_mut() {
-            *entry = Entry {
+            *entry = StampedChange {
                 stamp,
                 change: None,
             };
@@ -150,7 +151,7 @@ impl Staged {
         }
         let mut changed = false;
         for (subject, theirs) in &other.entries {
-            let newer = |ours: &Entry| ours.stamp < theirs.stamp;
+            let newer = |ours: &StampedChange| ours.stamp < theirs.stamp;
             if self.entries.get(subject).is_none_or(newer) {
                 self.entries.insert(subject.clone(), theirs.clone());
                 changed = true;
@@ -205,7 +206,9 @@ impl Staged {
             let node = NodeId::new(u64::from_le_bytes(take(&mut rest)?));
             let change = take_change(&mut rest)?;
             let stamp = (counter, node);
-            staged.entries.insert(subject, Entry { stamp, change });
+            staged
+                .entries
+                .insert(subject, StampedChange { stamp, change });
         }
         if rest.is_empty() {
             Ok(staged)

@@ -15,14 +15,14 @@ use std::{
 use quorate_gossip::Instant;
 use quorate_ring::{MEMBERS_MAX, Member, NodeId};
 
-/// The time when something was last heard, which may be before this process started.
+/// The time when a node was last heard from. It may lie before the start of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Heard {
+pub(crate) struct LastHeard {
     at: Instant,
     before: Duration,
 }
 
-impl Heard {
+impl LastHeard {
     pub(crate) const fn now(now: Instant) -> Self {
         Self::ago(now, Duration::ZERO)
     }
@@ -31,12 +31,12 @@ impl Heard {
         Self { at: now, before }
     }
 
-    /// The time since then.
+    /// Returns how long ago the node was heard from.
     pub(crate) fn away(self, now: Instant) -> Duration {
         now.since(self.at).saturating_add(self.before)
     }
 
-    /// The later of the two.
+    /// Returns the more recent of two times.
     pub(crate) fn latest(self, other: Self, now: Instant) -> Self {
         if other.away(now) < self.away(now) {
             other
@@ -47,24 +47,24 @@ impl Heard {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Place {
+struct AnnouncedAddress {
     version: u64,
     address: String,
 }
 
-/// A forgotten node. Records of it are ignored up to this version.
+/// A node that an operator has removed. Gossip about it is ignored up to this version.
 #[derive(Clone, Debug)]
-pub(crate) struct Gone {
+pub(crate) struct ForgottenNode {
     pub(crate) member: Member,
     pub(crate) version: u64,
-    pub(crate) since: Heard,
+    pub(crate) since: LastHeard,
 }
 
 /// The address book of the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct AddressBook {
-    moved: BTreeMap<NodeId, Place>,
-    gone: BTreeMap<NodeId, Gone>,
+    moved: BTreeMap<NodeId, AnnouncedAddress>,
+    gone: BTreeMap<NodeId, ForgottenNode>,
     /// This node's own entry, as announced to others.
     own: Option<Member>,
     /// Peers that may not know this node's current address.
@@ -74,12 +74,14 @@ pub(crate) struct AddressBook {
 impl AddressBook {
     /// The address of a member, if it differs from the one in the ring.
     pub(crate) fn address(&self, node: NodeId) -> Option<&str> {
-        self.moved.get(&node).map(|place| place.address.as_str())
+        self.moved
+            .get(&node)
+            .map(|announced| announced.address.as_str())
     }
 
     /// The highest known version for a node; zero if it has never moved.
     pub(crate) fn version(&self, node: NodeId) -> u64 {
-        let moved = self.moved.get(&node).map(|place| place.version);
+        let moved = self.moved.get(&node).map(|announced| announced.version);
         let gone = self.gone.get(&node).map(|gone| gone.version);
         moved.max(gone).unwrap_or(0)
     }
@@ -87,16 +89,16 @@ impl AddressBook {
     /// Records a member's address. True if it is new. If two addresses have the same version, the
     /// comparison of the addresses decides, so that all nodes choose the same one.
     pub(crate) fn moves(&mut self, node: NodeId, address: &str, version: u64) -> bool {
-        let place = Place {
+        let announced = AnnouncedAddress {
             version,
             address: address.to_owned(),
         };
-        let rank = |place: &Place| (place.version, place.address.clone());
+        let rank = |announced: &AnnouncedAddress| (announced.version, announced.address.clone());
         match self.moved.get(&node) {
-            Some(known) if rank(&place) <= rank(known) => false,
+            Some(known) if rank(&announced) <= rank(known) => false,
             None if self.moved.len() >= MEMBERS_MAX => false,
             Some(_) | None => {
-                self.moved.insert(node, place);
+                self.moved.insert(node, announced);
                 true
             }
         }
@@ -109,13 +111,13 @@ impl AddressBook {
 
     /// Members that announced a new address: id, address and version.
     pub(crate) fn moved(&self) -> impl Iterator<Item = (NodeId, &str, u64)> {
-        let hints = |(_, place): &(&NodeId, &Place)| place.version != 0;
+        let hints = |(_, announced): &(&NodeId, &AnnouncedAddress)| announced.version != 0;
         let said = self.moved.iter().filter(hints);
-        said.map(|(node, place)| (*node, place.address.as_str(), place.version))
+        said.map(|(node, announced)| (*node, announced.address.as_str(), announced.version))
     }
 
     /// Records that a node was forgotten. True if that is new.
-    pub(crate) fn forget(&mut self, gone: Gone) -> bool {
+    pub(crate) fn forget(&mut self, gone: ForgottenNode) -> bool {
         let id = gone.member.id;
         let known = self.gone.get(&id).map(|known| known.version);
         if known.is_some_and(|version| gone.version <= version)
@@ -127,8 +129,8 @@ impl AddressBook {
         true
     }
 
-    /// True if the record of this version belongs to a forgotten node. A record with a later
-    /// version means that the node has joined again, and removes it from the forgotten ones.
+    /// True if gossip with this version is about a forgotten node. A later version means that the
+    /// node has joined again, so it is no longer marked as forgotten.
     pub(crate) fn is_gone(&mut self, node: NodeId, version: u64) -> bool {
         let gone = self.gone.get(&node).map(|gone| gone.version);
         let outlived = gone.is_some_and(|gone| gone < version);
@@ -139,11 +141,12 @@ impl AddressBook {
     }
 
     /// The forgotten nodes.
-    pub(crate) fn gone(&self) -> impl Iterator<Item = &Gone> {
+    pub(crate) fn gone(&self) -> impl Iterator<Item = &ForgottenNode> {
         self.gone.values()
     }
 
-    /// Drops forgotten nodes after this time, when every node has forgotten them.
+    /// Drops the entries of nodes that were forgotten at least `after` ago. By then no node gossips
+    /// about them.
     pub(crate) fn expire(&mut self, now: Instant, after: Duration) {
         self.gone.retain(|_, gone| gone.since.away(now) < after);
     }
@@ -181,10 +184,10 @@ mod tests {
 
     const NODE: NodeId = NodeId::new(4);
 
-    fn gone(version: u64) -> Gone {
+    fn gone(version: u64) -> ForgottenNode {
         let member = Member::new("n4", "h:1", "z", 1).unwrap();
-        let since = Heard::now(Instant::START);
-        Gone {
+        let since = LastHeard::now(Instant::START);
+        ForgottenNode {
             member: Member { id: NODE, ..member },
             version,
             since,
@@ -195,7 +198,7 @@ mod tests {
     fn what_was_heard_before_the_process_began_counts() {
         let hour = Duration::from_hours(1);
         let early = Instant::from_nanos(5);
-        let (old, new) = (Heard::ago(early, hour), Heard::now(early));
+        let (old, new) = (LastHeard::ago(early, hour), LastHeard::now(early));
         assert_eq!(old.away(early + hour), hour * 2);
         assert_eq!(old.latest(new, early), new);
         assert_eq!(new.latest(old, early), new);

@@ -77,7 +77,7 @@ impl Bucket {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
+struct CatalogueEntry {
     #[serde(rename = "b")]
     id: u64,
     /// Shared with the requests in progress.
@@ -97,13 +97,13 @@ fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<BucketInfo>,
 struct Encoded {
     format: u16,
     made: BTreeMap<u64, u64>,
-    entries: Vec<Entry>,
+    entries: Vec<CatalogueEntry>,
 }
 
 /// All buckets of the cluster, as known to one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Catalogue {
-    entries: BTreeMap<String, Entry>,
+    entries: BTreeMap<String, CatalogueEntry>,
     /// The last counter used by each creator.
     made: BTreeMap<u64, u64>,
     /// The buckets by id. Derived from `entries`.
@@ -146,14 +146,14 @@ fn invalid(message: impl Into<String>) -> ErrorBody {
 }
 
 impl Catalogue {
-    /// The catalogue of a new cluster, with only the default bucket. Its keys have at most
+    /// Returns the catalogue of a new cluster, with only the default bucket. Its keys have at most
     /// `replicas_limit` replicas.
     #[must_use]
     pub fn founding(replicas_limit: u8) -> Self {
         let mut info = default_info(DEFAULT_BUCKET);
         let n = info.n.min(replicas_limit.max(1));
         fit(&mut info, n);
-        let entry = Entry {
+        let entry = CatalogueEntry {
             id: DEFAULT_ID,
             info: Arc::new(info),
         };
@@ -172,7 +172,7 @@ impl Catalogue {
         Self::from_bytes(&config.buckets)
     }
 
-    fn of(entries: Vec<Entry>, made: BTreeMap<u64, u64>) -> Self {
+    fn of(entries: Vec<CatalogueEntry>, made: BTreeMap<u64, u64>) -> Self {
         let named = entries.into_iter();
         let entries = named.map(|entry| (entry.info.name.clone(), entry));
         let mut catalogue = Self {
@@ -247,7 +247,7 @@ impl Catalogue {
         bucket.is_strong().then_some(bucket)
     }
 
-    /// The version above which all writes to a strong bucket are.
+    /// Returns the floor of a strong bucket's versions: every write gets a higher version.
     pub(crate) fn version_floor(&self, id: BucketId) -> u64 {
         let info = self.by_id.get(&id);
         info.and_then(|info| info.version_floor).unwrap_or(0)
@@ -268,7 +268,7 @@ impl Catalogue {
         placements.into_iter().collect()
     }
 
-    /// The buckets with more replicas than a ring of this many nodes can hold. None if there is none.
+    /// Returns the buckets whose n exceeds this number of nodes. None if there is no such bucket.
     #[must_use]
     pub fn under_replicated(&self, nodes: usize) -> Option<UnderReplicated> {
         let nodes = u8::try_from(nodes).ok()?;
@@ -318,7 +318,7 @@ impl Catalogue {
         let maker = author.get() % MAKERS;
         let made = self.made.entry(maker).or_default();
         *made += 1;
-        let entry = Entry {
+        let entry = CatalogueEntry {
             id: maker << COUNT_BITS | *made,
             info: Arc::new(info.clone()),
         };
@@ -376,7 +376,7 @@ impl Catalogue {
         Ok(info)
     }
 
-    /// A hash that differs for different catalogues.
+    /// Returns a hash of the whole catalogue.
     #[must_use]
     pub fn hash(&self) -> u64 {
         xxhash_rust::xxh3::xxh3_64(&self.to_bytes())

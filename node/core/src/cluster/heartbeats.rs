@@ -27,11 +27,11 @@ const REPEAT: Duration = Duration::from_millis(125);
 /// A peer is out of reach after this many unanswered heartbeats in a row. If 30 % of all packets
 /// are lost, that happens by chance to one series in a thousand.
 const UNANSWERED_MAX: u32 = 10;
-/// An answer that took longer than this says too little about the peer's clock.
+/// An answer that took longer than this is not used to estimate the peer's clock.
 const FRESH_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Peer {
+struct PeerBeats {
     /// Heartbeats since the peer's last answer.
     unanswered: u32,
     /// When the last heartbeat was sent because of a message from the peer.
@@ -40,7 +40,7 @@ struct Peer {
     boot: Option<u64>,
 }
 
-impl Peer {
+impl PeerBeats {
     const fn is_lost(self) -> bool {
         self.unanswered > UNANSWERED_MAX
     }
@@ -53,7 +53,7 @@ impl Peer {
 /// The heartbeats to all peers.
 #[derive(Debug)]
 pub(crate) struct Heartbeats {
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerBeats>,
     /// The id of a heartbeat is this random number plus the monotonic time in milliseconds. So an
     /// answer shows its age, and an answer to an earlier process is never fresh.
     first_id: u64,
@@ -77,7 +77,7 @@ impl Heartbeats {
         self.peers.get(&node).is_none_or(|peer| !peer.is_lost())
     }
 
-    /// When [`timeout`](Self::timeout) wants to be called.
+    /// Returns when [`timeout`](Self::timeout) must be called next.
     pub(crate) const fn wakes(&self) -> Instant {
         self.wakes
     }
@@ -121,13 +121,14 @@ impl Heartbeats {
             return;
         };
         let is_reached = match what {
-            // Answers to requests count too: a busy link may drop datagrams, and still carry them.
+            // Answers to requests count too: a busy link may drop heartbeat datagrams while its
+            // streams still work.
             Message::HeartbeatAnswer { .. }
             | Message::Fetched { .. }
             | Message::Replicated { .. }
             | Message::Forwarded { .. } => true,
-            // A new process has not missed any heartbeat. It may say that it is ready before it
-            // has received the first one.
+            // A restarted peer starts with a clean record. It may report that it is ready before it
+            // has answered its first heartbeat.
             Message::Announce { who, .. } => {
                 peer.boot.replace(who.boot) != Some(who.boot) && peer.is_lost()
             }
@@ -155,7 +156,7 @@ impl Heartbeats {
         RpcId(self.first_id.wrapping_add(now.as_nanos() / 1_000_000))
     }
 
-    /// Makes a peer one that has missed all its heartbeats.
+    /// Marks a peer as out of reach.
     #[cfg(test)]
     pub(crate) fn lose(&mut self, node: NodeId) {
         self.peers.entry(node).or_default().unanswered = UNANSWERED_MAX + 1;

@@ -6,7 +6,7 @@
 //! from a budget, to which each read adds a twentieth of a hedge. Up to 50 unused hedges are saved,
 //! for a replica that suddenly becomes slow.
 
-/// Budget that a read adds, in hundredths of a hedge.
+/// The budget that each read adds, in hundredths of a hedge.
 const EARNED: u32 = 5;
 const PRICE: u32 = 100;
 const FIRST: u32 = 10 * PRICE;

@@ -32,19 +32,20 @@ use crate::{
     versions::Stamp,
 };
 
-/// Key of the bound in [`Table::Meta`].
+/// The key in [`Table::Meta`] of the *bound*: the durable upper limit of all timestamps issued so
+/// far.
 pub(crate) const META_BOUND_KEY: &[u8] = b"stamps";
 
 /// The time is confirmed if a majority of the clocks fixes it to within this range.
 const UNCERTAINTY_MAX_MS: u64 = 1_000;
-/// How far the times of two nodes are assumed to differ at most.
+/// The assumed maximum difference between the confirmed times of two nodes.
 const SKEW_MAX_MS: u64 = 10_000;
-/// A reading that is earlier than the one before by less than this was delayed on its way.
+/// If a peer's clock seems to have gone back by less than this, its message is taken to be delayed.
 const DELAY_MAX_MS: i64 = 500;
 /// A stamp further ahead of the time than this was taken by a wrong clock. The limit allows for the
 /// difference between correct clocks, and for the distance of the bound.
 const STAMP_AHEAD_MAX_MS: u64 = 20_000;
-/// A new bound is this far ahead of the time.
+/// A new bound on timestamps is set this far ahead of the time.
 const BOUND_AHEAD_MS: u64 = 5_000;
 /// The bound is extended when less than this is left.
 const BOUND_LOW_MS: u64 = 3_000;
@@ -55,14 +56,17 @@ const BOUND_AHEAD_OF_STAMPS_MS: u64 = 200;
 
 #[derive(Debug)]
 enum Bound {
-    /// Not read yet: the stamps that an earlier process took are unknown.
+    /// The stored bound has not been read yet, so the timestamps of earlier processes are unknown.
     Unread(Option<Ticket>),
     /// Stamps below this bound may be taken.
-    Known { ms: u64, writing: Option<Writing> },
+    Known {
+        ms: u64,
+        writing: Option<BoundWrite>,
+    },
 }
 
 #[derive(Debug)]
-struct Writing {
+struct BoundWrite {
     ticket: Ticket,
     ms: u64,
 }
@@ -71,7 +75,7 @@ const WHY_NO_TIME: &str = "this request depends on the time, and no majority of 
     confirmed this node's clock since it started: they are out of reach, or their clocks differ by \
     more than a second";
 
-/// The error for a request that needs the cluster's time while that is unknown.
+/// Returns the error for a request that needs the cluster's time while that is unknown.
 pub(crate) fn no_time() -> ErrorBody {
     let message =
         format!("{WHY_NO_TIME}; nothing was applied. Ask another node, or correct the clocks");
@@ -104,7 +108,7 @@ pub(crate) struct HybridClock {
     offsets: Vec<i64>,
     /// The other members of the ring.
     members: Vec<NodeId>,
-    /// How many of them have not been heard.
+    /// How many of `members` have not reported their clock.
     unheard: usize,
     /// The last confirmed time, minus this node's monotonic clock.
     confirmed: Option<i64>,
@@ -142,9 +146,8 @@ impl HybridClock {
 
     /// Records what a peer's clock showed when it sent its message.
     ///
-    /// The message took a while, so a clock can seem late, but never early. So among similar
-    /// readings, the highest is the best, and a lower one lowers the estimate by only a
-    /// millisecond.
+    /// Network delay can make a clock seem late, but never early. So the highest of similar
+    /// readings is the best, and a lower one lowers the estimate by only a millisecond.
     pub(crate) fn heard(&mut self, peer: NodeId, wall_ms: u64, now: Moment) {
         let read = offset(wall_ms, now);
         let known = self.heard.entry(peer).or_insert(read);
@@ -174,7 +177,8 @@ impl HybridClock {
         self.sort();
     }
 
-    /// The offset at this place among all known clocks in ascending order, our own included.
+    /// Returns the offset at this index among all known clocks in ascending order, this node's
+    /// included.
     fn nth(&self, place: usize, now: Moment) -> i64 {
         let own = offset(now.wall_ms, now);
         match place.cmp(&self.offsets.partition_point(|offset| *offset < own)) {
@@ -193,7 +197,7 @@ impl HybridClock {
         self.offsets.len() >= self.unheard
     }
 
-    /// The median, if a majority confirms it now.
+    /// Returns the median offset, if a majority of the clocks confirms it now.
     fn agreed(&self, now: Moment) -> Option<i64> {
         let known = self.offsets.len() + 1;
         let majority = usize::midpoint(known, self.unheard) + 1;
@@ -202,19 +206,20 @@ impl HybridClock {
         (latest.abs_diff(earliest) <= UNCERTAINTY_MAX_MS).then(|| self.median(now))
     }
 
-    /// The time in unix milliseconds. None if no majority has confirmed it since the start.
+    /// Returns the cluster's time in unix milliseconds. None if no majority has confirmed it since
+    /// the start.
     pub(crate) fn confirmed_ms(&self, now: Moment) -> Option<u64> {
         let offset = self.agreed(now).or(self.confirmed)?;
         Some(wall_ms(offset, now))
     }
 
-    /// The confirmed time, or else the median of the few known clocks.
+    /// Returns the confirmed time, or else the median of the known clocks.
     pub(crate) fn guess_ms(&self, now: Moment) -> u64 {
         let median = || wall_ms(self.median(now), now);
         self.confirmed_ms(now).unwrap_or_else(median)
     }
 
-    /// A time that has passed for every node. None while the time is not confirmed.
+    /// Returns a time that has passed on every node. None while the time is not confirmed.
     pub(crate) fn certainly_past_ms(&self, now: Moment) -> Option<u64> {
         Some(self.confirmed_ms(now)?.saturating_sub(SKEW_MAX_MS))
     }
@@ -224,8 +229,8 @@ impl HybridClock {
         self.guess_ms(now).saturating_add(STAMP_AHEAD_MAX_MS) < stamp.ms()
     }
 
-    /// Records a stamp that is being merged. False if it is too far ahead of the time and must be
-    /// refused.
+    /// Advances the clock past the timestamp of a merged record. Returns false, and stays as it is,
+    /// if the timestamp is too far ahead of the time.
     pub(crate) fn observe(&mut self, stamp: Stamp, now: Moment) -> bool {
         let follows = !self.is_ahead(stamp, now);
         if follows {
@@ -247,7 +252,7 @@ impl HybridClock {
             return None;
         }
         let time_ms = self.guess_ms(now);
-        // Stamps taken earlier, by correct clocks, are at most this far ahead.
+        // Stay above all timestamps that correct clocks may have issued.
         self.last = Stamp::at_ms(time_ms.saturating_add(SKEW_MAX_MS));
         if let Bound::Known { ms, .. } = &mut self.bound {
             let least = self.last.ms().saturating_add(BOUND_AHEAD_OF_STAMPS_MS);
@@ -256,7 +261,8 @@ impl HybridClock {
         Some(latest_ms - time_ms)
     }
 
-    /// A stamp for a new write, above all earlier ones. `Err` names the limit that prevents it.
+    /// Returns the timestamp for a new write, above all earlier ones. `Err` names the limit that
+    /// prevents one.
     pub(crate) fn take(&mut self, now: Moment) -> Result<Stamp, Limit> {
         let time_ms = self.confirmed_ms(now).ok_or(Limit::ClocksCompared)?;
         let stamp = Stamp::at_ms(time_ms).max(self.last.next());
@@ -304,7 +310,7 @@ impl HybridClock {
         true
     }
 
-    /// The write that extends the bound, if an extension is due.
+    /// Returns the store write that raises the bound, if the bound is about to run out.
     pub(crate) fn extend(&mut self, now: Moment, ticket: Ticket) -> Option<Write> {
         let (time, taken) = (self.guess_ms(now), self.last.ms());
         let Bound::Known { ms, writing } = &mut self.bound else {
@@ -316,7 +322,7 @@ impl HybridClock {
         }
         let least = taken.saturating_add(BOUND_AHEAD_OF_STAMPS_MS);
         let ms = time.saturating_add(BOUND_AHEAD_MS).max(least);
-        *writing = Some(Writing { ticket, ms });
+        *writing = Some(BoundWrite { ticket, ms });
         Some(Write::Put {
             table: Table::Meta,
             key: Bytes::from_static(META_BOUND_KEY),

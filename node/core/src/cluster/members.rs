@@ -18,7 +18,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use crate::{
     cluster::{
         Cluster,
-        addresses::{Gone, Heard},
+        addresses::{ForgottenNode, LastHeard},
         pending::{
             META_MEMBERS_KEY, MemberRecord, PendingMember, Welcome, records_from_bytes,
             records_to_bytes,
@@ -34,14 +34,15 @@ use crate::{
 };
 
 impl Cluster {
-    /// Sets the address of this node, and announces it to nodes that know another one. Must be
-    /// called after the stored state of other nodes is restored.
+    /// Sets the address of this node, and announces it if other nodes know a different one. Call it
+    /// after `recall`, which restores what they know.
     pub(crate) fn reside(&mut self, out: &mut Outbox, own: Member) {
         self.addresses.reside(own);
         self.hold_place(out);
     }
 
-    /// Takes note of the members that the process knows besides those of the ring.
+    /// Adds the nodes that are listed in the configuration file or stored on disk, besides those of
+    /// the ring.
     pub(crate) fn recall(&mut self, out: &mut Outbox, known: &KnownMembers) {
         for member in &known.listed {
             self.add_peer(out, member.clone());
@@ -53,7 +54,7 @@ impl Cluster {
 
     /// Adds a pending member. Its messages are accepted, and it may get a place in the ring.
     pub(crate) fn add_peer(&mut self, out: &mut Outbox, member: Member) {
-        let heard = Heard::now(self.now.mono);
+        let heard = LastHeard::now(self.now.mono);
         let id = member.id;
         if self.config.member(id).is_some() {
             self.expect_at(out, id, &member.address);
@@ -112,7 +113,7 @@ impl Cluster {
         let pending = PendingMember {
             member: member.clone(),
             version: version.saturating_add(1),
-            heard: Heard::now(self.now.mono),
+            heard: LastHeard::now(self.now.mono),
             left: false,
         };
         if self.meet(out, pending) {
@@ -148,7 +149,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Overrides other addresses of this node with a newer version.
+    /// Announces this node's address with a higher version, if the cluster knows a different
+    /// address for it.
     pub(crate) fn hold_place(&mut self, out: &mut Outbox) {
         let Some(own) = self.addresses.own().cloned() else {
             return;
@@ -166,7 +168,7 @@ impl Cluster {
             }
             let pending = PendingMember {
                 version: known.version.max(version).saturating_add(1),
-                heard: Heard::now(self.now.mono),
+                heard: LastHeard::now(self.now.mono),
                 left: known.left,
                 member: own,
             };
@@ -179,7 +181,7 @@ impl Cluster {
         self.spread_members(out);
     }
 
-    /// Records another address of a ring member. True if that is news.
+    /// Records another address of a ring member. True if the address book has changed.
     pub(crate) fn relocate(
         &mut self,
         out: &mut Outbox,
@@ -232,7 +234,7 @@ impl Cluster {
             let heard = self.has_heard(node) || node == self.me;
             if let Some(pending) = self.pending_members.get_mut(&node) {
                 if heard {
-                    pending.heard = Heard::now(now);
+                    pending.heard = LastHeard::now(now);
                 } else if after <= pending.heard.away(now) {
                     lost.push(node);
                 }
@@ -257,13 +259,14 @@ impl Cluster {
         Some(pending)
     }
 
-    /// Forgets a node that an operator removed through another node. True if that is news.
+    /// Forgets a node that an operator has removed, possibly through another node. True if it was
+    /// not forgotten before.
     pub(crate) fn take_leave(
         &mut self,
         out: &mut Outbox,
         member: Member,
         version: u64,
-        since: Heard,
+        since: LastHeard,
     ) -> bool {
         let id = member.id;
         let known = self.pending_members.get(&id);
@@ -271,7 +274,7 @@ impl Cluster {
         if stands || id == self.me || self.config.member(id).is_some() {
             return false;
         }
-        let gone = Gone {
+        let gone = ForgottenNode {
             member,
             version,
             since,
@@ -283,7 +286,8 @@ impl Cluster {
         news
     }
 
-    /// Forgets a node outside the ring that will not return, for an operator.
+    /// Handles an operator's request to forget a node outside the ring. Fails while that node is
+    /// up.
     pub(crate) fn forget(&mut self, out: &mut Outbox, name: &str) -> Result<(), ErrorBody> {
         let id = NodeId::of_name(name);
         if self.has_heard(id) || id == self.me {
@@ -294,7 +298,7 @@ impl Cluster {
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
         if let Some(pending) = self.pending_members.get(&id).cloned() {
-            let since = Heard::now(self.now.mono);
+            let since = LastHeard::now(self.now.mono);
             let version = pending.version.saturating_add(1);
             if !self.take_leave(out, pending.member, version, since) {
                 let message = "too many nodes were forgotten lately";
@@ -323,7 +327,7 @@ impl Cluster {
         };
         let version = record.version;
         let away = Duration::from_secs(record.away_s);
-        let heard = Heard::ago(self.now.mono, away);
+        let heard = LastHeard::ago(self.now.mono, away);
         if record.gone {
             return self.take_leave(out, member, version, heard);
         }
@@ -341,7 +345,7 @@ impl Cluster {
         )
     }
 
-    /// Adds or updates a pending member. True if that is news.
+    /// Adds or updates a pending member. True if anything has changed.
     fn meet(&mut self, out: &mut Outbox, pending: PendingMember) -> bool {
         let (id, now) = (pending.member.id, self.now.mono);
         if self.config.member(id).is_some() || self.addresses.is_gone(id, pending.version) {
@@ -354,7 +358,7 @@ impl Cluster {
                 return false;
             }
             None if full => return false,
-            None if self.limits.forget_after <= pending.heard.away(now) => return false,
+            None if pending.heard.away(now) >= self.limits.forget_after => return false,
             Some(_) | None => {}
         }
         self.gossip.add(now, id);
@@ -366,9 +370,10 @@ impl Cluster {
         true
     }
 
-    /// Keeps nodes that have left the ring as pending members, unless they are gone for good.
+    /// Updates the pending members after a ring change. A node that has left the ring becomes one,
+    /// unless it was declared dead. A node that has joined is no longer one.
     pub(crate) fn keep_those_who_left(&mut self, out: &mut Outbox, before: &ClusterConfig) {
-        let heard = Heard::now(self.now.mono);
+        let heard = LastHeard::now(self.now.mono);
         for member in leavers(before, &self.config.dead.clone()) {
             if self.config.member(member.id).is_none() {
                 let (member, version) = (self.located(member), self.addresses.version(member.id));
@@ -409,7 +414,7 @@ impl Cluster {
         }
     }
 
-    /// All other members of the ring, and all pending members.
+    /// Returns all other members of the ring, and all pending members.
     pub(crate) fn everybody_else(&self) -> Vec<NodeId> {
         let mut peers = self.config.concerned();
         peers.extend(self.pending_members.keys().copied());
@@ -443,15 +448,15 @@ impl Cluster {
         out.persist(vec![members], Then::Nothing);
     }
 
-    /// The write that stores the known nodes besides the members of `after`. It must be in one
-    /// batch with that configuration. Otherwise a node that stops in between would lose track of
-    /// nodes that left.
+    /// Returns the store write that saves the known nodes besides the members of `after`. It must
+    /// share a batch with that configuration. Otherwise a crash between the two would lose track of
+    /// nodes that have left.
     pub(crate) fn members_after(&self, after: &ClusterConfig) -> Write {
         Write::meta(META_MEMBERS_KEY, records_to_bytes(&self.records(after)))
     }
 
-    /// The nodes that a configuration does not describe: pending members, and members that have
-    /// moved or were forgotten.
+    /// Returns what a configuration does not say: pending members, changed addresses, and forgotten
+    /// nodes.
     fn records(&self, after: &ClusterConfig) -> Vec<MemberRecord> {
         let now = self.now.mono;
         let mut all: BTreeMap<NodeId, MemberRecord> = BTreeMap::new();
@@ -497,8 +502,8 @@ impl Cluster {
     }
 }
 
-/// Members of the ring, and of the previous ring during a change, that are not gone for good.
-/// `dead` are those that a later configuration gives up.
+/// Returns the members of both rings that were not declared dead. `dead` adds those that a later
+/// configuration declares dead.
 fn leavers<'a>(config: &'a ClusterConfig, dead: &[NodeId]) -> impl Iterator<Item = &'a Member> {
     let old = config.old.iter().flat_map(Ring::members);
     let all = config.ring.members().iter().chain(old);

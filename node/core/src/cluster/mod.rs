@@ -83,19 +83,19 @@ pub(crate) struct Cluster {
     /// When this process began to shut down.
     pub(crate) stopping: Option<Instant>,
     pub(crate) surroundings: Surroundings,
-    /// Where the store may lack records, because it has dropped damaged blocks.
+    /// The ranges in which the store may lack records, because it has dropped damaged blocks.
     pub(crate) gaps: Vec<Gap>,
 }
 
 impl Cluster {
-    /// The facts at the start of a node. `seed` decides which peers gossip probes.
+    /// Returns the facts at the start of a node. `seed` decides which peers gossip probes.
     ///
     /// # Errors
     ///
     /// If the stored catalogue cannot be read.
     pub(crate) fn new(options: &Options, seed: u64, now: Moment) -> Result<Self, BadCatalogue> {
         let founding = Arc::clone(&options.ring);
-        // The first bucket depends on the founding ring only: it must not change with the number of
+        // The default bucket depends on the founding ring only. It must not change with the number of
         // members.
         let config = options.stored_ring.in_force(&founding);
         let catalogue = Catalogue::of_config(&config, founding.replicas_limit())?;
@@ -144,7 +144,7 @@ impl Cluster {
         self.gossip.handle_message(self.now.mono, from, message);
     }
 
-    /// Takes note of what the node cannot observe itself.
+    /// Records what only the server can observe, such as free disk space.
     pub(crate) fn note_surroundings(&mut self, out: &mut Outbox, surroundings: Surroundings) {
         if surroundings.disk_low && !self.surroundings.disk_low {
             out.event(Event::Refused {
@@ -175,11 +175,11 @@ impl Cluster {
         self.stopping.or(self.drained).is_some()
     }
 
-    /// Whether copies on this node may count towards a quorum while its process is in this state.
+    /// True if copies on this node may count towards a quorum in this state of its lifecycle.
     ///
-    /// An unregistered directory may turn out to be an outdated one. While a node is rebuilt, its
-    /// copies count only after the members have agreed to suspend the old directory: records merged
-    /// before that are quarantined.
+    /// An unregistered data directory may turn out to be an outdated one. While a node is rebuilt,
+    /// its copies count only after the members have agreed to suspend the old directory, because
+    /// records merged before that are quarantined.
     pub(crate) fn trusts_copies(&self, lifecycle: Lifecycle) -> bool {
         match lifecycle {
             Lifecycle::Serving | Lifecycle::Isolated => true,
@@ -196,7 +196,7 @@ impl Cluster {
         match self.config.directory(self.me) {
             // A joining member pulls all that it needs, whatever its directory has lost before.
             None if self.config.strong_directory(self.me) == Some(identity.uuid) => false,
-            // No other node has anything, so this directory is complete.
+            // This is the only member, so no other node has records that it lacks.
             Some(_) if self.config.voters.len() == 1 => false,
             Some(named) if named != NodeUuid::ANY => named != identity.uuid,
             Some(_) | None => identity.rebuilding,
@@ -217,18 +217,19 @@ impl Cluster {
         self.pending_members.contains_key(&NodeId::of_name(name))
     }
 
-    /// The smaller of a client's timeout and the maximum, from now on.
+    /// Returns the deadline for a client's timeout, which is capped at `timeout_max`.
     pub(crate) fn deadline(&self, timeout_ms: u32) -> Instant {
         let wanted = Duration::from_millis(u64::from(timeout_ms));
         self.now.mono + wanted.min(self.limits.timeout_max)
     }
 
-    /// True unless the node has stopped answering this one. Decides whom requests ask.
+    /// True unless `node` has stopped answering this node's heartbeats. Requests are routed by
+    /// this.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
         self.heartbeats.reaches(node)
     }
 
-    /// The members of the ring that this node does not reach.
+    /// Returns the members of the ring that this node does not reach.
     pub(crate) fn out_of_reach(&self) -> impl Iterator<Item = NodeId> + '_ {
         let members = self.ring.members().iter().map(|member| member.id);
         members.filter(|node| !self.reaches(*node))
@@ -239,7 +240,7 @@ impl Cluster {
         2 * self.out_of_reach().count() < self.ring.members().len()
     }
 
-    /// The sentence that says what to do when nodes are out of reach.
+    /// Returns the advice that ends an error about nodes out of reach.
     pub(crate) fn advice(&self) -> &'static str {
         let mut others = self.ring.members().iter().filter(|m| m.id != self.me);
         if others.any(|member| self.reaches(member.id)) {
@@ -275,7 +276,7 @@ impl Cluster {
         self.config.member(node).is_some() || self.pending_members.contains_key(&node)
     }
 
-    /// A member of the ring with its current address.
+    /// Returns a member of the ring with its current address.
     pub(crate) fn located(&self, member: &Member) -> Member {
         let mut member = member.clone();
         if let Some(address) = self.addresses.address(member.id) {
@@ -284,7 +285,7 @@ impl Cluster {
         member
     }
 
-    /// The ring that reads ask, with the current addresses of its members. Requests are routed by
+    /// Returns the ring that reads ask, with the current addresses of its members. Clients route by
     /// it.
     pub(crate) fn routing_ring(&self) -> Ring {
         self.ring.relocated(|node| self.addresses.address(node))
@@ -385,8 +386,8 @@ impl Cluster {
         RecordKey::new(token.get(), bucket.id, key.clone())
     }
 
-    /// The message that carries a record. `generation` is the write generation under which it was
-    /// read or created.
+    /// Returns the message that sends a record to a replica. `generation` is the write generation
+    /// under which the record was read or created.
     pub(crate) fn replicate(
         &self,
         address: &RecordKey,
@@ -437,12 +438,12 @@ pub(crate) fn takes_part(config: &ClusterConfig, node: NodeId) -> bool {
     }
 }
 
-/// The ring that reads ask, and the second ring that writes need during a change.
+/// Returns the ring that reads ask, and the second ring that writes need during a change.
 pub(crate) fn rings(config: &ClusterConfig) -> (Arc<Ring>, Option<Arc<Ring>>) {
     (Arc::new(config.reading()), config.other().map(Arc::new))
 }
 
-/// Shows a key to people: quoted if it is text of at most 64 bytes, else by its length.
+/// Formats a key for a message: quoted if it is text of at most 64 bytes, and else by its length.
 pub(crate) fn show_key(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if text.len() <= 64 => format!("{text:?}"),

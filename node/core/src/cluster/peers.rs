@@ -20,15 +20,15 @@ use crate::{cluster::hedging::Hedging, message::RpcId, runtime::limits::Limits};
 
 /// Assumed latency of a peer that has not answered yet.
 const FIRST_GUESS: Duration = Duration::from_millis(50);
-/// One in this many reads takes longer than the usual time.
+/// The estimate of a peer's *usual time* settles where one read in this many takes longer.
 const USUALLY: u64 = 50;
-/// A step down is this fraction of the usual time.
+/// Each quick read lowers a peer's usual time by `1 / STEP` of itself.
 const STEP: u64 = 512;
 /// A peer that was not asked for this long gets a trial request.
 const TRY_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
-struct Latency {
+struct RoundTrip {
     smooth_us: u64,
     deviation_us: u64,
 }
@@ -43,7 +43,7 @@ struct Trial {
 /// Latencies of all peers.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
-    latency: BTreeMap<NodeId, Latency>,
+    latency: BTreeMap<NodeId, RoundTrip>,
     /// The usual time of each peer for a read, in nanoseconds.
     usual: BTreeMap<NodeId, u64>,
     /// When each peer was last sent a request whose answer is timed.
@@ -57,7 +57,7 @@ impl Peers {
     /// Records that a peer answered after `elapsed`.
     pub(crate) fn answered(&mut self, peer: NodeId, elapsed: Duration) {
         let sample = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX >> 8);
-        let latency = self.latency.entry(peer).or_insert(Latency {
+        let latency = self.latency.entry(peer).or_insert(RoundTrip {
             smooth_us: sample,
             deviation_us: sample / 2,
         });
@@ -71,7 +71,8 @@ impl Peers {
         self.asked.insert(peer, now);
     }
 
-    /// The first of these peers that has not been asked for a while and should get a trial request.
+    /// Returns the first of these peers that has not been asked for a while, and so is due for a
+    /// trial request.
     pub(crate) fn due(&self, peers: &[NodeId], now: Instant) -> Option<NodeId> {
         let rests = |peer: &NodeId| {
             let asked = self.asked.get(peer);
@@ -105,15 +106,14 @@ impl Peers {
         }
     }
 
-    /// Records that a peer has been silent for `elapsed`, so that at least this latency is
-    /// expected.
+    /// Records that a peer has been silent for `elapsed`, which raises its expected latency.
     pub(crate) fn silent(&mut self, peer: NodeId, elapsed: Duration) {
         if self.expected(peer) < elapsed {
             self.answered(peer, elapsed);
         }
     }
 
-    /// The expected latency of a peer.
+    /// Returns the expected latency of a peer.
     pub(crate) fn expected(&self, peer: NodeId) -> Duration {
         self.latency
             .get(&peer)
@@ -134,13 +134,13 @@ impl Peers {
         self.usual.insert(peer, within(longer, limits));
     }
 
-    /// The time within which a peer answers nearly all reads.
+    /// Returns the time within which a peer answers nearly all reads.
     pub(crate) fn usual(&self, peer: NodeId, limits: &Limits) -> Duration {
         let usual = self.usual.get(&peer).copied().map(Duration::from_nanos);
         usual.unwrap_or(FIRST_GUESS).max(limits.hedge_min)
     }
 
-    /// The timeout after which another replica should be tried.
+    /// Returns the timeout after which another replica should be tried.
     pub(crate) fn limit(&self, peer: NodeId, limits: &Limits) -> Duration {
         self.latency
             .get(&peer)

@@ -12,7 +12,7 @@ use quorate_ring::{Member, MemberError};
 use quorate_wire::decode_body;
 use serde::{Deserialize, Serialize};
 
-use super::addresses::Heard;
+use super::addresses::LastHeard;
 
 /// A node that has joined but is not in the ring. Of several records, the one with the highest
 /// version counts.
@@ -20,9 +20,9 @@ use super::addresses::Heard;
 pub(crate) struct PendingMember {
     pub(crate) member: Member,
     pub(crate) version: u64,
-    /// When any node last heard of it.
-    pub(crate) heard: Heard,
-    /// True if it has left the ring, and has not asked to return since.
+    /// When any node last heard from this member.
+    pub(crate) heard: LastHeard,
+    /// True if the member has left the ring, and has not asked to return since.
     pub(crate) left: bool,
 }
 
@@ -59,13 +59,13 @@ pub struct MemberRecord {
     /// The record with the highest version counts.
     #[serde(default)]
     pub version: u64,
-    /// Seconds since any node last heard of it.
+    /// Seconds since any node last heard from this member.
     #[serde(default, skip_serializing_if = "is_default")]
     pub away_s: u64,
     /// True if an operator made the cluster forget the node, `away_s` seconds ago.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gone: bool,
-    /// True if it has left the ring and does not ask to return.
+    /// True if the member has left the ring and does not ask to return.
     #[serde(default, skip_serializing_if = "is_default")]
     pub left: bool,
 }
@@ -100,7 +100,7 @@ impl From<&Member> for MemberRecord {
     }
 }
 
-/// What a joining node receives.
+/// The state of the cluster that a joining node receives from the member that admits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// Name of the cluster, for people.
@@ -143,7 +143,7 @@ mod tests {
 
     fn pending(address: &str, version: u64) -> PendingMember {
         let member = Member::new("n4", address, "z1", 1).unwrap();
-        let heard = Heard::now(Instant::START);
+        let heard = LastHeard::now(Instant::START);
         PendingMember {
             member,
             version,

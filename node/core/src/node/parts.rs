@@ -537,10 +537,10 @@ impl Parts {
                 cx.out.delay(key, done);
             }
             Caller::Op(key) => cx.out.notify(key, Notice::Local(done)),
-            Caller::Peer(node, id) => serve::stored(cx, (node, id), address, done),
-            Caller::Proposer(node, id) => strong::serve::voted(cx, (node, id), address, done),
+            Caller::Peer(node, id) => serve::stored(cx, node, id, address, done),
+            Caller::Proposer(node, id) => strong::serve::voted(cx, node, id, address, done),
             Caller::Reader(node, id, full_max) => {
-                serve::read(cx, (node, id, full_max), address, done);
+                serve::read(cx, node, id, full_max, address, done);
             }
         }
     }

@@ -1,7 +1,7 @@
-//! Decides whether a client's request is valid, and starts its operation.
+//! Admits a client's request, checks its role, and starts its operation.
 //!
-//! Roles, names, sizes, quorums and contexts are checked here, once. An operation starts only with
-//! a plan that can work. Requests that change the ring or the buckets go to `rebalance` instead.
+//! For a write, this file also decides whether this node coordinates it or forwards it. `validate`
+//! checks the arguments. Requests that change the ring or the buckets go to `rebalance` instead.
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -23,8 +23,8 @@ use crate::{
             status::{self, AllStatus},
         },
         forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
-        read::{ReadOp, ReadRules, Reader},
-        scan::{Listing, ScanOp, parse_cursor},
+        read::{ReadFor, ReadOp, ReadRules},
+        scan::{ScanArguments, ScanOp, parse_cursor},
         validate::{
             Arrival, EventualWrite, ValidWrite, invalid, locate, no_quorum_options, seen, validate,
         },
@@ -37,7 +37,7 @@ use crate::{
     strong,
 };
 
-/// The bytes that a request counts as, or the limit that refuses it.
+/// Returns the bytes that a request adds to the node's load. `Err` names the limit that refuses it.
 pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usize, Limit> {
     let (bytes, _) = size(request);
     let refuses = |drains: Option<Instant>| {
@@ -47,23 +47,23 @@ pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usiz
     if failed || drained || refuses(cx.cluster.stopping) {
         return Err(Limit::Draining);
     }
-    if cx.limits.requests_max <= cx.load().requests {
+    if cx.load().requests >= cx.limits.requests_max {
         return Err(Limit::RequestsInFlight);
     }
-    if cx.limits.request_bytes_max < cx.load().bytes + bytes {
+    if cx.load().bytes + bytes > cx.limits.request_bytes_max {
         return Err(Limit::RequestBytesInFlight);
     }
     Ok(bytes)
 }
 
-/// The answer to a request that met a limit of this node.
+/// Returns the error for a request that a limit of this node has refused.
 pub(crate) fn refusal(limit: Limit, request: &Request) -> ErrorBody {
     let (_, outcome) = size(request);
     let message = format!("limit {limit} is reached on this node{outcome}");
     ErrorBody::overloaded(limit, message)
 }
 
-/// The bytes that a request counts as, and what its refusal says about its outcome.
+/// Returns the bytes that a request adds to the load, and the end of the message if it is refused.
 fn size(request: &Request) -> (usize, &'static str) {
     match request {
         Request::Put(write) | Request::Delete(write) => (
@@ -173,7 +173,7 @@ pub(crate) fn begin(
     }
 }
 
-/// The ring that requests are routed by.
+/// Returns the ring by which clients route their requests.
 pub(crate) fn ring_reply(cx: &Cx<'_>) -> RingReply {
     RingReply {
         ring: cx.cluster.routing_ring().to_bytes().into(),
@@ -206,7 +206,7 @@ fn begin_get(
         trusts_absence: true,
     };
     let seen = seen(cx, &address, get)?;
-    let reader = Reader::Client { origin, seen };
+    let reader = ReadFor::Client { origin, seen };
     let key = cx.out.op_key();
     operations.run(
         key,
@@ -215,7 +215,7 @@ fn begin_get(
     Ok(())
 }
 
-/// Handles a write that a peer has forwarded, because this node is a replica or a fallback.
+/// Starts a write that a peer has forwarded to this node, as an owner or as a fallback.
 pub(crate) fn begin_forwarded(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
@@ -238,6 +238,7 @@ pub(crate) fn begin_forwarded(
     let origin = Origin::Peer { node: from, rpc };
     if let Ok(bucket) = cx.cluster.catalogue.find(&write.bucket) {
         let token = cx.cluster.record_key(&bucket, &write.key).token;
+        // The sender has missed a tombstone collection. Its write might bring a deleted value back.
         if generation < cx.replica.generation(token) {
             cx.tell_behind(from, token);
             return cx.refuse_stale(from, rpc);
@@ -258,14 +259,14 @@ fn begin_write(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     origin: Origin,
-    mut unchecked: ClientWrite,
+    mut original: ClientWrite,
     arrival: Arrival,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    let write = match validate(cx, &unchecked.principal, &mut unchecked.request, arrival)? {
+    let write = match validate(cx, &original.principal, &mut original.request, arrival)? {
         ValidWrite::Eventual(write) => write,
         ValidWrite::Strong(write) => {
-            return strong::begin::write(cx, operations, origin, write, unchecked, deadline);
+            return strong::begin::write(cx, operations, origin, write, original, deadline);
         }
     };
     let key = cx.out.op_key();
@@ -278,13 +279,13 @@ fn begin_write(
         }
         (None, Origin::Client { .. }) => {
             let coordinators = Coordinators::eventual(cx, write.address, write.sloppy);
-            let op = ForwardOp::new(key, origin, unchecked, coordinators, deadline);
+            let op = ForwardOp::new(key, origin, original, coordinators, deadline);
             operations.run(key, op.start(cx)?);
             return Ok(());
         }
     };
     let mut op = WriteOp::new(cx, key, origin, write, role, deadline)?;
-    let first_read = op.start(cx, unchecked);
+    let first_read = op.start(cx, original);
     operations.run(key, op);
     operations.spawn(first_read);
     Ok(())
@@ -315,7 +316,7 @@ fn coordinator_role(
         Arrival::Forwarded { is_fallback } if is_fallback && fallbacks().contains(&me) => {
             // If all owners seem to be up, the first one has not answered the forwarding node.
             let down = owners.iter().find(|node| !cluster.reaches(**node));
-            down.or(owners.first())
+            down.or_else(|| owners.first())
                 .copied()
                 .map(CoordinatorRole::FallbackFor)
         }
@@ -345,7 +346,7 @@ fn begin_keys(
     };
     let key = cx.out.op_key();
     let deadline = cx.cluster.deadline(keys.timeout_ms);
-    let listing = Listing {
+    let listing = ScanArguments {
         bucket,
         r,
         prefix: keys.prefix,

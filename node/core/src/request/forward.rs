@@ -28,9 +28,9 @@ use crate::{
     storage::{RecordKey, generations::slot_of},
 };
 
-/// How long to wait until two nodes agree on the ring.
+/// The pause before the next attempt, after a node has refused one because the rings differed.
 const AFTER_STALE: Duration = Duration::from_millis(5);
-/// Each node gets at most `1 / TURNS` of the time that is left.
+/// A coordinator gets at most `1 / TURNS` of the remaining time before another one is asked.
 const TURNS: u32 = 5;
 /// How many forwarded writes a node remembers. A duplicate that arrives later counts as new.
 const FORWARDS_MAX: usize = 4_096;
@@ -90,12 +90,12 @@ pub(crate) struct ForwardOp {
     principal: Principal,
     write: WriteRequest,
     coordinators: Coordinators,
-    /// The round of the next question. Each question has its own: a refusal says nothing about
-    /// other questions to the same node.
+    /// The number of the next attempt. Each attempt has its own, because the refusal of one attempt
+    /// says nothing about other attempts at the same node.
     round: u8,
-    /// Questions whose nodes may have applied the write.
+    /// The attempts that may have applied the write, each with its number and its node.
     tried: Vec<(u8, NodeId)>,
-    /// Nodes that will not coordinate it.
+    /// The nodes that have refused to coordinate the write.
     refused: Vec<NodeId>,
     again: Instant,
     deadline: Instant,
@@ -177,7 +177,7 @@ impl ForwardOp {
         true
     }
 
-    /// The node to ask next: of those that were asked least often, the fastest.
+    /// Returns the node to ask next: the fastest of those that were asked least often.
     fn choose(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let has_room = !cx.cluster.surroundings.disk_low || self.write.value.is_none();
         let may =
@@ -188,7 +188,8 @@ impl ForwardOp {
             order.sort_by_key(|node| self.rank(cx, *node));
         }
         order.retain(|node| may(node));
-        // A replica that answers needs no fallback.
+        // Fallbacks come after every owner was tried, and only if some owner has not answered at
+        // all.
         let is_away = |node: &NodeId| !self.refused.contains(node);
         if self.coordinators.sloppy
             && order.iter().all(|node| self.times(*node) > 0)
@@ -200,9 +201,9 @@ impl ForwardOp {
         order.into_iter().min_by_key(|node| self.times(*node))
     }
 
-    /// The order in which owners of a strong key are asked. Two that propose at the same time hinder each
-    /// other. So the last proposer comes first, as far as this node knows it; then this node itself, and
-    /// then the first owner.
+    /// Returns the sort key that orders the owners of a strong key. Concurrent proposers make each
+    /// other lose rounds. So the last known proposer comes first, then this node, and then the
+    /// preference list.
     fn rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, Option<usize>) {
         let last = cx.replica.last_proposer(&self.coordinators.address);
         let named = last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
@@ -214,7 +215,7 @@ impl ForwardOp {
         (!named, node != cx.cluster.me, place)
     }
 
-    /// How many questions to a node may have been executed.
+    /// Returns how many attempts at a node may have applied the write.
     fn times(&self, node: NodeId) -> usize {
         self.tried
             .iter()
@@ -222,15 +223,16 @@ impl ForwardOp {
             .count()
     }
 
-    /// How long a node has before another one is asked as well. Several nodes may have fallen
-    /// silent at once, so each gets only a part of the time that is left. When all have been asked,
-    /// the intervals grow.
+    /// Returns how long to wait for a coordinator before another one is asked as well. Several
+    /// nodes may be silent at once, so each gets only a part of the remaining time. Once all have
+    /// been asked, the intervals grow.
     fn time_for(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
         let mut patience = cx.patience(node) * 4 + Duration::from_millis(50);
         let share = self.deadline.since(cx.now.mono) / TURNS;
         if self.coordinators.is_strong {
-            // It may have to wait for other proposers. And if another node is asked later than this, the
-            // first one can tell that its request is late.
+            // A proposer may have to wait for other proposers. The minimum also exceeds `LATE_MS`:
+            // if the first request is delayed until a second one is sent, its receiver treats it as
+            // a retry.
             let least = Duration::from_millis(LATE_MS) * 2;
             patience = (patience * 2).min(share).max(least);
         }
@@ -244,7 +246,8 @@ impl ForwardOp {
         patience.min(share.max(cx.limits.replica_limit_min))
     }
 
-    /// Makes an error uncertain: one coordinator refused, but another may have applied the write.
+    /// Turns one coordinator's refusal into `unknown_outcome`, because another may have applied the
+    /// write. Errors that every coordinator would return stay as they are.
     fn doubt(&self, error: ErrorBody) -> ErrorBody {
         let says_all = matches!(
             error.code,
@@ -265,7 +268,8 @@ impl ForwardOp {
         self.unknown(message)
     }
 
-    /// The error if any coordinator may have applied the write. A read has no outcome.
+    /// Returns the error for a write that may have been applied. If the operation only serves a
+    /// strong read, the error is `unavailable`.
     fn unknown(&self, message: String) -> ErrorBody {
         if matches!(self.write.update, Update::Read | Update::Expire) {
             let key = show_key(&self.write.key);
@@ -310,7 +314,8 @@ impl Operation for ForwardOp {
         if self.coordinators.is_strong
             && matches!(&response, Response::Error(error) if error.code == ErrorCode::Conflict)
         {
-            // Its refusal is remembered with the key, so the node that was asked last is right.
+            // A strong key records the failed condition of a retry. So the refusal of the last
+            // attempt is final, while that of an earlier attempt may not be.
             if self.tried.last() != Some(&question) {
                 return self.wait();
             }
@@ -336,7 +341,8 @@ impl Operation for ForwardOp {
             && (error.code, &error.limit) == (ErrorCode::UnknownOutcome, &None)
             && cx.now.mono < self.deadline
         {
-            // The proposer has lost its part in the key. Another owner finds the write by its id.
+            // The proposer has stopped voting on the key. Another owner can find the write by its
+            // id.
             self.refused.push(from);
             if self.next(cx) {
                 return self.wait();
@@ -377,7 +383,7 @@ impl Operation for ForwardOp {
         self.wait()
     }
 
-    /// The ring has changed: another node may have to coordinate.
+    /// Looks up the owners again after a ring change.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let Ok(bucket) = cx.cluster.catalogue.find(&self.write.bucket) {
             self.coordinators.owners = cx

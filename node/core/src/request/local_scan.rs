@@ -39,13 +39,14 @@ impl LocalScans {
         let id = request.id;
         let is_same = |scan: &LocalScan| (scan.caller, scan.rpc) == (from, id);
         if self.running.values().any(is_same) {
-            // The question is repeated because the scan is slow. A second one would slow it further.
+            // The coordinator has repeated its request because the scan is slow. A second scan
+            // would slow it further.
             return;
         }
         let refusal = if !cx.replica.counts() {
             // A key that is missing here would look as if it had never been written.
             Some("this replica may lack records")
-        } else if cx.limits.scans_max <= self.running.len() {
+        } else if self.running.len() >= cx.limits.scans_max {
             Some("limit scans is reached")
         } else {
             None
@@ -65,7 +66,7 @@ impl LocalScans {
         cx.out.scan(Purpose::Listing, command);
     }
 
-    /// A page has been read.
+    /// Continues a scan with a page that the store has read.
     pub(crate) fn scanned(
         &mut self,
         cx: &mut Cx<'_>,
@@ -97,7 +98,7 @@ struct LocalScan {
     bytes: usize,
     /// The number of records that this answer may still read.
     records: usize,
-    /// The bytes of records that it may still read. The last page may exceed them.
+    /// The bytes of records that this answer may still read. The last page may exceed them.
     record_bytes: usize,
     /// The key in the store of the last record that was read.
     reached: Bytes,
@@ -146,7 +147,8 @@ impl LocalScan {
         (scan, command)
     }
 
-    /// A page has been read. Returns the next command, or None when the answer has been sent.
+    /// Adds a page from the store to the answer. Returns the next command, or None once the answer
+    /// is sent.
     fn handle(
         &mut self,
         cx: &mut Cx<'_>,
@@ -169,7 +171,7 @@ impl LocalScan {
         }
         self.records = self.records.saturating_sub(page.len());
         for (store_key, value) in page {
-            if self.limit <= self.items.len() || self.bytes >= ANSWER_BYTES {
+            if self.items.len() >= self.limit || self.bytes >= ANSWER_BYTES {
                 self.finish(cx, self.place(), None);
                 return None;
             }
@@ -185,7 +187,7 @@ impl LocalScan {
         None
     }
 
-    /// Reads the next records.
+    /// Returns the command that reads the next page from `start`.
     fn step(&self, ticket: Ticket, start: Bytes) -> Command {
         Command::Scan {
             ticket,
@@ -197,8 +199,8 @@ impl LocalScan {
         }
     }
 
-    /// The place in the bucket up to which all records have been read. None at the end of all
-    /// tokens.
+    /// Returns the position in the bucket up to which all records have been read. None after the
+    /// last token.
     fn place(&self) -> Option<RecordKey> {
         let reached = RecordKey::parse(&self.reached)?;
         let before = |token| RecordKey::new(token, self.bucket, Bytes::new());
@@ -245,7 +247,7 @@ impl LocalScan {
     }
 }
 
-/// The smallest key above `key`.
+/// Returns the smallest key above `key`.
 fn successor(key: &[u8]) -> Bytes {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);

@@ -42,29 +42,30 @@ use crate::{
     versions::{Actor, Clock, Container},
 };
 
-/// The reason for a read.
+/// The recipient of a read's result.
 #[derive(Debug)]
-pub(crate) enum Reader {
+pub(crate) enum ReadFor {
     Client {
         origin: Origin,
 
-        /// The clock that the answer has to cover.
+        /// The versions that the client's session has seen. The answer must include them.
         seen: Clock,
     },
     /// Another operation of this node waits for the result.
     Inner(OpKey),
-    /// Recovery of this node's own record, which is damaged or suspect. All other replicas are
-    /// asked, and the fallbacks for their hints.
+    /// This node recovers its own record, which is unreadable or suspect (it may lack versions).
+    /// The read asks all other replicas for their records, and the fallbacks for their hints.
     Recovery,
 }
 
-/// Which answers a read needs.
+/// The rules that decide which answers a read needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadRules {
     pub(crate) threshold: Threshold,
     /// Fallbacks may stand in for replicas that do not answer.
     pub(crate) sloppy: bool,
-    /// The reader relies on it if the key has no value. Fallbacks alone cannot tell it so.
+    /// True if the reader takes "no value" as a fact. At least one owner must then answer, because
+    /// fallbacks hold only recent writes.
     pub(crate) trusts_absence: bool,
 }
 
@@ -78,7 +79,7 @@ enum FetchedCopy {
 }
 
 impl FetchedCopy {
-    /// The versions and the clock. Values may be missing.
+    /// Returns the record's versions and clock. Values may be missing.
     fn outline(&self) -> Option<&Container> {
         match self {
             Self::Nothing => None,
@@ -95,7 +96,7 @@ enum FetchState {
         sent: Instant,
         /// True if large values were asked for as well.
         full: bool,
-        /// When another replica is asked in addition; None if that is not allowed.
+        /// When the read is hedged if this node is still silent. None if it must not be hedged.
         hedge: Option<Instant>,
     },
     Answered {
@@ -117,7 +118,7 @@ impl FetchState {
 #[derive(Debug)]
 enum ReadPhase {
     Gathering,
-    /// Waiting until enough replicas hold the result.
+    /// The read waits until enough replicas have stored its result.
     Repairing {
         merged: Container,
         holders: BTreeSet<NodeId>,
@@ -126,14 +127,16 @@ enum ReadPhase {
     },
 }
 
+/// A read of a key that is not strong, coordinated by this node.
 #[derive(Debug)]
 pub(crate) struct ReadOp {
     key: OpKey,
-    reader: Reader,
+    reader: ReadFor,
     address: RecordKey,
     rules: ReadRules,
     quorum: Quorum,
-    /// The fallbacks that were asked for their hints, and replicas that count only like them.
+    /// The fallbacks that were asked for their hints. Also replicas whose answers count only as a
+    /// fallback's (see `take_as_fallback`).
     fallbacks: Vec<NodeId>,
     asked: BTreeMap<NodeId, FetchState>,
     phase: ReadPhase,
@@ -141,7 +144,7 @@ pub(crate) struct ReadOp {
     late: Instant,
     /// The next time to check for silent nodes; answers do not postpone it.
     wake: Instant,
-    /// From then on, fallbacks stand in for replicas that are within reach but silent.
+    /// From this instant, fallbacks stand in for replicas that are within reach but silent.
     overdue: Instant,
     deadline: Instant,
     own_suspect: bool,
@@ -152,7 +155,7 @@ pub(crate) struct ReadOp {
     /// Repairs of the local record that are not stored yet. A refused one stays counted, because a
     /// refusal does not say which job it belongs to. Too high a count only costs further repairs.
     own_repairs: u32,
-    /// How many of them began before the last restart, and so carry an older result.
+    /// How many of `own_repairs` began before the read was restarted, and so carry an older result.
     outdated_repairs: u32,
 }
 
@@ -173,14 +176,14 @@ impl ReadOp {
             sloppy: false,
             trusts_absence: true,
         };
-        Self::start(cx, key, Reader::Recovery, address, rules, deadline).ok()
+        Self::start(cx, key, ReadFor::Recovery, address, rules, deadline).ok()
     }
 
     /// Starts a read. Fails if too few nodes are within reach.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         key: OpKey,
-        reader: Reader,
+        reader: ReadFor,
         address: RecordKey,
         rules: ReadRules,
         deadline: Instant,
@@ -264,10 +267,10 @@ impl ReadOp {
     }
 
     const fn is_recovery(&self) -> bool {
-        matches!(self.reader, Reader::Recovery)
+        matches!(self.reader, ReadFor::Recovery)
     }
 
-    /// Asks a node for its record; unless `full`, without large values.
+    /// Asks a node for its record. Large values are left out unless `full` is set.
     fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
         let sent = cx.now.mono;
         let hedge = self.hedge_at(cx, node);
@@ -298,6 +301,7 @@ impl ReadOp {
         cx.out.send(node, Class::Data, message);
     }
 
+    /// Records the answer of a node. `counts` says whether it may count towards the quorum.
     fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: FetchedCopy, counts: bool) -> Flow {
         let counts = counts || self.take_as_fallback(cx, node);
         self.asked
@@ -308,6 +312,7 @@ impl ReadOp {
         }
     }
 
+    /// Records that a node has no usable record.
     fn failed(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         self.asked.insert(node, FetchState::Failed);
         match self.phase {
@@ -355,6 +360,8 @@ impl ReadOp {
         self.asked.values().any(waiting)
     }
 
+    /// Asks more nodes if answers are lacking. Otherwise merges the answers, and repairs or
+    /// replies.
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let lacking = self.lacking(cx);
         if lacking > 0 {
@@ -388,19 +395,20 @@ impl ReadOp {
         }
     }
 
-    /// The versions of the key that the client has already seen.
+    /// Returns the versions of the key that the client's session has already seen.
     const fn seen(&self) -> Option<&Clock> {
         match &self.reader {
-            Reader::Client { seen, .. } => Some(seen),
-            Reader::Inner(_) | Reader::Recovery => None,
+            ReadFor::Client { seen, .. } => Some(seen),
+            ReadFor::Inner(_) | ReadFor::Recovery => None,
         }
     }
 
-    /// Called when a quorum has answered, to check that the answer covers everything the client has
-    /// seen. If it does not, asks all other replicas too, and fails as stale if they lack it as
-    /// well. There are two exceptions, both after an answer from all replicas: none of them knows
-    /// the key at all, or they know only later epochs of the missing entries, because the clock was
-    /// compacted. None if the read can go on.
+    /// Checks that the quorum's answers include every version that the session has seen. If they do
+    /// not, asks all other replicas, and fails with `stale` if those lack it too. Returns None if
+    /// the read can go on.
+    ///
+    /// Once all replicas have answered, two gaps are harmless: no replica knows the key, because
+    /// its tombstone was collected; or the missing clock entries were compacted away.
     fn look_further(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
         let seen = self.seen().filter(|seen| !seen.is_empty())?.clone();
         let mut found = Clock::new();
@@ -445,9 +453,10 @@ impl ReadOp {
         matches!(self.asked.get(&node), Some(FetchState::Answered { .. }))
     }
 
+    /// Discards all answers, and asks again.
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.generation = cx.replica.generation(self.address.token);
-        // A repair with the previous result does not make its replica a holder of the next one.
+        // Repairs that are under way carry the old result, so they must not count for the new one.
         cx.repairs.stop_waiting(self.key);
         self.outdated_repairs = self.own_repairs;
         self.asked.clear();
@@ -460,6 +469,7 @@ impl ReadOp {
         self.wait()
     }
 
+    /// Fails the read because too few nodes have answered or were repaired.
     fn short(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let ReadPhase::Repairing { refusals, .. } = &self.phase {
             let error = self.not_spread(cx, refusals);
@@ -487,22 +497,23 @@ impl ReadOp {
     }
 
     fn end(&self, cx: &mut Cx<'_>, mut result: Result<&Container, ErrorBody>) -> Flow {
-        // The values in hints may be deleted by other hints, or expired.
+        // Hints may have held values that are all deleted or expired after the merge. Fallbacks
+        // alone cannot prove that the key has no value.
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let is_empty = |merged: &&Container| merged.live_values(now_ms).next().is_none();
         if self.needs_a_value() && result.as_ref().is_ok_and(is_empty) {
             result = Err(self.cannot_know(cx));
         }
         match &self.reader {
-            Reader::Recovery => {}
-            Reader::Inner(parent) => {
+            ReadFor::Recovery => {}
+            ReadFor::Inner(parent) => {
                 let outcome = match result {
                     Ok(container) => ReadOutcome::Quorum(container.clone(), self.generation),
                     Err(error) => ReadOutcome::Failed(error),
                 };
                 cx.out.notify(*parent, Notice::Read(outcome));
             }
-            Reader::Client { origin, .. } => {
+            ReadFor::Client { origin, .. } => {
                 let reply = result.and_then(|merged| self.reply(cx, merged));
                 cx.reply(*origin, reply.map_or_else(Response::Error, Response::Got));
             }
@@ -557,7 +568,8 @@ impl Operation for ReadOp {
 
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
         match notice {
-            // The local record may be outdated: the other nodes may have collected the key since.
+            // This data directory is not trusted yet. It may hold a value whose tombstone the
+            // others have collected.
             Notice::Local(Done::Read(_)) if !cx.may_acknowledge() => self.failed(cx, cx.cluster.me),
             Notice::Local(Done::Read(held)) => {
                 let me = cx.cluster.me;
@@ -594,19 +606,19 @@ impl Operation for ReadOp {
 
     fn origin(&self) -> Option<Origin> {
         match &self.reader {
-            Reader::Client { origin, .. } => Some(*origin),
-            Reader::Inner(_) | Reader::Recovery => None,
+            ReadFor::Client { origin, .. } => Some(*origin),
+            ReadFor::Inner(_) | ReadFor::Recovery => None,
         }
     }
 
-    /// The client no longer waits.
+    /// Handles the client's cancellation.
     fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
         cx.replica.withdraw(&self.address, self.key);
         let message = "given up by whoever asked for it";
         self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)))
     }
 
-    /// The ring has changed: starts again if other replicas have to be asked.
+    /// Restarts the read after a ring change, if the owners differ or a repair is under way.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         let quorum = cx.cluster.quorum(&self.address, self.rules.threshold);
         if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
@@ -616,7 +628,7 @@ impl Operation for ReadOp {
         self.restart(cx)
     }
 
-    /// The write generation of a slot has risen: starts again if the key is in that slot.
+    /// Restarts the read after a tombstone collection in the key's slot.
     fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
         if slot_of(self.address.token) == slot {
             self.restart(cx)

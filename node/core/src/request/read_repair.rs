@@ -1,7 +1,7 @@
-//! Brings replicas up to date that were found to lack something.
+//! Sends read repairs to stale replicas, and tells the waiting reads the outcome.
 //!
-//! Operations that need the same repair of one replica share one message, so a thousand readers of
-//! one stale key cause one message.
+//! Reads that need the same repair of one replica share one message, so a thousand readers of one
+//! stale key cause one message.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -39,7 +39,7 @@ pub(crate) struct RepairRecord<'a> {
 
 /// A repair of one replica in progress.
 #[derive(Debug)]
-struct Repair {
+struct PendingRepair {
     container: Container,
     /// The write generation under which the container was read.
     generation: u64,
@@ -54,7 +54,7 @@ struct Repair {
 /// The repairs in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {
-    running: BTreeMap<(RecordKey, NodeId), Repair>,
+    running: BTreeMap<(RecordKey, NodeId), PendingRepair>,
     rpcs: BTreeMap<(NodeId, RpcId), RecordKey>,
 }
 
@@ -91,7 +91,7 @@ impl Repairs {
             }
             return;
         }
-        if cluster.limits.repairs_max <= self.running.len() && !self.running.contains_key(&slot) {
+        if self.running.len() >= cluster.limits.repairs_max && !self.running.contains_key(&slot) {
             tell(
                 out,
                 replica,
@@ -106,7 +106,8 @@ impl Repairs {
         let mut bytes = bytes.clone();
         if let Some(old) = self.running.remove(&slot) {
             self.rpcs.remove(&(replica, old.rpc));
-            // Callers of the replaced repair are owed its data too, so merge it into the new one.
+            // The reads that wait for the replaced repair need its data too, so merge it into the
+            // new one.
             if container.sync(&old.container).is_ok() {
                 generation = generation.min(old.generation);
                 waiting.extend(old.waiting);
@@ -121,7 +122,7 @@ impl Repairs {
                 );
             }
         }
-        let repair = Repair {
+        let repair = PendingRepair {
             container,
             generation,
             rpc,
@@ -208,17 +209,19 @@ impl Repairs {
         }
     }
 
-    /// The operation is no longer notified of the repairs that it has started.
+    /// Removes an operation from the waiters of all repairs.
     pub(crate) fn stop_waiting(&mut self, op: OpKey) {
         for repair in self.running.values_mut() {
             repair.waiting.retain(|waiter| *waiter != op);
         }
     }
 
-    /// Drops the repairs of a slot: their records were read before its write generation rose.
+    /// Drops the repairs of a slot after a tombstone collection, because they may carry deleted
+    /// values.
     pub(crate) fn forget(&mut self, slot: u8) {
-        let old =
-            |(address, _): &(RecordKey, NodeId), _: &mut Repair| slot_of(address.token) == slot;
+        let old = |(address, _): &(RecordKey, NodeId), _: &mut PendingRepair| {
+            slot_of(address.token) == slot
+        };
         let old = self.running.extract_if(.., old);
         let rpcs: Vec<_> = old.map(|((_, node), repair)| (node, repair.rpc)).collect();
         for rpc in rpcs {

@@ -42,10 +42,10 @@ pub(crate) fn recover(
             key: address.clone(),
         });
     }
-    // Beyond the maximum, the next access to the key tries again.
+    // If too many recoveries are running, skip this one. The next access to the key tries again.
     if is_hint
         || cx.cluster.catalogue.placement(address.bucket).is_none()
-        || cx.limits.recoveries_max <= operations.recoveries().len()
+        || operations.recoveries().len() >= cx.limits.recoveries_max
     {
         return;
     }

@@ -1,12 +1,12 @@
 //! Lists the keys of a bucket in token order, one page at a time.
 //!
-//! Neighbouring partitions are scanned together, as long as they have few replicas in all. The records
-//! of each key are merged as in a read, so a key is listed if a read with that quorum would find it.
-//! Each replica reads a limited number of records and bytes for one answer. So of several answers,
-//! only what lies before the first end counts.
+//! A page is read in *steps*. Each step asks the owners of some neighbouring partitions. The
+//! records of each key are merged as in a read, so a key is listed if a read with that quorum would
+//! find it. A replica may stop its answer early, at a limit of records or bytes. Only the keys
+//! before the earliest such stop are used, because beyond it there may be no quorum.
 //!
-//! A damaged copy does not count towards the quorum. A key with too few sound copies is listed without
-//! a digest: only a read can tell whether it exists, and a backup must not miss it.
+//! A damaged copy does not count towards the quorum. A key with too few sound copies is listed
+//! without a digest: only a read can tell whether it exists, and a backup must not miss it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ use crate::{
     versions::{Container, listed_digest},
 };
 
-/// Most nodes that are asked for one step. A small cluster lists a page in a single step.
+/// Maximum number of nodes that one step asks. A small cluster lists a page in a single step.
 const ASKED_MAX: usize = 8;
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ struct ScanAnswer {
     end: Option<RecordKey>,
 }
 
-/// What the answers say about one key.
+/// The merged answers for one key.
 #[derive(Debug, Default)]
 struct MergedKey {
     container: Container,
@@ -62,14 +62,14 @@ pub(crate) struct ScanOp {
     quorums: BTreeSet<Quorum>,
     found: Vec<KeyItem>,
     again: Instant,
-    /// When the page ends, even if it is not full.
+    /// The instant after which the page is returned even if it is not full.
     enough: Instant,
     deadline: Instant,
 }
 
-/// What a client wants to list.
+/// The checked arguments of a listing.
 #[derive(Debug)]
-pub(crate) struct Listing {
+pub(crate) struct ScanArguments {
     pub(crate) bucket: Bucket,
     /// The read quorum.
     pub(crate) r: u8,
@@ -78,7 +78,7 @@ pub(crate) struct Listing {
     pub(crate) after: Option<RecordKey>,
 }
 
-/// The cursor of a page that ended here: the token in big-endian order, then the key.
+/// Encodes the position at which a page ended: the token in big-endian order, then the key.
 pub(crate) fn cursor(position: &RecordKey) -> Bytes {
     let mut out = BytesMut::with_capacity(8 + position.key.len());
     out.put_u64(position.token);
@@ -96,10 +96,10 @@ impl ScanOp {
         cx: &mut Cx<'_>,
         key: OpKey,
         origin: Origin,
-        listing: Listing,
+        listing: ScanArguments,
         deadline: Instant,
     ) -> Self {
-        let Listing {
+        let ScanArguments {
             bucket,
             r,
             prefix,
@@ -140,7 +140,8 @@ impl ScanOp {
         )
     }
 
-    /// Scans the longest run of partitions from `first` on that have few replicas in all.
+    /// Starts a step with the longest run of partitions from `first` that has at most `ASKED_MAX`
+    /// owners.
     fn ask(&mut self, cx: &mut Cx<'_>) {
         let partitions = cx.cluster.ring.partitions();
         self.answers.clear();
@@ -186,8 +187,8 @@ impl ScanOp {
         self.again = cx.now.mono + cx.limits.replica_limit_max;
     }
 
-    /// Begins the next step under a new key: an answer to the last step must not count in this one.
-    /// An empty one would look as if the replica had no keys there.
+    /// Starts the next step under a new operation key, so that a late answer to the previous step
+    /// does not count. Such an answer would look as if its replica had no keys in the new range.
     fn ask_anew(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.key = cx.out.op_key();
         self.ask(cx);
@@ -207,7 +208,8 @@ impl ScanOp {
                 }
                 let partition = partitions.of(Token::new(item.key.token));
                 if !self.quorum(cx, partition).has_voter(*node) {
-                    // It has another partition of this step. This record is left from an earlier ring.
+                    // The node does not own this partition. Its record is left over from an earlier
+                    // ring.
                     continue;
                 }
                 let merged = merged.entry(position).or_default();
@@ -224,14 +226,14 @@ impl ScanOp {
         let mut last = end;
         let done = last.is_none();
         for (position, merged) in merged {
-            if self.limit <= self.found.len() {
+            if self.found.len() >= self.limit {
                 let end = self.after.clone();
                 return self.end(cx, end);
             }
             self.found.extend(self.item(cx, &position, &merged));
             self.after = Some(position);
         }
-        if self.limit <= self.found.len() {
+        if self.found.len() >= self.limit {
             let end = self.after.clone();
             return self.end(cx, end);
         }
@@ -246,7 +248,8 @@ impl ScanOp {
             self.after = Some(position);
         }
         if self.enough <= cx.now.mono {
-            // The next page begins here. Otherwise few keys in many partitions could never be listed.
+            // Time is short, so return a partial page with a cursor. Otherwise a bucket with few
+            // keys in many partitions could time out on every attempt.
             let here = self.after.clone();
             return self.end(
                 cx,
@@ -256,7 +259,7 @@ impl ScanOp {
         self.ask_anew(cx)
     }
 
-    /// The entry of a key in the page. None if the key has no value.
+    /// Returns the entry of a key in the page. None if the key certainly has no value.
     fn item(&self, cx: &Cx<'_>, key: &RecordKey, merged: &MergedKey) -> Option<KeyItem> {
         let quorum = self.quorum(cx, cx.cluster.ring.partitions().of(Token::new(key.token)));
         let is_sound = |node| self.answers.contains_key(&node) && !merged.damaged.contains(&node);
@@ -329,7 +332,7 @@ impl Operation for ScanOp {
         self.wait()
     }
 
-    /// The ring has changed: repeats this step with the current replicas.
+    /// Repeats the current step with the new owners after a ring change.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.ask_anew(cx)
     }

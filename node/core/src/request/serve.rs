@@ -1,4 +1,5 @@
-//! Reads and writes of this node's copies for other nodes, and the answers.
+//! The replica's side of reads and writes: serves the requests of coordinators on other nodes, and
+//! passes their answers to this node's operations.
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -47,14 +48,10 @@ pub(crate) fn store(
 }
 
 /// Answers a peer whose record was merged or refused.
-pub(crate) fn stored(
-    cx: &mut Cx<'_>,
-    (node, id): (NodeId, RpcId),
-    address: &RecordKey,
-    done: Done,
-) {
+pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, address: &RecordKey, done: Done) {
     let message = match done {
-        // Make the peer retry. If the members refuse this directory, its copies do not count.
+        // The members have not accepted this data directory yet, so its copies must not count. A
+        // refusal makes the coordinator retry.
         Done::Stored { .. } if !cx.may_acknowledge() => {
             replicated(id, Verdict::Overloaded(Limit::Unregistered))
         }
@@ -64,7 +61,7 @@ pub(crate) fn stored(
             cx.out.event(Event::Refused { limit });
             replicated(id, Verdict::Overloaded(limit))
         }
-        // The sender has to read the record again before it resends it.
+        // The record was read before a tombstone collection. The sender must read it again.
         Done::Refused(Refusal::OldGeneration) => {
             cx.tell_behind(node, address.token);
             replicated(id, Verdict::Overloaded(Limit::WriteGeneration))
@@ -86,7 +83,9 @@ pub(crate) fn stored(
 /// Sends this node's copy to the peer that reads it.
 pub(crate) fn read(
     cx: &mut Cx<'_>,
-    (node, id, full_max): (NodeId, RpcId, Option<u32>),
+    node: NodeId,
+    id: RpcId,
+    full_max: Option<u32>,
     address: &RecordKey,
     done: Done,
 ) {

@@ -23,10 +23,10 @@ const ID_AHEAD_MAX_MS: u64 = 20_000;
 pub(crate) struct Timing {
     /// When the write was first sent, in unix milliseconds. Zero if a strong write does not say.
     pub(crate) issued_ms: u64,
-    /// The write may have been applied before.
+    /// True if the write may have been applied before.
     pub(crate) retry: bool,
     pub(crate) expires_at_ms: Option<u64>,
-    /// The write needs the cluster's time, which this node does not know.
+    /// True if the write needs the cluster's time, and this node does not know it.
     pub(crate) lacks_time: bool,
 }
 
@@ -43,9 +43,10 @@ impl Timing {
             issued_ms if issued_ms == 0 || issued_ms > time_ms + AHEAD_MAX_MS => time_ms,
             issued_ms => issued_ms,
         };
-        // A client that names its operation does not say whether it repeats it. An id that was made
-        // just now is taken for a first attempt, which saves a read. If it is a quick retry after
-        // all, merging reduces the two copies to one. That does not hold for stamps and conditions.
+        // A client that supplies its own operation id does not say whether this is a retry. An id
+        // that was created just now is taken for a first attempt, which saves a read. If it is a
+        // quick retry after all, the merge removes the duplicate. Last-write-wins and conditional
+        // writes cannot rely on that.
         let is_first = write.issued_ms == 0
             && in_id.abs_diff(time_ms) <= LATE_MS
             && !bucket.is_lww()
@@ -104,8 +105,8 @@ impl Timing {
     }
 }
 
-/// The unix milliseconds in a UUID of version 7; zero for other ids. So the time of the first attempt is
-/// known even if another process makes the next one.
+/// Returns the unix milliseconds in a UUID of version 7, and zero for other ids. This dates the
+/// first attempt even if another process sends the retry.
 pub(crate) fn time_in_id(id: u128) -> u64 {
     let is_time_based = id >> 76 & 0xf == 7 && id >> 62 & 0b11 == 0b10;
     if is_time_based {

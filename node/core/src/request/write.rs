@@ -29,7 +29,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
 use super::{
     forward::{ClientWrite, Coordinators, ForwardOp},
-    read::{ReadOp, ReadRules, Reader},
+    read::{ReadFor, ReadOp, ReadRules},
     validate::EventualWrite,
     version,
 };
@@ -63,31 +63,32 @@ const ASKING_MIN: Duration = Duration::from_millis(50);
 /// Maximum age of a quorum's answer. An older answer proves nothing: the process may have been
 /// suspended since it asked, and another coordinator may have applied the write meanwhile.
 const FRESH: Duration = Duration::from_secs(1);
-/// A copy that was refused for now is sent again after twice this time, then after four times this
-/// time, and so on up to `AFTER_REFUSAL_MAX`.
+/// The base of the pause before a refused copy is sent again. The pause doubles with each refusal,
+/// up to `AFTER_REFUSAL_MAX`.
 const AFTER_REFUSAL: Duration = Duration::from_millis(25);
 const AFTER_REFUSAL_MAX: Duration = Duration::from_millis(1_600);
 
 #[derive(Debug)]
 enum WritePhase {
-    /// Reading from a quorum, since this instant.
+    /// The coordinator reads the key from a quorum. The read began at this instant.
     Asking(Instant),
     /// The local replica is creating the new version.
     Minting,
-    /// Waiting for the other replicas to store the state.
+    /// The coordinator waits until the other replicas have stored the record.
     Replicating {
         dot: Option<Dot>,
         stored: Arc<Stored>,
-        /// The state that is sent, and the write generation under which it was read.
+        /// The encoded record that is sent, and the write generation under which it was read.
         sent: (Bytes, u64),
     },
 }
 
+/// A copy that was sent to a replica or fallback, and is not acknowledged yet.
 #[derive(Debug)]
 struct PendingCopy {
     sent: Instant,
     resend: Resend,
-    /// When a fallback is used instead, if this node has not answered by then.
+    /// When a fallback is asked in place of this node, if the node is still silent.
     given_up: Option<Instant>,
     /// The pause after a refusal, which is shorter than the pause after silence.
     after_refusal: Resend,
@@ -95,6 +96,7 @@ struct PendingCopy {
     limit: Option<Limit>,
 }
 
+/// A put or delete that this node coordinates.
 #[derive(Debug)]
 pub(crate) struct WriteOp {
     key: OpKey,
@@ -112,7 +114,8 @@ pub(crate) struct WriteOp {
     fallbacks: BTreeMap<NodeId, NodeId>,
     /// The fallbacks that have the hint on disk.
     hinted: BTreeSet<NodeId>,
-    /// Rises when the ring changes or a fallback is reused. Answers of earlier rounds do not count.
+    /// Part of every message id. It rises when the ring changes or a fallback is reused, so that
+    /// older acknowledgements do not count.
     round: u8,
     /// The client's request, in case that another replica has to coordinate it.
     request: Option<Box<ClientWrite>>,
@@ -196,7 +199,7 @@ impl WriteOp {
         let op = ReadOp::start(
             cx,
             read,
-            Reader::Inner(self.key),
+            ReadFor::Inner(self.key),
             address,
             rules,
             now + time,
@@ -215,10 +218,12 @@ impl WriteOp {
         write.precondition == Precondition::None && !learns_stamp
     }
 
+    /// Asks the local replica to create the new version. `base` is the result of the first read, if
+    /// there was one, and `generation` is the write generation of that read.
     fn mint(&mut self, cx: &mut Cx<'_>, base: Option<Container>, generation: u64) {
         self.phase = WritePhase::Minting;
         let lww = self.write.bucket.is_lww();
-        // Whether a key is absent depends on the time, if its values can expire.
+        // If the key's values can expire, `if-absent` cannot be decided without the cluster's time.
         let is_undecided = self.write.precondition == Precondition::Absent
             && base
                 .as_ref()
@@ -229,8 +234,8 @@ impl WriteOp {
             lww.then(|| cx.stamp()).transpose()
         };
         let stamp = match stamp {
-            // All coordinators use the same stamp, so a version that replaces one copy replaces
-            // all.
+            // Cap the timestamp at the time of the first attempt. Every coordinator of a retried
+            // write then picks the same one, so a later write replaces all its duplicates.
             Ok(stamp) => stamp.map(|stamp| stamp.min(Stamp::at_ms(self.write.timing.issued_ms))),
             Err(limit) => {
                 let refused = Done::Refused(Refusal::Limit(limit));
@@ -264,7 +269,8 @@ impl WriteOp {
         cx.submit(self.key, self.minted_at(), job);
     }
 
-    /// Where the local copy is stored: as a record, or as a hint if this node is a fallback.
+    /// Returns where the local copy is stored: in the key's record, or in a hint if this node is a
+    /// fallback.
     fn minted_at(&self) -> Location {
         match self.role {
             CoordinatorRole::Owner => Location::own(self.write.address.clone()),
@@ -274,7 +280,7 @@ impl WriteOp {
         }
     }
 
-    /// The stamp of the new version. If a newer version has already replaced it, the stamp it had.
+    /// Returns the timestamp of the new version, even if a newer version has replaced it already.
     fn stamp_of(&self, dot: Dot, container: &Container) -> Option<Stamp> {
         let own = container.siblings().find(|(held, _)| *held == dot);
         let issued = container
@@ -286,6 +292,8 @@ impl WriteOp {
         )
     }
 
+    /// Starts the read that precedes the write, or fails the write if too few nodes are within
+    /// reach.
     fn ask_first(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
         let Some(read) = self.ask(cx) else {
             let error = cx
@@ -324,10 +332,11 @@ impl WriteOp {
         self.wait()
     }
 
+    /// Reports a key that has many siblings.
     fn warn(&self, cx: &mut Cx<'_>, container: &Container) {
         let count = container.live_values(cx.guessed_time_ms()).count();
         let level = self.write.bucket.info.siblings_warn as usize;
-        // Each write of a neglected key would fill the log.
+        // Warn only at multiples of the threshold. A warning for each write would fill the log.
         if count > 0 && count.is_multiple_of(level.max(1)) {
             cx.out.event(Event::ManySiblings {
                 key: self.write.address.clone(),
@@ -336,13 +345,14 @@ impl WriteOp {
         }
     }
 
+    /// Sends the record to every owner that has not stored it yet.
     fn replicate(&mut self, cx: &mut Cx<'_>) {
         for node in self.quorum.voters().collect::<Nodes>() {
             if node == cx.cluster.me || self.stored.contains(&node) {
                 continue;
             }
-            // Send to replicas that are out of reach too: that may be wrong, and the write does not
-            // wait.
+            // Send the record even to an owner that seems out of reach, because it may be back. Its
+            // fallback is asked at once, so the write loses no time.
             self.dispatch(cx, node);
             if self.write.sloppy && !cx.cluster.reaches(node) {
                 self.is_away(cx, node);
@@ -350,6 +360,7 @@ impl WriteOp {
         }
     }
 
+    /// Sends the record to one node, and starts the timers for resending and for a fallback.
     fn dispatch(&mut self, cx: &mut Cx<'_>, node: NodeId) {
         let wait = cx.patience(node);
         let sent = cx.now.mono;
@@ -381,7 +392,7 @@ impl WriteOp {
         cx.out.send(node, Class::Data, message);
     }
 
-    /// Counts an acknowledgement. Sets of nodes ensure that no node counts twice.
+    /// Records an acknowledgement. A duplicate changes nothing.
     fn count(&mut self, node: NodeId, durable: bool) {
         if self.fallbacks.contains_key(&node) {
             if durable {
@@ -391,7 +402,7 @@ impl WriteOp {
             return;
         }
         if !self.quorum.has_voter(node) {
-            // This node was a replica when it was asked, but is none now.
+            // The sender was an owner when it got the copy, but the ring has changed since.
             return;
         }
         self.stored.insert(node);
@@ -400,6 +411,7 @@ impl WriteOp {
         }
     }
 
+    /// Answers the client if the quorum is met.
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let WritePhase::Replicating { dot, stored, .. } = &self.phase else {
             return self.wait();
@@ -437,7 +449,7 @@ impl WriteOp {
         Flow::Over
     }
 
-    /// True if no version was created, and none will be.
+    /// Tries to cancel the write. True if no version was created, and none will be.
     fn withdraw(&self, cx: &mut Cx<'_>) -> bool {
         match self.phase {
             WritePhase::Asking(_) => true,
@@ -466,8 +478,8 @@ impl WriteOp {
 impl Operation for WriteOp {
     fn wait(&self) -> Flow {
         let next = |copy: &PendingCopy| {
-            copy.given_up
-                .map_or(copy.resend.due(), |at| at.min(copy.resend.due()))
+            let due = copy.resend.due();
+            copy.given_up.map_or(due, |at| at.min(due))
         };
         let next = self.waiting.values().map(next).min();
         Flow::Until(next.map_or(self.deadline, |next| next.min(self.deadline)))
@@ -479,7 +491,8 @@ impl Operation for WriteOp {
                 if let WritePhase::Asking(since) = self.phase
                     && cx.now.mono.since(since) > FRESH
                 {
-                    // Another coordinator may apply it right now, so both must use the same stamp.
+                    // The read is too old, so repeat it. Another coordinator may be applying the
+                    // write by now, so treat the write as a retry.
                     self.write.timing.retry = true;
                     return self.ask_first(cx, spawn);
                 }
@@ -521,7 +534,7 @@ impl Operation for WriteOp {
             Notice::Local(Done::Refused(Refusal::Unreadable)) if !self.asked => {
                 self.ask_first(cx, spawn)
             }
-            // The slot was collected while the quorum was read: its answers are too old to merge.
+            // Tombstones were collected during the read, so its result may hold deleted values.
             Notice::Local(Done::Refused(Refusal::OldGeneration)) => self.ask_first(cx, spawn),
             Notice::Local(Done::Refused(refusal)) => {
                 if matches!(self.phase, WritePhase::Replicating { .. }) {
@@ -564,7 +577,7 @@ impl Operation for WriteOp {
             }
             Verdict::Overloaded(limit) => {
                 if let Some(copy) = self.waiting.get_mut(&from) {
-                    // The replica is up, so it needs no fallback. It may have started just now.
+                    // The replica has answered, so it gets no fallback. It may be starting up.
                     copy.given_up = None;
                     copy.limit = Some(limit);
                     copy.resend
@@ -601,7 +614,7 @@ impl Operation for WriteOp {
                 if copy.limit.is_none() {
                     cx.peers.silent(node, now.since(copy.sent));
                 } else if self.write.sloppy {
-                    // It has refused the copy before. If it is silent now, it may be down.
+                    // The node has refused the copy before. If it stays silent now, it may be down.
                     copy.given_up = Some(now + patience);
                 }
                 copy.resend.back_off(now);
@@ -615,7 +628,7 @@ impl Operation for WriteOp {
         Some(self.origin)
     }
 
-    /// The client no longer waits. A version that exists is still replicated.
+    /// Handles the client's cancellation. A version that exists already is still replicated.
     fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.withdraw(cx) {
             let message = "given up by whoever asked for it before it was begun";
@@ -624,8 +637,8 @@ impl Operation for WriteOp {
         self.wait()
     }
 
-    /// The ring has changed: replicates to the new owners. Copies on nodes that are still owners
-    /// count.
+    /// Sends the record to the new owners after a ring change. Copies on nodes that remain owners
+    /// still count.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.quorum = cx
             .cluster
@@ -655,8 +668,8 @@ impl Operation for WriteOp {
         round == self.round
     }
 
-    /// The write generation of a slot has risen: the state being sent may be refused, so read it
-    /// again.
+    /// Reads the local record again after a tombstone collection in the key's slot. The replicas
+    /// would refuse the bytes that were read before it.
     fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
         let sends = matches!(self.phase, WritePhase::Replicating { .. });
         if sends && slot_of(self.write.address.token) == slot {
@@ -665,7 +678,7 @@ impl Operation for WriteOp {
         self.wait()
     }
 
-    /// A node has quarantined its copy of the write.
+    /// Stops counting the copy on a node that has quarantined it.
     fn forget_copy(&mut self, node: NodeId) {
         self.stored.remove(&node);
         self.durable.remove(&node);
@@ -683,7 +696,7 @@ impl Operation for WriteOp {
 
 /// The errors of a write.
 impl WriteOp {
-    /// The deadline passed after the version was created.
+    /// Returns the error for a deadline that passed after the version was created.
     fn late(&self, cx: &Cx<'_>) -> ErrorBody {
         let key = show_key(&self.write.address.key);
         let troubles = self.waiting.iter().map(|(node, copy)| {
@@ -709,7 +722,7 @@ impl WriteOp {
         error
     }
 
-    /// The deadline passed before a version was created.
+    /// Returns the error for a deadline that passed before a version was created.
     fn not_begun(&self) -> ErrorBody {
         let key = show_key(&self.write.address.key);
         let message = match self.phase {
@@ -722,7 +735,7 @@ impl WriteOp {
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
 
-    /// The local replica refused to create the version.
+    /// Returns the error for a version that the local replica refused to create.
     fn refused(&self, refusal: &Refusal) -> ErrorBody {
         let key = show_key(&self.write.address.key);
         let (code, message) = match refusal {

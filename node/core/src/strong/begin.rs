@@ -49,13 +49,13 @@ pub(crate) fn read(
     Ok(())
 }
 
-/// Starts a write that has passed validation. `unchecked` is its form on the wire, for other owners.
+/// Starts a write that has passed validation. `original` is kept for other owners.
 pub(crate) fn write(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     origin: Origin,
     write: StrongWrite,
-    unchecked: ClientWrite,
+    original: ClientWrite,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     if let Origin::Peer { node, rpc } = origin
@@ -72,7 +72,7 @@ pub(crate) fn write(
     }
     let key = cx.out.op_key();
     let owners = Coordinators::strong(cx, write.address.clone());
-    let mut failover = ForwardOp::new(key, origin, unchecked, owners, deadline);
+    let mut failover = ForwardOp::new(key, origin, original, owners, deadline);
     let Some(attempt) = failover.attempt_here(cx) else {
         operations.run(key, failover.start(cx)?);
         return Ok(());

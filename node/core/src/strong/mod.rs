@@ -1,7 +1,29 @@
-//! Requests on strong keys.
+//! Strong keys: each key is a linearizable register, with a Paxos of its own (Rystsov, 2018).
 //!
-//! `begin` starts them, `propose` and `read` carry them out, `serve` answers other proposers, and
-//! `recover` repairs a damaged record.
+//! A *proposer* on one of the key's owners gets promises from a majority (phase 1), applies the
+//! writes to the newest state among them, and has a majority accept the result (phase 2). It skips
+//! phase 1 while it still holds the round. A *ballot* names one proposed state. The ring's own Paxos
+//! (`rebalance::paxos`) shares no code with this one.
+//!
+//! All files of strong keys, in the order in which a write meets them:
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `request/validate.rs` | turns a request into a `Command` |
+//! | `strong/begin.rs` | starts reads and writes, and hands a write to the local proposer |
+//! | `request/forward.rs` | chooses the proposing owner, and asks another if that one fails |
+//! | `strong/propose.rs` | the proposer: both phases, batching, and pauses after lost rounds |
+//! | `quorum.rs` | decides when a majority of each ring has voted |
+//! | `message/strong.rs` | `Prepare`, `Accept` and their answers |
+//! | `strong/serve.rs` | the acceptor's messages: who may vote, and on which rounds |
+//! | `replica/strong.rs` | the rules of the acceptor, as jobs that promise, accept and propose |
+//! | `replica/vote.rs` | the arguments and results of those jobs |
+//! | `versions/strong.rs` | rounds, ballots, and the operations that a key remembers |
+//! | `versions/strong/apply.rs` | applies a `Command` to a state, at most once |
+//! | `versions/container/strong.rs` | the state inside a record, and how two states merge |
+//! | `storage/format/strong.rs` | the state and the vote on disk |
+//! | `strong/read.rs` | reads, which repair or propose when the owners differ |
+//! | `strong/recover.rs` | replaces a damaged record |
 
 pub(crate) mod begin;
 pub(crate) mod propose;
@@ -79,17 +101,17 @@ fn note(cx: &mut Cx<'_>, step: AgreementStep) {
     cx.out.event(Event::Agreement { step });
 }
 
-/// The sealed context for a version.
+/// Returns the sealed context that names a version of a strong key.
 fn seal(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
     let context = Context::default().with_stamp(Some(Stamp::new(version)));
     let cluster = &cx.cluster;
     cluster.context_key.seal(cluster.id, key, &context)
 }
 
-/// The answer to a read: the state has been agreed on.
+/// Returns the reply to a read, from a state that a quorum has accepted.
 fn got(cx: &Cx<'_>, key: &RecordKey, state: &Container, asked: usize, answered: usize) -> GetReply {
-    // The value may have expired while the owners agreed. It is gone only when they have agreed on that,
-    // or a later read could show it again.
+    // Show a value even if it has expired during the read. It is gone only once the owners have
+    // agreed on its deletion. Hiding it earlier would let a later read show it again.
     let live = state
         .siblings()
         .filter(|(_, sibling)| sibling.value.is_some());

@@ -42,7 +42,7 @@ use crate::{
 /// The pause after a lost round is random, up to this time. It doubles with each loss.
 const PAUSE: Duration = Duration::from_millis(4);
 const PAUSE_MAX: Duration = Duration::from_millis(512);
-/// How soon an owner is asked again that knows another configuration.
+/// The pause before a request is resent to an owner that has refused it because the rings differed.
 const AFTER_STALE: Duration = Duration::from_millis(5);
 
 /// A write that waits for its answer.
@@ -51,7 +51,8 @@ pub(crate) struct PendingWrite {
     origin: Origin,
     command: StrongCommand,
     deadline: Instant,
-    /// True if its result was sent to other owners: it may be applied whatever happens here.
+    /// True if a state with this write was sent to other owners. The write may then take effect
+    /// whatever happens here.
     sent: bool,
 }
 
@@ -65,6 +66,8 @@ impl PendingWrite {
         }
     }
 
+    /// Notes which operations the key remembered when this write arrived. While one of them is
+    /// still remembered, the key cannot have applied and forgotten this write.
     fn arrived_after(&mut self, known: &Arc<[u64]>) {
         if self.command.anchor == Anchor::Now {
             self.command.anchor = Anchor::After(Arc::clone(known));
@@ -76,23 +79,24 @@ impl PendingWrite {
 enum ProposalPhase {
     /// The local replica applies the writes.
     Applying(Vec<PendingWrite>),
-    /// Waiting for promises.
+    /// Phase 1 of Paxos: the proposer waits for promises.
     Preparing {
         round: Round,
         promised: BTreeSet<NodeId>,
         newest: Container,
     },
-    /// Waiting until a quorum has accepted the result.
+    /// Phase 2 of Paxos: the proposer waits until a quorum has accepted the new state.
     Accepting {
         writes: Vec<(PendingWrite, OpAnswer)>,
         ballot: Ballot,
         stored: Arc<Stored>,
         accepted: BTreeSet<NodeId>,
     },
-    /// A round was lost.
+    /// The proposer pauses after a lost round.
     Resting,
 }
 
+/// This node's proposer for one strong key.
 #[derive(Debug)]
 pub(crate) struct ProposeOp {
     key: OpKey,
@@ -103,14 +107,15 @@ pub(crate) struct ProposeOp {
     phase: ProposalPhase,
     /// Owners that have promised a higher round than the current one.
     refused: BTreeSet<NodeId>,
-    /// The marks of operations that this node knew before any waiting write arrived.
+    /// The short hashes of the operations that the key remembered at the last proposal.
     known: Option<Arc<[u64]>>,
     above: Option<Round>,
     /// The pause after a lost round.
     after_loss: Resend,
     /// The write generation under which the current state was read.
     generation: u64,
-    /// Answers to questions of earlier phases do not count.
+    /// Part of every message id. It rises with each phase, so that answers to earlier phases do not
+    /// count.
     round: u8,
     resend: Resend,
 }
@@ -148,8 +153,9 @@ impl ProposeOp {
         self.waiting.push(write);
     }
 
-    /// Has the local replica apply all waiting writes: to the newest state that a majority of promises
-    /// showed, or to its own.
+    /// Asks the local replica to apply all waiting writes. After phase 1, `prepared` has the newest
+    /// state among the promises, which is their base. Otherwise the base is the replica's own
+    /// state.
     fn apply(&mut self, cx: &mut Cx<'_>, prepared: Option<(Round, Container, u64)>) {
         let writes = std::mem::take(&mut self.waiting);
         let proposal = Proposal {
@@ -185,6 +191,7 @@ impl ProposeOp {
         self.wait()
     }
 
+    /// Resets the refusals and the resend timer, and invalidates the answers to the previous phase.
     fn next_phase(&mut self, cx: &Cx<'_>) {
         self.refused.clear();
         self.round = self.round.wrapping_add(1);
@@ -237,6 +244,7 @@ impl ProposeOp {
         }
     }
 
+    /// Records a promise, an acceptance or a refusal.
     fn voted(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &Voted) -> Flow {
         match (&mut self.phase, voted) {
             (
@@ -268,9 +276,11 @@ impl ProposeOp {
         self.check(cx)
     }
 
+    /// Moves on if the current phase has its quorum, and gives the round up if it cannot get one.
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let me = cx.cluster.me;
-        // After a refusal, a higher round is a better hope than an owner that is out of reach.
+        // Once an owner has refused, do not wait for owners that are out of reach. A higher round
+        // is more likely to succeed.
         let is_lost = |node| {
             !self.refused.is_empty() && (self.refused.contains(&node) || !cx.cluster.reaches(node))
         };
@@ -281,7 +291,8 @@ impl ProposeOp {
                 newest,
             } => {
                 let quorum = self.quorum.first_ring();
-                // This node uses a round only if it has promised it itself.
+                // The proposer's own promise is required. Later writes skip phase 1 only while its
+                // record holds that promise.
                 if promised.contains(&me) && quorum.is_met(|node| promised.contains(&node)) {
                     let prepared = (*round, std::mem::take(newest), self.generation);
                     self.apply(cx, Some(prepared));
@@ -302,7 +313,7 @@ impl ProposeOp {
         self.wait()
     }
 
-    /// A quorum has accepted the state: answers its writes, and proposes the next ones.
+    /// Answers the writes of a state that a quorum has accepted, and proposes the waiting ones.
     fn agreed(&mut self, cx: &mut Cx<'_>) -> Flow {
         let phase = std::mem::replace(&mut self.phase, ProposalPhase::Resting);
         if let ProposalPhase::Accepting {
@@ -324,6 +335,7 @@ impl ProposeOp {
         self.proceed(cx)
     }
 
+    /// Proposes the waiting writes, or ends the operation if there are none.
     fn proceed(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.waiting.is_empty() {
             return Flow::Over;
@@ -332,7 +344,7 @@ impl ProposeOp {
         self.wait()
     }
 
-    /// The round is lost, or cannot be used: its writes wait for another one.
+    /// Gives up the current round. Its writes are proposed again after a random pause.
     fn rest(&mut self, cx: &mut Cx<'_>) -> Flow {
         note(cx, AgreementStep::Lost);
         self.take_back();
@@ -361,7 +373,7 @@ impl ProposeOp {
         self.waiting = writes;
     }
 
-    /// Answers the writes whose time is over.
+    /// Fails the writes whose deadline has passed.
     fn expire(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let mut late = Vec::new();
@@ -584,7 +596,8 @@ impl Operation for ProposeOp {
                 }
                 self.wait()
             }
-            // The key was collected since the promises were given.
+            // Tombstones were collected after the promises were given, so the promised states may
+            // be outdated.
             Notice::Local(Done::Refused(Refusal::OldGeneration)) => {
                 self.take_back();
                 self.proceed(cx)
@@ -620,7 +633,7 @@ impl Operation for ProposeOp {
         self.wait()
     }
 
-    /// The ring has changed, which may have ended the round.
+    /// Starts over with the new owners, because a ring change may have ended the round.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.quorum = majorities(cx, &self.address);
         self.restart(cx)
@@ -646,7 +659,8 @@ impl Operation for ProposeOp {
 impl ProposeOp {
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         if matches!(self.phase, ProposalPhase::Applying(_)) {
-            // The replica has the job. Its result belongs to the current round or to none.
+            // The local replica is applying the writes. Wait for its result, which acceptors refuse
+            // if the round has ended.
             return self.wait();
         }
         self.take_back();
@@ -656,7 +670,7 @@ impl ProposeOp {
         self.give_back(cx, "this node has no part in the key any more")
     }
 
-    /// The local replica cannot take part now.
+    /// Fails all writes, because the local replica has refused to take part.
     fn refused(&mut self, cx: &mut Cx<'_>, refusal: &Refusal) -> Flow {
         self.take_back();
         let name = refusal.name();
@@ -668,7 +682,7 @@ impl ProposeOp {
         self.give_back(cx, why.unwrap_or(&name))
     }
 
-    /// Lets the forwarding nodes ask another owner.
+    /// Fails the waiting writes with an error that makes their forwarders ask another owner.
     fn give_back(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
         for write in std::mem::take(&mut self.waiting) {
             let name = cx.cluster.name(cx.cluster.me);

@@ -33,7 +33,7 @@ use crate::{
     versions::{Container, strong::Ballot},
 };
 
-/// What one owner has answered.
+/// The answer of one owner.
 #[derive(Debug)]
 struct OwnerState {
     /// None if the owner has no state.
@@ -41,10 +41,11 @@ struct OwnerState {
     /// True if the owner has accepted the state.
     accepted: bool,
     stored: Option<Arc<Stored>>,
-    /// True if values are missing.
+    /// True if the owner has left out a large value.
     digest: bool,
 }
 
+/// A linearizable read of a strong key.
 #[derive(Debug)]
 pub(crate) struct StrongReadOp {
     key: OpKey,
@@ -54,13 +55,14 @@ pub(crate) struct StrongReadOp {
     quorum: Quorum,
     asked: BTreeSet<NodeId>,
     known: BTreeMap<NodeId, OwnerState>,
-    /// The state that owners are asked to accept, and those that have.
+    /// The state that the owners are asked to accept, and the owners that have accepted it.
     repairing: Option<(Arc<Stored>, BTreeSet<NodeId>)>,
     generation: u64,
     round: u8,
     resend: Resend,
     deadline: Instant,
-    /// Set if an owner proposes the state again.
+    /// Set once the read has asked an owner to propose the state again. That owner's reply ends the
+    /// read.
     forward: Option<ForwardOp>,
 }
 
@@ -142,6 +144,7 @@ impl StrongReadOp {
         !rest.is_empty()
     }
 
+    /// Replies if a quorum has accepted one ballot. Otherwise asks more owners, or repairs them.
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let newest = self
             .known
@@ -176,13 +179,13 @@ impl StrongReadOp {
         self.wait()
     }
 
-    /// The newest state with all its values, if an owner has sent it.
+    /// Returns the state of this ballot with its value, if an owner has sent that.
     fn newest(&self, ballot: Option<Ballot>) -> Option<&Arc<Stored>> {
         let mut known = self.known.values().filter(|known| known.ballot == ballot);
         known.find(|known| !known.digest)?.stored.as_ref()
     }
 
-    /// Asks an owner for the values of the newest state.
+    /// Asks an owner that has this ballot for the full record.
     fn want_values(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
         let holder = self.known.iter().find(|(_, known)| known.ballot == ballot);
         if let Some(node) = holder.map(|(node, _)| *node) {
@@ -205,7 +208,8 @@ impl StrongReadOp {
             return self.propose(cx, Update::Read, None);
         };
         if state.expires_at_ms().is_some_and(|at| at <= now_ms) {
-            // It is over for all readers once that is written down.
+            // Write the tombstone before answering, so that no node with a slower clock shows the
+            // value again.
             let version = state.strong().map(|strong| strong.version);
             return self.propose(cx, Update::Expire, version);
         }
@@ -214,7 +218,7 @@ impl StrongReadOp {
         Flow::Over
     }
 
-    /// Has the newest state accepted by the owners that lack it.
+    /// Sends the newest state to the owners that have not accepted it, as phase 2 of its ballot.
     fn repair(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
         if self.repairing.is_some() {
             return self.wait();
@@ -261,7 +265,7 @@ impl StrongReadOp {
     }
 
     fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: OwnerState) -> Flow {
-        // The answer of this node may belong to a question from before a ring change.
+        // Ignore a local read that was submitted before a restart, if this node is no longer asked.
         if self.asked.contains(&node) {
             self.known.insert(node, known);
         }
@@ -269,7 +273,7 @@ impl StrongReadOp {
     }
 }
 
-/// What a record says of its owner.
+/// Returns the answer of an owner that has a record.
 fn known(stored: Arc<Stored>, accepted: bool, digest: bool) -> OwnerState {
     let ballot = stored.record.container.ballot();
     OwnerState {
@@ -392,7 +396,7 @@ impl Operation for StrongReadOp {
         if self.resend.is_due(cx.now.mono) {
             self.resend.back_off(cx.now.mono);
             if self.repairing.is_some() {
-                // Somebody does not accept it, or is silent.
+                // An owner has not accepted the state in time, so a new round is needed.
                 return self.propose(cx, Update::Read, None);
             }
             if !self.ask_all(cx) {
@@ -438,7 +442,8 @@ impl Operation for StrongReadOp {
 }
 
 impl StrongReadOp {
-    /// An owner has accepted the newest state or a later one, or has promised a higher round.
+    /// Handles an owner's answer to the repair: it has accepted this state or a later one, or it
+    /// has promised a higher round.
     fn repaired(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: &StrongMessage) -> Flow {
         let Some((stored, accepted)) = &mut self.repairing else {
             return self.wait();

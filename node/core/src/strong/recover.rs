@@ -1,8 +1,8 @@
 //! Recovers the damaged record of a strong key.
 //!
-//! The record has lost its promise as well, and a proposer may still count it. So all other owners
-//! promise a new round first, which ends every other one. Then the newest state among them replaces
-//! the record.
+//! The damaged record has also lost this node's Paxos promise, on which a proposer may still rely.
+//! So all other owners first promise a new round, which ends every earlier round. Then the newest
+//! state among them replaces the record.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
     versions::{Container, strong::Round},
 };
 
-/// How long an attempt takes. The next access to the key starts another one.
+/// The time limit of one attempt. The next access to the key starts another attempt.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -42,7 +42,8 @@ pub(crate) struct RecoveryOp {
 }
 
 impl RecoveryOp {
-    /// None if there is no other owner, or not all of them are up.
+    /// Starts a recovery. None if there is no other owner, if one is out of reach, or during a ring
+    /// change.
     pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, address: RecordKey) -> Option<Self> {
         let mut others = cx.cluster.owners(&address);
         others.retain(|node| *node != cx.cluster.me);
@@ -135,7 +136,7 @@ impl Operation for RecoveryOp {
         self.wait()
     }
 
-    /// The owners have changed, or the key was collected.
+    /// Gives up after a ring change, because the promises may come from former owners.
     fn replan(&mut self, _: &mut Cx<'_>) -> Flow {
         Flow::Over
     }

@@ -1,4 +1,5 @@
-//! This node's answers to the proposers of strong keys.
+//! The acceptor's side of strong keys: passes `Prepare` and `Accept` to the local replica, and
+//! sends its votes.
 
 use quorate_ring::NodeId;
 
@@ -10,8 +11,8 @@ use crate::{
     versions::strong::Round,
 };
 
-/// Handles a question of a proposer, or passes on the answer to one. A node that may not vote is silent:
-/// it may soon.
+/// Handles a proposer's request, or passes an acceptor's answer to the local proposer. A node that
+/// may not vote yet stays silent, so that the proposer asks again.
 pub(crate) fn message(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
@@ -53,7 +54,7 @@ pub(crate) fn message(
 }
 
 /// Sends this replica's vote, which is on disk.
-pub(crate) fn voted(cx: &mut Cx<'_>, (to, id): (NodeId, RpcId), address: &RecordKey, done: Done) {
+pub(crate) fn voted(cx: &mut Cx<'_>, to: NodeId, id: RpcId, address: &RecordKey, done: Done) {
     match done {
         Done::Strong(Agreed::Voted(voted)) if cx.may_vote(address) => {
             answer(cx, to, id, voted, address);

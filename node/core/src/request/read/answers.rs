@@ -21,7 +21,7 @@ use crate::{
     versions::Container,
 };
 
-/// How long a node needs to learn that its write generation is too low.
+/// The time that a replica gets to learn of a tombstone collection before it is asked again.
 const AFTER_BEHIND: Duration = Duration::from_millis(5);
 
 impl ReadOp {
@@ -42,18 +42,19 @@ impl ReadOp {
             ..
         } = answer;
         if generation < cx.replica.generation(self.address.token) {
-            // Ignore the answer: the key may have been collected since it was read.
+            // Ignore the answer: it predates a tombstone collection, and may hold a deleted value.
             cx.tell_behind(from, self.address.token);
             return self.ask_soon(cx);
         }
         if digest && full {
-            // A late digest: the node has been asked for its full record since.
+            // This digest answers an earlier request. The node has since been asked for its full
+            // record.
             return self.wait();
         }
         self.answered(cx, from);
         if digest && suspect {
-            // Only the full data of a suspect record would be useful, since the record does not
-            // count. Replicas never send a digest of one.
+            // A suspect record does not count, so only its values would be of use. A correct
+            // replica never sends a digest of one.
             return self.failed(cx, from);
         }
         let counts = !suspect || self.recovers_by(cx, &state);
@@ -82,7 +83,7 @@ impl ReadOp {
         }
     }
 
-    /// Asks again soon: by then, the node whose answer was too old has learnt the new generation.
+    /// Schedules the next request soon, when the outdated node has learnt the new write generation.
     fn ask_soon(&mut self, cx: &Cx<'_>) -> Flow {
         self.late = self.late.min(cx.now.mono + AFTER_BEHIND);
         self.wake = self.wake.min(self.late);
@@ -99,7 +100,7 @@ impl ReadOp {
             && cx.cluster.others(&self.address).is_empty()
     }
 
-    /// A fallback has answered with its hints for the key.
+    /// Handles a fallback's answer, which holds its hints for the key.
     pub(super) fn answer_of_fallback(
         &mut self,
         cx: &mut Cx<'_>,
@@ -141,7 +142,7 @@ impl ReadOp {
         self.took(cx, from, FetchedCopy::Full(stored), complete)
     }
 
-    /// The full record of another replica, if its bytes are identical.
+    /// Returns an earlier answer with exactly these bytes, which saves decoding them.
     fn has_same(&self, bytes: &Bytes) -> Option<Arc<Stored>> {
         self.full().find(|stored| stored.has_bytes(bytes)).cloned()
     }

@@ -23,7 +23,7 @@ use crate::{
 };
 
 impl ReadOp {
-    /// The full records received so far.
+    /// Returns the full records received so far.
     pub(super) fn full(&self) -> impl Iterator<Item = &Arc<Stored>> {
         let known = self.asked.values().filter_map(FetchState::known);
         known.filter_map(|known| match known {
@@ -36,7 +36,8 @@ impl ReadOp {
         self.full().next().is_some()
     }
 
-    /// The common record, if all answers are identical and none is suspect.
+    /// Returns the record on which all answers agree. None if they differ, or the local one is
+    /// suspect.
     pub(super) fn agreed(&self) -> Option<Arc<Stored>> {
         let first = self.full().next().filter(|_| !self.own_suspect)?;
         let mut outline = None;
@@ -85,7 +86,7 @@ impl ReadOp {
     }
 }
 
-/// A subset of these nodes whose clocks cover the clocks of all others.
+/// Returns a subset of these nodes whose clocks cover the clocks of all the others.
 fn enough(missing: &[(NodeId, &Clock)]) -> Vec<NodeId> {
     let mut chosen: Vec<(NodeId, &Clock)> = Vec::new();
     for (node, clock) in missing {

@@ -13,7 +13,7 @@ use super::{FetchState, FetchedCopy, ReadOp};
 use crate::{cluster::show_key, quorum::Quorum, runtime::context::Cx, versions::Container};
 
 impl ReadOp {
-    /// True if no answer that counts is to be expected from a node.
+    /// True if a node is out of reach, overdue, or has sent an answer that does not count.
     pub(super) fn is_away(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         match self.asked.get(&node) {
             Some(FetchState::Answered { counts, .. }) => !counts,
@@ -23,13 +23,13 @@ impl ReadOp {
         }
     }
 
-    /// How many answers of fallbacks may count: one for each replica that is away, as far as the
-    /// other replicas cannot make up the quorum.
+    /// Returns how many answers of fallbacks may count: at most one for each replica that is away,
+    /// and only as many as the other replicas cannot supply.
     fn stand_ins(&self, cx: &Cx<'_>) -> usize {
         if !self.rules.sloppy {
             return 0;
         }
-        // A replica that counts only like a fallback stands in for itself.
+        // A replica in `fallbacks` is away as an owner, and serves as its own fallback.
         let is_away = |node| self.fallbacks.contains(&node) || self.is_away(cx, node);
         let has_failed = |node| matches!(self.asked.get(&node), Some(FetchState::Failed));
         let away = self
@@ -42,8 +42,10 @@ impl ReadOp {
         room.min(away.count())
     }
 
-    /// Handles a replica whose answer does not count. On the small side of a cut, it counts like a
-    /// fallback's: a replica that restarts there is not registered until the cut ends. True if so.
+    /// Lets an answer that does not count as a replica's count as a fallback's, if this node
+    /// reaches no majority. A replica that restarts on the minority side of a network partition
+    /// cannot register until the partition heals, and reads there would fail otherwise. True if the
+    /// answer now counts.
     pub(super) fn take_as_fallback(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
         let is_taken =
             self.rules.sloppy && !self.fallbacks.contains(&node) && !cx.cluster.reaches_majority();
@@ -53,7 +55,7 @@ impl ReadOp {
         is_taken
     }
 
-    /// How many more answers the read needs.
+    /// Returns how many more answers the read needs.
     pub(super) fn lacking(&self, cx: &Cx<'_>) -> usize {
         if self.is_recovery() {
             let everybody = self.quorum.voters().chain(self.fallbacks.iter().copied());
@@ -82,11 +84,11 @@ impl ReadOp {
         self.needs_a_value() && !known.filter_map(FetchedCopy::outline).any(has_value)
     }
 
-    /// The next fallback to ask, if its answer can help.
+    /// Returns the next fallback to ask, if its answer can help.
     pub(super) fn next_fallback(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let wanted = match self.stand_ins(cx) {
             0 => 0,
-            // Writes have used one fallback for each replica, and any of these may have a value.
+            // A write uses up to one fallback for each owner, and any of those may hold a value.
             _ if self.knows_nothing() => self.quorum.owners().len(),
             stand_ins => stand_ins,
         };
@@ -97,7 +99,7 @@ impl ReadOp {
         fallbacks.find(|node| !self.asked.contains_key(node))
     }
 
-    /// The error if only fallbacks have answered, and they have no value.
+    /// Returns the error for a read that only fallbacks have answered, none of them with a value.
     pub(super) fn cannot_know(&self, cx: &Cx<'_>) -> ErrorBody {
         let message = format!(
             "no replica of key {} answered {} (replicas: {}), so it is unknown whether the key \

@@ -1,10 +1,8 @@
 //! Hedged reads: decides when a read asks more replicas because others are slow.
 //!
-//! Dynamo and Riak ask all replicas; Quorate asks only as many as have to answer, since an answer
-//! that is not needed costs a replica as much as one that is. Measured over all processors, a read
-//! that asks three replicas takes 26 to 28 us, and one that asks two takes 20 us. Asking all
-//! replicas hides the slowest one. Hedging does the same for less: if a replica takes longer than
-//! it nearly always does, another one is asked as well, within a budget.
+//! Dynamo and Riak ask all replicas, which hides the slowest one but costs every replica a read.
+//! Quorate asks only as many as must answer. If one of them takes longer than it nearly always
+//! does, another replica is asked as well, within a budget.
 //!
 //! If a replica is silent for much longer, a message may be lost, or the replica may be dead. Then
 //! others are asked regardless of the budget.
@@ -47,7 +45,7 @@ impl ReadOp {
         cx.out.send(node, Class::Data, message);
     }
 
-    /// The next time at which a silent node needs attention.
+    /// Returns the next instant at which a silent node needs attention.
     fn next_wake(&self, now: Instant) -> Instant {
         let hedges = self.asked.values().filter_map(|asked| match asked {
             FetchState::Waiting { hedge, .. } => *hedge,
@@ -70,7 +68,7 @@ impl ReadOp {
                     self.is_late(cx);
                 }
                 self.wake = self.next_wake(now);
-                // A replica may be away by now, so that the answer of a fallback counts.
+                // A silent replica may be overdue by now. The answer of its fallback then counts.
                 return self.check(cx);
             }
             ReadPhase::Repairing { .. } => {
@@ -118,7 +116,8 @@ impl ReadOp {
         }
     }
 
-    /// The best replica that has not been asked yet. A recovery has asked all others at once.
+    /// Returns the fastest replica that has not been asked yet. None in a recovery, which asks all
+    /// at once.
     pub(super) fn next(&self, cx: &Cx<'_>) -> Option<NodeId> {
         cx.by_speed(self.quorum.owners())
             .into_iter()
@@ -140,7 +139,7 @@ impl ReadOp {
         next.is_some()
     }
 
-    /// All nodes have been asked. Asks the silent ones again, since messages may have been lost.
+    /// Repeats the request to every silent node, since messages may have been lost.
     pub(super) fn ask_again(&mut self, cx: &mut Cx<'_>) {
         let waiting = |(node, asked): (&NodeId, &FetchState)| match asked {
             FetchState::Waiting { full, .. } => Some((*node, *full)),
@@ -157,8 +156,8 @@ impl ReadOp {
         self.late = cx.now.mono + pause + cx.jitter(pause);
     }
 
-    /// When another replica may be asked in addition to this one. The local replica mostly answers
-    /// from memory. So its latency is not tracked, and it gets a fixed limit: a tight one would
+    /// Returns when the read is hedged if `node` is still silent. The local replica mostly answers
+    /// from memory, so its latency is not tracked. It gets a fixed limit, because a tight one would
     /// only cause useless timeouts.
     pub(super) fn hedge_at(&self, cx: &Cx<'_>, node: NodeId) -> Option<Instant> {
         if self.is_recovery() || !self.quorum.owners().contains(&node) {
@@ -172,8 +171,8 @@ impl ReadOp {
         Some(cx.now.mono + usual)
     }
 
-    /// Records the latency of an answer. It was quick if no other replica was due to be asked
-    /// before.
+    /// Records the latency of an answer. The answer counts as quick if it came before its hedge was
+    /// due.
     pub(super) fn answered(&self, cx: &mut Cx<'_>, node: NodeId) {
         if let Some(FetchState::Waiting { sent, hedge, .. }) = self.asked.get(&node) {
             let elapsed = cx.now.mono.since(*sent);

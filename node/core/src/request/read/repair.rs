@@ -57,8 +57,8 @@ impl ReadOp {
         if stale.is_empty() {
             return self.end(cx, Ok(&merged));
         }
-        // An answer that needs fallbacks makes no promise about later reads. It does not matter if
-        // fallbacks were asked, but enough replicas answered before them.
+        // Only a majority of owners promises that later reads see this result. A read that needed
+        // fallbacks promises nothing, so it does not wait.
         let majority =
             self.quorum.is_majority() && self.quorum.is_met(|node| self.counts_as_replica(node));
         let blocking = majority && !self.holders_quorum().is_met(|node| holders.contains(&node));
@@ -85,6 +85,7 @@ impl ReadOp {
         self.end(cx, Ok(&merged))
     }
 
+    /// Sends the merged record to one replica. If `blocking`, this read is told the outcome.
     pub(super) fn repair(
         &mut self,
         cx: &mut Cx<'_>,
@@ -138,7 +139,7 @@ impl ReadOp {
         self.quorum.with(Threshold::Half)
     }
 
-    /// A repair of the local record is stored.
+    /// Handles the completion of a repair of the local record.
     pub(super) fn repaired_here(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.own_repairs = self.own_repairs.saturating_sub(1);
         if self.outdated_repairs > 0 {
@@ -148,6 +149,7 @@ impl ReadOp {
         self.repaired(cx, cx.cluster.me)
     }
 
+    /// Notes that a replica holds the result, and replies if enough replicas do.
     pub(super) fn repaired(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         let needed = self.holders_quorum();
         let ReadPhase::Repairing {
@@ -164,7 +166,7 @@ impl ReadOp {
         self.end(cx, Ok(&merged))
     }
 
-    /// A replica refused the repair: another one may hold the result instead.
+    /// Handles a refused repair by asking another replica, which may hold the result instead.
     pub(super) fn not_repaired(&mut self, cx: &mut Cx<'_>, node: NodeId, why: String) -> Flow {
         if let ReadPhase::Repairing { refusals, .. } = &mut self.phase {
             refusals.insert(node, why);
@@ -182,7 +184,8 @@ impl ReadOp {
         next.is_some()
     }
 
-    /// Another replica answers during a repair. If it lacks the result, it is repaired as well.
+    /// Handles an answer that arrives during the repair. If its replica lacks the result, it is
+    /// repaired too.
     pub(super) fn may_hold(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return self.wait();
@@ -199,8 +202,8 @@ impl ReadOp {
         self.wait()
     }
 
-    /// All replicas have been asked, and too few hold the result. Sends the repairs again: messages
-    /// may have been lost, and a replica that refused may have room by now.
+    /// Resends the repairs when no replica is left to ask. Messages may have been lost, and a
+    /// replica that refused may have room by now.
     pub(super) fn repair_again(&mut self, cx: &mut Cx<'_>) {
         self.ask_again(cx);
         let ReadPhase::Repairing { holders, .. } = &self.phase else {
@@ -227,7 +230,7 @@ impl ReadOp {
         }
     }
 
-    /// The error if too few replicas held the result by the deadline.
+    /// Returns the error for a result that too few replicas had stored by the deadline.
     pub(super) fn not_spread(&self, cx: &Cx<'_>, refusals: &BTreeMap<NodeId, String>) -> ErrorBody {
         let refused = refusals
             .iter()

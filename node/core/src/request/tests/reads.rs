@@ -7,7 +7,7 @@ use crate::{
 };
 
 /// A replica's answer with these marks.
-fn marked(id: RpcId, state: ReplicaState, (suspect, digest): (bool, bool)) -> Message {
+fn marked(id: RpcId, state: ReplicaState, suspect: bool, digest: bool) -> Message {
     Message::Fetched {
         id,
         state,
@@ -72,7 +72,7 @@ fn a_digest_confirms_the_local_record() {
     let get = bench.get("cart", 2);
     let (from, id) = fetches(&mut bench)[0];
     let state = present(&bench, "cart", &held.without_values());
-    bench.answer(from, marked(id, state, (false, true)));
+    bench.answer(from, marked(id, state, false, true));
     assert_eq!(
         bench.got(get).siblings[0].value.as_deref(),
         Some(&b"milk"[..])
@@ -138,7 +138,7 @@ fn a_replica_that_is_being_rebuilt_and_has_nothing_does_not_end_a_recovery() {
     bench.answer(asked[0].0, fetched(asked[0].1, state));
     bench.answer(
         asked[1].0,
-        marked(asked[1].1, ReplicaState::Absent, (true, false)),
+        marked(asked[1].1, ReplicaState::Absent, true, false),
     );
     assert_eq!(bench.raw("cart"), Some(Bytes::from_static(b"rotten")));
 }

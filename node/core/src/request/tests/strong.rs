@@ -86,7 +86,7 @@ fn get(bench: &mut Bench, key: &str) -> u64 {
 }
 
 /// The one owner that was asked answers. Returns who that was.
-fn show(bench: &mut Bench, state: ReplicaState, (accepted, digest): (bool, bool)) -> NodeId {
+fn show(bench: &mut Bench, state: ReplicaState, accepted: bool, digest: bool) -> NodeId {
     let [(from, id)] = fetches(bench)[..] else {
         panic!("one owner is asked at a time");
     };
@@ -172,9 +172,9 @@ fn a_read_asks_all_owners_before_it_has_the_newest_state_accepted() {
     let (mut bench, key) = first_owner();
     write(&mut bench, &key, None);
     let get = get(&mut bench, &key);
-    show(&mut bench, ReplicaState::Absent, (true, false));
+    show(&mut bench, ReplicaState::Absent, true, false);
     assert_eq!(questions(&mut bench), [], "the third owner may have it");
-    show(&mut bench, ReplicaState::Absent, (false, false));
+    show(&mut bench, ReplicaState::Absent, false, false);
     let asked: Vec<NodeId> = bench.sent.iter().map(|(to, _)| *to).collect();
     assert!(asked.contains(&node(2)) && asked.contains(&node(3)));
     agree(&mut bench, &key);
@@ -187,7 +187,7 @@ fn a_read_that_a_later_write_overtakes_does_not_wait_for_its_timer() {
     let record = write(&mut bench, &key, None);
     let get = get(&mut bench, &key);
     for _ in 0..2 {
-        show(&mut bench, ReplicaState::Absent, (false, false));
+        show(&mut bench, ReplicaState::Absent, false, false);
     }
     let (from, (id, _)) = questions(&mut bench).remove(0);
     let mut later = decode(&bench, &key, &record).ballot().unwrap();
@@ -210,10 +210,11 @@ fn a_read_fetches_the_value_from_an_owner_that_has_the_agreed_state() {
         show(
             &mut bench,
             ReplicaState::Present(outline.clone()),
-            (true, true),
+            true,
+            true,
         );
     }
-    show(&mut bench, ReplicaState::Present(whole), (true, false));
+    show(&mut bench, ReplicaState::Present(whole), true, false);
     assert_eq!(
         bench.got(get).siblings[0].value.as_deref(),
         Some(&b"value"[..])

@@ -40,6 +40,7 @@ pub(super) fn check_reach(
     Err(cx.cluster.unavailable(option, short.needed, short.owners))
 }
 
+/// Returns the message that asks a fallback to keep a record for `owner`.
 pub(super) fn store_hint(
     cx: &Cx<'_>,
     address: &RecordKey,
@@ -59,7 +60,7 @@ pub(super) fn store_hint(
 }
 
 impl WriteOp {
-    /// A replica is down or silent: asks a fallback, unless this replica already has one.
+    /// Asks a fallback for an owner that is down or silent, unless that owner has one already.
     pub(super) fn is_away(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         if !self.fallbacks.values().any(|known| *known == owner) {
             self.use_fallback(cx, owner);
@@ -81,7 +82,7 @@ impl WriteOp {
         self.dispatch(cx, holder);
     }
 
-    /// A fallback refused the hint: asks the next one, if the hint is still needed.
+    /// Asks the next fallback after one has refused the hint, if the hint is still needed.
     pub(super) fn fallback_refused(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
         self.waiting.remove(&holder);
         if let Some(owner) = self.fallbacks.get(&holder).copied()
@@ -114,11 +115,12 @@ impl WriteOp {
         self.reuse_fallback(cx);
     }
 
-    /// Gives a silent replica that has run out of fallbacks the fallback of a replica that has
-    /// answered after all.
+    /// Reassigns a fallback whose owner has answered after all to a silent owner that has no
+    /// fallback left.
     fn reuse_fallback(&mut self, cx: &mut Cx<'_>) {
         let is_spare = |(holder, owner): &(&NodeId, &NodeId)| {
-            // A node that has left the ring since still delivers its hint, but takes no new one.
+            // A fallback that has left the ring still delivers its old hint, but accepts no new
+            // one.
             let takes_hints = **holder != cx.cluster.me && takes_part(&cx.cluster.config, **holder);
             takes_hints && self.hinted.contains(holder) && self.stored.contains(owner)
         };
@@ -139,7 +141,8 @@ impl WriteOp {
         let Some((&owner, _)) = lacking else {
             return;
         };
-        // A repeated receipt for the first hint must not count for the second.
+        // Begin a new round, so that a duplicate acknowledgement of the fallback's first hint does
+        // not count for the second. The pending copies are resent with the new id.
         self.round = self.round.wrapping_add(1);
         for node in self.waiting.keys() {
             self.send(cx, *node);
@@ -183,7 +186,7 @@ impl WriteOp {
         quorum.is_met_with(|node| self.stored.contains(&node), StandIns::For(&kept))
     }
 
-    /// All nodes that have the write, or a hint with it.
+    /// Returns all nodes that have stored the write, as a record or as a hint.
     pub(super) fn everywhere(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.stored.union(&self.hinted).copied()
     }
