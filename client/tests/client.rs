@@ -28,7 +28,10 @@ use quorate_client::{
 use quorate_wire::{
     BucketInfo, BucketRequest, ErrorCode, KeyItem, KeysReply, Request, Response, WriteReply,
 };
-use support::server::{Cluster, Handler, Reaction, Store, error};
+use support::{
+    server::{Cluster, Handler, Reaction, Store, error},
+    wait_until,
+};
 use tokio::time::Instant;
 
 /// Long enough for any machine; no test waits for all of it.
@@ -143,9 +146,10 @@ async fn a_killed_and_restarted_node_is_found_again_and_the_write_sent_again() {
     let client = cluster.client(LONG).await;
     let writer = client.clone();
     let put = tokio::spawn(async move { writer.put("b", "k", "v").send().await });
-    while retries.lock().unwrap().is_empty() {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    wait_until("the put has arrived", async || {
+        !retries.lock().unwrap().is_empty()
+    })
+    .await;
     cluster.kill(0);
     cluster.restart(0);
     let written = put.await.unwrap().unwrap();
@@ -409,10 +413,14 @@ async fn one_live_node_of_the_profile_is_enough() {
 #[test]
 fn a_client_that_ends_tells_its_nodes_and_waits_for_no_answer() {
     let cluster = Cluster::start(1, storing());
+    let runtime = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+    };
     let once = || {
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_all().build().unwrap();
-        runtime.block_on(async {
+        runtime().block_on(async {
             let client = cluster.client(LONG).await;
             client.put("b", "k", "v").send().await.unwrap();
             let began = Instant::now();
@@ -426,9 +434,8 @@ fn a_client_that_ends_tells_its_nodes_and_waits_for_no_answer() {
     assert!(fastest < Duration::from_millis(50), "{fastest:?}");
     // If the node were not told, it would notice only after half a minute, with another reason.
     let node = &cluster.nodes[0];
-    while node.ended.load(Ordering::SeqCst) < 20 {
-        std::thread::yield_now();
-    }
+    let has_heard = async || node.ended.load(Ordering::SeqCst) >= 20;
+    runtime().block_on(wait_until("all connections are closed", has_heard));
 }
 
 #[tokio::test]

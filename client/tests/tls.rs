@@ -13,7 +13,7 @@ use quorate_client::{
 };
 use rcgen::ExtendedKeyUsagePurpose;
 
-use support::{Authority, CLUSTER, credentials_of, usages};
+use support::{Authority, CLUSTER, credentials_of, usages, wait_until};
 
 const LOOPBACK: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
@@ -136,14 +136,10 @@ async fn packets_grow_to_what_the_path_carries() {
     let is_large = |connection: &quinn::Connection| {
         transport::PACKET_BYTES_MAX - 100 < connection.stats().path.current_mtu
     };
-    // The limit only ends a test that hangs.
-    for _ in 0..6_000 {
-        if both.iter().all(is_large) {
-            return;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
-    panic!("{:?}", both.map(|connection| connection.stats().path));
+    wait_until("both ends send large packets", async || {
+        both.iter().all(is_large)
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -12,24 +12,17 @@ use bytes::Bytes;
 use quorate_client::{ErrorCode, Outcome, tools};
 use quorate_ring::{Placement, Token};
 use quorate_wire::{KeysReply, Request, Response};
-use tokio::time::Instant;
 
 use super::{
     LONG, handler, storing,
-    support::server::{Cluster, Reaction, Store},
+    support::{
+        server::{Cluster, Reaction, Store},
+        wait_until,
+    },
 };
 
 /// Reads in one test.
 const READS: usize = 1000;
-
-/// Waits until a condition holds.
-async fn until(what: impl Fn() -> bool) {
-    let limit = Instant::now() + LONG;
-    while !what() {
-        assert!(Instant::now() < limit, "it does not happen");
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-}
 
 #[tokio::test]
 async fn a_request_that_is_dropped_is_taken_back() {
@@ -48,9 +41,15 @@ async fn a_request_that_is_dropped_is_taken_back() {
         let client = client.clone();
         tasks.spawn(async move { client.put("b", [n], "v").send().await });
     }
-    until(|| asked.load(Ordering::SeqCst) == 10).await;
+    wait_until("all requests have arrived", async || {
+        asked.load(Ordering::SeqCst) == 10
+    })
+    .await;
     tasks.shutdown().await;
-    until(|| cluster.cancelled() == 10).await;
+    wait_until("all requests are cancelled", async || {
+        cluster.cancelled() == 10
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -88,15 +87,16 @@ async fn a_ring_that_a_node_tells_is_followed_at_once() {
     let rest = ring.members().iter().filter(|member| member.id != gone);
     let next = ring.successor(rest.cloned().collect()).unwrap();
     let mut in_a_row = 0;
-    while in_a_row < 20 {
+    wait_until("20 puts in a row avoid the node", async || {
         // A client that has just connected may have missed the earlier message.
         cluster.tell_ring(number, &next);
         asked.lock().unwrap().clear();
         client.put("b", "k", "v").send().await.unwrap();
         let stayed = !asked.lock().unwrap().contains(&number);
         in_a_row = if stayed { in_a_row + 1 } else { 0 };
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+        in_a_row == 20
+    })
+    .await;
 }
 
 #[tokio::test]

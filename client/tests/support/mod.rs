@@ -9,15 +9,27 @@
 
 pub mod server;
 
+use std::time::Duration;
+
 use quorate_client::tls::{Credentials, Identity, Role};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     SanType,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use tokio::time::Instant;
 
 /// The id of the cluster in most tests.
 pub const CLUSTER: u128 = 0xabcd;
+
+/// Polls until `condition` holds. The deadline only ends a test that hangs.
+pub async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_mins(1);
+    while !condition().await {
+        assert!(Instant::now() < deadline, "waited a minute until {what}");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
 
 /// A certificate authority.
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
