@@ -25,7 +25,7 @@ use quorate_core::{
     runtime::{api::Output, event::Event as NodeEvent},
     storage::Completion,
 };
-use quorate_ring::{ClusterConfig, Member, NodeId, Ring};
+use quorate_ring::{Member, NodeId, Ring};
 use quorate_store::memory::Image;
 use quorate_wire::{
     KeysReply, Request, Response, Verified,

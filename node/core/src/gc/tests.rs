@@ -18,42 +18,47 @@ use crate::{
         hint::HintMessage,
         ring::{Progress, RingMessage},
     },
-    node::fixture::{Bench, member, node},
+    node::fixture::{Fixture, member, node},
     runtime::event::Event,
     storage::generations::{Generations, slot_of},
     versions::digest,
 };
 
 /// A node that is the first owner of a deleted key, whose tombstone is old enough.
-fn deleted() -> (Bench, String) {
-    let mut bench = Bench::new(3);
-    bench.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
-    let key = bench.key_with(|_, owners| owners[0] == node(1));
-    let delete = bench.delete(&key, None);
-    bench.written(delete);
-    bench.copies();
-    (bench, key)
+fn deleted() -> (Fixture, String) {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
+    let key = fixture.key_with(|_, owners| owners[0] == node(1));
+    let delete = fixture.delete(&key, None);
+    fixture.written(delete);
+    fixture.copies();
+    (fixture, key)
 }
 
 /// The background scan finds the tombstone, and a round is due.
-fn scan(bench: &mut Bench, key: &str) {
-    let address = bench.place(key);
-    let record = bench.stored(key).expect("it has a tombstone");
+fn scan(fixture: &mut Fixture, key: &str) {
+    let address = fixture.place(key);
+    let record = fixture.stored(key).expect("it has a tombstone");
     let found = GcCandidate::of(&address, &record.container).expect("there is nothing else");
-    bench.node.parts.gc.candidates.found(vec![found], |_| true);
-    bench.pass(1_100);
+    fixture
+        .node
+        .parts
+        .gc
+        .candidates
+        .found(vec![found], |_| true);
+    fixture.pass(1_100);
 }
 
 /// Takes the questions and answers about garbage collection that the node has sent.
-fn sent(bench: &mut Bench) -> Vec<(NodeId, (RpcId, GcMessage))> {
-    bench.take(|message| match message {
+fn sent(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
+    fixture.take(|message| match message {
         Message::Gc { id, body } => Some((*id, body.clone())),
         _ => None,
     })
 }
 
 /// A member agrees to what it is asked.
-fn agree(bench: &mut Bench, (from, (id, question)): (NodeId, (RpcId, GcMessage))) {
+fn agree(fixture: &mut Fixture, (from, (id, question)): (NodeId, (RpcId, GcMessage))) {
     let readiness = GcReadiness::Good;
     let body = match question {
         GcMessage::Vote { candidates, .. } => GcMessage::Voted {
@@ -64,21 +69,21 @@ fn agree(bench: &mut Bench, (from, (id, question)): (NodeId, (RpcId, GcMessage))
         GcMessage::Fence { .. } => GcMessage::Fenced { readiness },
         _ => GcMessage::Committed { done: 1 },
     };
-    bench.answer(from, Message::Gc { id, body });
+    fixture.answer(from, Message::Gc { id, body });
 }
 
 /// Another member asks; the answer, if there is one.
-fn ask(bench: &mut Bench, from: usize, body: GcMessage) -> Option<GcMessage> {
+fn ask(fixture: &mut Fixture, from: usize, body: GcMessage) -> Option<GcMessage> {
     let id = RpcId(1);
-    bench.hear(from, Message::Gc { id, body });
-    sent(bench).into_iter().map(|(_, (_, body))| body).next()
+    fixture.hear(from, Message::Gc { id, body });
+    sent(fixture).into_iter().map(|(_, (_, body))| body).next()
 }
 
-fn fence(bench: &Bench, key: &str) -> GcMessage {
-    let epoch = bench.config().epoch;
+fn fence(fixture: &Fixture, key: &str) -> GcMessage {
+    let epoch = fixture.config().epoch;
     GcMessage::Fence {
         epoch,
-        slot: slot_of(bench.place(key).token),
+        slot: slot_of(fixture.place(key).token),
         generation: Generations::next(0, epoch),
     }
 }
@@ -88,15 +93,15 @@ const fn fenced(readiness: GcReadiness) -> GcMessage {
 }
 
 /// The order to delete the record of a key as it is now.
-fn commit(bench: &Bench, key: &str) -> GcMessage {
-    let record = bench.stored(key).expect("it has a tombstone");
-    let epoch = bench.config().epoch;
+fn commit(fixture: &Fixture, key: &str) -> GcMessage {
+    let record = fixture.stored(key).expect("it has a tombstone");
+    let epoch = fixture.config().epoch;
     GcMessage::Commit {
         epoch,
-        slot: slot_of(bench.place(key).token),
+        slot: slot_of(fixture.place(key).token),
         generation: Generations::next(0, epoch),
         candidates: vec![Candidate {
-            place: bench.place(key),
+            place: fixture.place(key),
             digest: digest(&record.container),
             goal: Goal::Collect,
         }],
@@ -104,8 +109,8 @@ fn commit(bench: &Bench, key: &str) -> GcMessage {
 }
 
 /// Why the last rounds were given up.
-fn blocked(bench: &Bench) -> Vec<NodeId> {
-    let events = bench.events.iter();
+fn blocked(fixture: &Fixture) -> Vec<NodeId> {
+    let events = fixture.events.iter();
     let blocked = events.filter_map(|event| match event {
         Event::GcBlocked { node, .. } => Some(*node),
         _ => None,
@@ -115,101 +120,105 @@ fn blocked(bench: &Bench) -> Vec<NodeId> {
 
 #[test]
 fn a_tombstone_goes_when_all_owners_have_it_and_all_members_are_fenced() {
-    let (mut bench, key) = deleted();
-    scan(&mut bench, &key);
-    for vote in sent(&mut bench) {
-        agree(&mut bench, vote);
+    let (mut fixture, key) = deleted();
+    scan(&mut fixture, &key);
+    for vote in sent(&mut fixture) {
+        agree(&mut fixture, vote);
     }
-    let mut fences = sent(&mut bench);
+    let mut fences = sent(&mut fixture);
     assert_eq!(fences.len(), 2);
-    agree(&mut bench, fences.remove(0));
-    assert!(bench.stored(&key).is_some(), "n3 may merge older records");
-    agree(&mut bench, fences.remove(0));
-    assert!(bench.stored(&key).is_none());
+    agree(&mut fixture, fences.remove(0));
+    assert!(fixture.stored(&key).is_some(), "n3 may merge older records");
+    agree(&mut fixture, fences.remove(0));
+    assert!(fixture.stored(&key).is_none());
 }
 
 #[test]
 fn a_tombstone_stays_while_an_owner_has_another_state() {
-    let (mut bench, key) = deleted();
-    scan(&mut bench, &key);
-    let mut votes = sent(&mut bench);
-    agree(&mut bench, votes.remove(0));
+    let (mut fixture, key) = deleted();
+    scan(&mut fixture, &key);
+    let mut votes = sent(&mut fixture);
+    agree(&mut fixture, votes.remove(0));
     let (from, (id, _)) = votes.remove(0);
     let body = GcMessage::Voted {
         readiness: GcReadiness::Good,
         generation: 0,
         agreed: vec![false],
     };
-    bench.answer(from, Message::Gc { id, body });
-    assert_eq!(sent(&mut bench), [], "there is nothing to fence");
-    assert!(bench.stored(&key).is_some());
+    fixture.answer(from, Message::Gc { id, body });
+    assert_eq!(sent(&mut fixture), [], "there is nothing to fence");
+    assert!(fixture.stored(&key).is_some());
 }
 
 #[test]
 fn a_member_that_is_down_blocks_collection() {
-    let (mut bench, key) = deleted();
-    bench.stop(node(3));
-    scan(&mut bench, &key);
-    assert_eq!(sent(&mut bench), []);
-    assert_eq!(blocked(&bench), [node(3)]);
-    bench.start_all();
-    bench.pass(5_000);
-    assert!(!sent(&mut bench).is_empty(), "the key has waited");
+    let (mut fixture, key) = deleted();
+    fixture.stop(node(3));
+    scan(&mut fixture, &key);
+    assert_eq!(sent(&mut fixture), []);
+    assert_eq!(blocked(&fixture), [node(3)]);
+    fixture.start_all();
+    fixture.pass(5_000);
+    assert!(!sent(&mut fixture).is_empty(), "the key has waited");
 }
 
 #[test]
 fn a_node_outside_the_ring_blocks_collection_until_it_is_empty() {
-    let (mut bench, key) = deleted();
-    bench.node.welcome(bench.now, &member(9)).unwrap();
-    scan(&mut bench, &key);
+    let (mut fixture, key) = deleted();
+    fixture.node.welcome(fixture.now, &member(9)).unwrap();
+    scan(&mut fixture, &key);
     assert_eq!(
-        (sent(&mut bench).len(), blocked(&bench)),
+        (sent(&mut fixture).len(), blocked(&fixture)),
         (0, vec![node(9)])
     );
     let empty = Progress {
-        epoch: bench.config().epoch.get(),
+        epoch: fixture.config().epoch.get(),
         clean: true,
         ..Progress::default()
     };
     let (id, message) = (RpcId(0), RingMessage::Beat(empty));
-    bench.hear(9, Message::Ring { id, message });
-    bench.pass(5_000);
-    assert!(!sent(&mut bench).is_empty());
+    fixture.hear(9, Message::Ring { id, message });
+    fixture.pass(5_000);
+    assert!(!sent(&mut fixture).is_empty());
 }
 
 #[test]
 fn a_round_without_answers_is_given_up_and_nothing_is_lost() {
-    let (mut bench, key) = deleted();
-    scan(&mut bench, &key);
-    let first = sent(&mut bench).remove(0).1.0;
+    let (mut fixture, key) = deleted();
+    scan(&mut fixture, &key);
+    let first = sent(&mut fixture).remove(0).1.0;
     // The round is given up, and the pause before the next one is up to 10 s.
-    bench.pass(20_000);
-    assert!(!blocked(&bench).is_empty(), "an operator can see it");
-    let last = sent(&mut bench).pop().expect("another round has begun").1.0;
+    fixture.pass(20_000);
+    assert!(!blocked(&fixture).is_empty(), "an operator can see it");
+    let last = sent(&mut fixture)
+        .pop()
+        .expect("another round has begun")
+        .1
+        .0;
     assert_ne!(first, last);
-    assert!(bench.stored(&key).is_some());
+    assert!(fixture.stored(&key).is_some());
 }
 
 #[test]
 fn a_young_tombstone_is_needed_for_late_retries() {
-    let (mut bench, key) = deleted();
+    let (mut fixture, key) = deleted();
     let GcMessage::Commit {
         epoch,
         slot,
         candidates,
         ..
-    } = commit(&bench, &key)
+    } = commit(&fixture, &key)
     else {
         unreachable!("it is one");
     };
     for (age, expected) in [(Duration::from_hours(1), false), (Duration::ZERO, true)] {
-        bench.node.shared.cluster.limits.tombstone_age = age;
+        fixture.node.shared.cluster.limits.tombstone_age = age;
         let vote = GcMessage::Vote {
             epoch,
             slot,
             candidates: candidates.clone(),
         };
-        let Some(GcMessage::Voted { agreed, .. }) = ask(&mut bench, 2, vote) else {
+        let Some(GcMessage::Voted { agreed, .. }) = ask(&mut fixture, 2, vote) else {
             panic!("it votes");
         };
         assert_eq!(agreed, [expected]);
@@ -218,47 +227,47 @@ fn a_young_tombstone_is_needed_for_late_retries() {
 
 #[test]
 fn a_member_that_keeps_a_hint_of_the_slot_does_not_agree_to_a_fence() {
-    let mut bench = Bench::new(5);
-    let key = bench.key(false);
-    let place = bench.place(&key);
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(false);
+    let place = fixture.place(&key);
     let body = HintMessage::Store {
-        epoch: bench.config().epoch,
-        record: bench.record(&key, "older"),
-        owner: bench.node.shared.cluster.owners(&place)[0],
+        epoch: fixture.config().epoch,
+        record: fixture.record(&key, "older"),
+        owner: fixture.node.shared.cluster.owners(&place)[0],
         key: place.clone(),
         generation: 0,
     };
     let id = RpcId(1);
-    bench.hear(2, Message::Hint { id, body });
-    let question = fence(&bench, &key);
+    fixture.hear(2, Message::Hint { id, body });
+    let question = fence(&fixture, &key);
     assert_eq!(
-        ask(&mut bench, 2, question),
+        ask(&mut fixture, 2, question),
         Some(fenced(GcReadiness::Hints))
     );
-    let generation = bench.node.shared.replica.generation(place.token);
+    let generation = fixture.node.shared.replica.generation(place.token);
     assert_eq!(generation, 0, "the hint would be too old to be delivered");
 }
 
 #[test]
 fn a_fence_is_confirmed_when_it_is_on_disk() {
-    let (mut bench, key) = deleted();
-    let question = fence(&bench, &key);
-    bench.hold_disk();
-    assert_eq!(ask(&mut bench, 2, question), None);
-    bench.release_disk();
-    let answer = sent(&mut bench).remove(0).1.1;
+    let (mut fixture, key) = deleted();
+    let question = fence(&fixture, &key);
+    fixture.hold_disk();
+    assert_eq!(ask(&mut fixture, 2, question), None);
+    fixture.release_disk();
+    let answer = sent(&mut fixture).remove(0).1.1;
     assert_eq!(answer, fenced(GcReadiness::Good));
-    bench.restart();
-    let slot = slot_of(bench.place(&key).token);
-    let generation = bench.node.shared.replica.generations.of(slot);
-    assert_eq!(generation, Generations::next(0, bench.config().epoch));
+    fixture.restart();
+    let slot = slot_of(fixture.place(&key).token);
+    let generation = fixture.node.shared.replica.generations.of(slot);
+    assert_eq!(generation, Generations::next(0, fixture.config().epoch));
 }
 
 #[test]
 fn of_two_initiators_with_the_same_fence_one_gives_up() {
-    let (mut bench, key) = deleted();
-    let question = fence(&bench, &key);
-    let mut ask = |from| ask(&mut bench, from, question.clone());
+    let (mut fixture, key) = deleted();
+    let question = fence(&fixture, &key);
+    let mut ask = |from| ask(&mut fixture, from, question.clone());
     assert_eq!(ask(2), Some(fenced(GcReadiness::Good)));
     assert_eq!(
         ask(2),
@@ -270,118 +279,123 @@ fn of_two_initiators_with_the_same_fence_one_gives_up() {
 
 #[test]
 fn without_the_fence_a_commit_deletes_nothing() {
-    let (mut bench, key) = deleted();
-    let (question, order) = (fence(&bench, &key), commit(&bench, &key));
-    let done = ask(&mut bench, 2, order.clone());
+    let (mut fixture, key) = deleted();
+    let (question, order) = (fence(&fixture, &key), commit(&fixture, &key));
+    let done = ask(&mut fixture, 2, order.clone());
     assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
-    ask(&mut bench, 2, question);
-    let done = ask(&mut bench, 2, order);
+    ask(&mut fixture, 2, question);
+    let done = ask(&mut fixture, 2, order);
     assert_eq!(done, Some(GcMessage::Committed { done: 1 }));
 }
 
 #[test]
 fn questions_under_an_earlier_configuration_neither_fence_nor_delete() {
-    let (mut bench, key) = deleted();
-    let (question, order) = (fence(&bench, &key), commit(&bench, &key));
-    ask(&mut bench, 2, question.clone());
-    bench.adopt(&bench.config().naming(&[], String::new()));
-    let answer = ask(&mut bench, 2, question);
+    let (mut fixture, key) = deleted();
+    let (question, order) = (fence(&fixture, &key), commit(&fixture, &key));
+    ask(&mut fixture, 2, question.clone());
+    fixture.adopt(&fixture.config().naming(&[], String::new()));
+    let answer = ask(&mut fixture, 2, question);
     assert_eq!(answer, Some(fenced(GcReadiness::Moving)));
-    let done = ask(&mut bench, 2, order);
+    let done = ask(&mut fixture, 2, order);
     assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
 }
 
 #[test]
 fn a_member_whose_directory_is_not_named_yet_takes_part() {
-    let (mut bench, key) = deleted();
+    let (mut fixture, key) = deleted();
     let unnamed = Voter {
         node: node(1),
         uuid: NodeUuid::ANY,
     };
-    bench.adopt(&bench.config().naming(&[unnamed], String::new()));
-    let question = fence(&bench, &key);
-    let answer = ask(&mut bench, 2, question);
+    fixture.adopt(&fixture.config().naming(&[unnamed], String::new()));
+    let question = fence(&fixture, &key);
+    let answer = ask(&mut fixture, 2, question);
     assert_eq!(answer, Some(fenced(GcReadiness::Good)));
 }
 
 #[test]
 fn a_member_prepares_only_so_many_answers_at_a_time() {
-    let (mut bench, key) = deleted();
-    let question = fence(&bench, &key);
-    ask(&mut bench, 2, question);
-    let (_, most) = bench.node.parts.gc.voter.load();
+    let (mut fixture, key) = deleted();
+    let question = fence(&fixture, &key);
+    ask(&mut fixture, 2, question);
+    let (_, most) = fixture.node.parts.gc.voter.load();
     let keys: Vec<String> = (0..=most).map(|number| number.to_string()).collect();
     for key in &keys {
-        bench.delete(key, None);
+        fixture.delete(key, None);
     }
-    bench.hold_disk();
-    let GcMessage::Commit { slot, .. } = commit(&bench, &key) else {
+    fixture.hold_disk();
+    let GcMessage::Commit { slot, .. } = commit(&fixture, &key) else {
         unreachable!("it is one");
     };
     for key in &keys {
-        let mut order = commit(&bench, key);
+        let mut order = commit(&fixture, key);
         if let GcMessage::Commit { slot: fenced, .. } = &mut order {
             *fenced = slot;
         }
-        ask(&mut bench, 2, order);
+        ask(&mut fixture, 2, order);
     }
-    assert_eq!(bench.node.parts.gc.voter.load(), (most, most));
+    assert_eq!(fixture.node.parts.gc.voter.load(), (most, most));
 }
 
 #[test]
 fn a_write_since_the_vote_survives_the_commit() {
-    let (mut bench, key) = deleted();
-    let (question, order) = (fence(&bench, &key), commit(&bench, &key));
-    let put = bench.put(&key, |write| write.w = Some(1));
-    bench.written(put);
-    ask(&mut bench, 2, question);
-    let done = ask(&mut bench, 2, order);
+    let (mut fixture, key) = deleted();
+    let (question, order) = (fence(&fixture, &key), commit(&fixture, &key));
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    fixture.written(put);
+    ask(&mut fixture, 2, question);
+    let done = ask(&mut fixture, 2, order);
     assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
-    assert!(bench.stored(&key).is_some());
+    assert!(fixture.stored(&key).is_some());
 }
 
 #[test]
 fn a_write_that_is_too_old_for_a_replica_is_read_and_sent_again() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let put = bench.put(&key, |write| write.w = Some(2));
-    let (to, id) = bench.copies()[0];
-    let slot = slot_of(bench.place(&key).token);
-    let generation = Generations::next(0, bench.config().epoch);
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| write.w = Some(2));
+    let (to, id) = fixture.copies()[0];
+    let slot = slot_of(fixture.place(&key).token);
+    let generation = Generations::next(0, fixture.config().epoch);
     let body = GcMessage::Behind { slot, generation };
-    bench.answer(to, Message::Gc { id: RpcId(0), body });
+    fixture.answer(to, Message::Gc { id: RpcId(0), body });
     let verdict = Verdict::Overloaded(Limit::WriteGeneration);
-    bench.answer(to, Message::Replicated { id, verdict });
-    let again = bench.take(|message| match message {
+    fixture.answer(to, Message::Replicated { id, verdict });
+    let again = fixture.take(|message| match message {
         Message::Replicate { id, generation, .. } => Some((*id, *generation)),
         _ => None,
     });
     let (to, (id, sent)) = again[0];
     assert_eq!(sent, generation);
-    bench.durable(to, id);
-    bench.written(put);
+    fixture.durable(to, id);
+    fixture.written(put);
 }
 
 #[test]
 fn a_scrub_that_begins_again_counts_tombstones_anew() {
-    let mut bench = Bench::new(1);
-    bench.pass(2_000);
+    let mut fixture = Fixture::new(1);
+    fixture.pass(2_000);
     for key in 0..600 {
-        bench.delete(&key.to_string(), None);
+        fixture.delete(&key.to_string(), None);
     }
-    let scrub =
-        |bench: &mut Bench, begin| bench.node.parts.sync.scrub(&bench.node.shared.cx(), begin);
+    let scrub = |fixture: &mut Fixture, begin| {
+        fixture
+            .node
+            .parts
+            .sync
+            .scrub(&fixture.node.shared.cx(), begin)
+    };
     // A pass begins by itself after a start.
-    bench.restart();
+    fixture.restart();
     let is_under_way = (0..5_000).any(|_| {
-        bench.pass(1);
-        scrub(&mut bench, false).reached_millionths > 0
+        fixture.pass(1);
+        scrub(&mut fixture, false).reached_millionths > 0
     });
     assert!(is_under_way);
-    let passes = scrub(&mut bench, true).passes;
-    while scrub(&mut bench, false).passes == passes {
-        bench.pass(1);
+    let passes = scrub(&mut fixture, true).passes;
+    while scrub(&mut fixture, false).passes == passes {
+        fixture.pass(1);
     }
     // The last leaf of each page is read twice.
-    assert!((600..605).contains(&bench.node.view().tombstones().0));
+    assert!((600..605).contains(&fixture.node.view().tombstones().0));
 }

@@ -11,7 +11,7 @@ use quorate_ring::{NodeId, Placement, Token};
 
 use crate::{
     message::{Message, RpcId, Verdict, hint::HintMessage, ring::RingMessage},
-    node::fixture::{Bench, node, record, settled},
+    node::fixture::{Fixture, node, record, settled},
     runtime::api::Surroundings,
     versions::{
         Clock,
@@ -20,44 +20,44 @@ use crate::{
 };
 
 /// A node that keeps a hint for a replica of a key, and that replica.
-fn keeper(key: &str) -> (Bench, NodeId) {
-    let mut bench = Bench::new(5);
-    let place = bench.place(key);
-    let owner = bench.node.shared.cluster.owners(&place)[0];
+fn keeper(key: &str) -> (Fixture, NodeId) {
+    let mut fixture = Fixture::new(5);
+    let place = fixture.place(key);
+    let owner = fixture.node.shared.cluster.owners(&place)[0];
     let body = HintMessage::Store {
-        epoch: bench.node.view().config().epoch,
-        record: bench.record(key, "kept"),
+        epoch: fixture.node.view().config().epoch,
+        record: fixture.record(key, "kept"),
         key: place,
         owner,
         generation: 0,
     };
     let id = RpcId(1);
-    bench.hear(2, Message::Hint { id, body });
-    let stored = bench.take(|message| match message {
+    fixture.hear(2, Message::Hint { id, body });
+    let stored = fixture.take(|message| match message {
         Message::Replicated { verdict, .. } => Some(verdict.clone()),
         _ => None,
     });
     assert_eq!(stored, [(node(2), Verdict::Durable)]);
-    (bench, owner)
+    (fixture, owner)
 }
 
 /// Waits until the hint is delivered, and answers that the owner has seen so much of the key.
-fn deliver(bench: &mut Bench, clock: &Clock) -> Vec<NodeId> {
+fn deliver(fixture: &mut Fixture, clock: &Clock) -> Vec<NodeId> {
     let mut attempts = (0..1_000).map(|_| {
-        bench.pass(10);
-        deliveries(bench)
+        fixture.pass(10);
+        deliveries(fixture)
     });
     let delivered = attempts.find(|sent| !sent.is_empty());
     let delivered = delivered.expect("a hint is due within seconds");
     for delivery in &delivered {
-        receipt(bench, *delivery, clock.clone());
+        receipt(fixture, *delivery, clock.clone());
     }
     delivered.into_iter().map(|(to, _)| to).collect()
 }
 
 /// Takes the deliveries that the node has sent.
-fn deliveries(bench: &mut Bench) -> Vec<(NodeId, RpcId)> {
-    bench.take(|message| match message {
+fn deliveries(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
+    fixture.take(|message| match message {
         Message::Hint {
             id,
             body: HintMessage::Deliver { .. },
@@ -67,10 +67,10 @@ fn deliveries(bench: &mut Bench) -> Vec<(NodeId, RpcId)> {
 }
 
 /// The receiver of a delivery has this much of the key on disk.
-fn receipt(bench: &mut Bench, (from, id): (NodeId, RpcId), clock: Clock) {
+fn receipt(fixture: &mut Fixture, (from, id): (NodeId, RpcId), clock: Clock) {
     let verdict = Verdict::Durable;
     let body = HintMessage::Delivered { verdict, clock };
-    bench.answer(from, Message::Hint { id, body });
+    fixture.answer(from, Message::Hint { id, body });
 }
 
 /// The clock of the hint that [`keeper`] has.
@@ -79,8 +79,8 @@ fn clock() -> Clock {
     kept.clock().clone()
 }
 
-fn held(bench: &Bench) -> usize {
-    bench
+fn held(fixture: &Fixture) -> usize {
+    fixture
         .node
         .view()
         .hints_held()
@@ -90,136 +90,136 @@ fn held(bench: &Bench) -> usize {
 
 #[test]
 fn a_hint_is_deleted_when_its_owner_has_it_on_disk() {
-    let key = Bench::new(5).key(false);
-    let (mut bench, owner) = keeper(&key);
-    assert_eq!(held(&bench), 1);
-    let to = deliver(&mut bench, &clock());
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, owner) = keeper(&key);
+    assert_eq!(held(&fixture), 1);
+    let to = deliver(&mut fixture, &clock());
     assert_eq!(to, [owner]);
-    assert_eq!(held(&bench), 0);
+    assert_eq!(held(&fixture), 0);
 }
 
 #[test]
 fn a_receipt_that_does_not_cover_the_hint_proves_nothing() {
-    let key = Bench::new(5).key(false);
-    let (mut bench, _) = keeper(&key);
-    deliver(&mut bench, &Clock::new());
-    assert_eq!(held(&bench), 1, "it is delivered again");
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, _) = keeper(&key);
+    deliver(&mut fixture, &Clock::new());
+    assert_eq!(held(&fixture), 1, "it is delivered again");
 }
 
 #[test]
 fn a_node_keeps_no_hint_for_itself() {
-    let mut bench = Bench::new(5);
-    let key = bench.key(true);
-    let place = bench.place(&key);
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(true);
+    let place = fixture.place(&key);
     let body = HintMessage::Store {
-        epoch: bench.node.view().config().epoch,
-        record: bench.record(&key, "kept"),
+        epoch: fixture.node.view().config().epoch,
+        record: fixture.record(&key, "kept"),
         key: place,
         owner: node(1),
         generation: 0,
     };
-    bench.hear(2, Message::Hint { id: RpcId(1), body });
-    assert_eq!(held(&bench), 0);
+    fixture.hear(2, Message::Hint { id: RpcId(1), body });
+    assert_eq!(held(&fixture), 0);
 }
 
 #[test]
 fn a_hint_that_has_changed_since_it_was_sent_stays() {
-    let key = Bench::new(5).key(false);
-    let (mut bench, owner) = keeper(&key);
-    bench.pass(500);
-    let sent = deliveries(&mut bench)[0];
-    let place = bench.place(&key);
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, owner) = keeper(&key);
+    fixture.pass(500);
+    let sent = deliveries(&mut fixture)[0];
+    let place = fixture.place(&key);
     let newer = put(None, &mut minter(8), 8, &[], Some("newer"));
     let body = HintMessage::Store {
-        epoch: bench.config().epoch,
+        epoch: fixture.config().epoch,
         record: record(&place, newer),
         key: place,
         owner,
         generation: 0,
     };
-    bench.hear(2, Message::Hint { id: RpcId(2), body });
-    receipt(&mut bench, sent, clock());
-    assert_eq!(held(&bench), 1, "its owner lacks the newer version");
+    fixture.hear(2, Message::Hint { id: RpcId(2), body });
+    receipt(&mut fixture, sent, clock());
+    assert_eq!(held(&fixture), 1, "its owner lacks the newer version");
 }
 
 #[test]
 fn a_silent_owner_is_tried_less_and_less() {
-    let key = Bench::new(5).key(false);
-    let (mut bench, _) = keeper(&key);
-    let attempts = |bench: &mut Bench| {
-        bench.pass(60_000);
-        let sent = deliveries(bench).into_iter();
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, _) = keeper(&key);
+    let attempts = |fixture: &mut Fixture| {
+        fixture.pass(60_000);
+        let sent = deliveries(fixture).into_iter();
         sent.map(|(_, id)| id).collect::<BTreeSet<_>>().len()
     };
-    let (first, second) = (attempts(&mut bench), attempts(&mut bench));
+    let (first, second) = (attempts(&mut fixture), attempts(&mut fixture));
     assert!(second > 0 && second < first, "{first}, then {second}");
 }
 
 #[test]
 fn a_hint_waits_until_its_owner_is_up() {
-    let key = Bench::new(5).key(false);
-    let (mut bench, owner) = keeper(&key);
-    bench.stop(owner);
-    deliveries(&mut bench);
-    bench.pass(30_000);
-    assert_eq!(deliveries(&mut bench), []);
-    bench.start_all();
-    bench.pass(1_000);
-    assert_eq!(deliveries(&mut bench)[0].0, owner, "it is not late");
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, owner) = keeper(&key);
+    fixture.stop(owner);
+    deliveries(&mut fixture);
+    fixture.pass(30_000);
+    assert_eq!(deliveries(&mut fixture), []);
+    fixture.start_all();
+    fixture.pass(1_000);
+    assert_eq!(deliveries(&mut fixture)[0].0, owner, "it is not late");
 }
 
 #[test]
 fn hints_are_delivered_after_a_restart_without_any_traffic() {
-    let key = Bench::new(5).key(false);
-    let (mut bench, owner) = keeper(&key);
-    bench.restart();
-    assert_eq!(deliver(&mut bench, &clock()), [owner]);
-    assert_eq!(held(&bench), 0);
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, owner) = keeper(&key);
+    fixture.restart();
+    assert_eq!(deliver(&mut fixture, &clock()), [owner]);
+    assert_eq!(held(&fixture), 0);
 }
 
 #[test]
 fn a_hint_for_a_node_that_has_left_goes_to_all_owners() {
-    let mut bench = Bench::new(5);
-    let after = settled(&bench.config(), &[1, 2, 3, 4]);
+    let mut fixture = Fixture::new(5);
+    let after = settled(&fixture.config(), &[1, 2, 3, 4]);
     let owners = |token| {
         after
             .ring
             .owners(Token::new(token), Placement::new(3))
             .to_vec()
     };
-    let key = bench.key_with(|address, before| {
+    let key = fixture.key_with(|address, before| {
         before[0] == node(5) && !owners(address.token).contains(&node(1))
     });
-    let expected = owners(bench.place(&key).token);
-    (bench, _) = keeper(&key);
-    bench.adopt(&after);
-    bench.pass(1_000);
-    let mut sent: BTreeMap<NodeId, RpcId> = deliveries(&mut bench).into_iter().collect();
+    let expected = owners(fixture.place(&key).token);
+    (fixture, _) = keeper(&key);
+    fixture.adopt(&after);
+    fixture.pass(1_000);
+    let mut sent: BTreeMap<NodeId, RpcId> = deliveries(&mut fixture).into_iter().collect();
     sent.remove(&node(5));
     let to: BTreeSet<NodeId> = sent.keys().copied().collect();
     assert_eq!(to, expected.into_iter().collect());
     let last = sent.pop_last().expect("there are three");
     for delivery in sent {
-        receipt(&mut bench, delivery, clock());
+        receipt(&mut fixture, delivery, clock());
     }
-    assert_eq!(held(&bench), 1, "one owner may lack it");
-    receipt(&mut bench, last, clock());
-    assert_eq!(held(&bench), 0);
+    assert_eq!(held(&fixture), 1, "one owner may lack it");
+    receipt(&mut fixture, last, clock());
+    assert_eq!(held(&fixture), 0);
 }
 
 #[test]
 fn the_owner_confirms_what_it_has_on_disk() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let place = bench.place(&key);
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let place = fixture.place(&key);
     let body = HintMessage::Deliver {
-        epoch: bench.config().epoch,
+        epoch: fixture.config().epoch,
         key: place,
-        record: bench.record(&key, "kept"),
+        record: fixture.record(&key, "kept"),
         generation: 0,
     };
-    let receipts = |bench: &mut Bench| {
-        bench.take(|message| match message {
+    let receipts = |fixture: &mut Fixture| {
+        fixture.take(|message| match message {
             Message::Hint {
                 body: HintMessage::Delivered { verdict, clock },
                 ..
@@ -227,24 +227,24 @@ fn the_owner_confirms_what_it_has_on_disk() {
             _ => None,
         })
     };
-    bench.hold_disk();
-    bench.hear(2, Message::Hint { id: RpcId(1), body });
-    assert_eq!(receipts(&mut bench), []);
-    bench.release_disk();
+    fixture.hold_disk();
+    fixture.hear(2, Message::Hint { id: RpcId(1), body });
+    assert_eq!(receipts(&mut fixture), []);
+    fixture.release_disk();
     assert_eq!(
-        receipts(&mut bench),
+        receipts(&mut fixture),
         [(node(2), (Verdict::Durable, clock()))]
     );
 }
 
 #[test]
 fn a_reader_gets_all_hints_of_a_key() {
-    let key = Bench::new(5).key(false);
-    let (mut bench, owner) = keeper(&key);
-    let place = bench.place(&key);
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, owner) = keeper(&key);
+    let place = fixture.place(&key);
     let body = HintMessage::Ask { key: place };
-    bench.hear(3, Message::Hint { id: RpcId(1), body });
-    let told = bench.take(|message| match message {
+    fixture.hear(3, Message::Hint { id: RpcId(1), body });
+    let told = fixture.take(|message| match message {
         Message::Hint {
             body: HintMessage::Held {
                 complete, hints, ..
@@ -253,40 +253,40 @@ fn a_reader_gets_all_hints_of_a_key() {
         } => Some((*complete, hints.clone())),
         _ => None,
     });
-    let kept = bench.record(&key, "kept");
+    let kept = fixture.record(&key, "kept");
     assert_eq!(told, [(node(3), (true, vec![(owner, kept)]))]);
 }
 
 #[test]
 fn without_disk_space_a_node_keeps_only_deletes_for_others() {
-    let mut bench = Bench::new(5);
-    let key = bench.key(false);
-    bench.node.handle_surroundings(Surroundings {
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(false);
+    fixture.node.handle_surroundings(Surroundings {
         disk_low: true,
         ..Surroundings::default()
     });
     for (value, expected) in [(Some("value"), 0), (None, 1)] {
-        let place = bench.place(&key);
+        let place = fixture.place(&key);
         let version = put(None, &mut minter(9), 9, &[], value);
         let body = HintMessage::Store {
-            epoch: bench.config().epoch,
+            epoch: fixture.config().epoch,
             record: record(&place, version),
             key: place,
             owner: node(3),
             generation: 0,
         };
-        bench.hear(2, Message::Hint { id: RpcId(1), body });
-        assert_eq!(held(&bench), expected);
+        fixture.hear(2, Message::Hint { id: RpcId(1), body });
+        assert_eq!(held(&fixture), expected);
     }
 }
 
 #[test]
 fn a_node_that_has_left_the_ring_is_not_clean_while_it_keeps_a_hint() {
-    let says_clean = |mut bench: Bench| {
-        bench.adopt(&settled(&bench.config(), &[2, 3, 4, 5]));
-        bench.take(|_| Some(()));
-        bench.pass(10_000);
-        let reports = bench.take(|message| match message {
+    let says_clean = |mut fixture: Fixture| {
+        fixture.adopt(&settled(&fixture.config(), &[2, 3, 4, 5]));
+        fixture.take(|_| Some(()));
+        fixture.pass(10_000);
+        let reports = fixture.take(|message| match message {
             Message::Ring {
                 message: RingMessage::Beat(progress),
                 ..
@@ -295,6 +295,6 @@ fn a_node_that_has_left_the_ring_is_not_clean_while_it_keeps_a_hint() {
         });
         reports.iter().any(|(_, clean)| *clean)
     };
-    assert!(says_clean(Bench::new(5)));
-    assert!(!says_clean(keeper(&Bench::new(5).key(false)).0));
+    assert!(says_clean(Fixture::new(5)));
+    assert!(!says_clean(keeper(&Fixture::new(5).key(false)).0));
 }

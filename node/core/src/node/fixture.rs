@@ -64,7 +64,7 @@ const START: Moment = Moment {
 };
 
 /// The node `n1` of a ring of several.
-pub(crate) struct Bench {
+pub(crate) struct Fixture {
     pub(crate) node: Node,
     pub(crate) now: Moment,
     members: usize,
@@ -109,7 +109,7 @@ fn options(members: usize) -> Options {
         ring: Arc::new(ring),
         stored_ring: StoredRing::default(),
         cluster: 1,
-        cluster_name: "bench".to_owned(),
+        cluster_name: "test".to_owned(),
         context_key: ContextKey::new([1; 32]),
         identity: Identity {
             cluster: 1,
@@ -169,7 +169,7 @@ pub(crate) fn moving(config: &ClusterConfig, members: &[usize]) -> ClusterConfig
     config.moving(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY)
 }
 
-impl Bench {
+impl Fixture {
     /// A node that its peers have registered.
     pub(crate) fn new(members: usize) -> Self {
         Self::with(members, Some(Opinion::Welcome))
@@ -178,7 +178,7 @@ impl Bench {
     pub(crate) fn with(members: usize, opinion: Option<Opinion>) -> Self {
         let options = options(members);
         let identity = options.identity.to_write();
-        let mut bench = Self {
+        let mut fixture = Self {
             node: Node::new(options, START).expect("there is no stored catalogue"),
             now: START,
             members,
@@ -195,15 +195,15 @@ impl Bench {
             peers_epoch: RingEpoch::FIRST,
             opinion,
         };
-        bench.write(vec![identity]);
-        bench.settle();
-        bench.pass(500);
+        fixture.write(vec![identity]);
+        fixture.settle();
+        fixture.pass(500);
         if opinion == Some(Opinion::Welcome) && members > 1 {
-            bench.name_directories();
+            fixture.name_directories();
         }
-        bench.sent.clear();
-        bench.events.clear();
-        bench
+        fixture.sent.clear();
+        fixture.events.clear();
+        fixture
     }
 
     /// The members agree on their data directories, as they do soon after a cluster was founded.

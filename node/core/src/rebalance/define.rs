@@ -93,8 +93,8 @@ impl CatalogueOp {
         Flow::Over
     }
 
-    /// Handles an adopted configuration. True if ours was chosen. The same buckets do not prove that:
-    /// another node may have made the same change.
+    /// Returns true if the adopted configuration shows that this operation's proposal was chosen.
+    /// Equal buckets do not prove that: another node may have made the same change.
     pub(crate) fn decided(&mut self, cx: &mut Cx<'_>, adopted: &ClusterConfig) -> bool {
         let ChangeState::Proposed { config, info } = &self.state else {
             return false;
@@ -104,7 +104,7 @@ impl CatalogueOp {
         } else if adopted.epoch.get() == config.epoch.get() + 1 {
             adopted.previous == config.hash()
         } else {
-            // One that is later still does not show what was chosen in our epoch.
+            // A configuration two or more epochs later does not show what was chosen in our epoch.
             return false;
         };
         if ours {
@@ -142,7 +142,7 @@ impl CatalogueOp {
         *again = cx.now.mono + cx.limits.replica_limit_max / 2;
     }
 
-    /// The chosen configuration is on this node's disk.
+    /// Counts this node as having confirmed the chosen configuration.
     pub(crate) fn stored_here(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.stored(cx.cluster.me);
         self.check(cx)
@@ -238,7 +238,7 @@ impl Operation for CatalogueOp {
         if let ChangeState::Spreading { again, stored, .. } = &self.state
             && *again <= cx.now.mono
         {
-            // The configuration may have been lost, or the request for it.
+            // Send the configuration again. It may have been lost, or the peer's request for it.
             for node in unconfirmed(cx, stored) {
                 cx.send_config(node);
             }

@@ -36,7 +36,8 @@ pub(crate) enum Purpose {
     Listing,
     /// To send a range of records to its new owner.
     Transfer,
-    /// To find out which records of a transfer this node already holds.
+    /// To find out which records of a transfer this node already holds, so that the source can skip
+    /// them.
     Comparison(OpKey),
     /// To find records of other owners.
     Cleanup,

@@ -158,14 +158,14 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::node::fixture::{Bench, address, node, record};
+    use crate::node::fixture::{Fixture, address, node, record};
 
     #[test]
     fn a_record_is_recovered_only_when_all_other_owners_have_promised() {
-        let mut bench = Bench::new(3);
-        bench.plant("lock", Bytes::from_static(b"rotten"));
-        bench.get("lock", 1);
-        let cx = &mut bench.node.shared.cx();
+        let mut fixture = Fixture::new(3);
+        fixture.plant("lock", Bytes::from_static(b"rotten"));
+        fixture.get("lock", 1);
+        let cx = &mut fixture.node.shared.cx();
         let (key, address) = (cx.out.op_key(), address(cx.cluster, "lock"));
         let record = record(&address, Container::new());
         let mut recover = RecoveryOp::start(cx, key, address).expect("the damage is known");

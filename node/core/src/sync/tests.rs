@@ -13,7 +13,7 @@ use crate::{
         Message, ReplicaState, RpcId,
         sync::{Differing, Holds, LeafKey, PARCEL_BYTES_MAX, TreeMessage, TreeReadiness},
     },
-    node::fixture::{Bench, node},
+    node::fixture::{Fixture, node},
     runtime::event::Event,
     storage::{
         RecordKey,
@@ -22,23 +22,23 @@ use crate::{
     versions::tests::sample::{minter, put},
 };
 
-fn questions(bench: &mut Bench) -> Vec<(NodeId, (RpcId, TreeMessage))> {
-    bench.take(|message| match message {
+fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
+    fixture.take(|message| match message {
         Message::Tree { id, body } => Some((*id, body.clone())),
         _ => None,
     })
 }
 
 /// `n2` answers the node's questions until the node asks to move records. `n2` has only this key.
-fn compare(bench: &mut Bench, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
+fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
     let leaf = has.map(|entry| leaf_of(entry.place.token));
     let sum = |prefix: Prefix| {
         let span = prefix.span();
         u64::from(leaf.is_some_and(|leaf| (span.first..span.end).contains(&leaf)))
     };
     for _ in 0..100 {
-        bench.pass(50);
-        for (from, (id, question)) in questions(bench) {
+        fixture.pass(50);
+        for (from, (id, question)) in questions(fixture) {
             let body = match question {
                 _ if from != node(2) => continue,
                 TreeMessage::Ask { branches, .. } => TreeMessage::Sums {
@@ -59,7 +59,7 @@ fn compare(bench: &mut Bench, has: Option<&LeafKey>, blind: bool) -> (RpcId, Tre
                 },
                 moves => return (id, moves),
             };
-            bench.answer(from, Message::Tree { id, body });
+            fixture.answer(from, Message::Tree { id, body });
         }
     }
     panic!("nothing is moved");
@@ -67,39 +67,39 @@ fn compare(bench: &mut Bench, has: Option<&LeafKey>, blind: bool) -> (RpcId, Tre
 
 #[test]
 fn a_replica_that_lacks_a_record_is_sent_it() {
-    let mut bench = Bench::new(3);
-    let put = bench.put("cart", |write| write.w = Some(1));
-    bench.written(put);
-    let (_, moves) = compare(&mut bench, None, false);
-    let record = bench.raw("cart").expect("it is stored");
-    let records = vec![(bench.place("cart"), record, 0)];
+    let mut fixture = Fixture::new(3);
+    let put = fixture.put("cart", |write| write.w = Some(1));
+    fixture.written(put);
+    let (_, moves) = compare(&mut fixture, None, false);
+    let record = fixture.raw("cart").expect("it is stored");
+    let records = vec![(fixture.place("cart"), record, 0)];
     assert_eq!(moves, TreeMessage::Push { records });
 }
 
 #[test]
 fn a_replica_that_cannot_list_a_key_is_asked_for_it() {
-    let mut bench = Bench::new(3);
-    bench.put("cart", |write| write.w = Some(1));
-    let (_, moves) = compare(&mut bench, None, true);
-    let places = vec![bench.place("cart")];
+    let mut fixture = Fixture::new(3);
+    fixture.put("cart", |write| write.w = Some(1));
+    let (_, moves) = compare(&mut fixture, None, true);
+    let places = vec![fixture.place("cart")];
     assert_eq!(moves, TreeMessage::Pull { places });
 }
 
 #[test]
 fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
-    let mut bench = Bench::new(3);
-    bench.put("cart", |write| write.w = Some(1));
-    let record = ReplicaState::Present(bench.raw("cart").expect("it is stored"));
+    let mut fixture = Fixture::new(3);
+    fixture.put("cart", |write| write.w = Some(1));
+    let record = ReplicaState::Present(fixture.raw("cart").expect("it is stored"));
     for _ in 0..20 {
-        let (id, moves) = compare(&mut bench, None, true);
+        let (id, moves) = compare(&mut fixture, None, true);
         let body = match moves {
             TreeMessage::Pull { .. } => TreeMessage::Pulled {
-                records: vec![(bench.place("cart"), record.clone(), 0)],
+                records: vec![(fixture.place("cart"), record.clone(), 0)],
             },
             _ => TreeMessage::Pushed { failed: 0 },
         };
-        bench.answer(node(2), Message::Tree { id, body });
-        let pairs = bench.node.view().pairs();
+        fixture.answer(node(2), Message::Tree { id, body });
+        let pairs = fixture.node.view().pairs();
         assert!(pairs.iter().all(|pair| pair.agreed_ms_ago.is_none()));
         if pairs
             .iter()
@@ -113,49 +113,49 @@ fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
 
 #[test]
 fn a_record_that_is_larger_than_a_parcel_travels_alone() {
-    let mut bench = Bench::new(3);
-    let record = bench.record("cart", &"x".repeat(PARCEL_BYTES_MAX));
-    bench.plant("cart", record.clone());
-    let places = vec![bench.place("cart")];
+    let mut fixture = Fixture::new(3);
+    let record = fixture.record("cart", &"x".repeat(PARCEL_BYTES_MAX));
+    fixture.plant("cart", record.clone());
+    let places = vec![fixture.place("cart")];
     let (id, body) = (RpcId(7), TreeMessage::Pull { places });
-    bench.hear(2, Message::Tree { id, body });
-    let records = vec![(bench.place("cart"), ReplicaState::Present(record), 0)];
+    fixture.hear(2, Message::Tree { id, body });
+    let records = vec![(fixture.place("cart"), ReplicaState::Present(record), 0)];
     let answer = (node(2), (id, TreeMessage::Pulled { records }));
-    assert!(questions(&mut bench).contains(&answer));
+    assert!(questions(&mut fixture).contains(&answer));
 }
 
 #[test]
 fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
-    let mut bench = Bench::new(3);
-    let written = bench.put("cart", |write| write.w = Some(1));
-    bench.written(written);
-    let place: RecordKey = bench.place("cart");
+    let mut fixture = Fixture::new(3);
+    let written = fixture.put("cart", |write| write.w = Some(1));
+    fixture.written(written);
+    let place: RecordKey = fixture.place("cart");
     let theirs = put(None, &mut minter(9), 9, &[], Some("theirs"));
     let clock = theirs.clock().clone();
     let entry = LeafKey {
         place: place.clone(),
         holds: Holds::Record { clock, hash: 1 },
     };
-    let (id, moves) = compare(&mut bench, Some(&entry), false);
+    let (id, moves) = compare(&mut fixture, Some(&entry), false);
     let places = vec![place.clone()];
     assert_eq!(moves, TreeMessage::Pull { places });
-    let record = ReplicaState::Present(bench.record("cart", "theirs"));
+    let record = ReplicaState::Present(fixture.record("cart", "theirs"));
     let records = vec![(place, record, 0)];
     let body = TreeMessage::Pulled { records };
-    bench.hear(2, Message::Tree { id, body });
-    let merged = bench.stored("cart").expect("it is stored");
+    fixture.hear(2, Message::Tree { id, body });
+    let merged = fixture.stored("cart").expect("it is stored");
     assert_eq!(merged.container.siblings().len(), 2);
 }
 
 #[test]
 fn a_scrub_finds_damage_before_anybody_reads_the_record() {
-    let mut bench = Bench::new(3);
-    bench.plant("cart", Bytes::from_static(b"rotten"));
-    bench.node.scrub(true);
-    bench.pass(2_000);
+    let mut fixture = Fixture::new(3);
+    fixture.plant("cart", Bytes::from_static(b"rotten"));
+    fixture.node.scrub(true);
+    fixture.pass(2_000);
     let found = |event: &Event| matches!(event, Event::Scrubbed { damaged: 1, .. });
-    assert!(bench.events.iter().any(found));
-    let recovery = bench.take(|message| match message {
+    assert!(fixture.events.iter().any(found));
+    let recovery = fixture.take(|message| match message {
         Message::Fetch { full_max: None, .. } => Some(()),
         _ => None,
     });
@@ -164,17 +164,17 @@ fn a_scrub_finds_damage_before_anybody_reads_the_record() {
 
 #[test]
 fn an_expired_value_leaves_a_tombstone_when_no_clock_shows_it_any_more() {
-    let mut bench = Bench::new(3);
-    let put = bench.put("session", |write| {
+    let mut fixture = Fixture::new(3);
+    let put = fixture.put("session", |write| {
         write.w = Some(1);
         write.ttl_ms = Some(1_000);
     });
-    bench.written(put);
+    fixture.written(put);
     for (ms, expected) in [(5_000, false), (10_000, true)] {
-        bench.pass(ms);
-        bench.node.scrub(true);
-        bench.pass(2_000);
-        let record = bench.stored("session").expect("its dot is still needed");
+        fixture.pass(ms);
+        fixture.node.scrub(true);
+        fixture.pass(2_000);
+        let record = fixture.stored("session").expect("its dot is still needed");
         assert_eq!(record.container.is_all_tombstones(), expected);
     }
 }

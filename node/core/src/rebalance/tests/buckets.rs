@@ -5,29 +5,29 @@ use quorate_wire::{BucketChange, BucketOptions, Response};
 use crate::{
     cluster::buckets::Catalogue,
     message::{Message, RpcId, ring::RingMessage},
-    node::fixture::{Bench, member, node},
+    node::fixture::{Fixture, member, node},
 };
 
 /// A node proposes to drop a bucket that another node has dropped already. Then it learns of the
 /// configuration that was agreed on so many epochs after that. Returns its answer.
 fn drop_what_is_dropped(later: usize) -> &'static str {
-    let mut bench = Bench::new(3);
-    let config = bench.config();
+    let mut fixture = Fixture::new(3);
+    let config = fixture.config();
     let mut catalogue = Catalogue::founding(3);
     let options = BucketOptions::default();
     catalogue.create(node(2), "carts", &options, 3).unwrap();
     let created = config.defining(catalogue.to_bytes().into(), "created".to_owned());
-    bench.adopt(&created);
-    let drop = bench.ask(BucketChange::Drop.of("carts").within(0));
-    assert!(bench.reply(drop).is_none(), "nobody has voted yet");
+    fixture.adopt(&created);
+    let drop = fixture.ask(BucketChange::Drop.of("carts").within(0));
+    assert!(fixture.reply(drop).is_none(), "nobody has voted yet");
     catalogue.drop_bucket("carts").unwrap();
     let mut newest = created.defining(catalogue.to_bytes().into(), "dropped".to_owned());
     for _ in 0..later {
         newest = newest.defining(catalogue.to_bytes().into(), "something else".to_owned());
     }
-    bench.adopt(&newest);
-    bench.pass(60_000);
-    bench.code(drop)
+    fixture.adopt(&newest);
+    fixture.pass(60_000);
+    fixture.code(drop)
 }
 
 #[test]
@@ -39,8 +39,8 @@ fn the_same_change_by_another_node_is_not_taken_for_ours() {
 
 /// The n of a new bucket in a ring of so many nodes.
 fn replicas_of_new(nodes: usize, n: Option<u8>) -> Result<u8, &'static str> {
-    let mut bench = Bench::new(nodes);
-    let create = bench.ask(
+    let mut fixture = Fixture::new(nodes);
+    let create = fixture.ask(
         BucketChange::Create(BucketOptions {
             n,
             ..BucketOptions::default()
@@ -48,7 +48,7 @@ fn replicas_of_new(nodes: usize, n: Option<u8>) -> Result<u8, &'static str> {
         .of("carts")
         .within(0),
     );
-    match bench.reply(create) {
+    match fixture.reply(create) {
         Some(Response::Bucket(bucket)) => Ok(bucket.n),
         Some(Response::Error(error)) => Err(error.code.as_str()),
         other => panic!("{other:?}"),
@@ -65,15 +65,15 @@ fn a_bucket_may_have_more_replicas_than_the_ring_has_nodes() {
 
 #[test]
 fn a_change_waits_for_a_live_node_outside_the_ring() {
-    let mut bench = Bench::new(1);
-    let shared = &mut bench.node.shared;
+    let mut fixture = Fixture::new(1);
+    let shared = &mut fixture.node.shared;
     shared.cluster.add_peer(&mut shared.out, member(2));
-    let create = bench.ask(
+    let create = fixture.ask(
         BucketChange::Create(BucketOptions::default())
             .of("carts")
             .within(0),
     );
-    let confirms = bench.take(|message| {
+    let confirms = fixture.take(|message| {
         let Message::Ring {
             id,
             message: RingMessage::Confirm { epoch },
@@ -86,36 +86,39 @@ fn a_change_waits_for_a_live_node_outside_the_ring() {
     let [(to, (id, epoch))] = confirms[..] else {
         panic!("{confirms:?}");
     };
-    assert_eq!((to, epoch), (node(2), bench.config().epoch));
-    assert!(bench.reply(create).is_none(), "n2 does not know the bucket");
+    assert_eq!((to, epoch), (node(2), fixture.config().epoch));
+    assert!(
+        fixture.reply(create).is_none(),
+        "n2 does not know the bucket"
+    );
     let message = RingMessage::Confirmed;
-    bench.hear(2, Message::Ring { id, message });
-    assert!(matches!(bench.reply(create), Some(Response::Bucket(_))));
+    fixture.hear(2, Message::Ring { id, message });
+    assert!(matches!(fixture.reply(create), Some(Response::Bucket(_))));
 }
 
 #[test]
 fn a_node_confirms_a_change_only_once_it_knows_the_bucket() {
-    let mut bench = Bench::new(3);
+    let mut fixture = Fixture::new(3);
     let mut catalogue = Catalogue::founding(3);
     catalogue
         .create(node(2), "carts", &BucketOptions::default(), 3)
         .unwrap();
-    let config = bench
+    let config = fixture
         .config()
         .defining(catalogue.to_bytes().into(), String::new());
     let id = RpcId(7);
     let ring = |message| Message::Ring { id, message };
-    bench.hear(
+    fixture.hear(
         2,
         ring(RingMessage::Confirm {
             epoch: config.epoch,
         }),
     );
-    bench.hold_disk();
-    bench.adopt(&config);
+    fixture.hold_disk();
+    fixture.adopt(&config);
     let confirmed = (node(2), ring(RingMessage::Confirmed));
-    assert!(!bench.sent.contains(&confirmed));
-    bench.release_disk();
-    assert!(bench.sent.contains(&confirmed));
-    assert_eq!(bench.node.view().buckets(), catalogue.list());
+    assert!(!fixture.sent.contains(&confirmed));
+    fixture.release_disk();
+    assert!(fixture.sent.contains(&confirmed));
+    assert_eq!(fixture.node.view().buckets(), catalogue.list());
 }

@@ -15,21 +15,21 @@ use crate::{
 };
 
 /// Another node sends a copy that it has planned under this epoch.
-fn copy(bench: &mut Bench, key: &str, epoch: RingEpoch) {
-    let place = bench.place(key);
+fn copy(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
+    let place = fixture.place(key);
     let copy = Message::Replicate {
         id: RpcId(1),
         epoch,
         key: place,
-        record: bench.record(key, "value"),
+        record: fixture.record(key, "value"),
         generation: 0,
     };
-    bench.hear(2, copy);
+    fixture.hear(2, copy);
 }
 
 /// Whether the copy was acknowledged, or refused because of its epoch. None without an answer.
-fn acknowledged(bench: &mut Bench) -> Option<bool> {
-    let answers = bench.take(|message| match message {
+fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
+    let answers = fixture.take(|message| match message {
         Message::Replicated {
             verdict: Verdict::Durable,
             ..
@@ -44,8 +44,8 @@ fn acknowledged(bench: &mut Bench) -> Option<bool> {
 }
 
 /// A key whose owners change with this configuration, or do not. `n1` is an owner before.
-fn key(bench: &Bench, config: &ClusterConfig, moves: bool) -> String {
-    bench.key_with(|address, owners| {
+fn key(fixture: &Fixture, config: &ClusterConfig, moves: bool) -> String {
+    fixture.key_with(|address, owners| {
         owners.contains(&node(1)) && config.moved(Token::new(address.token)) == moves
     })
 }
@@ -53,12 +53,12 @@ fn key(bench: &Bench, config: &ClusterConfig, moves: bool) -> String {
 #[test]
 fn a_new_owner_pulls_from_every_old_owner_that_is_not_dead() {
     for dead in [None, Some(node(5))] {
-        let mut bench = Bench::new(5);
-        let before = bench.config().ring;
-        let mut without = moving(&bench.config(), &[1, 2, 3, 4]);
+        let mut fixture = Fixture::new(5);
+        let before = fixture.config().ring;
+        let mut without = moving(&fixture.config(), &[1, 2, 3, 4]);
         without.dead.extend(dead);
-        bench.adopt(&without);
-        let pulled = bench.transfer(&[]);
+        fixture.adopt(&without);
+        let pulled = fixture.transfer(&[]);
         assert!(!pulled.is_empty());
         for (_, tokens) in &pulled {
             let same = pulled.iter().filter(|(_, other)| other == tokens);
@@ -76,8 +76,8 @@ fn a_new_owner_pulls_from_every_old_owner_that_is_not_dead() {
 /// The id of a request for a page, its first token, and the hashes of what the node already holds.
 type Pulled = (RpcId, u64, Vec<u64>);
 
-fn pulls(bench: &mut Bench) -> Vec<(NodeId, Pulled)> {
-    bench.take(|message| match message {
+fn pulls(fixture: &mut Fixture) -> Vec<(NodeId, Pulled)> {
+    fixture.take(|message| match message {
         Message::Ring {
             id,
             message: RingMessage::Pull(PullRequest { first, held, .. }),
@@ -88,9 +88,9 @@ fn pulls(bench: &mut Bench) -> Vec<(NodeId, Pulled)> {
 
 #[test]
 fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
-    let mut bench = Bench::new(5);
-    let config = moving(&bench.config(), &[1, 2, 3, 4]);
-    let key = bench.key_with(|address, owners| {
+    let mut fixture = Fixture::new(5);
+    let config = moving(&fixture.config(), &[1, 2, 3, 4]);
+    let key = fixture.key_with(|address, owners| {
         let token = Token::new(address.token);
         !owners.contains(&node(1))
             && config
@@ -98,17 +98,17 @@ fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
                 .owners(token, Placement::new(3))
                 .contains(&node(1))
     });
-    let place = bench.place(&key);
+    let place = fixture.place(&key);
     let item = Item {
         key: place,
-        record: bench.record(&key, "value"),
+        record: fixture.record(&key, "value"),
         generation: 0,
     };
-    bench.adopt(&config);
+    fixture.adopt(&config);
     let mut sent = 0;
     let mut known = Vec::new();
     while sent < 3 {
-        for (from, (id, first, held)) in pulls(&mut bench) {
+        for (from, (id, first, held)) in pulls(&mut fixture) {
             let tokens = config
                 .ring
                 .partitions()
@@ -130,40 +130,40 @@ fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
                 share: 0,
                 generations: Vec::new(),
             };
-            bench.answer(from, Message::Ring { id, message });
+            fixture.answer(from, Message::Ring { id, message });
         }
-        bench.pass(300);
+        fixture.pass(300);
     }
     assert_eq!(known, [0, 1, 1]);
 }
 
 #[test]
 fn an_old_owner_leaves_out_what_the_new_one_holds() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let put = bench.put(&key, |write| write.w = Some(1));
-    bench.written(put);
-    let place = bench.place(&key);
-    let record = bench.raw(&key).expect("it is stored");
-    let mut hasher = Hasher::new(&bench.node.shared.cluster.context_key, node(9));
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    fixture.written(put);
+    let place = fixture.place(&key);
+    let record = fixture.raw(&key).expect("it is stored");
+    let mut hasher = Hasher::new(&fixture.node.shared.cluster.context_key, node(9));
     let store_key = place.store_key();
     let hash = hasher.stored(&store_key, &record);
     for (held, expected) in [(vec![hash ^ 1], 1), (vec![hash], 0)] {
         let message = RingMessage::Pull(PullRequest {
-            epoch: bench.config().epoch,
+            epoch: fixture.config().epoch,
             after: Bytes::new(),
             first: 0,
             last: u64::MAX,
             held,
         });
-        bench.hear(
+        fixture.hear(
             2,
             Message::Ring {
                 id: RpcId(1),
                 message,
             },
         );
-        let pages = bench.take(|message| match message {
+        let pages = fixture.take(|message| match message {
             Message::Ring {
                 message: RingMessage::Page { items, .. },
                 ..
@@ -176,120 +176,120 @@ fn an_old_owner_leaves_out_what_the_new_one_holds() {
 
 #[test]
 fn reads_follow_when_every_member_has_its_data() {
-    let mut bench = Bench::new(3);
-    bench.adopt(&moving(&bench.config(), &[1, 2, 3, 4]));
-    bench.transfer(&[]);
+    let mut fixture = Fixture::new(3);
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.transfer(&[]);
     for from in 2..=4 {
-        report(&mut bench, from, |progress| {
+        report(&mut fixture, from, |progress| {
             progress.total = 8;
             progress.done = if from == 4 { 7 } else { 8 };
         });
     }
-    bench.pass(5_000);
-    let ballots = |bench: &mut Bench| {
-        let said = said(bench);
+    fixture.pass(5_000);
+    let ballots = |fixture: &mut Fixture| {
+        let said = said(fixture);
         let ballots = said.iter();
         ballots
             .filter(|(_, message)| matches!(message, RingMessage::Prepare { .. }))
             .count()
     };
-    assert_eq!(ballots(&mut bench), 0, "n4 would answer reads without it");
-    report(&mut bench, 4, |_| {});
-    bench.pass(5_000);
-    assert_ne!(ballots(&mut bench), 0);
+    assert_eq!(ballots(&mut fixture), 0, "n4 would answer reads without it");
+    report(&mut fixture, 4, |_| {});
+    fixture.pass(5_000);
+    assert_ne!(ballots(&mut fixture), 0);
 }
 
 #[test]
 fn a_copy_that_was_planned_before_a_change_is_refused_where_data_moves() {
-    let mut bench = Bench::new(5);
-    let config = moving(&bench.config(), &[1, 2, 3, 4]);
-    let before = bench.config().epoch;
+    let mut fixture = Fixture::new(5);
+    let config = moving(&fixture.config(), &[1, 2, 3, 4]);
+    let before = fixture.config().epoch;
     for moves in [true, false] {
-        let key = key(&bench, &config, moves);
-        bench.adopt(&config);
-        copy(&mut bench, &key, before);
-        assert_eq!(acknowledged(&mut bench), Some(!moves));
+        let key = key(&fixture, &config, moves);
+        fixture.adopt(&config);
+        copy(&mut fixture, &key, before);
+        assert_eq!(acknowledged(&mut fixture), Some(!moves));
     }
 }
 
 #[test]
 fn a_copy_that_a_change_has_overtaken_is_not_acknowledged() {
-    let mut bench = Bench::new(5);
-    let config = moving(&bench.config(), &[1, 2, 3, 4]);
-    let key = key(&bench, &config, true);
-    bench.hold_disk();
-    bench.adopt(&config);
-    let before = bench.config().epoch;
-    copy(&mut bench, &key, before);
-    bench.release_disk();
-    assert_eq!(acknowledged(&mut bench), Some(false));
+    let mut fixture = Fixture::new(5);
+    let config = moving(&fixture.config(), &[1, 2, 3, 4]);
+    let key = key(&fixture, &config, true);
+    fixture.hold_disk();
+    fixture.adopt(&config);
+    let before = fixture.config().epoch;
+    copy(&mut fixture, &key, before);
+    fixture.release_disk();
+    assert_eq!(acknowledged(&mut fixture), Some(false));
 }
 
 #[test]
 fn a_message_from_a_later_configuration_waits_until_that_is_known() {
-    let mut bench = Bench::new(3);
-    let config = moving(&bench.config(), &[1, 2, 3, 4]);
-    let key = bench.key(true);
-    copy(&mut bench, &key, config.epoch);
-    assert_eq!(acknowledged(&mut bench), None);
-    assert_eq!(said(&mut bench), [(node(2), RingMessage::Want)]);
-    bench.adopt(&config);
-    assert_eq!(acknowledged(&mut bench), Some(true));
+    let mut fixture = Fixture::new(3);
+    let config = moving(&fixture.config(), &[1, 2, 3, 4]);
+    let key = fixture.key(true);
+    copy(&mut fixture, &key, config.epoch);
+    assert_eq!(acknowledged(&mut fixture), None);
+    assert_eq!(said(&mut fixture), [(node(2), RingMessage::Want)]);
+    fixture.adopt(&config);
+    assert_eq!(acknowledged(&mut fixture), Some(true));
 }
 
 /// A node that has just ceased to own the key that it holds.
-fn former_owner() -> (Bench, String) {
-    let mut bench = Bench::new(3);
-    let config = settled(&bench.config(), &[1, 2, 3, 4]);
-    let key = bench.key_with(|address, _| {
+fn former_owner() -> (Fixture, String) {
+    let mut fixture = Fixture::new(3);
+    let config = settled(&fixture.config(), &[1, 2, 3, 4]);
+    let key = fixture.key_with(|address, _| {
         let owners = config
             .ring
             .owners(Token::new(address.token), Placement::new(3));
         !owners.contains(&node(1))
     });
-    let put = bench.put(&key, |write| write.w = Some(1));
-    bench.written(put);
-    bench.copies();
-    bench.adopt(&config);
-    (bench, key)
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    fixture.written(put);
+    fixture.copies();
+    fixture.adopt(&config);
+    (fixture, key)
 }
 
 #[test]
 fn a_cleanup_does_not_wait_for_a_record_of_an_old_generation() {
-    let (mut bench, _) = former_owner();
-    let (owner, id) = bench.copies()[0];
+    let (mut fixture, _) = former_owner();
+    let (owner, id) = fixture.copies()[0];
     let verdict = Verdict::Overloaded(Limit::WriteGeneration);
-    bench.answer(owner, Message::Replicated { id, verdict });
-    bench.pass(3_000);
+    fixture.answer(owner, Message::Replicated { id, verdict });
+    fixture.pass(3_000);
     assert!(
-        bench.copies().iter().any(|(_, new)| *new != id),
+        fixture.copies().iter().any(|(_, new)| *new != id),
         "it is read again"
     );
 }
 
 #[test]
 fn a_former_owner_deletes_a_record_when_all_owners_have_it() {
-    let (mut bench, key) = former_owner();
-    let mut pushed = bench.copies();
+    let (mut fixture, key) = former_owner();
+    let mut pushed = fixture.copies();
     assert_eq!(pushed.len(), 3);
     let last = pushed.pop().expect("there are three");
     for (to, id) in pushed {
-        bench.durable(to, id);
+        fixture.durable(to, id);
     }
-    assert!(bench.stored(&key).is_some(), "one owner may lack it");
-    bench.durable(last.0, last.1);
-    assert!(bench.stored(&key).is_none());
+    assert!(fixture.stored(&key).is_some(), "one owner may lack it");
+    fixture.durable(last.0, last.1);
+    assert!(fixture.stored(&key).is_none());
 }
 
 #[test]
 fn a_change_can_be_taken_back_until_reads_follow_it() {
-    let mut bench = Bench::new(3);
-    let config = moving(&bench.config(), &[1, 2, 3, 4]);
-    bench.adopt(&config);
-    let abort = |bench: &mut Bench| bench.ring(RingRequest::Abort);
-    let taken_back = abort(&mut bench);
-    assert!(bench.reply(taken_back).is_none(), "it is being agreed on");
-    bench.adopt(&config.switched(|_| NodeUuid::ANY));
-    let late = abort(&mut bench);
-    assert_eq!(bench.code(late), "conflict");
+    let mut fixture = Fixture::new(3);
+    let config = moving(&fixture.config(), &[1, 2, 3, 4]);
+    fixture.adopt(&config);
+    let abort = |fixture: &mut Fixture| fixture.ring(RingRequest::Abort);
+    let taken_back = abort(&mut fixture);
+    assert!(fixture.reply(taken_back).is_none(), "it is being agreed on");
+    fixture.adopt(&config.switched(|_| NodeUuid::ANY));
+    let late = abort(&mut fixture);
+    assert_eq!(fixture.code(late), "conflict");
 }

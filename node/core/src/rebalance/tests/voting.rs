@@ -14,9 +14,9 @@ fn ballot(round: u64) -> Ballot {
 }
 
 /// Another member sends a message of a ballot; the node's vote, if it votes.
-fn vote(bench: &mut Bench, from: usize, message: RingMessage) -> Option<Vote> {
-    tell(bench, from, message);
-    let mut votes = said(bench).into_iter();
+fn vote(fixture: &mut Fixture, from: usize, message: RingMessage) -> Option<Vote> {
+    tell(fixture, from, message);
+    let mut votes = said(fixture).into_iter();
     votes.find_map(|(_, message)| match message {
         RingMessage::Voted { vote, .. } => Some(vote),
         _ => None,
@@ -24,31 +24,31 @@ fn vote(bench: &mut Bench, from: usize, message: RingMessage) -> Option<Vote> {
 }
 
 /// A configuration in which `n3` leaves the ring.
-fn leave(bench: &Bench) -> ClusterConfig {
-    moving(&bench.config(), &[1, 2])
+fn leave(fixture: &Fixture) -> ClusterConfig {
+    moving(&fixture.config(), &[1, 2])
 }
 
-fn prepare(bench: &Bench, round: u64) -> RingMessage {
+fn prepare(fixture: &Fixture, round: u64) -> RingMessage {
     RingMessage::Prepare {
-        epoch: next(bench),
+        epoch: next(fixture),
         ballot: ballot(round),
     }
 }
 
-fn propose(bench: &Bench, round: u64, config: &ClusterConfig) -> RingMessage {
+fn propose(fixture: &Fixture, round: u64, config: &ClusterConfig) -> RingMessage {
     RingMessage::Propose {
-        epoch: next(bench),
+        epoch: next(fixture),
         ballot: ballot(round),
         value: config.to_bytes().into(),
     }
 }
 
 /// The value that the node proposes after a promise of `n2`.
-fn proposed(bench: &mut Bench, promise: Option<(Ballot, Bytes)>) -> ClusterConfig {
-    let (epoch, ballot) = (next(bench), prepared(bench));
+fn proposed(fixture: &mut Fixture, promise: Option<(Ballot, Bytes)>) -> ClusterConfig {
+    let (epoch, ballot) = (next(fixture), prepared(fixture));
     let vote = Vote::Promise(promise);
     tell(
-        bench,
+        fixture,
         2,
         RingMessage::Voted {
             epoch,
@@ -56,7 +56,7 @@ fn proposed(bench: &mut Bench, promise: Option<(Ballot, Bytes)>) -> ClusterConfi
             vote,
         },
     );
-    let value = said(bench)
+    let value = said(fixture)
         .into_iter()
         .find_map(|(_, message)| match message {
             RingMessage::Propose { value, .. } => Some(value),
@@ -68,103 +68,106 @@ fn proposed(bench: &mut Bench, promise: Option<(Ballot, Bytes)>) -> ClusterConfi
 
 #[test]
 fn a_voter_tells_a_rival_what_it_has_accepted() {
-    let mut bench = Bench::new(3);
-    let leave = leave(&bench);
-    let (first, accept) = (prepare(&bench, 5), propose(&bench, 5, &leave));
-    assert_eq!(vote(&mut bench, 2, first), Some(Vote::Promise(None)));
-    assert_eq!(vote(&mut bench, 2, accept), Some(Vote::Accepted));
-    let rival = prepare(&bench, 6);
+    let mut fixture = Fixture::new(3);
+    let leave = leave(&fixture);
+    let (first, accept) = (prepare(&fixture, 5), propose(&fixture, 5, &leave));
+    assert_eq!(vote(&mut fixture, 2, first), Some(Vote::Promise(None)));
+    assert_eq!(vote(&mut fixture, 2, accept), Some(Vote::Accepted));
+    let rival = prepare(&fixture, 6);
     let accepted = Some((ballot(5), leave.to_bytes().into()));
-    assert_eq!(vote(&mut bench, 3, rival), Some(Vote::Promise(accepted)));
+    assert_eq!(vote(&mut fixture, 3, rival), Some(Vote::Promise(accepted)));
 }
 
 #[test]
 fn a_voter_keeps_its_promise_after_a_restart() {
-    let mut bench = Bench::new(3);
-    let rival = prepare(&bench, 6);
-    vote(&mut bench, 3, rival);
-    bench.restart();
-    bench.pass(500);
-    let late = propose(&bench, 5, &leave(&bench));
+    let mut fixture = Fixture::new(3);
+    let rival = prepare(&fixture, 6);
+    vote(&mut fixture, 3, rival);
+    fixture.restart();
+    fixture.pass(500);
+    let late = propose(&fixture, 5, &leave(&fixture));
     let refused = Some(Vote::Refused(ballot(6)));
-    assert_eq!(vote(&mut bench, 2, late), refused);
+    assert_eq!(vote(&mut fixture, 2, late), refused);
 }
 
 #[test]
 fn a_voter_accepts_only_what_follows_the_configuration_in_force() {
-    let mut bench = Bench::new(3);
+    let mut fixture = Fixture::new(3);
     let other = ClusterConfig {
         previous: 1,
-        ..leave(&bench)
+        ..leave(&fixture)
     };
-    let strange = propose(&bench, 5, &other);
-    assert_eq!(vote(&mut bench, 2, strange), None);
+    let strange = propose(&fixture, 5, &other);
+    assert_eq!(vote(&mut fixture, 2, strange), None);
 }
 
 #[test]
 fn a_proposer_completes_what_its_rival_has_begun() {
-    let mut bench = Bench::new(3);
-    stage(&mut bench);
-    let digest = plan(&mut bench);
-    let request = commit(&mut bench, &digest);
-    let leave = leave(&bench);
+    let mut fixture = Fixture::new(3);
+    stage(&mut fixture);
+    let digest = plan(&mut fixture);
+    let request = commit(&mut fixture, &digest);
+    let leave = leave(&fixture);
     let accepted = Some((ballot(1), leave.to_bytes().into()));
-    assert_eq!(proposed(&mut bench, accepted), leave);
-    bench.adopt(&leave);
-    assert_eq!(bench.code(request), "conflict", "another change has won");
+    assert_eq!(proposed(&mut fixture, accepted), leave);
+    fixture.adopt(&leave);
+    assert_eq!(fixture.code(request), "conflict", "another change has won");
 }
 
 #[test]
 fn a_beaten_proposer_begins_again_above_its_rival() {
-    let mut bench = Bench::new(3);
-    stage(&mut bench);
-    let digest = plan(&mut bench);
-    commit(&mut bench, &digest);
-    let (epoch, beaten) = (next(&bench), prepared(&mut bench));
+    let mut fixture = Fixture::new(3);
+    stage(&mut fixture);
+    let digest = plan(&mut fixture);
+    commit(&mut fixture, &digest);
+    let (epoch, beaten) = (next(&fixture), prepared(&mut fixture));
     let refused = RingMessage::Voted {
         epoch,
         ballot: beaten,
         vote: Vote::Refused(ballot(50)),
     };
-    tell(&mut bench, 2, refused);
-    bench.pass(500);
-    assert!(ballot(50) < prepared(&mut bench));
+    tell(&mut fixture, 2, refused);
+    fixture.pass(500);
+    assert!(ballot(50) < prepared(&mut fixture));
 }
 
 #[test]
 fn an_accepted_change_that_nobody_completes_is_proposed_again() {
-    let mut bench = Bench::new(3);
-    let leave = leave(&bench);
-    let accept = propose(&bench, 5, &leave);
-    assert_eq!(vote(&mut bench, 2, accept), Some(Vote::Accepted));
-    bench.pass(2_500);
-    assert!(said(&mut bench).is_empty(), "its proposer may still do it");
-    bench.pass(2_500);
-    assert_eq!(proposed(&mut bench, None), leave);
+    let mut fixture = Fixture::new(3);
+    let leave = leave(&fixture);
+    let accept = propose(&fixture, 5, &leave);
+    assert_eq!(vote(&mut fixture, 2, accept), Some(Vote::Accepted));
+    fixture.pass(2_500);
+    assert!(
+        said(&mut fixture).is_empty(),
+        "its proposer may still do it"
+    );
+    fixture.pass(2_500);
+    assert_eq!(proposed(&mut fixture, None), leave);
 }
 
 #[test]
 fn a_configuration_is_in_force_when_it_is_on_disk() {
-    let mut bench = Bench::new(3);
-    let leave = leave(&bench);
-    bench.hold_disk();
-    bench.adopt(&leave);
-    assert_ne!(bench.config(), leave);
-    bench.release_disk();
-    assert_eq!(bench.config(), leave);
-    bench.restart();
-    assert_eq!(bench.config(), leave);
+    let mut fixture = Fixture::new(3);
+    let leave = leave(&fixture);
+    fixture.hold_disk();
+    fixture.adopt(&leave);
+    assert_ne!(fixture.config(), leave);
+    fixture.release_disk();
+    assert_eq!(fixture.config(), leave);
+    fixture.restart();
+    assert_eq!(fixture.config(), leave);
 }
 
 #[test]
 fn a_configuration_with_another_past_is_reported_and_not_adopted() {
-    let mut bench = Bench::new(3);
+    let mut fixture = Fixture::new(3);
     let other = ClusterConfig {
         previous: 1,
-        ..leave(&bench)
+        ..leave(&fixture)
     };
-    bench.adopt(&other);
-    assert_ne!(bench.config(), other);
+    fixture.adopt(&other);
+    assert_ne!(fixture.config(), other);
     let fork = |event: &Event| matches!(event, Event::RingFork { .. });
-    assert!(bench.events.iter().any(fork));
+    assert!(fixture.events.iter().any(fork));
 }

@@ -18,27 +18,27 @@ use crate::{
         ForwardRequest, Message, Principal, Role, RpcId, gc::GcMessage,
         maintenance::MaintenanceMessage, ring::RingMessage,
     },
-    node::fixture::{Bench, address, node},
+    node::fixture::{Fixture, address, node},
     runtime::api::Surroundings,
     storage::generations::slot_of,
 };
 
 /// How many questions for a record the node has sent to find out whether a write was applied.
-fn questions(bench: &mut Bench) -> usize {
-    let questions = bench.take(|message| match message {
+fn questions(fixture: &mut Fixture) -> usize {
+    let questions = fixture.take(|message| match message {
         Message::Fetch { full_max, .. } if *full_max != Some(0) => Some(()),
         _ => None,
     });
     questions.len()
 }
 
-fn forwards(bench: &mut Bench) -> usize {
-    let forwards = bench.take(|message| matches!(message, Message::Forward(_)).then_some(()));
+fn forwards(fixture: &mut Fixture) -> usize {
+    let forwards = fixture.take(|message| matches!(message, Message::Forward(_)).then_some(()));
     forwards.len()
 }
 
 /// Another node hands a put on to this one.
-fn hand_on(bench: &mut Bench, key: &str, generation: u64) {
+fn hand_on(fixture: &mut Fixture, key: &str, generation: u64) {
     let write = WriteRequest {
         bucket: "default".to_owned(),
         key: Bytes::copy_from_slice(key.as_bytes()),
@@ -50,7 +50,7 @@ fn hand_on(bench: &mut Bench, key: &str, generation: u64) {
         name: "test".to_owned(),
         role: Role::Write,
     };
-    bench.hear(
+    fixture.hear(
         2,
         Message::Forward(ForwardRequest {
             id: RpcId(9),
@@ -64,8 +64,8 @@ fn hand_on(bench: &mut Bench, key: &str, generation: u64) {
 }
 
 /// How many messages the node has refused because their sender has to learn something first.
-fn stale(bench: &mut Bench) -> usize {
-    let stale = bench.take(|message| match message {
+fn stale(fixture: &mut Fixture) -> usize {
+    let stale = fixture.take(|message| match message {
         Message::Ring {
             message: RingMessage::Stale(_),
             ..
@@ -77,7 +77,7 @@ fn stale(bench: &mut Bench) -> usize {
 
 #[test]
 fn a_request_needs_the_role_for_what_it_does() {
-    let mut bench = Bench::new(3);
+    let mut fixture = Fixture::new(3);
     let write = Request::Put(WriteRequest::default());
     let commit = RingRequest::Commit {
         digest: String::new(),
@@ -97,83 +97,83 @@ fn a_request_needs_the_role_for_what_it_does() {
         (Role::Write, drop),
         (Role::Write, salvage),
     ] {
-        let request = bench.ask_as(role, request);
-        assert_eq!(bench.code(request), "denied");
+        let request = fixture.ask_as(role, request);
+        assert_eq!(fixture.code(request), "denied");
     }
     let get = GetRequest::default();
-    let get = bench.ask_as(Role::Read, Request::Get(get));
-    assert_eq!(bench.code(get), "invalid_argument", "it may ask");
+    let get = fixture.ask_as(Role::Read, Request::Get(get));
+    assert_eq!(fixture.code(get), "invalid_argument", "it may ask");
 }
 
 #[test]
 fn a_write_that_arrives_late_may_have_been_applied_elsewhere() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let now = bench.now.wall_ms;
-    bench.put(&key, |write| write.issued_ms = now - 100);
-    assert_eq!(questions(&mut bench), 0);
-    assert_eq!(bench.copies().len(), 2);
-    bench.put(&key, |write| write.issued_ms = now - 1_000);
-    assert_eq!(questions(&mut bench), 1, "this node is the other one");
-    assert!(bench.copies().is_empty(), "no version is created yet");
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let now = fixture.now.wall_ms;
+    fixture.put(&key, |write| write.issued_ms = now - 100);
+    assert_eq!(questions(&mut fixture), 0);
+    assert_eq!(fixture.copies().len(), 2);
+    fixture.put(&key, |write| write.issued_ms = now - 1_000);
+    assert_eq!(questions(&mut fixture), 1, "this node is the other one");
+    assert!(fixture.copies().is_empty(), "no version is created yet");
 }
 
 #[test]
 fn a_retry_does_not_make_a_value_live_longer() {
-    let mut bench = Bench::new(1);
-    let sent_ms = bench.now.wall_ms - 5_000;
-    let put = bench.put("session", |write| {
+    let mut fixture = Fixture::new(1);
+    let sent_ms = fixture.now.wall_ms - 5_000;
+    let put = fixture.put("session", |write| {
         write.w = Some(1);
         write.retry = true;
         write.issued_ms = sent_ms;
         write.ttl_ms = Some(60_000);
     });
-    bench.written(put);
-    let record = bench.stored("session").expect("it is stored");
+    fixture.written(put);
+    let record = fixture.stored("session").expect("it is stored");
     let expires = record.container.expires_at_ms().expect("it expires");
     assert!(expires <= sent_ms + 60_001);
 }
 
 #[test]
 fn a_node_that_knows_no_other_clock_takes_only_values_that_do_not_expire() {
-    let mut bench = Bench::new(3);
+    let mut fixture = Fixture::new(3);
     for peer in [2, 3] {
-        bench.stop(node(peer));
+        fixture.stop(node(peer));
     }
-    bench.restart();
-    bench.pass(2_000);
-    let mortal = bench.put("a", |write| {
+    fixture.restart();
+    fixture.pass(2_000);
+    let mortal = fixture.put("a", |write| {
         (write.w, write.ttl_ms) = (Some(1), Some(60_000));
     });
-    assert_eq!(bench.code(mortal), "overloaded");
-    assert!(bench.stored("a").is_none());
-    let lasting = bench.put("b", |write| write.w = Some(1));
-    assert_eq!(bench.written(lasting).durable_on, ["n1"]);
+    assert_eq!(fixture.code(mortal), "overloaded");
+    assert!(fixture.stored("a").is_none());
+    let lasting = fixture.put("b", |write| write.w = Some(1));
+    assert_eq!(fixture.written(lasting).durable_on, ["n1"]);
 }
 
 #[test]
 fn without_disk_space_a_value_is_handed_on_and_a_delete_is_not() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    bench.node.handle_surroundings(Surroundings {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    fixture.node.handle_surroundings(Surroundings {
         disk_low: true,
         ..Surroundings::default()
     });
-    bench.put(&key, |_| {});
-    assert_eq!((forwards(&mut bench), bench.copies().len()), (1, 0));
-    bench.delete(&key, None);
-    assert_eq!((forwards(&mut bench), bench.copies().len()), (0, 2));
+    fixture.put(&key, |_| {});
+    assert_eq!((forwards(&mut fixture), fixture.copies().len()), (1, 0));
+    fixture.delete(&key, None);
+    assert_eq!((forwards(&mut fixture), fixture.copies().len()), (0, 2));
 }
 
 #[test]
 fn a_refusal_names_the_limit_that_was_met() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    bench.hold_disk();
-    bench.node.shared.cluster.limits.requests_max = 1;
-    bench.put(&key, |_| {});
-    let second = bench.put(&key, |_| {});
-    let Some(Response::Error(error)) = bench.reply(second) else {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    fixture.hold_disk();
+    fixture.node.shared.cluster.limits.requests_max = 1;
+    fixture.put(&key, |_| {});
+    let second = fixture.put(&key, |_| {});
+    let Some(Response::Error(error)) = fixture.reply(second) else {
         panic!("it is one too many");
     };
     assert_eq!(error.limit, Some(Limit::RequestsInFlight));
@@ -182,45 +182,45 @@ fn a_refusal_names_the_limit_that_was_met() {
 
 #[test]
 fn a_drained_node_serves_other_nodes_and_no_clients() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
     let (id, body) = (RpcId(1), MaintenanceMessage::Drain { on: true });
-    bench.hear(2, Message::Maintenance { id, body });
-    let get = bench.get(&key, 1);
-    assert_eq!(bench.code(get), "overloaded");
-    hand_on(&mut bench, &key, 0);
-    assert_eq!(bench.copies().len(), 2, "it coordinates for another node");
-    let status = bench.ask(Request::Ring);
-    assert!(matches!(bench.reply(status), Some(Response::Ring(_))));
+    fixture.hear(2, Message::Maintenance { id, body });
+    let get = fixture.get(&key, 1);
+    assert_eq!(fixture.code(get), "overloaded");
+    hand_on(&mut fixture, &key, 0);
+    assert_eq!(fixture.copies().len(), 2, "it coordinates for another node");
+    let status = fixture.ask(Request::Ring);
+    assert!(matches!(fixture.reply(status), Some(Response::Ring(_))));
 }
 
 #[test]
 fn a_write_that_the_network_delivers_twice_is_executed_once() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    hand_on(&mut bench, &key, 0);
-    hand_on(&mut bench, &key, 0);
-    assert_eq!(bench.copies().len(), 2);
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    hand_on(&mut fixture, &key, 0);
+    hand_on(&mut fixture, &key, 0);
+    assert_eq!(fixture.copies().len(), 2);
 }
 
 #[test]
 fn only_a_replica_coordinates_a_write_that_was_handed_on() {
-    let mut bench = Bench::new(5);
-    let key = bench.key(false);
-    hand_on(&mut bench, &key, 0);
-    assert_eq!(stale(&mut bench), 1, "the two nodes have different rings");
-    assert_eq!((forwards(&mut bench), bench.copies().len()), (0, 0));
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(false);
+    hand_on(&mut fixture, &key, 0);
+    assert_eq!(stale(&mut fixture), 1, "the two nodes have different rings");
+    assert_eq!((forwards(&mut fixture), fixture.copies().len()), (0, 0));
 }
 
 #[test]
 fn a_write_from_before_a_collection_is_sent_back() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let slot = slot_of(address(&bench.node.shared.cluster, &key).token);
-    bench.node.shared.replica.generations.raise(slot, 5);
-    hand_on(&mut bench, &key, 4);
-    assert_eq!((stale(&mut bench), bench.copies().len()), (1, 0));
-    let told = bench.take(|message| match message {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let slot = slot_of(address(&fixture.node.shared.cluster, &key).token);
+    fixture.node.shared.replica.generations.raise(slot, 5);
+    hand_on(&mut fixture, &key, 4);
+    assert_eq!((stale(&mut fixture), fixture.copies().len()), (1, 0));
+    let told = fixture.take(|message| match message {
         Message::Gc {
             body: GcMessage::Behind { generation, .. },
             ..
@@ -240,21 +240,21 @@ fn id_of(time_ms: u64) -> Bytes {
 #[test]
 fn a_named_write_asks_the_replicas_first_unless_its_id_is_new() {
     for (age_ms, copies) in [(0, 2), (200, 2), (300, 0), (60_000, 0)] {
-        let mut bench = Bench::new(3);
-        let op_id = id_of(bench.now.wall_ms - age_ms);
-        bench.put("k", |write| (write.op_id, write.retry) = (op_id, true));
-        assert_eq!(bench.copies().len(), copies, "{age_ms} ms");
+        let mut fixture = Fixture::new(3);
+        let op_id = id_of(fixture.now.wall_ms - age_ms);
+        fixture.put("k", |write| (write.op_id, write.retry) = (op_id, true));
+        assert_eq!(fixture.copies().len(), copies, "{age_ms} ms");
     }
 }
 
 #[test]
 fn the_clock_of_a_client_does_not_shorten_the_life_of_its_value() {
-    let mut bench = Bench::new(1);
-    let op_id = id_of(bench.now.wall_ms - 120_000);
-    let put = bench.put("k", |write| {
+    let mut fixture = Fixture::new(1);
+    let op_id = id_of(fixture.now.wall_ms - 120_000);
+    let put = fixture.put("k", |write| {
         (write.op_id, write.retry) = (op_id, true);
         (write.ttl_ms, write.w) = (Some(60_000), Some(1));
     });
-    let expires = bench.written(put).siblings[0].expires_at_ms;
-    assert_eq!(expires, Some(bench.now.wall_ms + 60_000));
+    let expires = fixture.written(put).siblings[0].expires_at_ms;
+    assert_eq!(expires, Some(fixture.now.wall_ms + 60_000));
 }

@@ -13,7 +13,7 @@ use quorate_wire::{BucketOptions, ErrorBody, ErrorCode, Mode, Response, WriteRep
 use super::{FORWARDS_MAX, ForwardDedup};
 use crate::{
     message::{ForwardRequest, Message, RpcId, ring::RingMessage},
-    node::fixture::{Bench, address, node},
+    node::fixture::{Fixture, address, node},
     storage::RecordKey,
 };
 
@@ -25,8 +25,8 @@ struct Forwarded {
     is_fallback: bool,
 }
 
-fn forwarded(bench: &mut Bench) -> Vec<Forwarded> {
-    let taken = bench.take(|message| match message {
+fn forwarded(fixture: &mut Fixture) -> Vec<Forwarded> {
+    let taken = fixture.take(|message| match message {
         Message::Forward(ForwardRequest {
             id,
             write,
@@ -48,158 +48,166 @@ fn forwarded(bench: &mut Bench) -> Vec<Forwarded> {
 
 /// A node that is no replica of a key, the request to write the key, and the message with which the
 /// node has handed it on.
-fn forwarding() -> (Bench, u64, Forwarded) {
-    let mut bench = Bench::new(5);
-    let key = bench.key(false);
-    let put = bench.put(&key, |_| {});
-    let first = forwarded(&mut bench).remove(0);
-    (bench, put, first)
+fn forwarding() -> (Fixture, u64, Forwarded) {
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(false);
+    let put = fixture.put(&key, |_| {});
+    let first = forwarded(&mut fixture).remove(0);
+    (fixture, put, first)
 }
 
-fn answer(bench: &mut Bench, forwarded: &Forwarded, response: Response) {
+fn answer(fixture: &mut Fixture, forwarded: &Forwarded, response: Response) {
     let id = forwarded.id;
-    bench.answer(forwarded.to, Message::Forwarded { id, response });
+    fixture.answer(forwarded.to, Message::Forwarded { id, response });
 }
 
-fn refuse(bench: &mut Bench, forwarded: &Forwarded, code: ErrorCode) {
+fn refuse(fixture: &mut Fixture, forwarded: &Forwarded, code: ErrorCode) {
     answer(
-        bench,
+        fixture,
         forwarded,
         Response::Error(ErrorBody::new(code, "no")),
     );
 }
 
 /// The node has another ring, and has not executed the write.
-fn is_stale(bench: &mut Bench, forwarded: &Forwarded) {
-    let message = RingMessage::Stale(bench.config().to_bytes().into());
+fn is_stale(fixture: &mut Fixture, forwarded: &Forwarded) {
+    let message = RingMessage::Stale(fixture.config().to_bytes().into());
     let id = forwarded.id;
-    bench.answer(forwarded.to, Message::Ring { id, message });
+    fixture.answer(forwarded.to, Message::Ring { id, message });
 }
 
 #[test]
 fn a_replica_that_refuses_has_not_applied_the_write() {
-    let (mut bench, put, first) = forwarding();
-    refuse(&mut bench, &first, ErrorCode::Overloaded);
-    let next = forwarded(&mut bench).remove(0);
+    let (mut fixture, put, first) = forwarding();
+    refuse(&mut fixture, &first, ErrorCode::Overloaded);
+    let next = forwarded(&mut fixture).remove(0);
     assert_ne!(next.to, first.to, "another replica is asked at once");
     assert!(!next.write.retry);
-    answer(&mut bench, &next, Response::Written(WriteReply::default()));
-    bench.written(put);
+    answer(
+        &mut fixture,
+        &next,
+        Response::Written(WriteReply::default()),
+    );
+    fixture.written(put);
 }
 
 #[test]
 fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
-    let mut bench = Bench::new(5);
-    let mut catalogue = bench.node.shared.cluster.catalogue.clone();
+    let mut fixture = Fixture::new(5);
+    let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     let options = BucketOptions {
         mode: Some(Mode::Strong),
         ..BucketOptions::default()
     };
     catalogue.create(node(2), "strong", &options, 3).unwrap();
-    bench.adopt(
-        &bench
+    fixture.adopt(
+        &fixture
             .config()
             .defining(catalogue.to_bytes().into(), String::new()),
     );
     let (cluster, bucket) = (
-        &bench.node.shared.cluster,
+        &fixture.node.shared.cluster,
         catalogue.find("strong").unwrap(),
     );
     let mut keys = (0..1_000).map(|number| number.to_string());
     let is_elsewhere =
         |key: &String| !cluster.belongs_here(&cluster.record_key(&bucket, &key.clone().into()));
     let key = keys.find(is_elsewhere).unwrap();
-    let put = bench.put(&key, |write| "strong".clone_into(&mut write.bucket));
-    let first = forwarded(&mut bench).remove(0);
-    refuse(&mut bench, &first, ErrorCode::UnknownOutcome);
-    let next = forwarded(&mut bench).remove(0);
+    let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
+    let first = forwarded(&mut fixture).remove(0);
+    refuse(&mut fixture, &first, ErrorCode::UnknownOutcome);
+    let next = forwarded(&mut fixture).remove(0);
     assert!(next.to != first.to && next.write.retry);
-    answer(&mut bench, &next, Response::Written(WriteReply::default()));
-    bench.written(put);
+    answer(
+        &mut fixture,
+        &next,
+        Response::Written(WriteReply::default()),
+    );
+    fixture.written(put);
 }
 
 #[test]
 fn if_all_replicas_refuse_the_write_is_not_applied() {
-    let (mut bench, put, first) = forwarding();
+    let (mut fixture, put, first) = forwarding();
     let mut next = first;
     for _ in 0..2 {
-        refuse(&mut bench, &next, ErrorCode::Overloaded);
-        next = forwarded(&mut bench).remove(0);
+        refuse(&mut fixture, &next, ErrorCode::Overloaded);
+        next = forwarded(&mut fixture).remove(0);
     }
-    refuse(&mut bench, &next, ErrorCode::Overloaded);
-    assert_eq!(bench.code(put), "overloaded");
+    refuse(&mut fixture, &next, ErrorCode::Overloaded);
+    assert_eq!(fixture.code(put), "overloaded");
     assert!(
-        forwarded(&mut bench).is_empty(),
+        forwarded(&mut fixture).is_empty(),
         "replicas that answer need no fallback"
     );
 }
 
 #[test]
 fn after_a_silent_replica_a_refusal_proves_nothing() {
-    let (mut bench, put, first) = forwarding();
-    bench.pass(2_000);
-    let second = forwarded(&mut bench).remove(0);
+    let (mut fixture, put, first) = forwarding();
+    fixture.pass(2_000);
+    let second = forwarded(&mut fixture).remove(0);
     assert_ne!(second.to, first.to);
-    refuse(&mut bench, &second, ErrorCode::Conflict);
-    assert_eq!(bench.code(put), "unknown_outcome");
+    refuse(&mut fixture, &second, ErrorCode::Conflict);
+    assert_eq!(fixture.code(put), "unknown_outcome");
 }
 
 #[test]
 fn what_every_replica_would_refuse_is_refused_for_certain() {
-    let (mut bench, put, _) = forwarding();
-    bench.pass(2_000);
-    let second = forwarded(&mut bench).remove(0);
-    refuse(&mut bench, &second, ErrorCode::BadContext);
-    assert_eq!(bench.code(put), "bad_context");
+    let (mut fixture, put, _) = forwarding();
+    fixture.pass(2_000);
+    let second = forwarded(&mut fixture).remove(0);
+    refuse(&mut fixture, &second, ErrorCode::BadContext);
+    assert_eq!(fixture.code(put), "bad_context");
 }
 
 #[test]
 fn if_all_replicas_are_silent_the_outcome_is_unknown() {
-    let (mut bench, put, _) = forwarding();
-    bench.pass(5_100);
-    assert_eq!(bench.code(put), "unknown_outcome");
+    let (mut fixture, put, _) = forwarding();
+    fixture.pass(5_100);
+    assert_eq!(fixture.code(put), "unknown_outcome");
 }
 
 #[test]
 fn if_all_replicas_are_down_a_fallback_coordinates() {
-    let mut bench = Bench::new(5);
-    let cluster = &bench.node.shared.cluster;
+    let mut fixture = Fixture::new(5);
+    let cluster = &fixture.node.shared.cluster;
     let fallback = |address: &RecordKey| cluster.fallbacks(address)[0];
-    let key = bench
+    let key = fixture
         .key_with(|address, owners| !owners.contains(&node(1)) && fallback(address) != node(1));
     let fallback = fallback(&address(cluster, &key));
     for peer in (2..=5).map(node).filter(|peer| *peer != fallback) {
-        bench.stop(peer);
+        fixture.stop(peer);
     }
-    let strict = bench.put(&key, |write| write.sloppy = Some(false));
-    assert_eq!(bench.code(strict), "unavailable");
-    bench.put(&key, |_| {});
-    let forwarded = forwarded(&mut bench).remove(0);
+    let strict = fixture.put(&key, |write| write.sloppy = Some(false));
+    assert_eq!(fixture.code(strict), "unavailable");
+    fixture.put(&key, |_| {});
+    let forwarded = forwarded(&mut fixture).remove(0);
     assert!(forwarded.is_fallback);
     assert_eq!(forwarded.to, fallback);
 }
 
 #[test]
 fn a_replica_with_another_ring_is_asked_again_soon() {
-    let (mut bench, _, first) = forwarding();
-    is_stale(&mut bench, &first);
-    bench.pass(10);
-    let again = forwarded(&mut bench).remove(0);
+    let (mut fixture, _, first) = forwarding();
+    is_stale(&mut fixture, &first);
+    fixture.pass(10);
+    let again = forwarded(&mut fixture).remove(0);
     assert!(!again.write.retry, "it was not executed");
 }
 
 #[test]
 fn an_old_refusal_says_nothing_about_a_later_attempt() {
-    let (mut bench, put, first) = forwarding();
-    is_stale(&mut bench, &first);
-    bench.pass(10);
-    let second = forwarded(&mut bench).remove(0);
+    let (mut fixture, put, first) = forwarding();
+    is_stale(&mut fixture, &first);
+    fixture.pass(10);
+    let second = forwarded(&mut fixture).remove(0);
     // The refusal arrives again. The second attempt may have been executed all the same.
-    is_stale(&mut bench, &first);
-    bench.pass(10);
-    assert!(forwarded(&mut bench).is_empty());
-    refuse(&mut bench, &second, ErrorCode::Conflict);
-    assert_eq!(bench.code(put), "conflict");
+    is_stale(&mut fixture, &first);
+    fixture.pass(10);
+    assert!(forwarded(&mut fixture).is_empty());
+    refuse(&mut fixture, &second, ErrorCode::Conflict);
+    assert_eq!(fixture.code(put), "conflict");
 }
 
 #[test]

@@ -11,18 +11,23 @@ use quorate_wire::{BucketOptions, Limit};
 use crate::{
     identity::table::Opinion,
     message::{BucketId, Message, ReplicaState, RpcId, Verdict, gc::GcMessage},
-    node::fixture::{Bench, node, record},
+    node::fixture::{Fixture, node, record},
     runtime::event::Event,
     storage::{RecordKey, generations::slot_of},
     versions::tests::sample::{minter, put},
 };
 
 /// Another node sends a copy of a record; the answer, if there is one.
-fn copy(bench: &mut Bench, key: &str, record: Bytes, bucket: Option<BucketId>) -> Option<Verdict> {
-    let place = bench.place(key);
+fn copy(
+    fixture: &mut Fixture,
+    key: &str,
+    record: Bytes,
+    bucket: Option<BucketId>,
+) -> Option<Verdict> {
+    let place = fixture.place(key);
     let copy = Message::Replicate {
         id: RpcId(1),
-        epoch: bench.config().epoch,
+        epoch: fixture.config().epoch,
         key: RecordKey {
             bucket: bucket.unwrap_or(place.bucket),
             ..place
@@ -30,12 +35,12 @@ fn copy(bench: &mut Bench, key: &str, record: Bytes, bucket: Option<BucketId>) -
         record,
         generation: 0,
     };
-    bench.hear(2, copy);
-    verdict(bench)
+    fixture.hear(2, copy);
+    verdict(fixture)
 }
 
-fn verdict(bench: &mut Bench) -> Option<Verdict> {
-    let verdicts = bench.take(|message| match message {
+fn verdict(fixture: &mut Fixture) -> Option<Verdict> {
+    let verdicts = fixture.take(|message| match message {
         Message::Replicated { verdict, .. } => Some(verdict.clone()),
         _ => None,
     });
@@ -44,16 +49,16 @@ fn verdict(bench: &mut Bench) -> Option<Verdict> {
 
 /// Another node reads a record: the answer, whether it does not count, and whether values are left
 /// out.
-fn fetch(bench: &mut Bench, key: &str, full_max: Option<u32>) -> (ReplicaState, bool, bool) {
-    let place = bench.place(key);
+fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaState, bool, bool) {
+    let place = fixture.place(key);
     let fetch = Message::Fetch {
         id: RpcId(1),
-        epoch: bench.config().epoch,
+        epoch: fixture.config().epoch,
         key: place,
         full_max,
     };
-    bench.hear(2, fetch);
-    let answers = bench.take(|message| match message {
+    fixture.hear(2, fetch);
+    let answers = fixture.take(|message| match message {
         Message::Fetched {
             state,
             suspect,
@@ -67,67 +72,67 @@ fn fetch(bench: &mut Bench, key: &str, full_max: Option<u32>) -> (ReplicaState, 
 
 #[test]
 fn a_copy_is_acknowledged_when_it_is_on_disk() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let record = bench.record(&key, "value");
-    bench.hold_disk();
-    assert_eq!(copy(&mut bench, &key, record, None), None);
-    let (state, ..) = fetch(&mut bench, &key, None);
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let record = fixture.record(&key, "value");
+    fixture.hold_disk();
+    assert_eq!(copy(&mut fixture, &key, record, None), None);
+    let (state, ..) = fetch(&mut fixture, &key, None);
     assert_eq!(state, ReplicaState::Absent, "a power cut could undo it");
-    bench.release_disk();
-    assert_eq!(verdict(&mut bench), Some(Verdict::Durable));
+    fixture.release_disk();
+    assert_eq!(verdict(&mut fixture), Some(Verdict::Durable));
 }
 
 #[test]
 fn a_copy_that_arrives_damaged_is_not_stored() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let mut record = bench.record(&key, "value").to_vec();
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let mut record = fixture.record(&key, "value").to_vec();
     *record.last_mut().unwrap() ^= 1;
-    let verdict = copy(&mut bench, &key, record.into(), None);
+    let verdict = copy(&mut fixture, &key, record.into(), None);
     assert!(matches!(verdict, Some(Verdict::Failed(_))));
-    assert!(bench.stored(&key).is_none());
+    assert!(fixture.stored(&key).is_none());
 }
 
 #[test]
 fn two_values_under_one_dot_are_kept_apart() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let (one, other) = (bench.record(&key, "one"), bench.record(&key, "other"));
-    copy(&mut bench, &key, one.clone(), None);
-    let verdict = copy(&mut bench, &key, other, None);
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let (one, other) = (fixture.record(&key, "one"), fixture.record(&key, "other"));
+    copy(&mut fixture, &key, one.clone(), None);
+    let verdict = copy(&mut fixture, &key, other, None);
     assert!(matches!(verdict, Some(Verdict::Failed(_))));
-    assert_eq!(bench.raw(&key), Some(one), "neither of them is chosen");
+    assert_eq!(fixture.raw(&key), Some(one), "neither of them is chosen");
     let seen = |event: &Event| matches!(event, Event::EqualDotsDiffer { .. });
-    assert!(bench.events.iter().any(seen));
+    assert!(fixture.events.iter().any(seen));
 }
 
 #[test]
 fn an_unregistered_node_wants_to_get_the_copy_again() {
-    let mut bench = Bench::with(3, None);
-    let key = bench.key(true);
-    let record = bench.record(&key, "value");
-    let verdict = copy(&mut bench, &key, record, None);
+    let mut fixture = Fixture::with(3, None);
+    let key = fixture.key(true);
+    let record = fixture.record(&key, "value");
+    let verdict = copy(&mut fixture, &key, record, None);
     assert_eq!(verdict, Some(Verdict::Overloaded(Limit::Unregistered)));
 }
 
 #[test]
 fn a_copy_from_before_a_collection_is_refused() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let record = bench.record(&key, "collected");
-    let slot = slot_of(bench.place(&key).token);
-    bench.node.shared.replica.generations.raise(slot, 5);
-    let verdict = copy(&mut bench, &key, record, None);
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let record = fixture.record(&key, "collected");
+    let slot = slot_of(fixture.place(&key).token);
+    fixture.node.shared.replica.generations.raise(slot, 5);
+    let verdict = copy(&mut fixture, &key, record, None);
     assert!(
         matches!(verdict, Some(Verdict::Overloaded(_))),
         "{verdict:?}"
     );
     assert!(
-        bench.stored(&key).is_none(),
+        fixture.stored(&key).is_none(),
         "it would bring a deleted key back"
     );
-    let told = bench.take(|message| match message {
+    let told = fixture.take(|message| match message {
         Message::Gc {
             body: GcMessage::Behind { generation, .. },
             ..
@@ -139,9 +144,9 @@ fn a_copy_from_before_a_collection_is_refused() {
 
 #[test]
 fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let catalogue = &mut bench.node.shared.cluster.catalogue;
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let catalogue = &mut fixture.node.shared.cluster.catalogue;
     let options = BucketOptions::default();
     catalogue.create(node(1), "carts", &options, 3).unwrap();
     let bucket = catalogue.find("carts").unwrap().id;
@@ -150,34 +155,34 @@ fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
     let record = record(
         &RecordKey {
             bucket,
-            ..bench.place(&key)
+            ..fixture.place(&key)
         },
         version,
     );
-    let verdict = copy(&mut bench, &key, record, Some(bucket));
+    let verdict = copy(&mut fixture, &key, record, Some(bucket));
     let refused = Verdict::Overloaded(Limit::BucketDropped);
     assert_eq!(verdict, Some(refused));
 }
 
 #[test]
 fn a_digest_leaves_large_values_out() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let record = bench.record(&key, &"large".repeat(100));
-    copy(&mut bench, &key, record.clone(), None);
-    let (_, _, digest) = fetch(&mut bench, &key, Some(1_000));
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let record = fixture.record(&key, &"large".repeat(100));
+    copy(&mut fixture, &key, record.clone(), None);
+    let (_, _, digest) = fetch(&mut fixture, &key, Some(1_000));
     assert!(!digest, "it is not that large");
-    let (state, _, digest) = fetch(&mut bench, &key, Some(100));
+    let (state, _, digest) = fetch(&mut fixture, &key, Some(100));
     assert!(digest);
     assert_ne!(state, ReplicaState::Present(record.clone()));
-    let (state, ..) = fetch(&mut bench, &key, None);
+    let (state, ..) = fetch(&mut fixture, &key, None);
     assert_eq!(state, ReplicaState::Present(record));
 }
 
 #[test]
 fn while_a_node_is_rebuilt_what_it_has_does_not_count() {
-    let mut bench = Bench::with(3, Some(Opinion::Refused));
-    let key = bench.key(true);
-    let (state, suspect, _) = fetch(&mut bench, &key, None);
+    let mut fixture = Fixture::with(3, Some(Opinion::Refused));
+    let key = fixture.key(true);
+    let (state, suspect, _) = fetch(&mut fixture, &key, None);
     assert_eq!((state, suspect), (ReplicaState::Absent, true));
 }

@@ -18,14 +18,14 @@ fn marked(id: RpcId, state: ReplicaState, suspect: bool, digest: bool) -> Messag
     }
 }
 
-fn present(bench: &Bench, key: &str, container: &Container) -> ReplicaState {
-    ReplicaState::Present(record(&bench.place(key), container.clone()))
+fn present(fixture: &Fixture, key: &str, container: &Container) -> ReplicaState {
+    ReplicaState::Present(record(&fixture.place(key), container.clone()))
 }
 
 /// A reader has seen an epoch that the clock has lost by compaction. The last replica may be damaged.
-fn read_after_compaction(is_damaged: bool) -> (Bench, u64) {
-    let mut bench = Bench::new(3);
-    let place = bench.place("cart");
+fn read_after_compaction(is_damaged: bool) -> (Fixture, u64) {
+    let mut fixture = Fixture::new(3);
+    let place = fixture.place("cart");
     let seen = put(None, &mut minter(9), 1, &[], Some("old")).context();
     let held = put(
         None,
@@ -34,10 +34,10 @@ fn read_after_compaction(is_damaged: bool) -> (Bench, u64) {
         &[],
         Some("new"),
     );
-    bench.plant("cart", record(&place, held.clone()));
-    let cluster = &bench.node.shared.cluster;
+    fixture.plant("cart", record(&place, held.clone()));
+    let cluster = &fixture.node.shared.cluster;
     let seen = cluster.context_key.seal(cluster.id, &place, &seen);
-    let get = bench.ask(Request::Get(GetRequest {
+    let get = fixture.ask(Request::Get(GetRequest {
         bucket: "default".to_owned(),
         key: "cart".into(),
         r: Some(1),
@@ -45,54 +45,54 @@ fn read_after_compaction(is_damaged: bool) -> (Bench, u64) {
         timeout_ms: 5_000,
         ..GetRequest::default()
     }));
-    for (from, id) in fetches(&mut bench) {
+    for (from, id) in fetches(&mut fixture) {
         let state = if is_damaged && from == node(3) {
             ReplicaState::Unreadable
         } else {
-            present(&bench, "cart", &held)
+            present(&fixture, "cart", &held)
         };
-        bench.answer(from, fetched(id, state));
+        fixture.answer(from, fetched(id, state));
     }
-    (bench, get)
+    (fixture, get)
 }
 
 #[test]
 fn a_session_goes_on_after_a_compaction_only_if_all_replicas_have_answered() {
-    let (bench, get) = read_after_compaction(false);
-    assert_eq!(bench.got(get).siblings.len(), 1);
-    let (bench, get) = read_after_compaction(true);
-    assert_eq!(bench.code(get), "stale");
+    let (fixture, get) = read_after_compaction(false);
+    assert_eq!(fixture.got(get).siblings.len(), 1);
+    let (fixture, get) = read_after_compaction(true);
+    assert_eq!(fixture.code(get), "stale");
 }
 
 #[test]
 fn a_digest_confirms_the_local_record() {
-    let mut bench = Bench::new(3);
+    let mut fixture = Fixture::new(3);
     let held = put(None, &mut minter(9), 1, &[], Some("milk"));
-    bench.plant("cart", record(&bench.place("cart"), held.clone()));
-    let get = bench.get("cart", 2);
-    let (from, id) = fetches(&mut bench)[0];
-    let state = present(&bench, "cart", &held.without_values());
-    bench.answer(from, marked(id, state, false, true));
+    fixture.plant("cart", record(&fixture.place("cart"), held.clone()));
+    let get = fixture.get("cart", 2);
+    let (from, id) = fetches(&mut fixture)[0];
+    let state = present(&fixture, "cart", &held.without_values());
+    fixture.answer(from, marked(id, state, false, true));
     assert_eq!(
-        bench.got(get).siblings[0].value.as_deref(),
+        fixture.got(get).siblings[0].value.as_deref(),
         Some(&b"milk"[..])
     );
 }
 
 #[test]
 fn a_read_begins_again_only_if_its_own_slot_is_collected() {
-    let mut bench = Bench::new(3);
-    bench.get("cart", 2);
-    fetches(&mut bench);
-    fence(&mut bench, "cart", 1);
-    assert_eq!(fetches(&mut bench), []);
-    fence(&mut bench, "cart", 0);
-    assert_eq!(fetches(&mut bench).len(), 1);
+    let mut fixture = Fixture::new(3);
+    fixture.get("cart", 2);
+    fetches(&mut fixture);
+    fence(&mut fixture, "cart", 1);
+    assert_eq!(fetches(&mut fixture), []);
+    fence(&mut fixture, "cart", 0);
+    assert_eq!(fetches(&mut fixture).len(), 1);
 }
 
 /// Another node sends a message about the key `cart`.
-fn about_cart(bench: &mut Bench, record: Option<Bytes>) {
-    let (place, epoch) = (bench.place("cart"), bench.config().epoch);
+fn about_cart(fixture: &mut Fixture, record: Option<Bytes>) {
+    let (place, epoch) = (fixture.place("cart"), fixture.config().epoch);
     let (id, key) = (RpcId(1), place);
     let message = match record {
         Some(record) => Message::Replicate {
@@ -109,109 +109,112 @@ fn about_cart(bench: &mut Bench, record: Option<Bytes>) {
             full_max: None,
         },
     };
-    bench.hear(2, message);
+    fixture.hear(2, message);
 }
 
 /// A node that has found its record of `cart` damaged, and the questions of its recovery.
-fn recovering() -> (Bench, Vec<(NodeId, RpcId)>) {
-    let mut bench = Bench::new(3);
-    bench.plant("cart", Bytes::from_static(b"rotten"));
-    about_cart(&mut bench, None);
-    let asked = fetches(&mut bench);
-    (bench, asked)
+fn recovering() -> (Fixture, Vec<(NodeId, RpcId)>) {
+    let mut fixture = Fixture::new(3);
+    fixture.plant("cart", Bytes::from_static(b"rotten"));
+    about_cart(&mut fixture, None);
+    let asked = fetches(&mut fixture);
+    (fixture, asked)
 }
 
 /// A node whose record of `cart` was written over a damaged one, and that state.
-fn suspect() -> (Bench, Container) {
-    let (mut bench, _) = recovering();
+fn suspect() -> (Fixture, Container) {
+    let (mut fixture, _) = recovering();
     let held = put(None, &mut minter(9), 1, &[], Some("milk"));
-    let copy = record(&bench.place("cart"), held.clone());
-    about_cart(&mut bench, Some(copy));
-    fetches(&mut bench);
-    (bench, held)
+    let copy = record(&fixture.place("cart"), held.clone());
+    about_cart(&mut fixture, Some(copy));
+    fetches(&mut fixture);
+    (fixture, held)
 }
 
 #[test]
 fn a_replica_that_is_being_rebuilt_and_has_nothing_does_not_end_a_recovery() {
-    let (mut bench, asked) = recovering();
-    let state = ReplicaState::Present(bench.record("cart", "old"));
-    bench.answer(asked[0].0, fetched(asked[0].1, state));
-    bench.answer(
+    let (mut fixture, asked) = recovering();
+    let state = ReplicaState::Present(fixture.record("cart", "old"));
+    fixture.answer(asked[0].0, fetched(asked[0].1, state));
+    fixture.answer(
         asked[1].0,
         marked(asked[1].1, ReplicaState::Absent, true, false),
     );
-    assert_eq!(bench.raw("cart"), Some(Bytes::from_static(b"rotten")));
+    assert_eq!(fixture.raw("cart"), Some(Bytes::from_static(b"rotten")));
 }
 
 #[test]
 fn a_read_of_one_other_replica_does_not_clear_a_suspect_record() {
-    let (mut bench, held) = suspect();
-    let get = bench.get("cart", 1);
-    let (from, id) = fetches(&mut bench)[0];
-    bench.answer(from, fetched(id, present(&bench, "cart", &held)));
-    bench.got(get);
-    assert!(bench.stored("cart").unwrap().suspect);
+    let (mut fixture, held) = suspect();
+    let get = fixture.get("cart", 1);
+    let (from, id) = fetches(&mut fixture)[0];
+    fixture.answer(from, fetched(id, present(&fixture, "cart", &held)));
+    fixture.got(get);
+    assert!(fixture.stored("cart").unwrap().suspect);
 }
 
 #[test]
 fn a_read_of_all_other_replicas_repairs_a_suspect_record_once() {
-    let (mut bench, held) = suspect();
+    let (mut fixture, held) = suspect();
     let newer = put(Some(&held), &mut minter(8), 2, &[], Some("eggs"));
-    bench.get("cart", 2);
-    for (from, id) in fetches(&mut bench) {
-        bench.answer(from, fetched(id, present(&bench, "cart", &newer)));
+    fixture.get("cart", 2);
+    for (from, id) in fetches(&mut fixture) {
+        fixture.answer(from, fetched(id, present(&fixture, "cart", &newer)));
     }
     let is_repair = |event: &&Event| matches!(event, Event::ReadRepair { .. });
-    assert_eq!(bench.events.iter().filter(is_repair).count(), 1);
-    assert!(!bench.stored("cart").unwrap().suspect);
+    assert_eq!(fixture.events.iter().filter(is_repair).count(), 1);
+    assert!(!fixture.stored("cart").unwrap().suspect);
 }
 
 #[test]
 fn a_read_repairs_the_replica_that_is_behind() {
-    let mut bench = Bench::new(3);
-    bench.plant("cart", bench.record("cart", "milk"));
-    bench.get("cart", 2);
-    let (from, id) = fetches(&mut bench)[0];
-    bench.answer(from, fetched(id, ReplicaState::Absent));
-    assert_eq!(bench.copies()[0].0, from);
+    let mut fixture = Fixture::new(3);
+    fixture.plant("cart", fixture.record("cart", "milk"));
+    fixture.get("cart", 2);
+    let (from, id) = fetches(&mut fixture)[0];
+    fixture.answer(from, fetched(id, ReplicaState::Absent));
+    assert_eq!(fixture.copies()[0].0, from);
 }
 
 #[test]
 fn a_node_that_is_being_rebuilt_does_not_answer_a_read_of_one_copy_alone() {
-    let mut bench = Bench::new(3);
-    bench.adopt(&bench.config().suspending(&[node(1)], String::new()));
-    bench.pass(1_000);
-    assert!(bench.may_acknowledge(), "it takes new writes");
-    let get = bench.get("cart", 1);
-    assert!(bench.reply(get).is_none());
+    let mut fixture = Fixture::new(3);
+    fixture.adopt(&fixture.config().suspending(&[node(1)], String::new()));
+    fixture.pass(1_000);
+    assert!(fixture.may_acknowledge(), "it takes new writes");
+    let get = fixture.get("cart", 1);
+    assert!(fixture.reply(get).is_none());
 }
 
 #[test]
 fn a_slow_local_disk_is_not_asked_again() {
-    let mut bench = Bench::new(1);
-    bench.node.shared.cluster.limits.key_queue_max = 1;
-    bench.holds_reads = true;
-    bench.hold_disk();
-    let get = bench.get("cart", 1);
-    bench.pass(3_000);
-    assert!(bench.reply(get).is_none(), "a second job would be refused");
-    bench.release_disk();
-    bench.got(get);
+    let mut fixture = Fixture::new(1);
+    fixture.node.shared.cluster.limits.key_queue_max = 1;
+    fixture.holds_reads = true;
+    fixture.hold_disk();
+    let get = fixture.get("cart", 1);
+    fixture.pass(3_000);
+    assert!(
+        fixture.reply(get).is_none(),
+        "a second job would be refused"
+    );
+    fixture.release_disk();
+    fixture.got(get);
 }
 
 #[test]
 fn a_slow_fallback_does_not_change_when_reads_of_its_own_keys_are_hedged() {
-    let mut bench = Bench::new(5);
-    let (key, cluster) = (bench.key(true), &bench.node.shared.cluster);
+    let mut fixture = Fixture::new(5);
+    let (key, cluster) = (fixture.key(true), &fixture.node.shared.cluster);
     let fallback = cluster.fallbacks(&address(cluster, &key))[0];
-    stop_other_owners(&mut bench, &key);
-    let usual = |bench: &Bench| {
-        let shared = &bench.node.shared;
+    stop_other_owners(&mut fixture, &key);
+    let usual = |fixture: &Fixture| {
+        let shared = &fixture.node.shared;
         shared.peers.usual(fallback, &shared.cluster.limits)
     };
-    let before = usual(&bench);
-    let get = bench.get(&key, 2);
-    bench.pass(500);
-    assert!(bench.reply(get).is_none(), "it waits for the fallback");
-    assert_eq!(usual(&bench), before);
+    let before = usual(&fixture);
+    let get = fixture.get(&key, 2);
+    fixture.pass(500);
+    assert!(fixture.reply(get).is_none(), "it waits for the fallback");
+    assert_eq!(usual(&fixture), before);
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    node::fixture::{Bench, node, shared},
+    node::fixture::{Fixture, node, shared},
     runtime::context::Shared,
 };
 
@@ -107,36 +107,36 @@ fn an_operation_that_is_over_is_neither_answered_nor_woken() {
 
 #[test]
 fn a_cancelled_write_that_exists_already_goes_on_to_its_replicas() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let put = bench.put(&key, |write| write.w = Some(3));
-    bench.cancel(put);
-    assert!(bench.reply(put).is_none(), "it may be on a disk already");
-    for (to, id) in bench.copies() {
-        bench.durable(to, id);
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| write.w = Some(3));
+    fixture.cancel(put);
+    assert!(fixture.reply(put).is_none(), "it may be on a disk already");
+    for (to, id) in fixture.copies() {
+        fixture.durable(to, id);
     }
-    assert_eq!(bench.written(put).durable_on.len(), 3);
+    assert_eq!(fixture.written(put).durable_on.len(), 3);
 }
 
 #[test]
 fn a_cancelled_write_that_has_not_begun_is_certainly_not_applied() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let put = bench.put(&key, |write| write.retry = true);
-    bench.cancel(put);
-    assert_eq!(bench.code(put), "unavailable");
-    bench.pass(6_000);
-    assert!(bench.copies().is_empty());
-    assert!(bench.stored(&key).is_none());
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| write.retry = true);
+    fixture.cancel(put);
+    assert_eq!(fixture.code(put), "unavailable");
+    fixture.pass(6_000);
+    assert!(fixture.copies().is_empty());
+    assert!(fixture.stored(&key).is_none());
 }
 
 #[test]
 fn a_request_whose_answer_is_lost_ends_at_its_deadline() {
-    let mut bench = Bench::new(3);
-    let key = bench.key(true);
-    let get = bench.get(&key, 3);
-    bench.pass(4_900);
-    assert!(bench.reply(get).is_none());
-    bench.pass(200);
-    assert_eq!(bench.code(get), "unavailable");
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let get = fixture.get(&key, 3);
+    fixture.pass(4_900);
+    assert!(fixture.reply(get).is_none());
+    fixture.pass(200);
+    assert_eq!(fixture.code(get), "unavailable");
 }

@@ -13,7 +13,7 @@ use quorate_wire::Limit;
 use super::*;
 use crate::{
     message::ring::RingMessage,
-    node::fixture::{Bench, moving, node, shared},
+    node::fixture::{Fixture, moving, node, shared},
     rebalance::paxos::Ballot,
     storage::Completion,
 };
@@ -28,16 +28,16 @@ fn want() -> Message {
 }
 
 /// Asks the node to vote, and counts the votes that it has sent.
-fn votes(bench: &mut Bench) -> usize {
-    let epoch = RingEpoch::new(bench.config().epoch.get() + 1);
+fn votes(fixture: &mut Fixture) -> usize {
+    let epoch = RingEpoch::new(fixture.config().epoch.get() + 1);
     let ballot = Ballot {
         round: 9,
         uuid: 2,
         boot: 1,
     };
     let (id, message) = (RpcId(0), RingMessage::Prepare { epoch, ballot });
-    bench.hear(2, Message::Ring { id, message });
-    let votes = bench.take(|message| match message {
+    fixture.hear(2, Message::Ring { id, message });
+    let votes = fixture.take(|message| match message {
         Message::Ring {
             message: RingMessage::Voted { .. },
             ..
@@ -124,27 +124,27 @@ fn a_copy_that_is_quarantined_before_it_counted_has_failed() {
 
 #[test]
 fn a_vote_that_finds_no_room_on_the_disk_is_not_sent() {
-    let mut bench = Bench::new(3);
-    bench.is_disk_full = true;
-    assert_eq!(votes(&mut bench), 0);
-    bench.is_disk_full = false;
-    assert_eq!(votes(&mut bench), 1, "the proposer asks again");
+    let mut fixture = Fixture::new(3);
+    fixture.is_disk_full = true;
+    assert_eq!(votes(&mut fixture), 0);
+    fixture.is_disk_full = false;
+    assert_eq!(votes(&mut fixture), 1, "the proposer asks again");
 }
 
 #[test]
 fn after_a_failure_of_the_store_nothing_is_acknowledged() {
-    let mut bench = Bench::new(3);
-    bench.hold_disk();
-    assert_eq!(votes(&mut bench), 0);
+    let mut fixture = Fixture::new(3);
+    fixture.hold_disk();
+    assert_eq!(votes(&mut fixture), 0);
     let failed = Completion::Failed {
         ticket: Ticket(0),
         reason: "fsync".to_owned(),
     };
-    bench.node.handle_completion(bench.now, failed);
-    bench.release_disk();
-    assert_eq!(votes(&mut bench), 0);
+    fixture.node.handle_completion(fixture.now, failed);
+    fixture.release_disk();
+    assert_eq!(votes(&mut fixture), 0);
     assert!(
-        bench.node.poll_timeout().is_none(),
+        fixture.node.poll_timeout().is_none(),
         "the process has to end"
     );
 }

@@ -148,7 +148,7 @@ pub(crate) struct PageFindings {
     pub(crate) round: bool,
 }
 
-/// The tries, by placement.
+/// This node's Merkle trees: one hash trie for each placement that a bucket uses.
 #[derive(Debug)]
 pub(crate) struct Forest {
     /// The uuid of this node's data directory, and its boot counter.

@@ -55,7 +55,7 @@ impl Disk {
     }
 }
 
-struct Bench {
+struct ForestFixture {
     disk: Disk,
     forest: Forest,
     replica: Replica,
@@ -93,7 +93,7 @@ fn record(n: u64) -> Record {
     Record::of(container)
 }
 
-impl Bench {
+impl ForestFixture {
     fn new() -> Self {
         let secret = ContextKey::new([1; 32]);
         let identity = Identity {
@@ -215,33 +215,33 @@ fn tokens() -> impl Iterator<Item = u64> + Clone {
 
 #[test]
 fn what_is_stored_is_built_and_then_kept_in_step() {
-    let mut bench = Bench::new();
+    let mut fixture = ForestFixture::new();
     for (n, token) in (1..).zip(tokens()) {
-        bench.put(token, n, false);
+        fixture.put(token, n, false);
     }
-    assert!(!bench.forest.is_built());
-    bench.round();
-    assert!(bench.forest.is_sure());
-    bench.check();
+    assert!(!fixture.forest.is_built());
+    fixture.round();
+    assert!(fixture.forest.is_sure());
+    fixture.check();
     for (n, token) in (1_000..).zip(tokens().step_by(7)) {
-        bench.put(token, n, true);
+        fixture.put(token, n, true);
     }
-    bench.check();
-    assert_eq!(bench.round().1, 0, "the audit finds nothing to correct");
+    fixture.check();
+    assert_eq!(fixture.round().1, 0, "the audit finds nothing to correct");
 }
 
 #[test]
 fn writes_beside_a_scan_are_counted_once() {
     for told_late in [false, true] {
-        let mut bench = Bench::new();
+        let mut fixture = ForestFixture::new();
         for (n, token) in (1..).zip(tokens()) {
-            bench.put(token, n, false);
+            fixture.put(token, n, false);
         }
         let mut tokens = tokens().cycle();
         let mut n = 1_000;
         for round in 0..20 {
-            bench.tickets += 1;
-            let next = bench.forest.begin(Ticket(bench.tickets), true);
+            fixture.tickets += 1;
+            let next = fixture.forest.begin(Ticket(fixture.tickets), true);
             let mut next = next.or_else(|| panic!("round {round} has nothing to scan"));
             while let Some(command) = next {
                 let mut several = || {
@@ -250,80 +250,80 @@ fn writes_beside_a_scan_are_counted_once() {
                 };
                 let (before, between) = (several(), several());
                 if !told_late {
-                    bench.put(before.0, before.1, true);
+                    fixture.put(before.0, before.1, true);
                 }
-                let built = bench.forest.is_built();
-                let progress = bench.page(command, |bench| {
-                    bench.put(between.0, between.1, true);
+                let built = fixture.forest.is_built();
+                let progress = fixture.page(command, |fixture| {
+                    fixture.put(between.0, between.1, true);
                 });
                 assert!(!built || progress.corrected == 0, "all of it is right");
                 next = progress.next;
             }
         }
-        assert!(bench.forest.is_built());
-        bench.check();
+        assert!(fixture.forest.is_built());
+        fixture.check();
     }
 }
 
 #[test]
 fn what_was_lost_rotten_or_copied_back_is_noticed_by_the_audit() {
-    let mut bench = Bench::new();
+    let mut fixture = ForestFixture::new();
     for (n, token) in (1..).zip(tokens()) {
-        bench.put(token, n, false);
+        fixture.put(token, n, false);
     }
-    bench.round();
-    let lost = bench.address(5 << 55).store_key();
-    bench.disk.records.remove(&lost);
-    let rotten = bench.stored(7 << 55);
+    fixture.round();
+    let lost = fixture.address(5 << 55).store_key();
+    fixture.disk.records.remove(&lost);
+    let rotten = fixture.stored(7 << 55);
     *rotten = rotten.slice(1..);
-    bench.put(9 << 55, 5_000, false);
-    assert_eq!(bench.round().1, 3);
-    bench.check();
+    fixture.put(9 << 55, 5_000, false);
+    assert_eq!(fixture.round().1, 3);
+    fixture.check();
     let absent = Trie::default();
-    let trie = bench.forest.trie(Placement::new(3)).unwrap_or(&absent);
+    let trie = fixture.forest.trie(Placement::new(3)).unwrap_or(&absent);
     assert_ne!(trie.leaf(leaf_of(7 << 55)), 0, "unreadable is not absent");
 }
 
 #[test]
 fn the_sums_of_a_dropped_bucket_are_no_errors() {
-    let mut bench = Bench::new();
+    let mut fixture = ForestFixture::new();
     for (n, token) in (1..).zip(tokens()) {
-        bench.put(token, n, false);
+        fixture.put(token, n, false);
     }
-    bench.round();
-    bench.catalogue.drop_bucket(BUCKET).unwrap();
-    assert_eq!(bench.round().1, 0);
-    bench.check();
+    fixture.round();
+    fixture.catalogue.drop_bucket(BUCKET).unwrap();
+    assert_eq!(fixture.round().1, 0);
+    fixture.check();
 }
 
 #[test]
 fn a_leaf_that_cannot_be_listed_is_found_quickly_and_differs() {
-    let mut bench = Bench::new();
+    let mut fixture = ForestFixture::new();
     for (n, token) in (1..).zip(tokens()) {
-        bench.put(token, n, false);
+        fixture.put(token, n, false);
     }
-    bench.round();
+    fixture.round();
     let leaf = leaf_of(200 << 55);
-    let sound = bench
+    let sound = fixture
         .forest
         .trie(Placement::new(3))
         .map(|trie| trie.leaf(leaf));
-    bench.disk.unreadable = Some(bench.address(200 << 55).store_key());
-    let (pages, corrected) = bench.round();
+    fixture.disk.unreadable = Some(fixture.address(200 << 55).store_key());
+    let (pages, corrected) = fixture.round();
     assert_eq!(corrected, 1);
     assert!(pages < 60, "{pages}");
-    let blind = bench
+    let blind = fixture
         .forest
         .trie(Placement::new(3))
         .map(|trie| trie.leaf(leaf));
     assert!(blind != sound && blind != Some(0));
-    bench.put(200 << 55, 7_000, true);
-    let doubts = &bench.forest.doubts;
+    fixture.put(200 << 55, 7_000, true);
+    let doubts = &fixture.forest.doubts;
     assert_eq!(
         (doubts.next(0), doubts.len()),
         (Some(leaf), 1),
         "its old sum is not known"
     );
-    bench.round();
-    bench.check();
+    fixture.round();
+    fixture.check();
 }

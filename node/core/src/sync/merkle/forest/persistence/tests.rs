@@ -7,17 +7,17 @@ use proptest::prelude::*;
 
 use crate::{
     identity::table::Opinion,
-    node::fixture::{Bench, address},
+    node::fixture::{Fixture, address},
     runtime::event::Event,
     storage::{Table, trees, trie::leaf_of},
 };
 
 /// Some keys that share leaves, and some that do not.
-fn keys(bench: &Bench) -> Vec<String> {
+fn keys(fixture: &Fixture) -> Vec<String> {
     let mut leaves: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for number in 0..4_000 {
         let key = format!("key-{number}");
-        let leaf = leaf_of(address(&bench.node.shared.cluster, &key).token);
+        let leaf = leaf_of(address(&fixture.node.shared.cluster, &key).token);
         leaves.entry(leaf).or_default().push(key);
     }
     let (shared, alone): (Vec<_>, Vec<_>) = leaves.into_values().partition(|keys| keys.len() > 1);
@@ -28,18 +28,21 @@ fn keys(bench: &Bench) -> Vec<String> {
 }
 
 /// What the next process would load fits the records. True if it would load anything.
-fn check(bench: &Bench) -> bool {
-    let (objects, stored) = (bench.table(Table::Objects), bench.table(Table::Trees));
+fn check(fixture: &Fixture) -> bool {
+    let (objects, stored) = (fixture.table(Table::Objects), fixture.table(Table::Trees));
     let is_sealed = stored.iter().any(|(key, _)| key.len() == 1);
-    let differs = bench.node.view().audit_stored_tree(&objects, stored);
+    let differs = fixture.node.view().audit_stored_tree(&objects, stored);
     assert_eq!(differs, None);
     is_sealed
 }
 
-fn is_ready(bench: &Bench) -> bool {
-    let differs = bench.node.view().audit_tree(&bench.table(Table::Objects));
+fn is_ready(fixture: &Fixture) -> bool {
+    let differs = fixture
+        .node
+        .view()
+        .audit_tree(&fixture.table(Table::Objects));
     assert_eq!(differs, None);
-    bench.node.view().is_tree_ready()
+    fixture.node.view().is_tree_ready()
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -72,117 +75,117 @@ proptest! {
     fn the_stored_trees_fit_the_records_after_every_batch(
         steps in prop::collection::vec(step(), 0..60),
     ) {
-        let mut bench = Bench::new(1);
-        let keys = keys(&bench);
+        let mut fixture = Fixture::new(1);
+        let keys = keys(&fixture);
         let mut holds = false;
         for step in steps {
             match step {
                 Step::Put(key) => {
-                    bench.put(&keys[key], |_| ());
+                    fixture.put(&keys[key], |_| ());
                 }
                 Step::Delete(key) => {
-                    bench.delete(&keys[key], None);
+                    fixture.delete(&keys[key], None);
                 }
-                Step::Hold if holds => bench.release_disk(),
-                Step::Hold => bench.hold_disk(),
-                Step::Fill => bench.is_disk_full = !bench.is_disk_full,
-                Step::Pass(ms) => bench.pass(ms),
-                Step::Restart => bench.restart(),
+                Step::Hold if holds => fixture.release_disk(),
+                Step::Hold => fixture.hold_disk(),
+                Step::Fill => fixture.is_disk_full = !fixture.is_disk_full,
+                Step::Pass(ms) => fixture.pass(ms),
+                Step::Restart => fixture.restart(),
             }
             holds = match step {
                 Step::Hold => !holds,
                 Step::Restart => false,
                 Step::Put(_) | Step::Delete(_) | Step::Fill | Step::Pass(_) => holds,
             };
-            check(&bench);
+            check(&fixture);
         }
-        bench.is_disk_full = false;
-        bench.release_disk();
+        fixture.is_disk_full = false;
+        fixture.release_disk();
         // A scan rests as long as the disk has taken for its last page: all steps together, at most.
-        bench.pass(60 * 1_500 + 5_000);
-        prop_assert!(check(&bench) && is_ready(&bench));
+        fixture.pass(60 * 1_500 + 5_000);
+        prop_assert!(check(&fixture) && is_ready(&fixture));
         let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { .. });
-        prop_assert!(!bench.events.iter().any(is_correction));
+        prop_assert!(!fixture.events.iter().any(is_correction));
     }
 }
 
 #[test]
 fn a_start_loads_the_trees_and_reads_no_record() {
-    let mut bench = Bench::new(1);
-    for key in keys(&bench) {
-        bench.put(&key, |_| ());
+    let mut fixture = Fixture::new(1);
+    for key in keys(&fixture) {
+        fixture.put(&key, |_| ());
     }
-    bench.pass(2_000);
-    assert!(check(&bench));
+    fixture.pass(2_000);
+    assert!(check(&fixture));
     // A tree built from the records would include this one.
-    let planted = bench.record("unknown", "value");
-    bench.plant("unknown", planted);
-    bench.restart();
-    bench.pass(2_000);
+    let planted = fixture.record("unknown", "value");
+    fixture.plant("unknown", planted);
+    fixture.restart();
+    fixture.pass(2_000);
     let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { leaves: 1 });
-    assert!(bench.events.iter().any(is_correction), "by the scrub");
-    assert!(is_ready(&bench) && check(&bench));
+    assert!(fixture.events.iter().any(is_correction), "by the scrub");
+    assert!(is_ready(&fixture) && check(&fixture));
 }
 
 #[test]
 fn a_disk_may_be_slow_to_load_the_trees() {
-    let mut bench = Bench::new(1);
-    bench.put("key", |_| ());
-    bench.pass(2_000);
-    bench.restart();
-    bench.hold_disk();
-    bench.pass(2_000);
-    assert!(!bench.node.view().is_tree_ready());
-    bench.release_disk();
-    bench.pass(10_000);
-    assert!(is_ready(&bench) && check(&bench));
+    let mut fixture = Fixture::new(1);
+    fixture.put("key", |_| ());
+    fixture.pass(2_000);
+    fixture.restart();
+    fixture.hold_disk();
+    fixture.pass(2_000);
+    assert!(!fixture.node.view().is_tree_ready());
+    fixture.release_disk();
+    fixture.pass(10_000);
+    assert!(is_ready(&fixture) && check(&fixture));
 }
 
 #[test]
 fn without_a_seal_the_trees_are_built_from_the_records() {
-    let mut bench = Bench::new(1);
-    for key in keys(&bench) {
-        bench.put(&key, |_| ());
+    let mut fixture = Fixture::new(1);
+    for key in keys(&fixture) {
+        fixture.put(&key, |_| ());
     }
-    bench.pass(2_000);
-    bench.write(vec![trees::unseal()]);
-    bench.plant("unknown", Bytes::from_static(b"rotten"));
-    assert!(!check(&bench));
-    bench.restart();
-    bench.pass(2_000);
-    assert!(is_ready(&bench) && check(&bench));
+    fixture.pass(2_000);
+    fixture.write(vec![trees::unseal()]);
+    fixture.plant("unknown", Bytes::from_static(b"rotten"));
+    assert!(!check(&fixture));
+    fixture.restart();
+    fixture.pass(2_000);
+    assert!(is_ready(&fixture) && check(&fixture));
 }
 
 #[test]
 fn a_seal_counts_only_if_the_last_process_has_renewed_it() {
-    let mut bench = Bench::new(1);
-    bench.put("key", |_| ());
-    bench.pass(2_000);
-    bench.restart();
+    let mut fixture = Fixture::new(1);
+    fixture.put("key", |_| ());
+    fixture.pass(2_000);
+    fixture.restart();
     // Releases that change records without their leaves leave the seal as it is.
-    let planted = bench.record("unknown", "value");
-    bench.plant("unknown", planted);
-    bench.restart();
-    bench.pass(2_000);
+    let planted = fixture.record("unknown", "value");
+    fixture.plant("unknown", planted);
+    fixture.restart();
+    fixture.pass(2_000);
     let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { .. });
     assert!(
-        !bench.events.iter().any(is_correction),
+        !fixture.events.iter().any(is_correction),
         "it was built from the records"
     );
-    assert!(is_ready(&bench) && check(&bench));
+    assert!(is_ready(&fixture) && check(&fixture));
 }
 
 #[test]
 fn a_quarantine_breaks_the_seal() {
-    let mut bench = Bench::new(3);
-    bench.put("key", |write| write.w = Some(1));
-    bench.pass(2_000);
-    assert!(check(&bench));
-    bench.opinion = Some(Opinion::Refused);
-    bench.put("another", |write| write.w = Some(1));
-    bench.hold_disk();
-    bench.pass(2_500);
-    bench.release_disk();
-    assert_eq!(bench.quarantined(), 2);
-    assert!(!check(&bench));
+    let mut fixture = Fixture::new(3);
+    fixture.put("key", |write| write.w = Some(1));
+    fixture.pass(2_000);
+    assert!(check(&fixture));
+    fixture.opinion = Some(Opinion::Refused);
+    fixture.put("another", |write| write.w = Some(1));
+    fixture.hold_disk();
+    fixture.pass(2_500);
+    fixture.release_disk();
+    assert_eq!(fixture.quarantined(), 2);
+    assert!(!check(&fixture));
 }
