@@ -77,6 +77,9 @@ struct Call<'a> {
     request: Request,
     effect: Effect,
     deadline: Instant,
+    /// The last tenth of the timeout. A refused write is not sent again in that time: if the deadline cut
+    /// the attempt short, a certain refusal would become an unknown outcome.
+    reserve: Duration,
     /// Nodes asked since the last pause.
     tried: SmallVec<[Arc<Link>; 2]>,
     /// A slow read that is still open while another node is asked.
@@ -116,6 +119,7 @@ pub(crate) async fn run(
         request,
         effect,
         deadline,
+        reserve: timeout / 10,
         tried: SmallVec::new(),
         slow: None,
         backoff: None,
@@ -239,7 +243,9 @@ impl Call<'_> {
             .get_or_insert_with(|| Backoff::new(seed))
             .pause();
         let until = Instant::now() + pause;
-        if self.deadline <= until {
+        let is_refused_write = self.effect != Effect::Read && self.answer.is_some() && !self.ambiguous;
+        let reserve = if is_refused_write { self.reserve } else { Duration::ZERO };
+        if until + reserve >= self.deadline {
             return false;
         }
         sleep_until(until).await;
