@@ -25,9 +25,9 @@ use quorate_wire::{
     MaintenanceRequest, Request, Response, RingRequest,
 };
 pub use quorate_wire::{
-    BucketInfo, CompactionStatus, CopyState, ExplainReply, HintStatus, HintsReport, Mode,
-    NodeState, NodeStatus, PairStatus, PlanMove, PlanNode, PlanReply, RepairReport, ReplicaReport,
-    RingAnswer, ScrubStatus, StagedChange, StatusReply, TransferRow, UnderReplicated,
+    BucketInfo, ClusterStatus, CompactionStatus, CopyState, Explanation, HintStatus, HintsReport,
+    Mode, NodeState, NodeStatus, PairStatus, PlanMove, PlanNode, RepairReport, ReplicaReport,
+    RingPlan, RingStatus, ScrubStatus, StagedChange, TransferRow, UnderReplicated,
 };
 
 use crate::{
@@ -145,12 +145,12 @@ impl Admin {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn status(&self) -> Result<StatusReply> {
+    pub async fn status(&self) -> Result<ClusterStatus> {
         ask!(self, Request::Status, Effect::Read, Response::Status(status) => status)
     }
 
     /// Returns where a key lives, and which versions each replica and fallback holds.
-    pub async fn explain(&self, bucket: &str, key: impl AsRef<[u8]>) -> Result<ExplainReply> {
+    pub async fn explain(&self, bucket: &str, key: impl AsRef<[u8]>) -> Result<Explanation> {
         let request = Request::Explain(ExplainRequest {
             bucket: bucket.to_owned(),
             key: Bytes::copy_from_slice(key.as_ref()),
@@ -160,17 +160,17 @@ impl Admin {
     }
 
     /// Adds a change to the staged ones. No data moves before [`commit`](Self::commit).
-    pub async fn stage(&self, change: StagedChange) -> Result<RingAnswer> {
+    pub async fn stage(&self, change: StagedChange) -> Result<RingStatus> {
         self.change_ring(RingRequest::Stage(change)).await
     }
 
     /// Discards all staged changes.
-    pub async fn unstage(&self) -> Result<RingAnswer> {
+    pub async fn unstage(&self) -> Result<RingStatus> {
         self.change_ring(RingRequest::Unstage).await
     }
 
     /// Returns what the staged changes would move.
-    pub async fn plan(&self) -> Result<PlanReply> {
+    pub async fn plan(&self) -> Result<RingPlan> {
         ask!(self, RingRequest::Plan.within(0), Effect::Read, Response::Plan(plan) => *plan)
     }
 
@@ -179,23 +179,23 @@ impl Admin {
     /// # Errors
     ///
     /// [`Conflict`](crate::ErrorCode::Conflict) if the plan has changed since.
-    pub async fn commit(&self, digest: &str) -> Result<RingAnswer> {
+    pub async fn commit(&self, digest: &str) -> Result<RingStatus> {
         let (digest, force) = (digest.to_owned(), None);
         self.change_ring(RingRequest::Commit { digest, force })
             .await
     }
 
     /// Returns to the old ring. This is possible until reads have switched to the new one.
-    pub async fn abort(&self) -> Result<RingAnswer> {
+    pub async fn abort(&self) -> Result<RingStatus> {
         self.change_ring(RingRequest::Abort).await
     }
 
     /// Returns the step of the current ring change, and the progress of each member.
-    pub async fn transfers(&self) -> Result<RingAnswer> {
+    pub async fn transfers(&self) -> Result<RingStatus> {
         self.change_ring(RingRequest::Transfers).await
     }
 
-    pub(crate) async fn change_ring(&self, request: RingRequest) -> Result<RingAnswer> {
+    pub(crate) async fn change_ring(&self, request: RingRequest) -> Result<RingStatus> {
         let effect = if request.is_query() {
             Effect::Read
         } else {

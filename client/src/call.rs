@@ -243,8 +243,13 @@ impl Call<'_> {
             .get_or_insert_with(|| Backoff::new(seed))
             .pause();
         let until = Instant::now() + pause;
-        let is_refused_write = self.effect != Effect::Read && self.answer.is_some() && !self.ambiguous;
-        let reserve = if is_refused_write { self.reserve } else { Duration::ZERO };
+        let is_refused_write =
+            self.effect != Effect::Read && self.answer.is_some() && !self.ambiguous;
+        let reserve = if is_refused_write {
+            self.reserve
+        } else {
+            Duration::ZERO
+        };
         if until + reserve >= self.deadline {
             return false;
         }

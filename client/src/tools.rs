@@ -4,7 +4,7 @@
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
     ErrorBody, ErrorCode, GetReply, KeysReply, MaintenanceReply, MaintenanceRequest, Request,
-    Response, RingAnswer, RingRequest, WriteReply,
+    Response, RingRequest, RingStatus, WriteReply,
 };
 use tokio::time::Instant;
 
@@ -41,7 +41,7 @@ pub async fn maintain(client: &Client, request: MaintenanceRequest) -> Result<Ma
 }
 
 /// Sends any ring request but `Plan`.
-pub async fn change_ring(client: &Client, request: RingRequest) -> Result<RingAnswer> {
+pub async fn change_ring(client: &Client, request: RingRequest) -> Result<RingStatus> {
     client.admin().change_ring(request).await
 }
 

@@ -202,9 +202,7 @@ async fn a_refused_write_is_certainly_not_applied() {
     ] {
         let cluster = Cluster::start(3, handler(move |_, _| Reaction::Answer(error(code))));
         let client = cluster.client(LONG).await;
-        let put = client
-            .put("b", "k", "v")
-            .timeout(Duration::from_secs(5));
+        let put = client.put("b", "k", "v").timeout(Duration::from_secs(5));
         let error = put.send().await.unwrap_err();
         assert_eq!(error.outcome(), Outcome::NotApplied, "{error:?}");
         assert_eq!(error.code(), code);

@@ -29,11 +29,11 @@ pub use request::{
     Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WriteRequest,
 };
 pub use response::{
-    AgreementReport, CopyState, ExplainReply, GetReply, HintReport, KeyItem, KeysReply, NodeState,
-    NodeStatus, ReplicaReport, Response, RingReply, RoundReport, StatusReply, UnderReplicated,
-    WriteReply,
+    AgreementReport, ClusterStatus, CopyState, Explanation, GetReply, HintReport, KeyItem,
+    KeysReply, NodeState, NodeStatus, ReplicaReport, Response, RingReply, RoundReport,
+    UnderReplicated, WriteReply,
 };
-pub use ring::{PlanMove, PlanNode, PlanReply, RingAnswer, RingRequest, StagedChange, TransferRow};
+pub use ring::{PlanMove, PlanNode, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
 pub use session::{SeenKey, SessionToken};
 pub use version::Version;
 pub use words::UnknownWord;

@@ -8,7 +8,7 @@ use super::{
     bucket::BucketInfo,
     error::ErrorBody,
     maintenance::MaintenanceReply,
-    ring::{PlanReply, RingAnswer},
+    ring::{RingPlan, RingStatus},
     version::Version,
     words::words,
 };
@@ -23,7 +23,7 @@ pub enum Response {
     /// A page of keys.
     Keys(KeysReply),
     /// The copy of a key on each replica.
-    Explained(ExplainReply),
+    Explained(Explanation),
     /// The bucket that was shown, created, changed or dropped.
     Bucket(BucketInfo),
     /// All buckets, ordered by name.
@@ -31,13 +31,13 @@ pub enum Response {
     /// The ring.
     Ring(RingReply),
     /// The state of the cluster, as the node knows it.
-    Status(StatusReply),
+    Status(ClusterStatus),
     /// The result of a maintenance request.
     Maintenance(MaintenanceReply),
     /// The state of the ring after a ring request.
-    RingChange(Box<RingAnswer>),
+    RingChange(Box<RingStatus>),
     /// The plan for the staged changes of the ring.
-    Plan(Box<PlanReply>),
+    Plan(Box<RingPlan>),
     /// The request failed.
     Error(ErrorBody),
 }
@@ -179,7 +179,7 @@ pub struct RoundReport {
 
 /// The location of a key, and the copy of each replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExplainReply {
+pub struct Explanation {
     /// The key's token.
     pub token: u64,
     /// The key's partition.
@@ -332,7 +332,7 @@ impl NodeStatus {
 
 /// The state of the cluster, as one node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StatusReply {
+pub struct ClusterStatus {
     /// Name of the cluster.
     pub cluster_name: String,
     /// Id of the cluster in hex.

@@ -11,7 +11,7 @@ pub enum RingRequest {
     Stage(StagedChange),
     /// Discards all staged changes.
     Unstage,
-    /// Computes the ring that the staged changes would produce. The answer is a [`PlanReply`].
+    /// Computes the ring that the staged changes would produce. The answer is a [`RingPlan`].
     Plan,
     /// Applies the staged changes.
     Commit {
@@ -118,7 +118,7 @@ pub struct PlanNode {
 
 /// The plan that follows from the staged changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlanReply {
+pub struct RingPlan {
     /// The epoch of the ring that the plan starts from.
     pub epoch: u64,
     /// Descriptions of the staged changes.
@@ -167,7 +167,7 @@ pub struct TransferRow {
 /// The state of the ring: the answer to every ring request but `Plan`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RingAnswer {
+pub struct RingStatus {
     /// The epoch of the ring.
     pub epoch: u64,
     /// The step of the current change.

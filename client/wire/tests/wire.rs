@@ -6,12 +6,12 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use quorate_ring::Phase;
 use quorate_wire::{
-    BucketChange, BucketInfo, BucketOptions, Condition, CopyState, DecodeError, ErrorBody,
-    ErrorCode, ExplainReply, ExplainRequest, FrameReader, GetReply, GetRequest, Hello, HelloReply,
-    KeyItem, KeysReply, KeysRequest, Limit, MaintenanceReply, MaintenanceRequest, Mode, NodeStatus,
-    PairStatus, RepairReport, ReplicaReport, Request, Response, RingReply, RingRequest, SeenKey,
-    SessionToken, StagedChange, StatusReply, Update, Version, WriteReply, WriteRequest,
-    decode_body, frame, frame::kind,
+    BucketChange, BucketInfo, BucketOptions, ClusterStatus, Condition, CopyState, DecodeError,
+    ErrorBody, ErrorCode, ExplainRequest, Explanation, FrameReader, GetReply, GetRequest, Hello,
+    HelloReply, KeyItem, KeysReply, KeysRequest, Limit, MaintenanceReply, MaintenanceRequest, Mode,
+    NodeStatus, PairStatus, RepairReport, ReplicaReport, Request, Response, RingReply, RingRequest,
+    SeenKey, SessionToken, StagedChange, Update, Version, WriteReply, WriteRequest, decode_body,
+    frame, frame::kind,
 };
 
 fn hex(bytes: &[u8]) -> String {
@@ -302,7 +302,7 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
              82a56974656d739181a36b6579c4016ba6637572736f72c40163",
         ),
         (
-            Response::Explained(ExplainReply {
+            Response::Explained(Explanation {
                 token: u64::MAX,
                 partition: 7,
                 replicas: vec![ReplicaReport {
@@ -343,7 +343,7 @@ fn answers_for_buckets_and_nodes() -> Vec<(Response, &'static str)> {
              82a472696e67c40472696e67a57374617465a6737461626c65",
         ),
         (
-            Response::Status(StatusReply {
+            Response::Status(ClusterStatus {
                 cluster_name: "dev".to_owned(),
                 cluster_id: "00".to_owned(),
                 epoch: 1,

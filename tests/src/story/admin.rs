@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_ring::{ClusterConfig, Phase};
 use quorate_wire::{
     BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Mode, Request,
-    Response, RingAnswer, RingRequest, StagedChange, WriteRequest,
+    Response, RingRequest, RingStatus, StagedChange, WriteRequest,
 };
 
 use crate::{
@@ -35,7 +35,7 @@ pub enum Stage {
 }
 
 /// The result for the operator: an answer, an error, or none if there was no answer.
-pub type RingResult = Result<RingAnswer, Option<ErrorBody>>;
+pub type RingResult = Result<RingStatus, Option<ErrorBody>>;
 
 impl Story {
     /// Sends an operator's request to a node without waiting. Pass the returned number to
@@ -201,7 +201,7 @@ impl Story {
     /// records.
     pub fn is_told_done(&mut self, by: usize) -> bool {
         let told = self.ring(by, RingRequest::Transfers);
-        let done = |answer: RingAnswer| {
+        let done = |answer: RingStatus| {
             let mut rows = answer.transfers.iter();
             answer.state == Phase::Stable && rows.all(|row| row.adopted && row.clean)
         };

@@ -21,7 +21,7 @@ use quorate_ring::{
     BadRing, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring, RingEpoch, Voter,
 };
 use quorate_wire::{
-    GetReply, GetRequest, NodeStatus, Request, Response, RingAnswer, RingRequest, WriteReply,
+    GetReply, GetRequest, NodeStatus, Request, Response, RingRequest, RingStatus, WriteReply,
     WriteRequest,
 };
 
@@ -652,7 +652,7 @@ impl Fixture {
         }
     }
 
-    pub(crate) fn changed(&self, request: u64) -> &RingAnswer {
+    pub(crate) fn changed(&self, request: u64) -> &RingStatus {
         match self.reply(request) {
             Some(Response::RingChange(answer)) => answer,
             other => panic!("no answer about the ring: {other:?}"),

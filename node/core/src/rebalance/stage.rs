@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode, Response, RingAnswer};
+use quorate_wire::{ErrorBody, ErrorCode, Response, RingStatus};
 
 use crate::{
     message::{Class, Message, RpcId, ring::RingMessage},
@@ -24,7 +24,7 @@ use crate::{
 pub(crate) struct StageOp {
     key: OpKey,
     origin: Origin,
-    answer: RingAnswer,
+    answer: RingStatus,
     staged: Bytes,
     members: Vec<NodeId>,
     stored: BTreeSet<NodeId>,
@@ -38,7 +38,7 @@ impl StageOp {
         key: OpKey,
         origin: Origin,
         staged: Bytes,
-        answer: RingAnswer,
+        answer: RingStatus,
         deadline: Instant,
     ) -> Self {
         let mut op = Self {

@@ -15,7 +15,7 @@ use quorate_ring::{
     Change, ClusterConfig, Member, Move, NodeId, NodeUuid, Phase, Plan, PlanError, Staged,
 };
 use quorate_wire::{
-    ErrorBody, ErrorCode, Limit, PlanMove, PlanNode, PlanReply, Response, RingAnswer, RingRequest,
+    ErrorBody, ErrorCode, Limit, PlanMove, PlanNode, Response, RingPlan, RingRequest, RingStatus,
     StagedChange, Timed, TransferRow,
 };
 use xxhash_rust::xxh3::xxh3_64;
@@ -332,7 +332,7 @@ impl RingChange {
     }
 
     /// The state of the ring, the staged changes, and the progress of every member.
-    pub(crate) fn ring_answer(&self, cx: &Cx<'_>) -> RingAnswer {
+    pub(crate) fn ring_answer(&self, cx: &Cx<'_>) -> RingStatus {
         let config = &cx.cluster.config;
         let reports = self.progresses(cx);
         let mut nodes = config.concerned();
@@ -351,7 +351,7 @@ impl RingChange {
                 clean: report.clean,
             }
         });
-        RingAnswer {
+        RingStatus {
             epoch: config.epoch.get(),
             state: cx.cluster.config.phase,
             note: config.note.clone(),
@@ -389,7 +389,7 @@ impl RingChange {
         warnings
     }
 
-    fn plan_reply(&self, cx: &Cx<'_>, plan: &Plan) -> PlanReply {
+    fn plan_reply(&self, cx: &Cx<'_>, plan: &Plan) -> RingPlan {
         let reports = self.progresses(cx);
         let config = &cx.cluster.config;
         let name = |node: NodeId| {
@@ -425,7 +425,7 @@ impl RingChange {
         } else {
             format!("quorate ring commit {digest}")
         };
-        PlanReply {
+        RingPlan {
             epoch: config.epoch.get(),
             staged: self.staged.changes().map(Change::describe).collect(),
             digest: digest.clone(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_ring::Phase;
-use quorate_wire::{BucketInfo, NodeState, NodeStatus, PairStatus, RepairReport, StatusReply};
+use quorate_wire::{BucketInfo, ClusterStatus, NodeState, NodeStatus, PairStatus, RepairReport};
 use serde::Serialize;
 
 use crate::text::rfc3339;
@@ -28,7 +28,7 @@ struct ClusterView<'a> {
 
 impl<'a> StatusView<'a> {
     /// Creates the view, and sums the nodes' hints and corrupt records.
-    pub fn new(status: &'a StatusReply) -> Self {
+    pub fn new(status: &'a ClusterStatus) -> Self {
         Self {
             cluster: ClusterView {
                 name: &status.cluster_name,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Not};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_client::Context;
-use quorate_wire::{AgreementReport, ExplainReply, GetReply, Version, WriteReply};
+use quorate_wire::{AgreementReport, Explanation, GetReply, Version, WriteReply};
 use serde::Serialize;
 
 use crate::text::{hex, rfc3339};
@@ -227,7 +227,7 @@ pub struct ExplainView<'a> {
 
 impl<'a> ExplainView<'a> {
     /// Creates the view of what the replicas hold of `key` in `bucket`.
-    pub fn new(bucket: &'a str, key: &'a [u8], reply: &'a ExplainReply) -> Self {
+    pub fn new(bucket: &'a str, key: &'a [u8], reply: &'a Explanation) -> Self {
         let replicas = reply.replicas.iter().map(|replica| ReplicaView {
             node: &replica.node,
             role: "primary",

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, Token};
-use quorate_wire::{PlanMove, PlanReply, RingAnswer, TransferRow};
+use quorate_wire::{PlanMove, RingPlan, RingStatus, TransferRow};
 use serde::Serialize;
 
 /// The answer to `ring show`: the replicas of every partition.
@@ -187,7 +187,7 @@ struct PlanNodeView<'a> {
 
 impl<'a> PlanView<'a> {
     /// Creates the view, with shares and balances as fractions.
-    pub fn new(plan: &'a PlanReply) -> Self {
+    pub fn new(plan: &'a RingPlan) -> Self {
         let nodes = plan.nodes.iter().map(|node| PlanNodeView {
             name: &node.name,
             zone: &node.zone,
@@ -231,7 +231,7 @@ pub struct TransfersView<'a> {
 
 impl<'a> TransfersView<'a> {
     /// Creates the view of the transfers in a ring answer.
-    pub fn new(answer: &'a RingAnswer) -> Self {
+    pub fn new(answer: &'a RingStatus) -> Self {
         Self {
             epoch: answer.epoch,
             state: answer.state,

@@ -8,7 +8,7 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::Client;
-use quorate_wire::{ErrorCode, StatusReply};
+use quorate_wire::{ClusterStatus, ErrorCode};
 use tokio::{
     task::JoinHandle,
     time::{interval, sleep},
@@ -115,7 +115,7 @@ pub(crate) async fn stuck_on_full_disks(
 }
 
 /// Returns an error that names the nodes with full disks, if there are any.
-fn full_disks(status: &StatusReply, trouble: &str, resume: &str) -> Option<Failure> {
+fn full_disks(status: &ClusterStatus, trouble: &str, resume: &str) -> Option<Failure> {
     let full = status.nodes.iter().filter(|node| node.disk_low.is_some());
     let full: Vec<&str> = full.map(|node| node.name.as_str()).collect();
     let message = format!(
@@ -141,9 +141,9 @@ mod tests {
             name: name.to_owned(),
             ..NodeStatus::default()
         };
-        let mut status = StatusReply {
+        let mut status = ClusterStatus {
             nodes: vec![row("n1"), row("n2")],
-            ..StatusReply::default()
+            ..ClusterStatus::default()
         };
         assert!(full_disks(&status, "refused", "repeat it").is_none());
         status.nodes[1].disk_low = Some(0);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use quorate_client::{Client, tools};
 use quorate_core::quorum::{Quorum, StandIns, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
-use quorate_wire::{BucketInfo, ErrorCode, NodeStatus, StatusReply};
+use quorate_wire::{BucketInfo, ClusterStatus, ErrorCode, NodeStatus};
 use serde_json::{Value, json};
 
 use crate::cli::{failure::Failure, terminal::output::Out};
@@ -147,7 +147,7 @@ impl BucketOutlook {
 
 /// Returns the reasons why the nodes should not stop.
 fn reasons(
-    status: &StatusReply,
+    status: &ClusterStatus,
     left: &[BucketOutlook],
     after: &AfterStop<'_>,
     down: &[String],
@@ -188,7 +188,7 @@ fn reasons(
 }
 
 /// Returns warnings that do not forbid the stop.
-fn remarks(status: &StatusReply, after: &AfterStop<'_>, down: &[String]) -> Vec<String> {
+fn remarks(status: &ClusterStatus, after: &AfterStop<'_>, down: &[String]) -> Vec<String> {
     let mut remarks = Vec::new();
     let staying = |name: &String| !down.contains(name);
     let nodes = status.nodes.iter().filter(|node| staying(&node.name));
@@ -348,10 +348,10 @@ mod tests {
             disk_low,
             ..NodeStatus::default()
         };
-        let status = StatusReply {
+        let status = ClusterStatus {
             ring_state: Phase::Stable,
             nodes: vec![row("n1", Some(9)), row("n2", Some(0)), row("n3", None)],
-            ..StatusReply::default()
+            ..ClusterStatus::default()
         };
         let (after, down) = (after(&ring, &["n1"], &[]), ["n1".to_owned()]);
         let remark = "n2 has little disk space, and may refuse writes";
@@ -368,14 +368,14 @@ mod tests {
             hints_owed,
             ..NodeStatus::default()
         };
-        let mut status = StatusReply {
+        let mut status = ClusterStatus {
             ring_state: Phase::Stable,
             nodes: vec![row("n1", 0, 0), row("n2", 0, 0)],
-            ..StatusReply::default()
+            ..ClusterStatus::default()
         };
         let down = ["n1".to_owned()];
         let count =
-            |status: &StatusReply| reasons(status, &[], &after(&ring, &["n1"], &[]), &down).len();
+            |status: &ClusterStatus| reasons(status, &[], &after(&ring, &["n1"], &[]), &down).len();
         assert_eq!(count(&status), 0);
         status.nodes[0].hints_held = 1;
         status.nodes[1].hints_owed = 2;

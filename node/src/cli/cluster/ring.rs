@@ -13,7 +13,7 @@ use quorate_server::{
     text::{duration, size},
     view::ring::{PlanView, TransfersView, fraction},
 };
-use quorate_wire::{Limit, PlanReply, RingAnswer, RingRequest, StagedChange, TransferRow};
+use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -138,11 +138,11 @@ impl Stage {
     }
 }
 
-fn state_json(answer: &RingAnswer) -> Value {
+fn state_json(answer: &RingStatus) -> Value {
     json!({ "epoch": answer.epoch, "state": answer.state, "staged": answer.staged })
 }
 
-fn state_line(answer: &RingAnswer) -> String {
+fn state_line(answer: &RingStatus) -> String {
     format!("ring {} {}   {}", answer.epoch, answer.state, answer.note)
 }
 
@@ -152,7 +152,7 @@ pub(crate) async fn plan(client: &Client, out: &mut Out) -> Result<(), Failure> 
     out.answer(PlanView::new(&plan), || plan_lines(&plan))
 }
 
-fn plan_lines(plan: &PlanReply) -> Vec<String> {
+fn plan_lines(plan: &RingPlan) -> Vec<String> {
     let staged = plan.staged.join(", ");
     let (digest, epoch) = (&plan.digest, plan.epoch);
     let mut lines = vec![format!(
@@ -258,7 +258,7 @@ pub(crate) async fn cancel(
     out.answer(state_json(&answer), || vec![state_line(&answer)])
 }
 
-fn transfers_lines(answer: &RingAnswer) -> Vec<String> {
+fn transfers_lines(answer: &RingStatus) -> Vec<String> {
     let columns = [
         Left("NODE"),
         Left("STATE"),
@@ -308,7 +308,7 @@ struct WatchedTransfers<'a> {
 }
 
 impl<'a> WatchedTransfers<'a> {
-    fn new(answer: &'a RingAnswer) -> Self {
+    fn new(answer: &'a RingStatus) -> Self {
         Self {
             transfers: TransfersView::new(answer),
             bytes_per_second: None,
@@ -326,7 +326,7 @@ struct TransferPace {
 }
 
 impl TransferPace {
-    fn of(answer: &RingAnswer) -> Self {
+    fn of(answer: &RingStatus) -> Self {
         let (done, _, bytes) = Self::sums(answer);
         Self {
             begun: Instant::now(),
@@ -337,7 +337,7 @@ impl TransferPace {
     }
 
     /// Completed transfers, all transfers, and bytes received, summed over all nodes.
-    fn sums(answer: &RingAnswer) -> (u32, u32, u64) {
+    fn sums(answer: &RingStatus) -> (u32, u32, u64) {
         let rows = answer.transfers.iter();
         rows.fold((0, 0, 0), |(done, total, bytes), row| {
             (done + row.done, total + row.total, bytes + row.bytes)
@@ -346,7 +346,7 @@ impl TransferPace {
 
     /// Returns the bytes per second of all nodes together, and the seconds left at that speed. Each
     /// step of a ring change has its own transfers, so a new step restarts the measurement.
-    fn look(&mut self, answer: &RingAnswer) -> Option<(u64, u64)> {
+    fn look(&mut self, answer: &RingStatus) -> Option<(u64, u64)> {
         let (done, total, bytes) = Self::sums(answer);
         if answer.epoch != self.epoch || done < self.done || bytes < self.bytes {
             *self = Self::of(answer);
@@ -402,20 +402,20 @@ impl TransfersArgs {
     }
 }
 
-fn is_over(answer: &RingAnswer) -> bool {
+fn is_over(answer: &RingStatus) -> bool {
     let done = answer.transfers.iter().all(|row| row.adopted && row.clean);
     answer.state == Phase::Stable && done
 }
 
 /// The names of the matching nodes, if there are any.
-fn names(answer: &RingAnswer, matches: impl Fn(&TransferRow) -> bool) -> Option<String> {
+fn names(answer: &RingStatus, matches: impl Fn(&TransferRow) -> bool) -> Option<String> {
     let rows = answer.transfers.iter().filter(|row| matches(row));
     let names: Vec<&str> = rows.map(|row| row.node.as_str()).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }
 
 /// Returns advice if the change cannot finish because nodes are down.
-fn blocked(answer: &RingAnswer) -> Option<String> {
+fn blocked(answer: &RingStatus) -> Option<String> {
     let has_ended = |row: &TransferRow| answer.state == Phase::Stable && row.adopted && row.clean;
     let down = names(answer, |row| !row.up && !has_ended(row))?;
     let what = if answer.state == Phase::Stable {
@@ -431,7 +431,7 @@ fn blocked(answer: &RingAnswer) -> Option<String> {
 
 /// Returns why a change has not finished. Names only the first cause, because later steps wait for
 /// it.
-fn delay(answer: &RingAnswer) -> String {
+fn delay(answer: &RingStatus) -> String {
     let cause = |what: &str, matches: fn(&TransferRow) -> bool| {
         names(answer, matches).map(|names| format!("{what} {names}"))
     };
@@ -473,17 +473,17 @@ pub(crate) async fn wait(
 mod tests {
     use super::*;
 
-    fn answer(epoch: u64, done: u32, bytes: u64) -> RingAnswer {
+    fn answer(epoch: u64, done: u32, bytes: u64) -> RingStatus {
         let row = TransferRow {
             done,
             total: 10,
             bytes,
             ..TransferRow::default()
         };
-        RingAnswer {
+        RingStatus {
             epoch,
             transfers: vec![row],
-            ..RingAnswer::default()
+            ..RingStatus::default()
         }
     }
 

@@ -7,7 +7,7 @@ use quorate_server::{
     text::{duration, size},
     view::{self, cluster::StatusView},
 };
-use quorate_wire::{NodeState, NodeStatus, StatusReply};
+use quorate_wire::{ClusterStatus, NodeState, NodeStatus};
 
 use crate::cli::{
     failure::Failure,
@@ -89,7 +89,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
     table(columns, rows)
 }
 
-fn status_lines(status: &StatusReply) -> Vec<String> {
+fn status_lines(status: &ClusterStatus) -> Vec<String> {
     let nodes = &status.nodes;
     let up = nodes.iter().filter(|node| node.state.is_alive()).count();
     let mut lines = vec![format!(
@@ -228,13 +228,13 @@ mod tests {
             version: version.map(str::to_owned),
             ..NodeStatus::default()
         };
-        let status = StatusReply {
+        let status = ClusterStatus {
             nodes: vec![
                 row("n1", Some("0.2.0")),
                 row("n2", None),
                 row("n3", Some("0.2.0")),
             ],
-            ..StatusReply::default()
+            ..ClusterStatus::default()
         };
         let mut lines = status_lines(&status);
         lines.retain(|line| line.starts_with('!'));

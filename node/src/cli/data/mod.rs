@@ -12,7 +12,7 @@ use quorate_server::{
     view::data::{ExplainView, KeyView, ReadView, WriteView},
 };
 use quorate_wire::{
-    AgreementReport, ErrorCode, ExplainReply, GetReply, RoundReport, Version, WriteReply,
+    AgreementReport, ErrorCode, Explanation, GetReply, RoundReport, Version, WriteReply,
 };
 use serde_json::json;
 
@@ -619,7 +619,7 @@ impl ExplainArgs {
     }
 }
 
-fn explained_lines(key: &[u8], reply: &ExplainReply) -> Vec<String> {
+fn explained_lines(key: &[u8], reply: &Explanation) -> Vec<String> {
     let (key, token, partition) = (show_key(key), reply.token, reply.partition);
     let mut lines = vec![format!(
         "key {key}   token 0x{token:016x}   partition {partition}"

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition, Placement};
 use quorate_wire::{
-    AgreementReport, CopyState, ExplainReply, HintReport, ReplicaReport, Response, RoundReport,
+    AgreementReport, CopyState, Explanation, HintReport, ReplicaReport, Response, RoundReport,
     Version,
 };
 
@@ -110,7 +110,7 @@ impl ExplainOp {
         let placement = cx.cluster.catalogue.placement(self.address.bucket);
         let placement = placement.unwrap_or(Placement::ALL);
         let fallbacks = cx.cluster.ring.fallbacks(self.partition, placement);
-        let reply = ExplainReply {
+        let reply = Explanation {
             token: self.address.token,
             partition: self.partition.0,
             replicas,

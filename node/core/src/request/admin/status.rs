@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_gossip::{Instant, State};
 use quorate_ring::{Member, NodeId, Placement, Ring};
-use quorate_wire::{NodeState, NodeStatus, Response, StatusReply};
+use quorate_wire::{ClusterStatus, NodeState, NodeStatus, Response};
 
 use crate::{
     cluster::Cluster,
@@ -80,7 +80,7 @@ impl Question for AllStatus {
             let for_it = kept.iter().filter(|(name, _)| *name == node.name);
             node.hints_owed = for_it.map(|(_, count)| count).sum();
         }
-        let reply = StatusReply {
+        let reply = ClusterStatus {
             cluster_name: cx.cluster.name.clone(),
             cluster_id: format!("{:032x}", cx.cluster.id),
             epoch: cx.cluster.ring.epoch().get(),
