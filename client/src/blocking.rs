@@ -23,6 +23,7 @@ use tokio::{
     runtime::{Builder, Handle},
     sync::oneshot,
 };
+use tokio_util::sync::DropGuard;
 
 use crate::{client::ClientBuilder, error::ConnectError, profile::Profile};
 
@@ -36,8 +37,8 @@ use crate::{client::ClientBuilder, error::ConnectError, profile::Profile};
 pub struct Client {
     inner: crate::Client,
     runtime: Handle,
-    /// Dropping this ends the thread.
-    _alive: Arc<oneshot::Sender<()>>,
+    /// Dropping these closes the client, also for handles that outlive it, and ends the thread.
+    _alive: Arc<(DropGuard, oneshot::Sender<()>)>,
 }
 
 impl Client {
@@ -62,10 +63,11 @@ impl Client {
         thread::Builder::new()
             .name("quorate-client".to_owned())
             .spawn(move || runtime.block_on(dropped))?;
+        let inner = handle.block_on(builder.connect())?;
         Ok(Self {
-            inner: handle.block_on(builder.connect())?,
+            _alive: Arc::new((inner.pool.stop.clone().drop_guard(), alive)),
+            inner,
             runtime: handle,
-            _alive: Arc::new(alive),
         })
     }
 

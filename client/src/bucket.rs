@@ -217,7 +217,12 @@ impl Bucket {
     {
         let merge = move |siblings: &[Sibling]| {
             let values = siblings.iter().map(Sibling::json).collect::<Result<_>>()?;
-            to_json(&merge(values))
+            let json = to_json(&merge(values))?;
+            // JSON writes NaN as null, for example, which the next update could not decode.
+            serde_json::from_slice::<T>(&json).map_err(|error| {
+                Error::invalid(format!("the merged value cannot be read back: {error}; nothing was applied"))
+            })?;
+            Ok(json)
         };
         Update::new(self.0.clone(), key.as_ref(), merge)
     }

@@ -103,6 +103,10 @@ pub(crate) async fn run(
     effect: Effect,
     timeout: Duration,
 ) -> Result<Response, ErrorBody> {
+    if pool.stop.is_cancelled() {
+        let message = "this client was closed; nothing was applied. Connect again";
+        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
+    }
     let deadline = Instant::now() + timeout;
     let cost = cost_kib(bytes_of(&request));
     let room = match pool.operations.try_acquire_many(cost) {

@@ -113,7 +113,8 @@ impl Client {
         self.pool.op_id()
     }
 
-    /// Closes all connections, also those of clones. Returns once the nodes have been told.
+    /// Closes all connections, also those of clones. Returns once the nodes have been told. Later
+    /// operations fail at once.
     pub async fn close(self) {
         self.pool.close().await;
     }

@@ -78,7 +78,7 @@ pub(crate) struct Pool {
     op_ids: Mutex<OpIds>,
     seeds_drawn: AtomicU64,
     tracker: TaskTracker,
-    stop: CancellationToken,
+    pub(crate) stop: CancellationToken,
     _stop_on_drop: DropGuard,
 }
 

@@ -20,7 +20,7 @@ use self::seen::{BucketKey, Mark, Seen};
 use crate::{
     client::Client,
     error::Result,
-    ids::{Context, TextError},
+    ids::{Context, OpId, TextError},
 };
 
 /// Default number of keys that a session remembers.
@@ -189,11 +189,20 @@ impl Session {
 pub(crate) struct Writing {
     session: Session,
     key: BucketKey,
-    /// The context to send, unless the caller sets one.
-    pub(crate) context: Option<Context>,
+    /// The context of what the session had read when the write began.
+    context: Option<Context>,
 }
 
 impl Writing {
+    /// Returns the context to send, unless the caller sets one. All attempts with one operation id get
+    /// the same context; otherwise a node would take them for different operations.
+    pub(crate) fn context_for(&self, op_id: Option<OpId>) -> Option<Context> {
+        match op_id {
+            Some(id) => self.session.seen().first_context(id, self.context.clone()),
+            None => self.context.clone(),
+        }
+    }
+
     /// Records the acknowledgement of a write that was sent with the context `sent`. `unread` is true if
     /// the key also has values of other writers.
     pub(crate) fn wrote(&self, sent: Option<&Context>, reply: &WriteReply, unread: bool) {

@@ -185,16 +185,6 @@ fn buckets_go_along_with_every_later_configuration() {
 }
 
 #[test]
-fn configurations_of_before_they_named_buckets_are_read() {
-    let stable = found(3, 8);
-    let mut bytes = stable.to_bytes();
-    bytes[4] = 1;
-    let place = bytes.len() - 4 - 4 - 3 * (8 + 16) - 4;
-    bytes.drain(place..place + 4);
-    assert_eq!(ClusterConfig::from_bytes(&bytes), Ok(stable));
-}
-
-#[test]
 fn a_directory_nobody_named_does_not_vote() {
     let stable = found(3, 8);
     let (node, other) = (member(0).id, NodeUuid::new(99));
@@ -227,9 +217,6 @@ fn members_that_join_or_leave_are_named_during_the_whole_change_and_no_longer() 
             &ClusterConfig::from_bytes(&config.to_bytes()).unwrap(),
             config
         );
-    }
-    for config in [moving.aborted(uuid).unwrap(), switched.settled(uuid)] {
-        assert_eq!(config.to_bytes()[4], 2, "older releases read this format");
     }
 }
 

@@ -69,6 +69,8 @@ impl Got {
 pub struct Get {
     target: Target,
     pub(crate) request: GetRequest,
+    /// True if the values do not reach the application, so a session's later puts must not replace them.
+    is_unseen: bool,
 }
 
 impl Get {
@@ -78,7 +80,12 @@ impl Get {
             key: Bytes::copy_from_slice(key),
             ..GetRequest::default()
         };
-        Self { target, request }
+        Self { target, request, is_unseen: false }
+    }
+
+    pub(crate) const fn unseen(mut self) -> Self {
+        self.is_unseen = true;
+        self
     }
 
     /// Sets how many nodes must answer: 1 to the bucket's n. Strong buckets refuse this option.
@@ -141,6 +148,9 @@ impl Get {
         if reply.version.is_none() {
             let context = reply.context.clone().map(Context::from_bytes);
             session.read(bucket, &key, &sent, context.as_ref())?;
+            if self.is_unseen {
+                session.unread(bucket, &key, reply.context.as_ref());
+            }
         }
         Ok(reply)
     }

@@ -63,7 +63,8 @@ impl Keys {
         self
     }
 
-    /// Continues an earlier listing of this bucket from its [`KeyPage::next`].
+    /// Continues an earlier listing of this bucket from its [`KeyPage::next`]. A cursor is only a
+    /// position, so one from another bucket is not noticed.
     pub fn after(mut self, cursor: &Cursor) -> Self {
         self.request.cursor = cursor.as_bytes().clone();
         self

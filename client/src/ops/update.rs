@@ -23,24 +23,42 @@ use crate::{
 #[must_use = "nothing is updated until it is sent"]
 pub struct Update<Merge> {
     target: Target,
-    key: Bytes,
-    ttl: Option<Duration>,
+    get: Get,
+    put: Put,
     merge: Merge,
 }
 
 impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
     pub(crate) fn new(target: Target, key: &[u8], merge: Merge) -> Self {
         Self {
+            get: Get::new(target.clone(), key).unseen(),
+            put: Put::put(target.clone(), key, Bytes::new()),
             target,
-            key: Bytes::copy_from_slice(key),
-            ttl: None,
             merge,
         }
     }
 
+    /// Sets how many nodes must answer the read, as [`Get::r`] does.
+    pub fn r(mut self, r: u8) -> Self {
+        self.get = self.get.r(r);
+        self
+    }
+
+    /// Sets how many nodes must have the result on disk, as [`Write::w`](crate::Write::w) does.
+    pub fn w(mut self, w: u8) -> Self {
+        self.put = self.put.w(w);
+        self
+    }
+
     /// Lets the new value expire, as [`Put::ttl`](crate::Write::ttl) does.
-    pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = Some(ttl);
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.put = self.put.ttl(ttl);
+        self
+    }
+
+    /// Keeps the new value for ever, even if the bucket has a ttl.
+    pub fn never_expires(mut self) -> Self {
+        self.put = self.put.never_expires();
         self
     }
 
@@ -65,14 +83,17 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         let mut backoff = Backoff::new(client.pool.seed());
         loop {
             let began = Instant::now();
-            let get = Get::new(self.target.clone(), &self.key);
-            let got = get.timeout(left()).send().await?;
-            let value = (self.merge)(&got.siblings)?;
-            let mut put = Put::put(self.target.clone(), &self.key, value).if_match(&got.context);
-            if let Some(ttl) = self.ttl {
-                put = put.ttl(ttl);
+            let got = self.get.clone().timeout(left()).send().await?;
+            let mut put = self.put.clone();
+            put.request.value = Some((self.merge)(&got.siblings)?);
+            let checked = put.clone().if_match(&got.context);
+            let mut result = checked.timeout(left()).send().await;
+            let is_unchecked = matches!(&result, Err(error) if error.code() == ErrorCode::Unavailable);
+            if is_unchecked && got.version.is_none() && left() > began.elapsed() {
+                // Too few replicas are within reach to check the condition. Outside strong buckets it only
+                // makes siblings rarer, so the update goes on without it.
+                result = put.context(&got.context).timeout(left()).send().await;
             }
-            let result = put.timeout(left()).send().await;
             let is_overtaken = matches!(&result, Err(error) if error.code() == ErrorCode::Conflict);
             // A round that the deadline cuts short would turn a certain refusal into an unknown outcome.
             let pause = backoff.pause();

@@ -108,6 +108,10 @@ pub struct Write<Kind> {
     pub(crate) op_id: Option<OpId>,
     /// True for a delete that reads the key if it has neither a context nor a condition.
     reads_first: bool,
+    /// True if the caller has set the context, also to `None`. A session then adds none.
+    has_own_context: bool,
+    /// True if one option would silently undo a condition. Such a write is refused.
+    is_contradictory: bool,
     kind: PhantomData<Kind>,
 }
 
@@ -171,15 +175,19 @@ impl<Kind> Write<Kind> {
             },
             target,
             op_id: None,
+            has_own_context: false,
+            is_contradictory: false,
             kind: PhantomData,
         }
     }
 
     /// Replaces exactly the values that this context covers. It takes `&got.context` as it is: `None`
-    /// means that the read saw nothing, and replaces nothing.
+    /// means that the read saw nothing. In buckets that keep one value for each key, a write replaces
+    /// that value whatever its context; use [`if_match`](Self::if_match) there.
     pub fn context<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
+        self.is_contradictory |= self.request.condition == Condition::IfMatch;
         self.request.context = context.into().map(|context| context.as_bytes().clone());
-        self.reads_first = false;
+        (self.has_own_context, self.reads_first) = (true, false);
         self
     }
 
@@ -187,7 +195,8 @@ impl<Kind> Write<Kind> {
     /// `None`, the key must have no value.
     ///
     /// In strong buckets, conditions are exact. In others, two racing writers may both succeed. A write
-    /// that is refused was certainly not applied.
+    /// that is refused was certainly not applied. To check a condition, the coordinator reads from more
+    /// than n - w replicas, so a lower w makes conditions *less* available.
     ///
     /// ```no_run
     /// # use quorate_client::*;
@@ -201,17 +210,21 @@ impl<Kind> Write<Kind> {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn if_match<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
+    pub fn if_match<'a>(self, context: impl Into<Option<&'a Context>>) -> Self {
         let Some(context) = context.into() else {
             return self.if_absent();
         };
-        self.request.condition = Condition::IfMatch;
-        self.context(context)
+        self.context(context).only_if(Condition::IfMatch)
     }
 
     /// Writes only if the key has no value. This is exact only in strong buckets.
-    pub const fn if_absent(mut self) -> Self {
-        self.request.condition = Condition::IfAbsent;
+    pub fn if_absent(self) -> Self {
+        self.only_if(Condition::IfAbsent)
+    }
+
+    fn only_if(mut self, condition: Condition) -> Self {
+        self.is_contradictory |= ![Condition::None, condition].contains(&self.request.condition);
+        self.request.condition = condition;
         self.reads_first = false;
         self
     }
@@ -245,7 +258,8 @@ impl<Kind> Write<Kind> {
     /// Sets the operation id. A write that is repeated with the same id, value and context is applied
     /// once. Take the id from [`Client::op_id`](crate::Client::op_id) or [`Error::op_id`].
     ///
-    /// Unless the id is new, the coordinator first asks a quorum whether the write was applied.
+    /// Unless the id is new, the coordinator first asks a quorum whether the write was applied. A delete
+    /// with an id also needs a context, unless the bucket is strong.
     pub const fn op_id(mut self, id: OpId) -> Self {
         self.op_id = Some(id);
         self.request.retry = true;
@@ -278,6 +292,12 @@ impl<Kind> Write<Kind> {
     }
 
     pub(crate) async fn reply(mut self) -> Result<(WriteReply, OpId)> {
+        if self.is_contradictory {
+            return Err(Error::invalid(
+                "a write has only one condition, and if_match already sets its context; nothing was \
+                 applied",
+            ));
+        }
         let session = self.target.session.clone();
         let (bucket, key) = (&self.target.bucket, &self.request.key);
         if session
@@ -289,11 +309,10 @@ impl<Kind> Write<Kind> {
         }
         let begun = session.map(|session| session.begin(&self.target.bucket, &self.request.key));
         let writing = begun.transpose()?;
-        if let Some(seen) = writing
-            .as_ref()
-            .and_then(|writing| writing.context.as_ref())
-            && self.request.context.is_none()
+        if !self.has_own_context
             && self.request.condition != Condition::IfAbsent
+            && let Some(writing) = &writing
+            && let Some(seen) = &writing.context_for(self.op_id)
         {
             self = self.context(seen);
         }
@@ -301,23 +320,24 @@ impl<Kind> Write<Kind> {
             Box::pin(self.learn_what_to_delete()).await?;
         }
         let sent = self.request.context.clone().map(Context::from_bytes);
-        let (reply, op_id) = self.ask().await?;
+        let result = self.ask().await;
+        if let (Some(writing), Err(error)) = (&writing, &result) {
+            // The caller may repeat the write with this id.
+            writing.context_for(error.op_id());
+        }
+        let (reply, op_id) = result?;
         if let Some(writing) = writing.filter(|_| reply.version.is_none()) {
             writing.wrote(sent.as_ref(), &reply, has_other_values(&reply, op_id));
         }
         Ok((reply, op_id))
     }
 
-    /// Reads the key, and takes the time that this needs from the write's timeout. The caller does not
-    /// see the values, so the session must not let a later write replace them.
+    /// Reads the key, and takes the time that this needs from the write's timeout.
     async fn read(&mut self) -> Result<GetReply> {
         let target = &mut self.target;
         let deadline = Instant::now() + target.client.timeout(target.timeout);
-        let reply = Get::new(target.clone(), &self.request.key).reply().await;
+        let reply = Get::new(target.clone(), &self.request.key).unseen().reply().await;
         target.timeout = Some(deadline.saturating_duration_since(Instant::now()));
-        if let (Some(session), Ok(reply)) = (&target.session, &reply) {
-            session.unread(&target.bucket, &self.request.key, reply.context.as_ref());
-        }
         reply
     }
 

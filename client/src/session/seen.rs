@@ -9,7 +9,7 @@ use std::num::NonZeroUsize;
 use bytes::Bytes;
 use lru::LruCache;
 
-use crate::Context;
+use crate::ids::{Context, OpId};
 use quorate_wire::{SeenKey, request::SEEN_MAX};
 
 /// A bucket and a key.
@@ -45,14 +45,22 @@ pub(crate) struct Full;
 #[derive(Debug)]
 pub(crate) struct Seen {
     floors: LruCache<BucketKey, Floor>,
+    /// The context of the first attempt of each write that may be repeated.
+    attempts: LruCache<OpId, Option<Context>>,
 }
 
 impl Seen {
     pub(crate) fn new(keys_max: NonZeroUsize) -> Self {
         // `LruCache::new` would allocate for all keys at once, and most sessions see few.
-        let mut floors = LruCache::unbounded();
+        let (mut floors, mut attempts) = (LruCache::unbounded(), LruCache::unbounded());
         floors.resize(keys_max);
-        Self { floors }
+        attempts.resize(keys_max);
+        Self { floors, attempts }
+    }
+
+    /// Returns the context that was first given for this operation.
+    pub(crate) fn first_context(&mut self, id: OpId, context: Option<Context>) -> Option<Context> {
+        self.attempts.get_or_insert(id, || context).clone()
     }
 
     pub(crate) fn len(&self) -> usize {

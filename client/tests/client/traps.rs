@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use quorate_client::{Bucket, ErrorCode, Retry};
+use quorate_client::{Bucket, Client, ErrorCode, Retry};
 use quorate_wire::{GetReply, Request, Response, Version, WriteRequest};
 
 use super::{
@@ -19,6 +19,7 @@ use super::{
 /// A node on which every key has the siblings `1` and `2`, and that knows no listing. Writes of the key
 /// `silent` get no answer.
 struct TwoSiblings {
+    client: Client,
     bucket: Bucket,
     writes: Arc<Mutex<Vec<WriteRequest>>>,
     _cluster: Cluster,
@@ -48,8 +49,10 @@ impl TwoSiblings {
             _ => Reaction::Answer(error(ErrorCode::UnknownBucket)),
         });
         let cluster = Cluster::start(1, react);
+        let client = cluster.client(LONG).await;
         Self {
-            bucket: cluster.client(LONG).await.bucket("b"),
+            bucket: client.bucket("b"),
+            client,
             writes,
             _cluster: cluster,
         }
@@ -121,6 +124,8 @@ async fn an_update_of_a_value_of_another_type_writes_nothing() {
         .update_json("k", |texts: Vec<String>| texts.concat());
     let code = update.send().await.unwrap_err().code();
     assert_eq!((code, node.last()), (ErrorCode::InvalidArgument, None));
+    let unreadable = node.bucket.update_json("k", |_| f64::NAN).send().await;
+    assert!(unreadable.is_err() && node.last().is_none());
 }
 
 #[tokio::test]
@@ -156,4 +161,47 @@ async fn operations_move_into_tasks_and_take_any_timeout() {
     update.await.unwrap().unwrap();
     delete.await.unwrap().unwrap();
     assert!(batch.await.unwrap()[0].is_ok());
+}
+
+#[tokio::test]
+async fn an_option_never_undoes_a_condition() {
+    let node = TwoSiblings::start().await;
+    let seen = node.bucket.get("k").send().await.unwrap().context;
+    let put = node.bucket.put("k", "v");
+    for put in [put.clone().if_match(&seen).context(None), put.if_absent().if_match(&seen)] {
+        let code = put.send().await.unwrap_err().code();
+        assert_eq!((code, node.last()), (ErrorCode::InvalidArgument, None));
+    }
+}
+
+#[tokio::test]
+async fn a_session_sends_only_contexts_that_the_program_has_seen_and_left_to_it() {
+    let node = TwoSiblings::start().await;
+    let bucket = node.client.session().bucket("b");
+    let failing = bucket.update_json("unseen", |texts: Vec<String>| texts.concat());
+    failing.send().await.unwrap_err();
+    bucket.put("unseen", "v").send().await.unwrap();
+    assert_eq!(node.last().unwrap().context, None);
+    bucket.get("seen").send().await.unwrap();
+    bucket.put("seen", "v").context(None).send().await.unwrap();
+    assert_eq!(node.last().unwrap().context, None);
+}
+
+#[tokio::test]
+async fn a_session_repeats_a_write_with_its_first_context() {
+    let node = TwoSiblings::start().await;
+    let bucket = node.client.session().bucket("b");
+    let put = bucket.put("k", "v").op_id(node.client.op_id());
+    put.clone().send().await.unwrap();
+    bucket.get("k").send().await.unwrap();
+    put.send().await.unwrap();
+    assert_eq!(node.last().unwrap().context, None);
+}
+
+#[tokio::test]
+async fn a_closed_client_does_not_advise_a_retry() {
+    let node = TwoSiblings::start().await;
+    node.client.clone().close().await;
+    let error = node.bucket.put("k", "v").send().await.unwrap_err();
+    assert_eq!(error.retry(), Retry::Never);
 }

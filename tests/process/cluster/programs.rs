@@ -1,6 +1,7 @@
 //! Programs that use the client library while nodes die.
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -9,7 +10,7 @@ use std::{
 };
 
 use quorate_client::{ErrorCode, Got, blocking};
-use quorate_harness::{Dev, example};
+use quorate_harness::{Dev, example, wait_until};
 
 use super::hold;
 
@@ -102,6 +103,31 @@ fn no_write_replaces_a_value_that_the_program_has_not_read() {
     assert!(got.siblings.iter().any(|one| one.value == "other"));
     let merged = client.wait(session.put("k", "merged").send()).unwrap();
     assert!(merged.context().is_ok());
+}
+
+#[test]
+fn both_sides_of_a_cut_update_one_key_and_lose_nothing() {
+    let dev = Dev::start();
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let add = |node: u16| {
+        let bucket = runtime.block_on(dev.pinned(node)).bucket("default");
+        let with_node = |sets: Vec<BTreeSet<u16>>| sets.into_iter().flatten().chain([node]).collect();
+        // Adding to a set can be repeated, whatever became of an earlier attempt.
+        wait_until("an update succeeds", || {
+            runtime.block_on(bucket.update_json("k", with_node).r(1).w(1).send()).is_ok()
+        });
+    };
+    dev.ok(&["dev", "cut", "n3"]);
+    add(1);
+    add(3);
+    dev.ok(&["dev", "heal"]);
+    let bucket = runtime.block_on(dev.client()).bucket("default");
+    wait_until("both updates are read", || {
+        let got = runtime.block_on(bucket.get("k").r(3).send());
+        let siblings = got.into_iter().flat_map(|got| got.siblings);
+        let nodes = siblings.flat_map(|sibling| sibling.json::<Vec<u16>>().unwrap());
+        nodes.collect::<BTreeSet<_>>() == [1, 3].into()
+    });
 }
 
 /// Runs a program of `client/examples`, and returns the lines that it prints.

@@ -132,7 +132,7 @@ impl Cluster {
     pub(crate) fn adopt(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
         (self.ring, self.other) = rings(config);
         if config.buckets != self.config.buckets
-            && let Ok(agreed) = Catalogue::from_bytes(&config.buckets)
+            && let Ok(agreed) = Catalogue::of_config(config, self.founding.replicas_limit())
         {
             self.catalogue = agreed;
         }

@@ -81,13 +81,15 @@ impl Timing {
         op_id: u128,
     ) -> Self {
         let time_ms = cx.guessed_time_ms();
+        // Ignore a time that no clock can have shown.
+        let sent_ms = Some(write.issued_ms).filter(|ms| *ms <= time_ms + AHEAD_MAX_MS).unwrap_or(0);
         let issued_ms = match time_in_id(op_id) {
             // A time far in the future comes from a wrong clock, or the id is a hash.
-            in_id if in_id == 0 || in_id > time_ms + ID_AHEAD_MAX_MS => write.issued_ms,
+            in_id if in_id == 0 || in_id > time_ms + ID_AHEAD_MAX_MS => sent_ms,
             in_id => in_id,
         };
         // The time in the id may come from a wrong clock, so it never makes a first attempt late.
-        let is_late = write.issued_ms != 0 && write.issued_ms + LATE_MS < time_ms;
+        let is_late = sent_ms != 0 && sent_ms + LATE_MS < time_ms;
         let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
         let has_ttl = write.value.is_some() && write.expires_at_ms.is_none() && ttl_ms != 0;
         let expires_at_ms = if has_ttl {
