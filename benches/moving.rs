@@ -22,7 +22,7 @@ use std::{
 use quorate_harness::{Dev, words};
 use serde_json::Value;
 
-/// Length of a window in seconds.
+/// Length of one measurement window, in seconds.
 const WINDOW_SECONDS: u64 = 6;
 /// Length of a window while hints are delivered. It is shorter, because the delivery ends sooner.
 const HINT_WINDOW_SECONDS: u64 = 2;
@@ -102,7 +102,7 @@ fn commit_for_n4(cluster: &Dev, verb: &str) {
     cluster.commit().result().unwrap();
 }
 
-/// Runs windows in which no data moves, after the compactions of the last move have ended.
+/// Measures windows in which no data moves, after the compactions of the last move have ended.
 fn run_quiet_windows(cluster: &Dev, quiet: &mut Windows) {
     thread::sleep(COMPACTION_PAUSE);
     for _ in 0..6 {
@@ -154,8 +154,8 @@ fn measure_join() {
     print_comparison(&quiet, &busy);
 }
 
-/// One of five nodes is down while hints for `QUORATE_HINTS` (100000) records are written, and
-/// returns.
+/// One of five nodes is down while the load writes hints for `QUORATE_HINTS` (100000) records. Then
+/// that node returns and receives them.
 fn measure_hint_delivery() {
     let cluster = Dev::of(5);
     let wanted = number_from_env("QUORATE_HINTS", 100_000);

@@ -25,7 +25,7 @@ const RESAMPLES: usize = 4_000;
 /// Fewest samples on each side for which a confidence interval is computed.
 const SAMPLES_MIN: usize = 5;
 
-/// The comparison of two sides, A and B, in all metrics that both have.
+/// The comparison of the baseline runs (A) with other runs (B), in all metrics that both have.
 #[derive(Debug)]
 pub(crate) struct RunComparison {
     metrics: Vec<Metric>,
@@ -100,7 +100,7 @@ impl Quantity {
     }
 }
 
-/// The means of one quantity on both sides, and their ratio.
+/// The means of one quantity in runs A and in runs B, and their ratio.
 #[derive(Debug)]
 struct Metric {
     quantity: Quantity,
@@ -128,7 +128,7 @@ impl Metric {
     }
 }
 
-/// Reads the files and prints the comparison.
+/// Reads the JSON files of the runs, and prints their comparison.
 pub(crate) fn run(options: &CompareOptions) -> Result<(), ErrorBody> {
     let read = |path: &PathBuf| {
         let wrong = |error: String| {

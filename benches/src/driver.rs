@@ -46,7 +46,7 @@ pub(crate) trait Driver: Debug + Send + Sync + 'static {
 pub(crate) struct ReadValues<C> {
     /// The values of the key. There are several if the store keeps concurrent writes as siblings.
     pub(crate) values: Vec<Bytes>,
-    /// What the next write of the key sends to replace these values.
+    /// The context that the next write of the key sends to replace these values.
     pub(crate) context: Option<C>,
 }
 

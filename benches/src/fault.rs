@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-/// The subcommands of `quorate dev node`. A fault passes its action on unchanged.
+/// The subcommands of `quorate dev node`, which are also the actions that a fault may name.
 const ACTIONS: [&str; 5] = ["kill", "start", "stop", "pause", "resume"];
 
 /// The faults of a run, ordered by time.

@@ -21,8 +21,8 @@ use bytes::Bytes;
 
 use crate::value;
 
-/// Most writes of unknown outcome that are remembered. Beyond this, resurrected values are not
-/// counted.
+/// Most writes of unknown outcome that the ledger remembers. Beyond this, it stops counting
+/// resurrected values.
 const UNCERTAIN_MAX: usize = 100_000;
 
 /// The highest acknowledged sequence number of each record; zero if no write was acknowledged.

@@ -345,7 +345,7 @@ struct Sampler {
     begin: Instant,
     /// The end of the previous interval.
     last: Instant,
-    /// Number of events already shown.
+    /// Number of fault events already shown.
     shown: usize,
 }
 

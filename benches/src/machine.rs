@@ -113,8 +113,8 @@ impl Processes {
         self.0.iter().map(|watched| watched.name.clone()).collect()
     }
 
-    /// Returns the messages and syncs of all nodes since their start. Returns `None` if this is not
-    /// a `quorate dev` cluster, or if a node does not answer.
+    /// Returns how many messages and disk syncs all nodes have made since their start. Returns `None`
+    /// if this is not a `quorate dev` cluster, or if a node does not answer.
     pub(crate) fn traffic(&self) -> Option<Traffic> {
         let nodes = self.0.iter().map(|watched| match &watched.source {
             PidSource::Fixed(_) => None,

@@ -64,7 +64,7 @@ impl Pacer {
         Some(self.started + open.time_of(number))
     }
 
-    /// Releases operations as they become due. Blocks its thread until `stop`.
+    /// Lets clients start operations as these become due. Blocks its thread until `stop`.
     pub(crate) fn drive(&self) {
         let Some(open) = &self.open else { return };
         while !open.due.is_closed() {

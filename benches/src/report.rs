@@ -30,7 +30,7 @@ pub(crate) struct FaultEvent {
     /// How long the fault took to carry out, in seconds.
     pub(crate) took: f64,
     pub(crate) name: String,
-    /// Why the fault could not be injected, if so.
+    /// The error, if injecting the fault failed.
     pub(crate) error: Option<String>,
 }
 
@@ -98,7 +98,7 @@ pub(crate) struct RunReport {
     pub(crate) nodes: Vec<String>,
     used: Vec<ProcessUsage>,
     pub(crate) own_cpu: Duration,
-    /// Messages between nodes and syncs during the measurement, if known.
+    /// Messages between nodes, and disk syncs, during the measurement; `None` if unknown.
     pub(crate) traffic: Option<Traffic>,
     pub(crate) not_started: u64,
     pub(crate) events: Vec<FaultEvent>,
@@ -130,7 +130,7 @@ impl RunReport {
         }
     }
 
-    /// Adds one second. The warm-up appears in the chart only.
+    /// Adds the figures of one second. Seconds of the warm-up appear in the chart, but not in the totals.
     pub(crate) fn push(&mut self, second: Second) {
         if second.at > 0.0 {
             self.total.add(&second.stats);
@@ -157,7 +157,7 @@ impl RunReport {
         time.as_secs_f64() * 1e6 / self.total.ops().max(1) as f64
     }
 
-    /// Returns the messages between nodes and the syncs, each per operation.
+    /// Returns the messages between nodes and the disk syncs, each per operation.
     #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
     fn traffic_per_op(&self) -> Option<[f64; 2]> {
         let ops = self.total.ops().max(1) as f64;
@@ -182,7 +182,7 @@ impl RunReport {
         (!self.used.is_empty()).then(|| self.per_op(all))
     }
 
-    /// Prints the text, and writes the requested files.
+    /// Prints the report as text, and writes the JSON and HTML files that the options ask for.
     pub(crate) fn publish(&self) -> io::Result<()> {
         let figures = self.json();
         let mut text = self.text();

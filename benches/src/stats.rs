@@ -13,7 +13,7 @@ use crate::{ledger::ReadCheck, units};
 
 /// Longest latency in the histograms, in microseconds. Longer latencies are clamped to it.
 const LATENCY_US_MAX: u64 = 60_000_000;
-/// Resolution of a percentile curve: its points from 0 to 50 %, again from 50 to 75 %, and so on.
+/// Number of points on a percentile curve from 0 to 50 %, again from 50 to 75 %, and so on.
 const TICKS_PER_HALF: u32 = 4;
 
 /// The kind of an operation.

@@ -1,4 +1,4 @@
-//! Counts the messages between the nodes of a `quorate dev` cluster, and their syncs.
+//! Counts the messages between the nodes of a `quorate dev` cluster, and their disk syncs.
 //!
 //! Both are totals in the nodes' metrics, so they include background work.
 
@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const SENT: &str = "quorate_peer_messages_sent_total";
 const SYNCED: &str = "quorate_storage_fsync_duration_seconds_count";
 
-/// Messages sent and syncs done by one node, or by several together.
+/// Counts of sent messages and of disk syncs, for one node or for several together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Traffic {
     pub(crate) messages: u64,

@@ -51,7 +51,7 @@ impl KeyNames {
         self.started << NUMBER_BITS
     }
 
-    /// Returns the key of a record. An inserted record's key contains the run's start, to be unique.
+    /// Returns the key of a record. An inserted record's key contains the run's start time, to be unique.
     pub(crate) fn key(self, record: usize) -> String {
         match record.checked_sub(self.records) {
             None => format!("r{record:09}"),

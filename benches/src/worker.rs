@@ -103,9 +103,9 @@ pub(crate) struct OwnRecord<C> {
 pub(crate) struct LoadClient<D: Driver> {
     pub(crate) shared: Arc<RunState<D>>,
     pub(crate) owned: Vec<OwnRecord<D::Context>>,
-    /// Chooses among all records, for gets.
+    /// Chooses the record for a get, among all records.
     pub(crate) all: KeyChooser,
-    /// Chooses among `owned`, for puts.
+    /// Chooses the record for a put, among the `owned` records.
     pub(crate) own: KeyChooser,
     pub(crate) rng: Pcg64Mcg,
 }
@@ -169,7 +169,7 @@ impl<D: Driver> LoadClient<D> {
             return;
         };
         // A stale read may miss this client's last write. In that case keep the context of that
-        // write, so that the next one replaces it.
+        // write, so that the next write replaces its value.
         if newest >= self.shared.ledger.acknowledged(record) && context.is_some() {
             self.owned[own].context = context;
         }
@@ -193,7 +193,7 @@ impl<D: Driver> LoadClient<D> {
         };
         self.owned.push(owned);
         drop(self.write(self.owned.len() - 1, due).await);
-        // Workload d writes each new record once, so it need not be remembered.
+        // Workload d writes each new record only once, so the client can forget the record now.
         self.owned.pop();
         self.shared.inserts(|inserts| inserts.end(number));
     }

@@ -11,21 +11,21 @@ use std::{
 
 use tokio::time::Instant;
 
-/// After this time the estimate may have drifted too far.
+/// An estimate of the cluster's time that is older than this may have drifted, and is not used.
 const FORGOTTEN_AFTER: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct ClusterClock(Mutex<Option<(u64, Instant)>>);
 
 impl ClusterClock {
-    /// Sets the time from an answer, in Unix milliseconds; zero if the node does not know it.
+    /// Records the cluster's time from a node's answer, in Unix milliseconds; zero means "unknown".
     pub(crate) fn heard(&self, time_ms: u64, now: Instant) {
         if time_ms != 0 {
             *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((time_ms, now));
         }
     }
 
-    /// The estimated time in Unix milliseconds; zero if no node has reported it recently.
+    /// The cluster's estimated time in Unix milliseconds; zero if no node has reported it recently.
     pub(crate) fn time_ms(&self, now: Instant) -> u64 {
         let heard = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((time_ms, at)) = heard else {

@@ -16,7 +16,7 @@ use quorate_wire::{
     ErrorBody, Frame, FrameReader, Hello, HelloReply, decode_body, frame, frame::kind,
 };
 
-/// A connection after the exchange of Hello.
+/// A connection on which client and node have exchanged their Hello messages.
 pub(crate) struct Opened {
     pub(crate) connection: Connection,
     pub(crate) streams: (SendStream, RecvStream),
@@ -118,7 +118,7 @@ async fn first_frame(
     }
 }
 
-/// Translates an error. Only problems with certificates or roles are permanent.
+/// Converts a QUIC connection error. Only problems with certificates or roles count as permanent.
 fn explain(why: &ConnectionError) -> DialError {
     let refused = |code: TransportErrorCode| (0x100..0x200).contains(&u64::from(code));
     match why {

@@ -30,24 +30,23 @@ use quorate_wire::{
     frame::{append_cancel, kind},
 };
 
-/// Most bytes waiting to be written. A request is accepted if fewer are waiting, however large it
-/// is.
+/// Most bytes in the outgoing buffer. Below this limit the buffer accepts a request of any size.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 /// Most unanswered requests: more than a node accepts from all its clients together.
 const REQUESTS_MAX: usize = 16_384;
 
-/// Chunks read from the stream at once.
+/// Most chunks that one read takes from the QUIC stream.
 const READ_CHUNKS: usize = 32;
-/// Answers to gets are handed out in groups of this size. A full batch is larger, and so is split:
-/// if all requests stayed together, the client and the nodes would never work at the same time.
+/// The reading task passes answers to gets to their callers in groups of this size, smaller than a
+/// full batch. If a whole batch stayed together, client and nodes would never work at the same time.
 const GROUP_GETS: usize = 32;
-/// Most groups in which the answers of one read are handed out. In a busy program, each group waits
-/// for other tasks.
+/// Most groups into which the answers from one read of the stream are split. In a busy program, each
+/// group waits for other tasks.
 const GROUPS_MAX: usize = 4;
-/// If answers are due, and the node is silent for this time, it is sent a small request.
+/// If a node owes answers and is silent for this time, the client probes it with a small request.
 const QUIET: Duration = Duration::from_millis(200);
-/// The node counts as dead after this silence. Even a busy node's transport acknowledges the
-/// request within a few milliseconds.
+/// The node counts as dead after this silence. Even a busy node's QUIC layer acknowledges the probe
+/// within a few milliseconds.
 const DEAD: Duration = Duration::from_millis(700);
 
 /// Why a request was not sent.
@@ -71,7 +70,7 @@ struct Shared {
     heard: Heard,
 }
 
-/// When the last datagram of the node arrived.
+/// When the last datagram from the node arrived, and whether the client has probed the node since.
 #[derive(Debug)]
 struct Heard {
     datagrams: u64,
@@ -79,7 +78,7 @@ struct Heard {
     asked: bool,
 }
 
-/// A live connection.
+/// An open QUIC connection to one node, with its unsent and unanswered requests.
 #[derive(Debug)]
 pub(crate) struct Lane {
     connection: Connection,
@@ -89,9 +88,9 @@ pub(crate) struct Lane {
 }
 
 impl Lane {
-    /// Starts the two tasks of a lane in `tracker`, after the exchange of Hello. `reader` may
-    /// already contain bytes that followed the node's Hello. `told_ring` gets the node's name and
-    /// every ring that the node sends unasked.
+    /// Spawns the connection's reading and writing tasks in `tracker`, after the exchange of Hello.
+    /// `reader` may already contain bytes that followed the node's Hello. The callback `told_ring`
+    /// gets the node's name and every ring that the node sends unasked.
     pub(crate) fn start(
         connection: Connection,
         node: String,
@@ -121,7 +120,7 @@ impl Lane {
         lane
     }
 
-    /// The node's name, from its Hello.
+    /// The node's name, from its Hello message.
     pub(crate) fn node(&self) -> &str {
         &self.node
     }
@@ -135,13 +134,13 @@ impl Lane {
         self.lock().closed
     }
 
-    /// The number of requests that the next write will send. `None` if the lane is closed.
+    /// The number of requests in the outgoing buffer; `None` if the connection is closed.
     pub(crate) fn unsent(&self) -> Option<usize> {
         let shared = self.lock();
         (!shared.closed).then_some(shared.unsent)
     }
 
-    /// Queues a request, which is then sent unless the connection is lost.
+    /// Appends a request to the outgoing buffer. The writing task sends it unless the connection is lost.
     pub(crate) fn send(self: &Arc<Self>, request: &Request) -> Result<Waiting, SendError> {
         let (sender, receiver) = oneshot::channel();
         let (id, first) = {
@@ -203,8 +202,8 @@ impl Lane {
         drop(waiting);
     }
 
-    /// Closes the lane if answers are due and the node's transport is silent. Must be called often.
-    /// A node that was killed sends nothing, and QUIC alone would notice only after half a minute.
+    /// Closes the connection if the node owes answers and sends no datagrams. Call this often: a
+    /// killed node sends nothing, and QUIC alone would notice only after half a minute.
     pub(crate) fn watch(self: &Arc<Self>, now: Instant) {
         let datagrams = self.connection.stats().udp_rx.datagrams;
         let silence = {
@@ -233,7 +232,7 @@ impl Lane {
             tracing::debug!(node = self.node, ?silence, "the node is silent, closing");
             self.close(close::REPLACED);
         } else if let Err(error) = self.send(&Request::Ring) {
-            // Any small request would do; its answer is not needed.
+            // Any small request serves as a probe; its answer is not needed.
             tracing::trace!(node = self.node, ?error, "cannot ask for a sign of life");
         }
     }
@@ -315,8 +314,8 @@ impl Lane {
 /// An answer, and the caller that waits for it.
 type Answer = (oneshot::Sender<Frame>, Frame);
 
-/// Wakes the callers. After each group of gets, their next requests may leave: the nodes then work
-/// while this client handles the other answers. Writes gain nothing, since they wait for disks.
+/// Passes each answer to its caller. Yields after each group of gets, so that their callers can send
+/// new requests, and the nodes work meanwhile. Writes would gain nothing, since they wait for disks.
 async fn hand_out(answers: Vec<Answer>) {
     let group = GROUP_GETS.max(answers.len().div_ceil(GROUPS_MAX));
     let mut gets = 0;
@@ -366,7 +365,7 @@ mod tests {
 
     use super::*;
 
-    /// How many of these answers are handed out together, between the turns of other tasks.
+    /// Returns the sizes of the groups in which `hand_out` delivers `count` answers of this kind.
     fn groups(kind: u16, count: usize) -> Vec<usize> {
         let frame = Frame {
             kind,

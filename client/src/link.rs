@@ -18,13 +18,13 @@ use crate::{
     routing::{Candidate, Health},
 };
 
-/// How long a draining node is avoided after it has refused a request.
+/// How long the client avoids a draining node after that node has refused a request.
 const SENT_AWAY: Duration = Duration::from_secs(2);
 
-/// How often the connection is asked for its round trip, which takes its lock.
+/// How often the client reads a connection's round-trip time. Reading it takes the connection's lock.
 const MEASURE_EVERY: Duration = Duration::from_millis(250);
 
-/// Why there is no connection.
+/// Why the client could not connect to a node.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct DialError {
@@ -35,7 +35,7 @@ pub(crate) struct DialError {
 
 #[derive(Debug)]
 struct Tries {
-    /// Why the last attempt failed, and when the next one is allowed.
+    /// Why the last connection attempt failed, and when the next attempt is allowed.
     failed: Option<(DialError, Instant)>,
     backoff: Option<Backoff>,
 }
@@ -48,9 +48,9 @@ struct Record {
     distance: Duration,
     measured: Option<Instant>,
     in_flight: usize,
-    /// The time of the last answer, or of the first request after all others had been answered.
+    /// When the node last answered, or when it got a request while it had no unanswered ones.
     heard: Option<Instant>,
-    /// Until this time the node is avoided, because it is draining.
+    /// Until this time the client avoids the node, because the node is draining.
     drains: Option<Instant>,
 }
 
@@ -65,7 +65,7 @@ impl Record {
 /// A node, as the client knows it.
 #[derive(Debug)]
 pub(crate) struct Link {
-    /// The name that its certificate must have, if known from the ring.
+    /// The name that the node's certificate must have, if known from the ring.
     pub(crate) name: Option<String>,
     pub(crate) address: String,
     /// Held while connecting, so that only one task connects.
@@ -92,7 +92,7 @@ impl Link {
         }
     }
 
-    /// The name for messages to people.
+    /// The node's label in messages for people.
     pub(crate) fn label(&self) -> String {
         match &self.name {
             Some(name) => format!("{name} ({})", self.address),
@@ -119,19 +119,19 @@ impl Link {
         tries.failed = Some((error, now + pause));
     }
 
-    /// The last error, while no new attempt is allowed yet.
+    /// The error of the last connection attempt, as long as the pause before the next attempt lasts.
     pub(crate) fn resting(&self, now: Instant) -> Option<DialError> {
         let tries = self.tries();
         let (error, until) = tries.failed.as_ref()?;
         (now < *until).then(|| error.clone())
     }
 
-    /// The error of the last attempt, if it failed.
+    /// The error of the last connection attempt, if it failed.
     pub(crate) fn last_error(&self) -> Option<DialError> {
         self.tries().failed.as_ref().map(|(error, _)| error.clone())
     }
 
-    /// The state of the node for routing. Also requests a connection if there is none.
+    /// Returns the node's state for routing. If it is not connected, asks the maintenance task to connect.
     pub(crate) fn candidate(&self, replica: bool, now: Instant) -> Candidate {
         let unsent = self.lane.load().as_ref().and_then(|lane| lane.unsent());
         let mut record = self.record();
@@ -165,7 +165,7 @@ impl Link {
         }
     }
 
-    /// Requests a connection, and returns the health of a node without one.
+    /// Asks the maintenance task to connect, and returns the health of this unconnected node.
     fn want_connection(&self) -> Health {
         self.wanted.store(true, Ordering::Relaxed);
         // A lost connection means that the node is down, until a new attempt succeeds.
@@ -189,7 +189,7 @@ impl Link {
             && self.dialling.try_lock().is_ok()
     }
 
-    /// Counts a new request to the node.
+    /// Counts a new request to the node as unanswered, until the returned guard is dropped.
     pub(crate) fn begin(self: &Arc<Self>, now: Instant) -> InFlight {
         let mut record = self.record();
         if record.in_flight == 0 {
@@ -199,7 +199,7 @@ impl Link {
         InFlight(self.clone())
     }
 
-    /// Records an answer.
+    /// Records that the node has answered a request, and how long that took.
     pub(crate) fn answered(&self, took: Duration, now: Instant) {
         let mut record = self.record();
         record.latency.record(took, now);
@@ -220,7 +220,7 @@ impl Link {
     }
 }
 
-/// Counts one request until dropped.
+/// A guard that counts one request to a node as unanswered, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct InFlight(Arc<Link>);
 

@@ -10,7 +10,7 @@ struct Slot<T> {
     value: Option<T>,
 }
 
-/// Values by request id.
+/// A map from request ids to values, which assigns the ids itself.
 #[derive(Debug)]
 pub(crate) struct Pending<T> {
     slots: Vec<Slot<T>>,
@@ -33,7 +33,7 @@ impl<T> Pending<T> {
         self.slots.len() - self.free.len()
     }
 
-    /// Stores `value` and returns its id. Ids are never zero, which is the id of Hello.
+    /// Stores `value` and returns its request id. Ids are never zero, which the Hello message uses.
     pub(crate) fn insert(&mut self, value: T) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot {

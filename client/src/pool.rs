@@ -43,17 +43,17 @@ use quorate_wire::{Request, Response, RingReply, decode_body};
 
 /// Memory for unfinished operations, in KiB: enough for 32,768 small ones.
 const OPERATIONS_KIB: usize = 128 << 10;
-/// Least memory that an operation counts for.
+/// Memory that each operation is charged in addition to its key and value, in KiB.
 const OPERATION_KIB_MIN: usize = 4;
 /// Timeout of one connection attempt.
 const DIAL_LIMIT: Duration = Duration::from_secs(1);
-/// Time after which the next address of the profile is tried too.
+/// How long the client waits for one seed address of the profile before it also dials the next.
 const SEED_HEAD_START: Duration = Duration::from_millis(200);
 /// Timeout of a request for the ring.
 const RING_LIMIT: Duration = Duration::from_secs(2);
 /// Interval of the maintenance of connections.
 const MAINTENANCE_PERIOD: Duration = Duration::from_millis(50);
-/// Operation ids made from one read of the system's randomness.
+/// Number of operation ids that one read of the system's random generator yields.
 const OP_IDS: usize = 64;
 
 #[derive(Debug)]
@@ -62,7 +62,7 @@ struct OpIds {
     used: usize,
 }
 
-/// Shared by all clones of a client.
+/// The connections and the ring, shared by all clones of a client.
 #[derive(Debug)]
 pub(crate) struct Pool {
     credentials: Credentials,
@@ -257,7 +257,7 @@ impl Pool {
         chosen.cloned()
     }
 
-    /// Handles a new ring that a node has sent unasked.
+    /// Handles a ring that a node has pushed to this client without a request.
     fn told_ring(&self, node: &str, body: &[u8]) {
         let reply = decode_body::<RingReply>(body).map_err(|error| error.to_string());
         let ring = reply
@@ -275,7 +275,7 @@ impl Pool {
         self.credentials.identity().cluster
     }
 
-    /// True if one pinned node gets every request.
+    /// True if the client is pinned to one node, which then gets every request.
     pub(crate) const fn is_pinned(&self) -> bool {
         self.pinned.is_some()
     }
@@ -301,8 +301,8 @@ impl Pool {
         Err(format!("{} answered with kind {kind}", lane.node()))
     }
 
-    /// Uses `ring` for routing, unless a newer one is known. Of two rings with the same epoch the
-    /// later one wins, since its members have moved to other addresses.
+    /// Uses `ring` for routing, unless a newer ring is known. Of two rings with the same epoch, the
+    /// one received later wins, since it has the members' new addresses.
     pub(crate) fn install(&self, ring: Ring) {
         let _turn = self
             .installing
@@ -315,7 +315,7 @@ impl Pool {
         }
     }
 
-    /// Assigns a connection that was made by address to the member that answered.
+    /// Stores a connection that was dialled by address in the link of the ring member that answered.
     fn adopt(&self, lane: Arc<Lane>) {
         let table = self.table.load();
         if let Some(link) = table.as_ref().and_then(|table| table.link(lane.node())) {
@@ -344,8 +344,7 @@ impl Pool {
     /// Closes all connections, and waits until the nodes have been told.
     pub(crate) async fn close(&self) {
         self.stop.cancel();
-        // Close the endpoint before waiting for the tasks, so that connections in the making end
-        // too.
+        // Close the endpoint before waiting for the tasks, so that unfinished connection attempts end too.
         self.endpoint.close(close::SHUTDOWN.into(), b"");
         self.tracker.close();
         // The tasks of a connection end when it sends its close frame, so the nodes have been told
@@ -431,7 +430,7 @@ fn upkeep(pool: &Arc<Pool>, now: Instant) {
         } else if link.wants_dial(now) {
             let pool = pool.clone();
             pool.tracker.clone().spawn(async move {
-                // The link stores the error.
+                // `dial` stores any error in the link, so the result is not needed here.
                 drop(pool.dial(&link).await);
             });
         }

@@ -16,7 +16,7 @@ use quorate_wire::ErrorCode;
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Growing pauses with jitter.
+/// Growing pauses between retries, with jitter.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     rng: Pcg32,
@@ -42,9 +42,9 @@ impl Backoff {
 /// What to do after an error from a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// A retry would fail in the same way.
+    /// Do not retry: a retry would fail in the same way.
     Final,
-    /// Another node may succeed; stop after a few.
+    /// Retry on a few other nodes, since one of them may succeed.
     Few,
     /// Retry until the deadline.
     Again,
@@ -68,7 +68,7 @@ impl Verdict {
 /// Retries that a client can make without any success: enough for a node that dies during a
 /// thousand requests.
 const BUDGET_TRIES: u64 = 1024;
-/// The cost of a retry. A success earns one unit, a fifth of a retry.
+/// The cost of a retry, in units of the retry budget. A success earns one unit.
 const TRY: u64 = 5;
 
 /// The budget for retries.
@@ -80,7 +80,7 @@ impl Budget {
         Self(AtomicU64::new(BUDGET_TRIES * TRY))
     }
 
-    /// Earns a share of a retry, after a success.
+    /// Adds a fraction of a retry to the budget, after a successful request.
     pub(crate) fn earn(&self) {
         // Two concurrent successes may exceed the maximum by one unit, which is harmless and needs
         // no loop.

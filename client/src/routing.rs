@@ -26,9 +26,9 @@ use smallvec::SmallVec;
 pub(crate) enum Health {
     /// There is a connection.
     Up,
-    /// No connection has been tried.
+    /// The client has not tried to connect yet.
     Untried,
-    /// The last attempt failed.
+    /// The last connection attempt failed, or the connection was lost.
     Down,
 }
 
@@ -36,45 +36,45 @@ pub(crate) enum Health {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Candidate {
     pub(crate) health: Health,
-    /// Whether it is a replica of the key.
+    /// Whether the node is a replica of the key.
     pub(crate) replica: bool,
-    /// This client's requests that it has not answered.
+    /// Number of this client's requests that the node has not answered.
     pub(crate) in_flight: usize,
-    /// How many of them are about to be sent together.
+    /// Number of requests in the connection's outgoing buffer, which will leave as one batch.
     pub(crate) unsent: usize,
-    /// Its expected latency; zero if unknown.
+    /// The node's expected latency; zero if unknown.
     pub(crate) latency: Duration,
-    /// The shortest round trip of its connection; zero if unknown.
+    /// The shortest round trip of the connection to the node; zero if unknown.
     pub(crate) distance: Duration,
-    /// It has unanswered requests, and has been silent for longer than usual.
+    /// True if the node has unanswered requests, and has been silent for longer than usual.
     pub(crate) silent: bool,
 }
 
-/// How to choose within the best class.
+/// How to choose among equally healthy candidates for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Preference {
-    /// The first candidate.
+    /// The first candidate in the key's preference list.
     First,
     /// The candidate with the lower expected delay, of two random ones.
     Soonest,
-    /// A candidate whose batch has room, if it is not slow. Otherwise as `Soonest`.
+    /// A candidate that is not slow, and whose batch of unsent requests has room; or else like `Soonest`.
     Batched,
 }
 
-/// A node is gray if it is slower than the fastest one by this factor.
+/// A node counts as gray (connected but slow) if it is slower than the fastest node by this factor.
 const GRAY_FACTOR: u32 = 4;
-/// A gray node is also slower by at least this time. Smaller differences are noise.
+/// To count as gray, a node must also be slower than the fastest by this time. Less is noise.
 const GRAY_MIN: Duration = Duration::from_millis(10);
 /// A node is far if its round trip is longer than that of the nearest by more than this.
 const FAR_MIN: Duration = Duration::from_millis(5);
 /// The first replica coordinates a write unless the second would be faster by more than this
 /// factor.
 const MUCH_FASTER: u64 = 3;
-/// Gets join a batch until it has this many requests. Larger ones would leave the other nodes idle.
+/// Gets join a node's batch of unsent requests up to this size. Larger batches would idle other nodes.
 const BATCH_MAX: usize = 48;
 /// Gets do not join the batch of a node that is slower than the fastest one by this factor.
 const BATCH_FACTOR: u32 = 2;
-/// Gets do not join the batch of a node that takes longer than this. Its cost is then not in packets.
+/// Gets do not join the batch of a node with a higher latency: fewer packets would not speed it up.
 const BATCH_LATENCY_MAX: Duration = Duration::from_millis(20);
 
 impl Candidate {
@@ -96,7 +96,7 @@ impl Candidate {
         (1..BATCH_MAX).contains(&self.unsent) && self.latency <= latency_max
     }
 
-    /// The class of a candidate; the lowest is the best.
+    /// Ranks a candidate by its health and by whether it is a replica; the lowest class is the best.
     fn class(&self, fastest: Duration) -> u8 {
         let class = match self.health {
             Health::Up if self.is_gray(fastest) => 4,
@@ -121,7 +121,7 @@ fn fastest(candidates: &[Candidate]) -> Duration {
     fastest.unwrap_or(Duration::MAX / (2 * GRAY_FACTOR))
 }
 
-/// True for a replica that is neither down nor gray: no other node can be in a better class.
+/// True for a replica that is not down, silent or slow: no other node can rank higher.
 pub(crate) fn is_good(candidates: &[Candidate], at: usize) -> bool {
     candidates[at].class(fastest(candidates)) <= 1
 }
@@ -273,7 +273,7 @@ mod tests {
         let mut no_replica = batch(1);
         no_replica.replica = false;
         assert!(!joins(far) && !joins(silent) && !joins(no_replica));
-        // All nodes are slow alike.
+        // All nodes are equally slow.
         let mut slow = [replica(), batch(1)];
         for one in &mut slow {
             one.latency = BATCH_LATENCY_MAX + MS;
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn a_near_replica_coordinates_unless_it_is_gray() {
-        // Each of them waits for a replica in another zone.
+        // Each node's latency includes its wait for a replica in another zone.
         let at = |distance: u32, latency: u32| Candidate {
             distance: distance * MS,
             latency: latency * MS,

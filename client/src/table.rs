@@ -127,14 +127,14 @@ impl Table {
     }
 }
 
-/// The other inputs of a choice: the time and a random number.
+/// The changing inputs for choosing a node: the current time and a random number.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dice {
     pub(crate) now: Instant,
     pub(crate) word: u64,
 }
 
-/// The candidates so far.
+/// The nodes collected so far as candidates for a request, each with its link.
 #[derive(Default)]
 struct Candidates<'a> {
     links: SmallVec<[&'a Arc<Link>; REPLICAS]>,
@@ -149,7 +149,7 @@ impl<'a> Candidates<'a> {
         }
     }
 
-    /// The best candidate, if no other node can be better.
+    /// Returns the best candidate collected so far, if it is a healthy replica that no other node can beat.
     fn good(&self, preference: Preference, word: u64) -> Option<&'a Arc<Link>> {
         let best = pick(&self.candidates, preference, word)?;
         is_good(&self.candidates, best).then(|| self.links[best])

@@ -31,7 +31,7 @@ fn server(credentials: &Credentials) -> (Endpoint, SocketAddr) {
     (endpoint, address)
 }
 
-/// The result of a connection on both sides. The dialling side checks whether a byte comes back.
+/// The result of a connection attempt, as each side saw it. The dialler checks that a byte comes back.
 struct Meeting {
     dialled: Result<Identity, String>,
     accepted: Result<(Identity, Alpn), String>,

@@ -7,24 +7,24 @@ use std::time::Duration;
 pub struct Config {
     /// Time between two probes; each probes one member.
     pub probe_interval: Duration,
-    /// Time until a member that does not answer is probed through others. Less than the interval.
+    /// How long a direct ping may go unanswered before other members are asked to ping. Below the interval.
     pub probe_timeout: Duration,
-    /// Number of helpers that are asked to probe such a member.
+    /// Number of other members (helpers) that are asked to ping a member that did not answer.
     pub indirect: usize,
-    /// Time in which a suspected member can refute, with up to ten members. With more members it
-    /// grows with the logarithm of their number.
+    /// How long a suspect has to refute the suspicion, in clusters of up to ten members. In larger
+    /// clusters, the time grows with the logarithm of their size.
     pub suspicion: Duration,
-    /// In every so many intervals, a member that is down is probed instead, to notice its return.
+    /// Every n-th probe goes to a member that is down, to notice its return.
     pub revive_every: u32,
-    /// Highest health score. Intervals and timeouts are multiplied by the score plus one, so an
-    /// unhealthy process is more patient. Zero disables this.
+    /// Highest (worst) local health score. Intervals and timeouts are multiplied by the score plus
+    /// one, so an unhealthy process is more patient. Zero disables this scaling.
     pub health_max: u32,
-    /// Time between two exchanges of a page of rows.
+    /// Time between two exchanges of a page of the membership table with another member.
     pub sync_interval: Duration,
 }
 
 impl Config {
-    /// For nodes on one machine: no network, but busy processors.
+    /// Timings for nodes on one machine: no network delay, but busy processors.
     #[must_use]
     pub const fn local() -> Self {
         Self {
@@ -38,8 +38,8 @@ impl Config {
         }
     }
 
-    /// For one data centre: round trips take less than a millisecond; pauses of a second are not
-    /// rare.
+    /// Timings for one data centre: round trips take less than a millisecond; process pauses of a
+    /// second are not rare.
     #[must_use]
     pub const fn lan() -> Self {
         Self {
@@ -53,7 +53,7 @@ impl Config {
         }
     }
 
-    /// For the simulator: its runs last a minute, so rare events must happen sooner.
+    /// Timings for the simulator: its runs last a minute, so rare events must happen sooner.
     #[must_use]
     pub const fn sim() -> Self {
         Self {

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use crate::time::Instant;
 
-/// Round trips that are remembered. A member counts as farther away once all of them were longer.
+/// How many round-trip times are kept per member. The estimate is the shortest of them.
 const SAMPLES: usize = 4;
 
-/// The round trips to one member.
+/// The recent round-trip times to one member.
 #[derive(Debug)]
 pub(crate) struct Distance {
     /// The number of the last ping and when it was sent, until the member answers it.
     ping: Option<(u64, Instant)>,
-    /// The newest one first.
+    /// The last round-trip times, newest first.
     samples: [Option<Duration>; SAMPLES],
 }
 
@@ -36,7 +36,7 @@ impl Distance {
         }
     }
 
-    /// Zero until a ping was answered.
+    /// The shortest recent round-trip time; zero until the member has answered a ping.
     pub(crate) fn round_trip(&self) -> Duration {
         let samples = self.samples.into_iter().flatten();
         samples.min().unwrap_or_default()

@@ -4,9 +4,9 @@
 //! it. If they get no answer either, and a second interval fails too, the member is suspected. A
 //! suspect that does not refute in time is declared down.
 //!
-//! Updates are piggybacked on these messages, each a limited number of times. Members also exchange
-//! pages of all their rows, to recover lost updates. A member that is down is still pinged
-//! sometimes. The ping contains the news about it, so that it can refute and return.
+//! Updates are piggybacked on these messages, each a limited number of times. Members also exchange pages of
+//! their membership tables (one row per member), to recover lost updates. A member that is down is still
+//! pinged sometimes. The ping tells it that it is considered down, so that it can refute and return.
 //!
 //! Not decided here: who is a member, and what *down* means for requests.
 
@@ -34,7 +34,7 @@ use crate::{
 /// A change of a member's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The state or the process of a member has changed; this is its new row.
+    /// A member has changed state or has restarted; contains its new membership row.
     Changed(Update),
 }
 
@@ -57,7 +57,7 @@ struct Row {
     update: Update,
     since: Instant,
     heard: Instant,
-    /// When a suspected member is declared down.
+    /// The deadline after which this node declares the member down, if it is still suspected.
     refute_until: Instant,
     /// True if the last probe got no answer.
     missed: bool,
@@ -96,7 +96,7 @@ struct Probe {
     number: u64,
     sent: Instant,
     indirect: bool,
-    /// Helpers that have sent neither an ack nor a nack.
+    /// Number of members asked to ping the target that have sent neither an ack nor a nack.
     missing: u32,
 }
 
@@ -129,9 +129,9 @@ pub struct Gossip {
     next_probe: Instant,
     health: Health,
     next_sync: Instant,
-    /// The first member of the next page to send.
+    /// The member whose row begins the next page of the membership table to send.
     sync_from: NodeId,
-    /// True if the last page was answered.
+    /// True if the peer answered the last page of the membership table that this node sent.
     synced: bool,
     round: u32,
     number: u64,
@@ -142,7 +142,7 @@ pub struct Gossip {
     pages: Pcg64Mcg,
 }
 
-/// After an unanswered page, the next one follows after this many probe intervals.
+/// Probe intervals to wait before the next membership page is sent, if the last got no answer.
 const RETRY_PROBES: u32 = 2;
 
 impl Gossip {
@@ -188,14 +188,14 @@ impl Gossip {
         }
     }
 
-    /// Starts watching a node.
+    /// Adds a node to the members that this failure detector probes.
     pub fn add(&mut self, now: Instant, node: NodeId) {
         if node != self.me.node {
             self.rows.entry(node).or_insert_with(|| Row::new(now, node));
         }
     }
 
-    /// The data directory of this node, and the number of its starts.
+    /// The uuid of this node's data directory, and its boot counter.
     #[must_use]
     pub const fn life(&self) -> (NodeUuid, u64) {
         (self.me.uuid, self.me.boot)
@@ -209,7 +209,7 @@ impl Gossip {
         self.news.insert(self.me.node, 0);
     }
 
-    /// Stops watching a node.
+    /// Removes a node from the members that this failure detector probes.
     pub fn remove(&mut self, node: NodeId) {
         self.rows.remove(&node);
         self.news.remove(&node);
@@ -227,7 +227,7 @@ impl Gossip {
         self.rows.get(&node).map(|row| row.update.state)
     }
 
-    /// The row of a member, and the time since which it has that state.
+    /// A member's latest membership update, and the time at which it entered its current state.
     #[must_use]
     pub fn row(&self, node: NodeId) -> Option<(Update, Instant)> {
         self.rows.get(&node).map(|row| (row.update, row.since))
@@ -239,7 +239,7 @@ impl Gossip {
         self.health.score()
     }
 
-    /// The time that the network takes for a message to a member and its answer. Zero if unknown.
+    /// The network round-trip time to a member; zero if unknown.
     #[must_use]
     pub fn round_trip(&self, node: NodeId) -> Duration {
         let row = self.rows.get(&node);
@@ -306,7 +306,7 @@ impl Gossip {
         }
     }
 
-    /// Handles the passing of time; early calls change nothing.
+    /// Runs the probe, suspicion and sync timers that are due; early calls change nothing.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.notice_delay(now);
         self.expire_relays(now);
@@ -324,7 +324,7 @@ impl Gossip {
         }
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) wants to be called.
+    /// The time at which the caller must next call [`handle_timeout`](Self::handle_timeout).
     #[must_use]
     pub fn poll_timeout(&self) -> Instant {
         let mut next = self.next_probe.min(self.next_sync);

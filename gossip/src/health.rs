@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-/// A score from zero (healthy) to `max`.
+/// The local health score, from zero (healthy) to `max` (worst).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Health {
     score: u32,
@@ -22,17 +22,17 @@ impl Health {
         self.score
     }
 
-    /// Counts signs of a local problem.
+    /// Raises the health score by the number of signs of a local problem.
     pub(crate) fn worse(&mut self, signs: u32) {
         self.score = self.score.saturating_add(signs).min(self.max);
     }
 
-    /// Counts a sign that this process is healthy.
+    /// Lowers the health score after a sign that this process is healthy.
     pub(crate) fn better(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// A timeout, scaled by the score.
+    /// Stretches a timeout according to the health score: the worse the health, the longer.
     pub(crate) fn scale(self, time: Duration) -> Duration {
         time * (self.score + 1)
     }

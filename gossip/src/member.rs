@@ -10,27 +10,27 @@ use serde::{Deserialize, Serialize};
 /// The state of a member. Ordered: at equal incarnations the greater one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum State {
-    /// It answers, or no probe has failed yet.
+    /// The member answers, or no probe has failed yet.
     Up = 1,
-    /// It did not answer, but may still refute.
+    /// The member did not answer probes, but may still refute the suspicion.
     Suspect = 2,
-    /// It did not refute in time. This changes routing, never ownership.
+    /// The member did not refute the suspicion in time. This changes routing, never ring ownership.
     Down = 3,
 }
 
-/// An update about a member, as it is sent.
+/// What a gossip message says about one member: one row of the membership table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "UpdateRow", into = "UpdateRow")]
 pub struct Update {
     /// The member.
     pub node: NodeId,
-    /// Its data directory; zero until the member has been heard.
+    /// Uuid of the member's data directory; zero until a message from the member has arrived.
     pub uuid: NodeUuid,
     /// Distinguishes successive processes on one data directory.
     pub boot: u64,
     /// The member raises this number to refute an update.
     pub incarnation: u64,
-    /// Its state.
+    /// Whether the member is up, suspected or down.
     pub state: State,
 }
 
@@ -64,7 +64,7 @@ impl From<UpdateRow> for Update {
 }
 
 impl Update {
-    /// True if this news replaces `other`.
+    /// True if this update supersedes `other`.
     #[must_use]
     pub fn beats(&self, other: &Self) -> bool {
         (other.incarnation, other.state) < (self.incarnation, self.state)

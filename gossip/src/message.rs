@@ -1,8 +1,8 @@
 //! Messages between failure detectors.
 //!
-//! Probes and answers fit into a datagram. A page of rows may be too large for one, so the
-//! transport must send it another way; its size is limited too. Every message may be lost, doubled,
-//! delayed or overtaken.
+//! Probes and answers fit into a datagram. A page of the membership table has a limited size, but may
+//! be too large for a datagram, so the transport must send it another way. Every message may be lost,
+//! duplicated, delayed or reordered.
 
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
@@ -11,15 +11,15 @@ use crate::member::Update;
 
 /// Most updates in a probe or its answer.
 pub const UPDATES_MAX: usize = 16;
-/// Most rows in a page.
+/// Most rows (one per member) in a page of the membership table.
 pub const PAGE_MAX: usize = 64;
 
-/// A message between detectors. Each contains the sender's own row, which shows that it is alive.
+/// A gossip message. Each contains the sender's update about itself, which shows that it is alive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     /// The question or answer.
     pub kind: Kind,
-    /// The sender's own row.
+    /// The sender's update about itself.
     pub me: Update,
     /// Updates about other members, at most [`Kind::updates_max`].
     pub updates: Vec<Update>,
@@ -34,14 +34,14 @@ pub enum Kind {
     Ack(u64),
     /// Asks the receiver to ping another member, and to forward its ack.
     PingRequest {
-        /// The number of the ack.
+        /// The sequence number that the forwarded ack must carry.
         number: u64,
         /// The member to ping.
         target: NodeId,
     },
-    /// A helper got no ack from the target. This shows at least that the helper can be reached.
+    /// The answer to `PingRequest` if the target sent no ack. Shows that at least the sender is reachable.
     Nack(u64),
-    /// The sender's rows of the members from `first` to `last`; asks for newer ones.
+    /// A page of the sender's membership table, from member `first` to `last`; asks for newer rows.
     Push {
         /// The first member of the page.
         first: NodeId,

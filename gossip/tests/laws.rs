@@ -1,4 +1,4 @@
-//! Properties of a single detector for any input, and of pages.
+//! Properties of a single failure detector for any input, and of the membership table exchange.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail")]
 
@@ -71,8 +71,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Nothing panics, messages keep their size limits, the own row always says *up*, no row goes
-    /// back to an older state, and timeouts keep their limits.
+    /// For any input: nothing panics, messages and timeouts keep their limits, the detector always
+    /// reports itself as up, and no member goes back to an older state.
     #[test]
     fn a_detector_keeps_its_bounds_whatever_it_hears(
         steps in prop::collection::vec(step(), 1..60),
@@ -140,7 +140,7 @@ proptest! {
     }
 }
 
-/// Delivers the pages of one detector to the other, and drops all other messages. Returns the
+/// Delivers one detector's membership pages to the other, and drops all other messages. Returns the
 /// number of rows of the largest page.
 fn hand_on(now: Instant, one: &mut Gossip, other: &mut Gossip) -> Option<usize> {
     let mut most = None;

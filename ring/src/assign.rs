@@ -62,8 +62,8 @@ impl<'a> ReplicaLoad<'a> {
         }
     }
 
-    /// Orders nodes by the load per weight that they would have with one more replica at this
-    /// place.
+    /// Compares two nodes by the load per weight that each would have with one more replica at
+    /// position `place` of a preference list.
     fn fuller(&self, place: usize, a: usize, b: usize) -> std::cmp::Ordering {
         let level = |prefix: &Vec<u64>| {
             let one = (prefix[a] + 1) * self.nodes[b].weight;
@@ -75,7 +75,8 @@ impl<'a> ReplicaLoad<'a> {
             .then(a.cmp(&b))
     }
 
-    /// The least loaded node that may take `place` in `list`, from a new zone if possible.
+    /// Returns the least loaded node that may take position `place` in `list`, preferably from a
+    /// zone that the list lacks.
     fn least(&self, place: usize, list: &[Option<usize>]) -> usize {
         let used: BTreeSet<usize> = list.iter().flatten().map(|n| self.nodes[*n].zone).collect();
         let free = (0..self.nodes.len()).filter(|node| !list.contains(&Some(*node)));
@@ -89,7 +90,7 @@ impl<'a> ReplicaLoad<'a> {
     }
 }
 
-/// Computes all lists from scratch. `length` is at most the number of nodes.
+/// Computes all preference lists from scratch. Their `length` is at most the number of nodes.
 pub(crate) fn found(nodes: &[WeightedNode], partitions: usize, length: usize) -> Lists {
     let mut load = ReplicaLoad::new(nodes, length);
     let mut lists = Vec::with_capacity(partitions);
@@ -105,12 +106,12 @@ pub(crate) fn found(nodes: &[WeightedNode], partitions: usize, length: usize) ->
     lists
 }
 
-/// Adapts lists to new members with as few moves as possible. `old` contains `None` where a node
-/// has left, or where a list was shorter.
+/// Adapts preference lists to new members with as few moves as possible. `old` contains `None`
+/// where a node has left, or where a list was shorter.
 pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length: usize) -> Lists {
     let mut load = ReplicaLoad::new(nodes, length);
     let mut lists = old;
-    // Count the load of the places that stay.
+    // Count the load of the replicas that stay on their nodes.
     for list in &mut lists {
         list.resize(length, None);
         for (place, node) in list.iter().enumerate() {
@@ -119,7 +120,7 @@ pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length
             }
         }
     }
-    // Give free places to the least loaded nodes.
+    // Give vacant list positions to the least loaded nodes.
     for list in &mut lists {
         for place in 0..length {
             if list[place].is_none() {
@@ -129,8 +130,8 @@ pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length
             }
         }
     }
-    // Spread over zones first. The balancing that follows never reduces the zones of a list, but
-    // never adds one either.
+    // Spread over zones first. The balancing that follows neither reduces nor raises the number of
+    // zones in a list.
     for list in &mut lists {
         spread(nodes, &mut load, list);
     }
@@ -143,9 +144,9 @@ pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length
         .collect()
 }
 
-/// Gives each prefix of a list as many zones as possible, since zones may have changed or been
-/// added. A place whose zone is a duplicate gets a node from further back in the list, or else the
-/// least loaded node of a new zone.
+/// Gives each prefix of a preference list as many zones as possible, since zones may have changed
+/// or been added. A position whose zone is a duplicate gets a node from further back in the list,
+/// or else the least loaded node of a new zone.
 fn spread(nodes: &[WeightedNode], load: &mut ReplicaLoad<'_>, list: &mut Vec<Option<usize>>) {
     for place in 1..list.len() {
         let used: BTreeSet<usize> = list[..place]
@@ -168,8 +169,8 @@ fn spread(nodes: &[WeightedNode], load: &mut ReplicaLoad<'_>, list: &mut Vec<Opt
     }
 }
 
-/// Moves replicas at this place from the most to the least loaded nodes, one by one, while that
-/// improves the balance.
+/// Moves replicas at list position `place` from the most to the least loaded nodes, one by one,
+/// while that improves the balance.
 fn level(
     nodes: &[WeightedNode],
     load: &mut ReplicaLoad<'_>,
@@ -209,8 +210,8 @@ fn level(
     }
 }
 
-/// True if `poor` may replace `rich` at this place: `poor` must not have an earlier place in the
-/// list, and no prefix of the list may lose a zone.
+/// True if the less loaded node `poor` may replace `rich` at position `place`: `poor` must not come
+/// earlier in the list, and no prefix of the list may lose a zone.
 fn may_take(
     nodes: &[WeightedNode],
     list: &[Option<usize>],
@@ -232,7 +233,8 @@ fn may_take(
     (place + 1..=list.len()).all(|end| zones(&list[..end]) <= zones(&after[..end]))
 }
 
-/// The list with `poor` at `place`. If `poor` was further back, the two nodes swap places.
+/// Returns the list with node `poor` at position `place`. If `poor` was further back, it swaps
+/// positions with the node that it displaces.
 fn exchanged(list: &[Option<usize>], place: usize, poor: usize) -> Vec<Option<usize>> {
     let mut after = list.to_vec();
     if let Some(back) = list.iter().position(|node| *node == Some(poor)) {

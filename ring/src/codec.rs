@@ -15,13 +15,13 @@ use crate::{
 const MAGIC: &[u8; 4] = b"QRNG";
 const FORMAT: u16 = 1;
 
-/// Bytes that are not a ring this release can read.
+/// Why bytes cannot be decoded as a ring by this release.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRing {
-    /// Damaged or cut off.
+    /// The bytes are damaged or cut off.
     #[error("not the bytes of a ring")]
     Damaged,
-    /// Written in a format that this release does not read.
+    /// The bytes have a format version that this release does not read.
     #[error("ring format {0} is not one that this release reads")]
     OtherFormat(u16),
     /// The description of a member is invalid.
@@ -76,7 +76,7 @@ impl Ring {
             .expect("reading from memory cannot fail")
     }
 
-    /// The reverse of [`to_bytes`](Self::to_bytes).
+    /// Decodes a ring that [`to_bytes`](Self::to_bytes) has encoded.
     ///
     /// # Errors
     ///

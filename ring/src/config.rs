@@ -20,9 +20,9 @@ use crate::{
 
 const MAGIC: &[u8; 4] = b"QDCR";
 const FORMAT: u16 = 1;
-/// Longest note in bytes.
+/// Maximum length of a configuration's `note` in bytes.
 pub const NOTE_BYTES_MAX: usize = 1_000;
-/// Longest list of buckets in bytes.
+/// Maximum length of a configuration's encoded bucket catalogue in bytes.
 pub const BUCKETS_BYTES_MAX: usize = 1 << 20;
 
 /// The step of a ring change.
@@ -44,9 +44,9 @@ pub enum Phase {
     /// One ring is in force.
     #[default]
     Stable = 1,
-    /// New owners receive data. Reads ask the old ring; writes need a quorum of both.
+    /// New owners receive data. The old ring serves reads; writes need a quorum of both.
     Moving = 2,
-    /// Reads ask the new ring; writes need a quorum of both.
+    /// The new ring serves reads; writes need a quorum of both.
     Switched = 3,
 }
 
@@ -68,20 +68,20 @@ impl std::fmt::Display for Phase {
     }
 }
 
-/// A member, and the data directory that votes for it.
+/// A voting member, and the id of the data directory with which it may vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Voter {
     /// The member.
     pub node: NodeId,
-    /// Its data directory. [`NodeUuid::ANY`] until a configuration names one; [`NodeUuid::NONE`]
-    /// while the member is rebuilt.
+    /// The id of the member's data directory. [`NodeUuid::ANY`] until a configuration names the
+    /// directory; [`NodeUuid::NONE`] while the member is rebuilt.
     pub uuid: NodeUuid,
 }
 
 /// The configuration of a cluster during one epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// Its number.
+    /// The number of this configuration's epoch.
     pub epoch: RingEpoch,
     /// Hash of the previous configuration; zero for the first.
     pub previous: u128,
@@ -96,8 +96,9 @@ pub struct ClusterConfig {
     pub old: Option<Ring>,
     /// The voting members, ordered by node.
     pub voters: Vec<Voter>,
-    /// During a change, the members of only one of its rings, ordered by node. Strong keys need
-    /// their votes in both steps, although each is among the `voters` in one step only.
+    /// During a ring change, the members that are in only the old or only the new ring, ordered by
+    /// node. Strong keys need their votes in both `Moving` and `Switched`, although each is among
+    /// the `voters` in only one of these phases.
     pub joining_or_leaving: Vec<Voter>,
     /// Members that the operator has declared dead: nothing waits for them.
     pub dead: Vec<NodeId>,
@@ -126,7 +127,7 @@ impl ClusterConfig {
         }
     }
 
-    /// The first step of a change to `ring`.
+    /// Returns the next configuration, which begins a ring change to `ring` in phase `Moving`.
     #[must_use]
     pub fn moving(
         &self,
@@ -152,7 +153,7 @@ impl ClusterConfig {
         }
     }
 
-    /// The second step, after all data has moved.
+    /// Returns the next configuration of a ring change after all data has moved: phase `Switched`.
     #[must_use]
     pub fn switched(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         let next = self.next(Phase::Switched, self.note.clone());
@@ -160,7 +161,7 @@ impl ClusterConfig {
         Self { voters, ..next }
     }
 
-    /// The last step of a change: the new ring is in force alone.
+    /// Returns the configuration that completes a ring change: only the new ring is in force.
     #[must_use]
     pub fn settled(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         let next = self.next(Phase::Stable, self.note.clone());
@@ -168,7 +169,8 @@ impl ClusterConfig {
         Self { voters, ..next }
     }
 
-    /// Aborts a change in its first step: the old ring stays in force. `None` in any other phase.
+    /// Returns the configuration that aborts a ring change in phase `Moving`: the old ring stays in
+    /// force. `None` in any other phase.
     #[must_use]
     pub fn aborted(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Option<Self> {
         let old = self.old.clone().filter(|_| self.phase == Phase::Moving)?;
@@ -182,8 +184,8 @@ impl ClusterConfig {
         })
     }
 
-    /// Returns the stable configuration with the ring that reads ask now. That aborts a change in
-    /// its first step, and completes one in its second.
+    /// Returns the stable configuration with the ring that serves reads now. That aborts a ring
+    /// change in phase `Moving`, and completes it in phase `Switched`.
     #[must_use]
     pub fn ended(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         match self.phase {
@@ -192,9 +194,9 @@ impl ClusterConfig {
         }
     }
 
-    /// The same ring, with these members marked for a rebuild: their earlier acknowledgements no
-    /// longer count. Requests of older epochs must be repeated, because these members may have
-    /// acknowledged them.
+    /// Returns the next configuration, which marks these members for a rebuild: their earlier
+    /// acknowledgements no longer count. Requests of older epochs must be repeated, because these
+    /// members may have acknowledged them.
     #[must_use]
     pub fn suspending(&self, nodes: &[NodeId], note: String) -> Self {
         let mut next = self.next(self.phase, note);
@@ -207,7 +209,7 @@ impl ClusterConfig {
         next
     }
 
-    /// The same ring, with these data directories named for their members.
+    /// Returns the next configuration, which registers these data directories for their members.
     #[must_use]
     pub fn naming(&self, directories: &[Voter], note: String) -> Self {
         let mut next = self.next(self.phase, note);
@@ -219,7 +221,7 @@ impl ClusterConfig {
         next
     }
 
-    /// The same ring, with these buckets.
+    /// Returns the next configuration, which has this encoded bucket catalogue.
     #[must_use]
     pub fn defining(&self, buckets: Vec<u8>, note: String) -> Self {
         Self {
@@ -228,14 +230,15 @@ impl ClusterConfig {
         }
     }
 
-    /// The data directory named for a member; `None` if the member does not vote.
+    /// Returns the id of the data directory registered for a member; `None` if the member does not vote.
     #[must_use]
     pub fn directory(&self, node: NodeId) -> Option<NodeUuid> {
         let voter = self.voters.iter().find(|voter| voter.node == node);
         voter.map(|voter| voter.uuid)
     }
 
-    /// The data directory that votes on strong keys for a member, also one that joins or leaves.
+    /// Returns the id of the data directory with which a member votes on strong keys. Covers
+    /// joining and leaving members too.
     #[must_use]
     pub fn strong_directory(&self, node: NodeId) -> Option<NodeUuid> {
         let mut all = self.voters.iter().chain(&self.joining_or_leaving);
@@ -248,8 +251,8 @@ impl ClusterConfig {
         self.directory(node) == Some(NodeUuid::NONE)
     }
 
-    /// Returns the data directory that votes for a member. A named directory stays, since only a
-    /// rebuild may change it. A member without one gets `uuid(node)`.
+    /// Returns the id of a member's data directory for the next configuration. A registered id
+    /// stays, since only a rebuild may change it. A member without an id gets `uuid(node)`.
     fn kept(&self, node: NodeId, uuid: &impl Fn(NodeId) -> NodeUuid) -> NodeUuid {
         self.strong_directory(node).unwrap_or_else(|| uuid(node))
     }
@@ -271,7 +274,7 @@ impl ClusterConfig {
         next
     }
 
-    /// The ring that reads ask, with the epoch of this configuration.
+    /// Returns the ring that serves reads, with the epoch of this configuration.
     #[must_use]
     pub fn reading(&self) -> Ring {
         match (self.phase, &self.old) {
@@ -280,7 +283,7 @@ impl ClusterConfig {
         }
     }
 
-    /// During a change, the second ring in which writes need a quorum.
+    /// During a ring change, returns the ring that does not serve reads. Writes need a quorum in it too.
     #[must_use]
     pub fn other(&self) -> Option<Ring> {
         let old = self.old.as_ref()?;
@@ -298,8 +301,8 @@ impl ClusterConfig {
         old.owners(token, Placement::ALL) != self.ring.owners(token, Placement::ALL)
     }
 
-    /// True if a request planned under `epoch` may be executed for this token. Epochs of one change
-    /// are compatible for every token whose owners stay the same.
+    /// True if a request planned under `epoch` may be executed for this token. Epochs of one ring
+    /// change are compatible for every token whose owners stay the same.
     #[must_use]
     pub fn admits(&self, epoch: RingEpoch, token: Token) -> bool {
         self.oldest(token) <= epoch
@@ -315,14 +318,14 @@ impl ClusterConfig {
         }
     }
 
-    /// True if adopting this configuration forbids acknowledging the token's unfinished writes of
-    /// older epochs.
+    /// True if a node that adopts this configuration must not acknowledge unfinished writes to this
+    /// token that began in older epochs.
     #[must_use]
     pub fn fences(&self, token: Token) -> bool {
         self.base == self.epoch || self.moved(token)
     }
 
-    /// Looks a member up in both rings.
+    /// Looks a member up in the current and the old ring.
     #[must_use]
     pub fn member(&self, id: NodeId) -> Option<&Member> {
         let old = self.old.as_ref().and_then(|old| old.member(id));
@@ -342,7 +345,7 @@ impl ClusterConfig {
         all
     }
 
-    /// Whether the directory `uuid` of `node` votes on the next epoch.
+    /// True if `node`, running on the data directory `uuid`, may vote on the next epoch.
     #[must_use]
     pub fn may_vote(&self, node: NodeId, uuid: NodeUuid) -> bool {
         let named = self.directory(node);
@@ -388,7 +391,7 @@ impl ClusterConfig {
         out
     }
 
-    /// The reverse of [`to_bytes`](Self::to_bytes).
+    /// Decodes a configuration that [`to_bytes`](Self::to_bytes) has encoded.
     ///
     /// # Errors
     ///

@@ -58,9 +58,9 @@ impl fmt::Display for NodeId {
 pub struct NodeUuid(u128);
 
 impl NodeUuid {
-    /// Any directory: none has been named yet.
+    /// Matches any data directory: the configuration has not registered one for the member yet.
     pub const ANY: Self = Self(0);
-    /// No directory: the member's data is lost or untrusted, and the member has to be rebuilt.
+    /// Matches no data directory: the member's data is lost or untrusted, and the member has to be rebuilt.
     pub const NONE: Self = Self(u128::MAX);
 
     /// Wraps a random number, or one read from the wire or from disk.

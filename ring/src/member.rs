@@ -4,23 +4,23 @@ use crate::ids::NodeId;
 
 /// Longest name of a node or zone in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
-/// Longest address in bytes.
+/// Maximum length of a member's address in bytes.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 255;
-/// Largest weight.
+/// Maximum weight of a member.
 pub const WEIGHT_MAX: u32 = 1_000;
 
 /// A node that owns, or may own, partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Derived from the name.
+    /// The member's id, derived from its name.
     pub id: NodeId,
-    /// The name in its certificate.
+    /// The name in the member's certificate.
     pub name: String,
-    /// The address it listens on, as host:port.
+    /// The address that the member listens on, as host:port.
     pub address: String,
-    /// Its failure domain: nodes of one zone may fail together.
+    /// The member's failure domain: nodes of one zone may fail together.
     pub zone: String,
-    /// Its share of the data relative to the others, 1 to 1,000.
+    /// The member's share of the data relative to the others, 1 to 1,000.
     pub weight: u32,
 }
 
@@ -39,11 +39,11 @@ pub enum MemberError {
 }
 
 impl Member {
-    /// Checks the parts of a member, and derives its id.
+    /// Validates a member's name, address, zone and weight, and derives its id.
     ///
     /// # Errors
     ///
-    /// If a part is malformed or out of range.
+    /// If an argument is malformed or out of range.
     pub fn new(name: &str, address: &str, zone: &str, weight: u32) -> Result<Self, MemberError> {
         for text in [name, zone] {
             let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');

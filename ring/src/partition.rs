@@ -20,7 +20,7 @@ pub struct Partitions {
 }
 
 impl Partitions {
-    /// A ring with `count` partitions; `None` unless that is a power of two from 8 to 65,536.
+    /// Returns `count` as a number of partitions; `None` unless it is a power of two from 8 to 65,536.
     #[must_use]
     pub const fn new(count: u32) -> Option<Self> {
         if count.is_power_of_two() && count >= PARTITIONS_MIN && count <= PARTITIONS_MAX {
@@ -32,7 +32,7 @@ impl Partitions {
         }
     }
 
-    /// The number itself.
+    /// Returns the number of partitions.
     #[must_use]
     pub const fn count(self) -> u32 {
         1 << self.bits

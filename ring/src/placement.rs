@@ -34,7 +34,7 @@ impl Placement {
         self.0
     }
 
-    /// The reverse of [`id`](Self::id).
+    /// Returns the placement that [`id`](Self::id) has encoded as this byte.
     #[must_use]
     pub const fn from_id(id: u8) -> Self {
         Self(id)

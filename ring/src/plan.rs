@@ -17,7 +17,7 @@ use crate::{
     staged::{Change, Staged},
 };
 
-/// Why there is no plan.
+/// Why the staged changes cannot be turned into a plan.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// Nothing is staged.
@@ -45,13 +45,13 @@ pub enum PlanError {
 pub struct Move {
     /// The partition, as the new ring numbers it.
     pub partition: Partition,
-    /// The node that loses the replica. If no node loses one, the first owner, which has a copy.
+    /// The node that loses the replica. If the partition only gains a replica, its first old owner.
     pub from: NodeId,
     /// The new owner.
     pub to: NodeId,
 }
 
-/// The result of the staged changes.
+/// The ring that the staged changes would produce, and the data movement that it needs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     /// The new ring.
@@ -60,13 +60,13 @@ pub struct Plan {
     pub dead: Vec<NodeId>,
     /// The replicas that get new owners, for the planned placement.
     pub moves: Vec<Move>,
-    /// Replicas of each node before and after, for the planned placement.
+    /// The number of replicas on each node before and after the change, for the planned placement.
     pub held: BTreeMap<NodeId, (u64, u64)>,
     /// The highest load per weight, divided by the mean, before and after.
     pub balance: (f64, f64),
     /// Replicas that move, as a fraction of all.
     pub moved_share: f64,
-    /// A lower bound of `moved_share` for any plan with the same shares.
+    /// A lower bound of `moved_share` for any plan that gives each node the same share of the data.
     pub minimum_share: f64,
     /// What the operator should know before committing.
     pub warnings: Vec<String>,
@@ -75,7 +75,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// True if so many members of the old ring are given up that no majority can agree on the plan.
+    /// True if so many members of the old ring are declared dead that no majority can agree on the plan.
     #[must_use]
     pub fn needs_force(&self, old: &Ring) -> bool {
         is_majority(&self.dead, old)
@@ -280,8 +280,8 @@ fn minimum(old: &Ring, ring: &Ring, placement: Placement) -> f64 {
         let (share, weights) = shares.get(member.zone.as_str()).copied().unwrap_or((0, 1));
         let fair = (share * u64::from(member.weight) / weights).min(most);
         let (before, after) = held.get(&member.id).copied().unwrap_or_default();
-        // A weight may call for more than one replica of each partition. The share that the node
-        // really gets is the limit.
+        // A node's weight may call for more than one replica of each partition, so cap its fair
+        // share at the share that it really gets.
         fair.min(after).saturating_sub(before)
     });
     let lacks: u64 = lacks.sum();
@@ -313,8 +313,8 @@ fn zone_shares(ring: &Ring, placement: Placement) -> BTreeMap<&str, (u64, u64)> 
     }
 }
 
-/// Replicas that must move because they share a zone in the new ring, although other zones are
-/// free.
+/// Counts the replicas that must move because they share a zone in the new ring, although other
+/// zones hold no replica of their partition.
 fn crowded(old: &Ring, ring: &Ring, placement: Placement) -> u64 {
     let zones = zones(ring).len().min(owner_count(ring, placement));
     let partitions = (0..ring.partitions().count()).map(Partition);

@@ -42,9 +42,9 @@ pub struct Ring {
     pub(crate) replicas_max: u8,
     /// Hash of the previous ring; zero for the first.
     pub(crate) previous: u128,
-    /// Ordered by id.
+    /// The members, ordered by id.
     pub(crate) members: Vec<Member>,
-    /// `length` nodes for each partition, one after the other.
+    /// The preference lists of all partitions, concatenated; each has `length` nodes.
     pub(crate) lists: Vec<NodeId>,
     pub(crate) length: usize,
 }
@@ -82,13 +82,13 @@ impl Ring {
     ///
     /// # Errors
     ///
-    /// As [`founding`](Self::founding).
+    /// If there are no members, too many, or two with the same id.
     pub fn successor(&self, members: Vec<Member>) -> Result<Self, RingError> {
         self.successor_with(members, &BTreeMap::new())
     }
 
-    /// As [`successor`](Self::successor), but some members take over the places of others.
-    /// `fallbacks` maps each replaced member to its replacement.
+    /// Returns the next ring like [`successor`](Self::successor), but some new members take over
+    /// the list positions of old members. `fallbacks` maps each replaced member to its replacement.
     pub(crate) fn successor_with(
         &self,
         members: Vec<Member>,
@@ -156,7 +156,7 @@ impl Ring {
         })
     }
 
-    /// The same ring with another epoch.
+    /// Returns a copy of this ring with another epoch.
     #[must_use]
     pub fn at_epoch(&self, epoch: RingEpoch) -> Self {
         Self {
@@ -165,7 +165,8 @@ impl Ring {
         }
     }
 
-    /// The same ring with current addresses; `None` keeps the address of a member.
+    /// Returns a copy of this ring with the addresses that `place` gives. A member for which it
+    /// returns `None` keeps its address.
     #[must_use]
     pub fn relocated<'a>(&self, place: impl Fn(NodeId) -> Option<&'a str>) -> Self {
         let mut ring = self.clone();

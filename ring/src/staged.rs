@@ -1,8 +1,8 @@
 //! Staged changes: what operators want to change in the next ring. Every node keeps a copy.
 //!
-//! There is one entry for each node to change, a second one for its zone, and one for the number of
-//! partitions. Each entry has a stamp. A merge keeps the entry with the higher stamp, so copies
-//! converge in any order. Staged changes belong to one epoch; newer epochs discard them.
+//! There is one entry for each node to change, a second entry for its zone, and one entry for the number of
+//! partitions. Each entry has a Lamport timestamp. A merge keeps the entry with the higher timestamp, so
+//! copies converge in any order. Staged changes belong to one epoch; newer epochs discard them.
 //!
 //! Not decided here: which ring follows from them.
 
@@ -17,7 +17,7 @@ use crate::{
 
 const MAGIC: &[u8; 4] = b"QSTG";
 const FORMAT: u16 = 1;
-/// The key of a change of the number of partitions; no node can have this name.
+/// The entry key under which a change of the number of partitions is staged; no node can have this name.
 const RESIZE: &str = "*";
 
 /// One change that an operator has staged.
@@ -29,7 +29,7 @@ pub enum Change {
     Leave(String),
     /// A node is dead; nothing waits for it.
     Remove(String),
-    /// A new node takes over the places of a member.
+    /// A new node takes over a member's positions in the preference lists.
     Replace(String, Member),
     /// A node gets another weight.
     Weight(String, u32),
@@ -55,7 +55,7 @@ impl Change {
         name.to_owned()
     }
 
-    /// The change in the words of the command that stages it.
+    /// Describes the change in the words of the CLI command that stages it.
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
@@ -85,7 +85,7 @@ pub struct Staged {
 }
 
 impl Staged {
-    /// No changes, for the ring of this epoch.
+    /// Returns an empty set of staged changes for the ring of this epoch.
     #[must_use]
     pub const fn new(base: RingEpoch) -> Self {
         Self {
@@ -100,7 +100,7 @@ impl Staged {
         self.base
     }
 
-    /// The same changes for a later epoch that has the same ring.
+    /// Carries these staged changes over to a later epoch that has the same ring.
     #[must_use]
     pub fn rebased(self, base: RingEpoch) -> Self {
         Self { base, ..self }
@@ -111,7 +111,8 @@ impl Staged {
         self.entries.values().filter_map(|e| e.change.as_ref())
     }
 
-    /// Adds a change, or replaces the one for the same node. Returns false if there are too many.
+    /// Stages a change, replacing an earlier change of the same node. Returns false if too many
+    /// changes are staged.
     pub fn stage(&mut self, by: NodeId, change: Change) -> bool {
         let subject = change.subject();
         if self.entries.len() >= MEMBERS_MAX && !self.entries.contains_key(&subject) {
@@ -140,7 +141,7 @@ impl Staged {
         stamps.max().unwrap_or(0)
     }
 
-    /// Merges another copy. Returns true if anything changed.
+    /// Merges another node's copy of the staged changes. Returns true if this copy changed.
     pub fn merge(&mut self, other: &Self) -> bool {
         if other.base < self.base {
             return false;
@@ -181,7 +182,7 @@ impl Staged {
         out
     }
 
-    /// The reverse of [`to_bytes`](Self::to_bytes).
+    /// Decodes staged changes that [`to_bytes`](Self::to_bytes) has encoded.
     ///
     /// # Errors
     ///

@@ -23,7 +23,7 @@ impl Token {
         Self(raw)
     }
 
-    /// The number itself.
+    /// Returns the token as a number.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0

@@ -58,8 +58,8 @@ const KINDS: [Kind; 4] = [
 ];
 
 impl Kind {
-    /// The weight changes after each round of all zones, so that all zones end up with the same
-    /// weight.
+    /// Returns the cluster's member number `at`. Members cycle through the zones, and the weight
+    /// changes after each cycle, so that all zones end up with the same weight.
     fn member(self, at: usize) -> Member {
         let weight = 1 + u32::try_from(at / self.zones).unwrap() % self.weights;
         let (name, zone) = (format!("n{at}"), format!("z{}", at % self.zones));
@@ -78,10 +78,11 @@ impl Kind {
 struct Growth {
     /// The highest load per weight, divided by the mean, at the end.
     last: f64,
-    /// The same of the worst step, divided by the best possible value with these zones.
+    /// The highest load per weight over the mean in the worst step, divided by the best value
+    /// possible with these zones.
     worst: f64,
-    /// Sums over all steps: the share that moved, and the least possible share. Then the worst
-    /// ratio.
+    /// The shares of replicas that moved, summed over all steps. `minimum` sums the least possible
+    /// shares, and `worst_ratio` is the highest ratio of the two in one step.
     moved: f64,
     minimum: f64,
     worst_ratio: f64,
@@ -119,8 +120,8 @@ fn check_spread(ring: &Ring, zones: usize) {
 }
 
 /// The lowest possible load per weight of the fullest node, divided by the mean. With as many zones
-/// as replicas, each zone holds one replica of every key, even if it has few nodes. Replicas are
-/// whole.
+/// as replicas, each zone holds one replica of every key, even if it has few nodes. A node's number
+/// of replicas is rounded to a whole number.
 fn best(ring: &Ring) -> f64 {
     let weights: u32 = ring.members().iter().map(|member| member.weight).sum();
     let partitions = f64::from(ring.partitions().count());

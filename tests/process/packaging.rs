@@ -1,5 +1,5 @@
-//! Checks that the unit, the package and the container use existing options, paths, users and
-//! ports, and agree with each other.
+//! Checks that the systemd unit, the Debian package and the container use existing options, paths,
+//! users and ports, and agree with each other.
 
 use std::{collections::BTreeMap, path::Path, process::Command};
 
@@ -184,7 +184,7 @@ fn the_package_takes_files_that_exist() {
     for asset in deb["assets"].as_array().unwrap() {
         let path = asset[0].as_str().unwrap();
         if let Some(made) = path.strip_prefix("target/release/") {
-            // The main program comes from the build itself, everything else from `release`.
+            // Cargo builds the main program; the `release` script creates all other files.
             let dir = made.split('/').next().unwrap();
             assert!(
                 dir == "quorate" || RELEASE.contains(&format!("$manual/{dir}")),
@@ -204,7 +204,7 @@ fn the_package_takes_files_that_exist() {
             .join("postinst")
             .exists()
     );
-    // `release` creates completions with these arguments.
+    // The `release` script runs `quorate completions` for each shell.
     check_completions();
 }
 

@@ -4,14 +4,14 @@ use quorate_sim::{Options, oracle::merkle, story::Story};
 
 const KEY: u32 = 0;
 
-/// Many keys, written only by the test.
+/// Returns a simulated cluster with 1,000 keys, which only the test writes.
 fn wide(seed: u64) -> Story {
     let mut options = Options::calm(seed);
     options.workload.keys = 1_000;
     Story::with(options)
 }
 
-/// All owners of each key hold the same record, and all Merkle trees agree.
+/// Returns whether all owners of each key hold the same record, and all Merkle trees agree.
 fn equal(story: &Story, keys: impl IntoIterator<Item = u32>) -> bool {
     let same = |key: u32| {
         let place = usize::try_from(key).expect("a small number");
@@ -109,7 +109,7 @@ fn silently_lost_records_come_back() {
     let lost = (0..50).filter(|key| story.world.lose(victim, *key)).count() as u64;
     assert!(lost > 10);
     wait_until_equal(&mut story, 0..50);
-    // Each record returns at least once. The copies that hold more versions may move too.
+    // Anti-entropy transfers each lost record at least once, and possibly from several replicas.
     let moved = moved(&story) - before;
     assert!(
         lost <= moved && moved <= 4 * lost,
@@ -151,7 +151,7 @@ fn replicas_that_agree_send_each_other_no_key() {
     };
     let start = bytes(&story);
     story.wait(20_000);
-    // Ten pairs of nodes, with about ten comparisons each.
+    // In that time, each of ten pairs of nodes compares its Merkle trees about ten times.
     let each = (bytes(&story) - start) / 100;
     assert!(each < 1_024, "{each} bytes for a pair that agrees");
     story.end();

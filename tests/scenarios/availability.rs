@@ -68,7 +68,7 @@ fn a_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
     }
 }
 
-/// As the previous test, but the client sends the same operation through each remaining node.
+/// All replicas of a key die at once, and the client sends the same write through each remaining node.
 #[test]
 fn a_repeated_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
     let mut story = begin(513, 5, true);
@@ -88,8 +88,8 @@ fn a_repeated_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
     story.end();
 }
 
-/// Two of three replicas die at the same moment: the third one answers a read of one, at once if it
-/// is asked itself.
+/// Two of three replicas die at the same moment. The third answers a read with r = 1, without delay
+/// if it coordinates the read itself.
 #[test]
 fn a_read_of_one_is_answered_by_the_last_replica() {
     for nodes in [3, 5] {

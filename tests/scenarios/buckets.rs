@@ -16,7 +16,7 @@ use quorate_wire::{BucketChange, BucketInfo, BucketOptions, BucketRequest, Error
 
 type BucketResult = Result<BucketInfo, Option<ErrorBody>>;
 
-/// Five members, spare nodes, and clients that wait for the final answer.
+/// Returns a cluster of five members and `spare` further nodes, whose clients have a long timeout.
 fn patient(seed: u64, spare: usize) -> Story {
     let mut options = Options::calm(seed);
     options.spare = spare;
@@ -54,8 +54,8 @@ fn shown(story: &mut Story, node: usize, name: &str) -> BucketResult {
     story.hear_bucket(serial)
 }
 
-/// Row 37, for buckets: two clients create one bucket at once, with different settings. One
-/// succeeds, and the other learns that the bucket exists.
+/// Data-loss case 37, for buckets: two clients create one bucket at once, with different settings.
+/// One succeeds, and the other learns that the bucket exists.
 #[test]
 fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
     for seed in 0..6 {
@@ -85,8 +85,8 @@ fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
     }
 }
 
-/// Row 37, for buckets: in a partition, only the majority can create a bucket. The minority learns
-/// of it afterwards.
+/// Data-loss case 37, for buckets: in a partition, only the majority can create a bucket. The
+/// minority learns of it afterwards.
 #[test]
 fn a_bucket_is_made_by_the_side_with_the_majority_only() {
     let mut story = patient(376, 0);
@@ -137,7 +137,7 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
     story.end();
 }
 
-/// A new bucket waits for the end of a ring change. It is refused if its deadline passes before.
+/// Creating a bucket waits for the end of a ring change, and fails if its deadline passes first.
 #[test]
 fn a_bucket_waits_for_the_end_of_a_ring_change() {
     let mut story = patient(378, 2);

@@ -13,8 +13,8 @@ fn story(seed: u64) -> Story {
     })
 }
 
-/// Row 2: a clock that is an hour ahead must not stamp writes an hour ahead, or they would win over
-/// all writes of that hour. A clock that is behind must not lose its own node's writes.
+/// Data-loss case 2: a node whose clock is an hour ahead must not use it for last-write-wins timestamps, or
+/// its writes would win for an hour. A node whose clock is behind must not lose its own writes.
 #[test]
 fn doomed_future_timestamp() {
     for (seed, wrong) in [(60, HOUR_MS), (61, -HOUR_MS), (62, 24 * HOUR_MS)] {
@@ -34,9 +34,9 @@ fn doomed_future_timestamp() {
     }
 }
 
-/// Row 2: while all clocks are a day ahead, writes are stamped a day ahead. When the clocks are
-/// right again, only the keys written meanwhile keep such stamps. They can be read and written as
-/// before, also without a context. Other keys get stamps of the right time, also after a restart.
+/// Data-loss case 2: while all clocks are a day ahead, so are the last-write-wins timestamps. When the clocks
+/// are right again, only the keys written meanwhile keep such timestamps. They can be read and written as
+/// before, also without a context. Other keys get correct timestamps, also after a restart.
 #[test]
 fn a_day_ahead_for_a_moment_stays_with_the_keys_written_in_it() {
     let mut story = story(63);
@@ -79,8 +79,8 @@ fn a_day_ahead_for_a_moment_stays_with_the_keys_written_in_it() {
     story.end();
 }
 
-/// A node that has not compared its clock yet, for example after a start alone, refuses writes that
-/// need a stamp.
+/// A node that has not compared its clock with others yet, for example because it started alone,
+/// refuses writes that need a last-write-wins timestamp.
 #[test]
 fn a_clock_compared_with_nobody_stamps_nothing() {
     let mut story = story(64);
@@ -97,8 +97,8 @@ fn a_clock_compared_with_nobody_stamps_nothing() {
     story.end();
 }
 
-/// Row 35: an expired value leaves a tombstone. So a replica that missed it does not bring back
-/// older values, whether or not the others have removed the expired value.
+/// Data-loss case 35: an expired value leaves a tombstone. So a replica that missed that value's write does
+/// not bring back older values, whether or not the other replicas have removed the expired value.
 #[test]
 fn what_an_expired_value_replaced_does_not_come_back() {
     for (seed, away_ms) in [(350, 2_000), (351, 60_000)] {

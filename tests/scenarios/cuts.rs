@@ -1,4 +1,4 @@
-//! Both sides of a cut: whole, partial and one-way cuts of six nodes.
+//! Both sides of a network cut: complete, partial and one-way cuts between six nodes.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,7 +13,7 @@ const LOCKS: &str = "locks";
 
 type Links = Vec<(usize, usize)>;
 
-/// A cluster in which every key has a value on all its replicas.
+/// Returns a cluster in which every key has a value on all its replicas, and the puts of these values.
 fn begin(seed: u64) -> (Story, Vec<OpIndex>) {
     let mut options = Options::calm(seed);
     options.nodes = NODES;
@@ -43,8 +43,8 @@ fn owners(story: &Story, key: u32) -> [usize; 3] {
     [0, 1, 2].map(|place| story.owner(key, place))
 }
 
-/// Every node still reaches one other node. So it accepts every sloppy write, and answers every read of
-/// a key of which it reaches a replica. It never reports any other key as absent.
+/// During the cut, every node still reaches one other node. So it accepts every sloppy write, and answers
+/// every read of a key of which it reaches a replica. It never reports any other key as absent.
 #[test]
 fn three_seconds_after_a_cut_no_sloppy_request_fails_or_waits() {
     let cuts = [
@@ -94,7 +94,7 @@ fn a_read_that_begins_with_the_cut_is_answered() {
     story.end();
 }
 
-/// A delete removes only what its author has seen, so its hint does not prove that the key is gone.
+/// A delete removes only what its client has seen, so a hinted tombstone does not prove the key is gone.
 #[test]
 fn fallbacks_with_only_a_tombstone_do_not_know_that_a_key_is_gone() {
     let (mut story, old) = begin(611);
@@ -113,8 +113,8 @@ fn fallbacks_with_only_a_tombstone_do_not_know_that_a_key_is_gone() {
     story.end();
 }
 
-/// Nodes that restart without a majority cannot register their directories, and must answer sloppy
-/// reads nevertheless. One or both of the restarted nodes are replicas.
+/// Nodes that restart without a majority cannot register their data directories, and must answer
+/// sloppy reads nevertheless. One or both of the restarted nodes are replicas.
 #[test]
 fn replicas_that_restart_on_the_small_side_still_show_their_values() {
     let (mut story, old) = begin(617);
@@ -158,7 +158,7 @@ fn a_node_that_is_alone_refuses_at_once() {
     story.end();
 }
 
-/// The node starts with a clock that is two minutes late, and hears only one right clock.
+/// A node starts with its clock two minutes behind, and reaches only one node with a correct clock.
 #[test]
 fn a_node_whose_clock_is_not_confirmed_lets_another_one_set_the_expiry() {
     let (mut story, _) = begin(613);
@@ -220,8 +220,8 @@ fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
     }
 }
 
-/// One owner is cut off, and the other two propose at the same moment. The one that is refused
-/// begins a higher round, and does not wait for the vote of the third.
+/// One owner of a strong key is cut off, and the other two propose at the same moment. The refused
+/// proposer begins a higher Paxos round, and does not wait for the vote of the cut-off owner.
 #[test]
 fn a_refused_proposer_does_not_wait_for_an_owner_that_is_out_of_reach() {
     let mut story = Story::with(Options {

@@ -17,7 +17,7 @@ use quorate_wire::{
 
 const KEY: u32 = 0;
 
-/// Tombstones are collected as soon as all owners agree.
+/// Returns a simulated cluster that collects tombstones as soon as all owners agree.
 pub(super) fn story(seed: u64) -> Story {
     let mut options = Options::calm(seed);
     options.limits.tombstone_age = Duration::ZERO;
@@ -86,7 +86,8 @@ fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
     story.end();
 }
 
-/// Row 6: the key is garbage-collected and created again. Then a message from before that arrives.
+/// Data-loss case 6: a key is garbage-collected and created again. Then a message from before the
+/// collection arrives.
 #[test]
 fn gc_then_recreate_then_late_message() {
     let mut story = story(333);
@@ -126,7 +127,7 @@ fn gc_then_recreate_then_late_message() {
     story.end();
 }
 
-/// A commit reaches one owner only. The others keep the tombstone, which is collected later.
+/// The commit of a garbage collection reaches only one owner. The others collect the tombstone later.
 #[test]
 fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
     let mut story = story(334);
@@ -147,14 +148,14 @@ fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
     story.end();
 }
 
-/// A write that arrives while the tombstone is being collected stays.
+/// A write that arrives while the key's tombstone is being collected is not lost.
 #[test]
 fn a_write_that_meets_its_keys_gc_stays() {
     for (seed, place) in (340..360).zip([0, 1, 2].into_iter().cycle()) {
         let mut story = story(seed);
         let a = story.owner(KEY, place);
         delete(&mut story);
-        // Each seed sends the write at another moment of the round.
+        // Each seed sends the write at another moment of the garbage collection round.
         let pause = (seed - 340) * 250_000;
         let asked = |story: &Story| {
             story.world.processes.iter().any(|process| {
@@ -178,7 +179,7 @@ fn a_write_that_meets_its_keys_gc_stays() {
     }
 }
 
-/// A key that is written across a thousand restarts does not keep a clock entry for each of them.
+/// A key that is written across a thousand restarts does not keep a version vector entry per restart.
 #[test]
 fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
     let mut story = story(335);
@@ -191,7 +192,8 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
         }
         story.wait(1_500);
         for &node in &owners {
-            // An older context would bring back clock entries that were compacted, for a while.
+            // Read a fresh context: an older one would bring back compacted version vector entries
+            // for a while.
             let seen = last.map(|_| story.get(node, KEY, 3).seen());
             last = Some(story.put(node, KEY, seen).0);
         }
@@ -208,8 +210,8 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
     story.end();
 }
 
-/// Row 34: a node that has left the ring still keeps a hint, and cannot reach the owner. Meanwhile
-/// the value in that hint is deleted.
+/// Data-loss case 34: a node that has left the ring still keeps a hint, and cannot reach the owner.
+/// Meanwhile the value in that hint is deleted.
 #[test]
 fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
     let mut options = story(336).world.options;

@@ -1,5 +1,5 @@
-//! Hints for replicas that are down: they count only when they are on disk, and are deleted only
-//! when they have been delivered. Fallbacks never mint a dot twice.
+//! Hints for replicas that are down: a hint counts for the write quorum only when it is on disk, and
+//! its holder deletes it only after delivery. Fallbacks never mint a dot twice.
 
 use quorate_sim::{Options, clients::history::Seen, story::Story};
 use quorate_wire::Condition;
@@ -45,8 +45,8 @@ fn hints_of_all(story: &Story) -> usize {
     (0..5).map(|node| hints(story, node)).sum()
 }
 
-/// Row 4: a fallback that has delivered its hint and deleted it mints under a new epoch the next
-/// time.
+/// Data-loss case 4: a fallback that has delivered and deleted its hint mints the key's next dot
+/// under a new epoch, so that no dot repeats.
 #[test]
 fn fallback_mints_after_handoff() {
     let mut story = Story::with(sloppy(104));
@@ -70,7 +70,8 @@ fn fallback_mints_after_handoff() {
     story.end();
 }
 
-/// Row 4, a hundred times.
+/// Data-loss case 4: a fallback coordinates a write and delivers its hint, a hundred times, and no
+/// write is lost.
 #[test]
 fn a_fallback_that_flips_a_hundred_times_loses_nothing() {
     let mut story = Story::with(sloppy(105));
@@ -97,7 +98,8 @@ fn a_fallback_that_flips_a_hundred_times_loses_nothing() {
     story.end();
 }
 
-/// Row 14: a hint without space is refused with an error, and no hint that counted is dropped.
+/// Data-loss case 14: a fallback without space for a hint refuses it, and drops no hint that it has
+/// acknowledged.
 #[test]
 fn a_full_holder_refuses_and_keeps_what_it_has() {
     let mut options = sloppy(114);
@@ -121,7 +123,8 @@ fn a_full_holder_refuses_and_keeps_what_it_has() {
     story.end();
 }
 
-/// Row 16: an owner that dies before it has synced a delivered hint does not have it.
+/// Data-loss case 16: an owner that dies before it has synced a delivered hint loses it, and must get
+/// it again.
 #[test]
 fn a_hint_stays_until_its_owner_has_it_on_disk() {
     let mut story = Story::with(sloppy(116));
@@ -148,7 +151,7 @@ fn a_hint_stays_until_its_owner_has_it_on_disk() {
     story.end();
 }
 
-/// Row 17: a node that kept hints and restarts delivers them, although no client sends a request.
+/// Data-loss case 17: a node that kept hints and restarts delivers them, although no client sends a request.
 #[test]
 fn hints_are_delivered_after_a_restart_without_traffic() {
     let mut story = Story::with(sloppy(117));
@@ -190,7 +193,8 @@ fn nobody_stands_in_where_that_is_forbidden() {
     story.end();
 }
 
-/// Row 44: a fallback that was paused during a delivery continues with the present state.
+/// Data-loss case 44: a fallback that was paused while it delivered hints deletes no newer hint when
+/// it resumes.
 #[test]
 fn a_holder_that_stood_still_deletes_nothing_new() {
     let mut story = Story::with(sloppy(144));
@@ -216,9 +220,9 @@ fn a_holder_that_stood_still_deletes_nothing_new() {
     story.end();
 }
 
-/// Rows 25 and 4: one owner and a fallback hold a write, and the owner's copy is damaged before the
-/// hint is delivered. The other owners do not know the write, so only the hint can repair it. A
-/// node that asks the others about a damaged record asks for hints as well.
+/// Data-loss cases 25 and 4: one owner and a fallback hold a write, and the owner's copy is damaged
+/// before the hint is delivered. The other owners do not know the write, so only the hint can repair
+/// it. A node that asks the others about a damaged record asks for hints as well.
 #[test]
 fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
     // With this seed, the damaged key can still be listed. Otherwise only a read would notice the

@@ -1,4 +1,4 @@
-//! Directories that are lost, restored or copied: which identity their node gets.
+//! Data directories that are lost, restored or copied: which identity their node gets.
 
 use quorate_core::{
     identity::{Identity, META_IDENTITY_KEY},
@@ -24,8 +24,8 @@ fn is_named(world: &World, node: usize) -> bool {
     world.rings.newest().directory(id) == Some(uuid(world, node))
 }
 
-/// Rows 39, 48: a member with an empty directory takes part in writes at once, but in reads only
-/// when it holds again what the other owners hold.
+/// Data-loss cases 39, 48: a member with an empty data directory takes part in writes at once, but in
+/// reads only when it holds again what the other owners hold.
 #[test]
 fn a_wiped_node_counts_for_no_read_until_rebuilt() {
     let mut story = Story::begin(39);
@@ -63,8 +63,8 @@ fn a_wiped_node_counts_for_no_read_until_rebuilt() {
     story.end();
 }
 
-/// Rows 7, 48: a directory that is restored to an earlier state gets a new name, so that none of
-/// its dots is minted again. Its records are merged as they are.
+/// Data-loss cases 7, 48: a data directory that is restored to an earlier state gets a new UUID, so
+/// that its node mints no dot twice. The node keeps the restored records, and merges them as usual.
 #[test]
 fn a_restored_backup_reissues_no_dot() {
     let mut story = Story::begin(48);
@@ -73,7 +73,7 @@ fn a_restored_backup_reissues_no_dot() {
     story.wait(5_000);
     let backup = story.world.processes[a].disk.snapshot();
     let (second, _) = story.put(a, KEY, None);
-    // A directory that is written to starts a new incarnation every few seconds.
+    // A node that writes starts a new incarnation of its data directory every few seconds.
     story.wait(5_000);
     let before = uuid(&story.world, a);
     assert!(story.world.is_recognised(a, &backup));
@@ -88,7 +88,8 @@ fn a_restored_backup_reissues_no_dot() {
     story.end();
 }
 
-/// Row 7: a copy of another member's directory does not count for either.
+/// Data-loss case 7: a node that starts on a copy of another member's data directory must take a new
+/// UUID for it.
 #[test]
 fn a_cloned_directory_is_fenced() {
     let mut story = Story::begin(7);
@@ -107,9 +108,9 @@ fn a_cloned_directory_is_fenced() {
     story.end();
 }
 
-/// Row 39: a member was away while a lost directory was replaced. It learns of the new one from
-/// that node itself, and only after the directory was opened again. It must accept it, and its
-/// writes count.
+/// Data-loss case 39: a member was away while another node replaced its lost data directory. The
+/// member hears of the new directory only from that node, after that node has restarted. The member
+/// must accept the new directory, and count that node's acknowledgements.
 #[test]
 fn a_new_directory_that_was_opened_again_is_believed_by_who_was_away() {
     let mut story = Story::begin(390);
@@ -139,7 +140,7 @@ fn a_new_directory_that_was_opened_again_is_believed_by_who_was_away() {
     story.end();
 }
 
-/// A process that learns of a later incarnation of its directory takes a new name by itself.
+/// A node that hears of a later incarnation of its data directory gives the directory a new UUID.
 #[test]
 fn a_node_put_back_while_nobody_hears_it_is_told_later() {
     let mut story = Story::begin(77);
@@ -167,7 +168,7 @@ fn a_node_put_back_while_nobody_hears_it_is_told_later() {
     story.end();
 }
 
-/// A node that has lost its memory does not vote, and decisions of a majority without it remain.
+/// A node that has lost its data directory does not vote, and the majority's earlier decisions remain.
 #[test]
 fn every_node_is_wiped_once_and_nothing_is_lost() {
     let mut story = Story::begin(78);

@@ -1,8 +1,8 @@
 //! Scenarios: each plays one way to lose data on the simulated cluster, with every oracle on.
 //!
-//! Row numbers refer to the list of known ways in which leaderless stores lose data.
+//! Case numbers refer to the list of known ways in which leaderless stores lose data.
 //!
-//! | rows | where |
+//! | cases | where |
 //! |---|---|
 //! | 1, 3, 5, 12, 19, 21, 26, 31, 42 | here |
 //! | 23, 24, 25, 27, 28, 29 | `storage`; 25 also `maintenance` |
@@ -27,8 +27,8 @@
 //! | 34 of a node that left | `gc` |
 //! | 41 | counters are not offered |
 //!
-//! The product does not survive a disk that acknowledges a write and keeps the old version (the
-//! other half of row 27): its node then mints after a dot that it does not know. For such runs, use
+//! Quorate does not survive a disk that acknowledges a write but keeps the old version (the other
+//! half of case 27): the node then mints a dot without knowing its previous one. For such runs, use
 //! `--extras lying_disk`.
 
 use quorate_sim::{Options, story::Story};

@@ -11,7 +11,7 @@ use quorate_wire::{Defect, Difference};
 const KEY: u32 = 0;
 const HOUR: Duration = Duration::from_hours(1);
 
-/// After the first comparisons, there is none for an hour, and no regular scrub either.
+/// Returns a cluster that, after its start, neither compares Merkle trees nor scrubs for an hour.
 fn sleepy(seed: u64) -> Story {
     let mut options = Options::calm(seed);
     options.trees.interval = HOUR;
@@ -43,7 +43,7 @@ fn verify(story: &mut Story) -> Vec<Difference> {
     }
 }
 
-/// Row 25: the cache hides damage to the disk. A scrub reads the disk.
+/// Data-loss case 25: the cache hides damage to the disk. A scrub reads the disk.
 #[test]
 fn a_scrub_finds_damage_behind_what_is_remembered() {
     let mut story = sleepy(71);
@@ -63,7 +63,7 @@ fn a_scrub_finds_damage_behind_what_is_remembered() {
     story.end();
 }
 
-/// A scrub that is requested during a pass needs a new, complete pass.
+/// A scrub requested while another pass is running is fulfilled only by a new, complete pass.
 #[test]
 fn a_wish_during_a_pass_begins_anew_and_further_ones_wait() {
     let mut story = sleepy(72);

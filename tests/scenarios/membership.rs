@@ -85,8 +85,8 @@ fn two_members_that_move_at_once_find_each_other() {
     story.end();
 }
 
-/// A pending member that is down for long is forgotten by all nodes, also by a node that was down
-/// itself. It is accepted again when it joins.
+/// All nodes forget a long-dead member that never got a place in the ring, also a node that was down
+/// itself. They accept that member again when it joins.
 #[test]
 fn who_has_no_place_is_forgotten_after_a_while() {
     let mut options = Options::calm(63);
@@ -131,7 +131,7 @@ fn a_slow_replica_is_asked_last_and_recovers_its_place() {
         story.owner(KEY, 2),
     );
     story.put(a, KEY, None);
-    // The slowest of the last 20 of 80 reads, in milliseconds.
+    // Returns the highest latency among the last 20 of 80 reads, in milliseconds.
     let slowest = |story: &mut Story, r: u8| {
         let mut took = Vec::new();
         for _ in 0..80 {

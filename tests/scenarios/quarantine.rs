@@ -1,4 +1,4 @@
-//! Directories that are older than a garbage collection: their records are quarantined.
+//! Data directories that are older than a garbage collection: their node quarantines their records.
 
 use quorate_sim::story::Story;
 use quorate_store::memory::Image;
@@ -12,8 +12,8 @@ fn quarantine(story: &Story, node: usize) -> u64 {
     machine.map_or(0, |node| node.view().quarantine().0)
 }
 
-/// Puts a value, copies the directory of the owner at `place`, and deletes the value until its
-/// tombstone is collected.
+/// Puts a value, copies the data directory of the owner at `place`, deletes the value, and waits
+/// until its tombstone is collected. Returns the copy.
 fn copy_then_gc(story: &mut Story, place: usize) -> Image {
     let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
     story.put(a, KEY, None);
@@ -27,7 +27,7 @@ fn copy_then_gc(story: &mut Story, place: usize) -> Image {
     copy
 }
 
-/// Rows 34, 48: a directory from before the garbage collection is restored.
+/// Data-loss cases 34, 48: a node starts on a data directory from before a garbage collection.
 #[test]
 fn a_restored_directory_with_collected_keys_brings_nothing_back() {
     let mut story = story(480);
@@ -47,7 +47,8 @@ fn a_restored_directory_with_collected_keys_brings_nothing_back() {
     story.end();
 }
 
-/// The same, but the node is asked at once, before it learns that its directory is old.
+/// A node starts on a data directory from before a garbage collection, and gets a read at once,
+/// before it learns that the directory is old.
 #[test]
 fn a_restored_directory_shows_nothing_of_what_was_collected() {
     for pause in [0, 1, 3, 10, 30, 100, 300] {
@@ -65,7 +66,8 @@ fn a_restored_directory_shows_nothing_of_what_was_collected() {
     }
 }
 
-/// Row 7: a copy of another owner's directory from before the garbage collection.
+/// Data-loss case 7: a node starts on a copy of another owner's data directory from before a garbage
+/// collection.
 #[test]
 fn a_cloned_directory_with_collected_keys_brings_nothing_back() {
     let mut story = story(482);
@@ -78,7 +80,7 @@ fn a_cloned_directory_with_collected_keys_brings_nothing_back() {
     story.end();
 }
 
-/// A node that dies during the quarantine continues where it stopped.
+/// A node that dies while it quarantines its records continues where it stopped.
 #[test]
 fn a_crash_while_a_directory_is_quarantined_brings_nothing_back() {
     for pause in [1, 2, 5, 10, 20, 50, 100, 200, 500] {
@@ -96,8 +98,8 @@ fn a_crash_while_a_directory_is_quarantined_brings_nothing_back() {
     }
 }
 
-/// A write that was acknowledged with the help of an old directory, before that was refused, is not
-/// lost.
+/// A write is not lost if one of its acknowledgements came from a restored data directory that the
+/// cluster later refuses as too old.
 #[test]
 fn no_acknowledgement_counts_on_a_directory_that_is_refused_later() {
     let mut story = story(484);

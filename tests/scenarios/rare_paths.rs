@@ -1,5 +1,5 @@
-//! Paths that few seeds reach, each of which once had a bug. Every scenario asserts an event or a mark
-//! that proves that the path was taken.
+//! Code paths that few seeds reach, each of which once had a bug. Every scenario asserts an event or
+//! a coverage mark that proves that the path was taken.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use quorate_wire::{Condition, ErrorCode};
 const KEY: u32 = 0;
 const MS: u64 = 1_000_000;
 
-/// Returns five nodes with patient clients, and the three replicas of `KEY`.
+/// Returns five nodes whose clients have a long timeout, and the three replicas of `KEY`.
 fn begin(seed: u64, sloppy: bool) -> (Story, [usize; 3]) {
     let mut options = Options::calm(seed);
     options.sloppy = sloppy;
@@ -119,7 +119,7 @@ fn an_emptied_directory_answers_no_read_alone_after_a_restart() {
     story.end();
 }
 
-/// An answer from a majority of replicas promises that no later read shows less, whoever else was asked.
+/// After a majority of replicas has answered a read, no later read shows older data, whichever nodes it asks.
 #[test]
 fn a_read_that_has_asked_a_fallback_in_vain_waits_for_its_repair() {
     let (mut story, [a, b, c]) = begin(605, true);
@@ -156,9 +156,9 @@ fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
     story.end();
 }
 
-/// A founder loses its directory while it rejoins the ring. It starts from the founding ring, learns
-/// that it has been outside, and quarantines its records. Writes that have waited for the new ring must
-/// be stored after that quarantine.
+/// A founding member loses its data directory while it rejoins the ring. It starts from the founding
+/// ring, learns that it had left, and quarantines its records. It must store the writes that have
+/// waited for the new ring only after that quarantine.
 #[test]
 fn a_node_that_rejoins_does_not_quarantine_the_writes_that_waited_for_it() {
     let mut options = Options::calm(607);

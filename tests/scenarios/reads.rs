@@ -134,6 +134,6 @@ fn a_listing_that_is_cut_by_bytes_has_every_key() {
     for key in 0..24 {
         story.put_large(story.owner(key, 0), key, None, 1 << 20);
     }
-    // Every story ends with a listing, which an oracle compares with the disks.
+    // `Story::end` lists the keys, and an oracle compares that listing with the disks.
     story.end();
 }

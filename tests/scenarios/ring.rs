@@ -13,7 +13,7 @@ use quorate_wire::{ErrorCode, RingRequest, StagedChange};
 
 const KEYS: u32 = 6;
 
-/// Five members, and two pending members, which hold nothing.
+/// Returns a cluster of five members, and two nodes that wait to join the ring and hold no data.
 fn with_spares(seed: u64) -> Story {
     let mut options = Options::calm(seed);
     options.spare = 2;
@@ -34,8 +34,8 @@ fn use_all(story: &mut Story, through: &[usize]) {
     }
 }
 
-/// Rows 11 and 12: two nodes join and two leave in one change. Every read shows the write before
-/// it, in each step, through old, new and leaving members.
+/// Data-loss cases 11 and 12: two nodes join and two leave in one change. Every read shows the write
+/// before it, in each step, through old, new and leaving members.
 #[test]
 fn two_join_and_two_leave_at_once_and_reads_follow_writes_all_the_while() {
     let mut story = with_spares(11);
@@ -62,8 +62,8 @@ fn two_join_and_two_leave_at_once_and_reads_follow_writes_all_the_while() {
     story.end();
 }
 
-/// Rows 13 and 36: a joining node without its data counts for no read, and replaces no replica's
-/// acknowledgement. The change is aborted, the node is gone, and no data is missing.
+/// Data-loss cases 13 and 36: a joining node without its data counts for no read, and replaces no
+/// replica's acknowledgement. The change is aborted, the node is gone, and no data is missing.
 #[test]
 fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody() {
     let mut story = with_spares(13);
@@ -78,7 +78,7 @@ fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody()
         assert_eq!(story.config().phase, Phase::Moving, "it waits for n6");
     }
     story.world.crash(5, None);
-    // Through another node than the one that began the change.
+    // Abort through another node than the one that began the change.
     story.ring(3, RingRequest::Abort).expect("it is taken back");
     story.wait_until_settled();
     let ring = story.config();
@@ -88,8 +88,8 @@ fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody()
     story.end();
 }
 
-/// Row 38: the change waits for a leaving member that dies before it has delivered its records.
-/// It ends when the member returns, or is aborted through any other node.
+/// Data-loss case 38: the change waits for a leaving member that dies before it has delivered its
+/// records. It ends when the member returns, or is aborted through any other node.
 #[test]
 fn a_leaver_that_dies_on_the_way_is_waited_for_or_stays_a_member() {
     for (seed, comes_back) in [(381, true), (382, false)] {
@@ -215,7 +215,7 @@ fn weight(story: &Story, node: usize) -> u32 {
     members.next().expect("a member").weight
 }
 
-/// Cuts one side of the network off.
+/// Cuts the network between the nodes in `side` and all other nodes.
 fn cut(story: &mut Story, side: &[usize]) {
     for node in 0..story.world.processes.len() {
         for other in side {
@@ -227,8 +227,8 @@ fn cut(story: &mut Story, side: &[usize]) {
     }
 }
 
-/// Row 37: two changes are committed on the two sides of a partition. The majority's change
-/// succeeds, the minority's operator gets an error, and there is one history.
+/// Data-loss case 37: two changes are committed on the two sides of a partition. The majority's
+/// change succeeds, the minority's operator gets an error, and there is one history.
 #[test]
 fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
     let mut story = with_spares(37);
@@ -259,7 +259,7 @@ fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
     let told = story.ring(1, commit(&lost)).expect_err("it knows now");
     let code = told.map(|error| error.code);
     assert_eq!(code, Some(ErrorCode::Unavailable));
-    // A commit that is pending when the partition ends reports that another change was first.
+    // A commit that is pending when the partition ends reports that another ring change has won.
     let waiting = story.start_ring(0, commit(&lost));
     story.world.network.mend();
     let told = story.hear_ring(waiting).expect_err("another was first");
@@ -277,8 +277,8 @@ fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
     story.end();
 }
 
-/// Milliseconds for a join that pulls its data through slow links of a member. With `clients`, that
-/// member also serves requests.
+/// Returns the milliseconds that a join takes if it pulls data from a member with slow links. With
+/// `clients`, that member also serves requests.
 fn join_beside(clients: bool) -> u64 {
     let mut options = Options::calm(3_900);
     options.spare = 1;
@@ -307,8 +307,8 @@ fn join_beside(clients: bool) -> u64 {
     took
 }
 
-/// A joining node has no clients of its own whose latency it could measure. The members from which
-/// it pulls report theirs, so it slows down.
+/// A joining node has no clients of its own whose latency it could measure. The members from which it
+/// pulls data report their clients' latency, so it slows its transfer.
 #[test]
 fn a_joiner_rests_while_clients_of_the_members_are_served_slowly() {
     let (alone, beside) = (join_beside(false), join_beside(true));
@@ -318,8 +318,8 @@ fn a_joiner_rests_while_clients_of_the_members_are_served_slowly() {
     );
 }
 
-/// Only one node knows a decision, and it is cut off. All others restart, and begin to agree on
-/// another change.
+/// Only one node knows that a ring change was decided, and that node is cut off. All others restart,
+/// and begin to agree on another change.
 #[test]
 fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
     let mut alone = 0;
@@ -329,7 +329,7 @@ fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
         let before = story.config().epoch.get();
         story.start_ring(0, commit(&digest));
         // The proposer receives the votes, and then its links are cut, so no other node learns the
-        // decision. Each round cuts the links at another moment.
+        // decision. Each iteration cuts the links at another moment.
         let until = story.world.now + pause * 250_000;
         story.world.run_until(until);
         for other in 1..5 {
@@ -369,8 +369,8 @@ fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
     assert!(alone > 0, "nobody was ever alone with it");
 }
 
-/// Row 11: three owners are replaced, one after the other, at each place of the preference list.
-/// Reads always show the last write.
+/// Data-loss case 11: three owners are replaced, one after the other, at each place of the preference
+/// list. Reads always show the last write.
 #[test]
 fn each_owner_is_replaced_in_turn_and_reads_follow_writes_all_the_while() {
     let mut options = Options::calm(14);
@@ -414,8 +414,8 @@ fn join_takes(delay_ms: u64) -> u64 {
     (story.world.now - began) / 1_000_000
 }
 
-/// Nodes must not take long round trips for load: a join between distant zones takes only a few round
-/// trips longer.
+/// Nodes must not mistake long round trips for load: a join between distant zones takes only a few
+/// round trips longer.
 #[test]
 fn distance_does_not_slow_a_join_down() {
     let (near, far) = (join_takes(0), join_takes(20));

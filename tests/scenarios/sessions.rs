@@ -77,7 +77,7 @@ fn a_write_taken_back_before_it_is_minted_is_not_applied() {
     story.end();
 }
 
-/// A write that was minted continues after it is cancelled.
+/// Once the coordinator has minted a write's dot, the write completes even if the client cancels it.
 #[test]
 fn a_write_taken_back_too_late_is_applied() {
     let mut story = Story::begin(64);

@@ -19,18 +19,18 @@ const BUCKET: &str = "logs";
 const KEYS: u8 = 24;
 const TIMEOUT_MS: u32 = 2_000;
 
-/// Keys to which one byte after the other is appended.
+/// A cluster with strong keys that serve as logs: each write appends one byte.
 struct Logs {
     story: Story,
     n: u8,
     lengths: [usize; KEYS as usize],
     ops: u128,
-    /// The node that is asked.
+    /// The node to which the test sends its requests.
     by: usize,
 }
 
 impl Logs {
-    /// Returns a ring of so many members, and three pending ones. Commits these changes.
+    /// Starts a ring of `members` nodes and three nodes that wait to join, and commits these ring changes.
     fn change(seed: u64, members: usize, n: u8, changes: &[(Stage, usize)]) -> Self {
         let mut options = Options::calm(seed);
         (options.nodes, options.spare) = (members, 3);
@@ -47,7 +47,7 @@ impl Logs {
         }
     }
 
-    /// Returns whether a majority of the key's old owners is up, and one of its new owners.
+    /// Returns whether a majority of the key's old owners is up, and also a majority of its new owners.
     fn has_majorities(&self, config: &ClusterConfig, key: &[u8]) -> bool {
         let token = Token::of(config.ring.seed(), BUCKET, key);
         let processes = &self.story.world.processes;
@@ -59,7 +59,7 @@ impl Logs {
         })
     }
 
-    /// Reads, appends to and reads again every key that has its majorities.
+    /// Reads, appends to and reads again every key whose old and new owners each have a majority up.
     fn use_all(&mut self, phase: Phase) {
         let config = self.story.config();
         let before = self.ops;
@@ -106,13 +106,13 @@ impl Logs {
         assert!(is_written, "{}: {answer:?}", self.story.config().note);
     }
 
-    /// Kills a node, so that the change waits in its present step.
+    /// Kills a node, so that the ring change stays in its current phase.
     fn hold(&mut self, node: usize) {
         self.story.world.crash(node, None);
         self.story.wait(10_000);
     }
 
-    /// Waits for the moment in which the first node adopts the second step.
+    /// Waits until the first node leaves the `Moving` phase, and so switches reads to the new ring.
     fn wait_for_the_switch(&mut self) {
         let world = &mut self.story.world;
         for _ in 0..3_000_000 {
@@ -124,7 +124,7 @@ impl Logs {
         panic!("the data does not move");
     }
 
-    /// Checks that all other nodes of the change are in the ring, and that none waits for `dead`.
+    /// Checks that the ring lacks `nodes` but has all other founders, and that no node waits for `dead`.
     fn assert_ring_lacks(&mut self, nodes: &[usize], dead: usize) {
         let config = self.story.config();
         let processes = &self.story.world.processes;
@@ -161,8 +161,8 @@ fn forced(digest: &str) -> RingRequest {
     }
 }
 
-/// A key answers in both steps of a change whenever a majority of its old owners is up, and one of
-/// its new owners. It does not matter how many of them join or leave.
+/// A strong key is available in both phases of a ring change whenever majorities of its old and of
+/// its new owners are up. It does not matter how many of them join or leave.
 #[test]
 fn members_that_join_or_leave_vote_in_both_steps() {
     let changes: [(usize, &[(Stage, usize)]); 5] = [
@@ -201,8 +201,8 @@ fn members_that_join_or_leave_vote_in_both_steps() {
     }
 }
 
-/// While a ring is smaller than n, a majority counts its members. Each ring of a change is counted by
-/// its own size.
+/// If a ring has fewer than n members, a strong key needs a majority of those members. During a
+/// change, the old and the new ring each use their own size.
 #[test]
 fn a_ring_with_fewer_members_than_replicas_serves_and_grows() {
     for (members, n) in [(1, 3), (2, 3), (1, 5), (2, 5)] {
@@ -219,8 +219,8 @@ fn a_ring_with_fewer_members_than_replicas_serves_and_grows() {
     }
 }
 
-/// The members that stay have missed a write, and are a quorum of the smaller ring. They must have
-/// it before reads ask that ring, not only when the others hand their records over.
+/// The members that stay have missed a write, and are a quorum of the smaller ring. They must get the
+/// write before reads switch to that ring, not only when the leaving members hand over their records.
 #[test]
 fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
     for (members, n, stay) in [(3, 3, 1), (5, 5, 3)] {
@@ -264,7 +264,8 @@ fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
     }
 }
 
-/// One of two members is given up. Both had accepted every write, so the other goes on alone.
+/// The operator gives up one of two members as lost. Both had accepted every write, so the other
+/// member continues alone.
 #[test]
 fn the_last_member_of_two_serves_when_the_other_is_given_up() {
     let mut logs = Logs::change(15, 1, 3, &[(Stage::Join, 1)]);
@@ -290,8 +291,8 @@ fn the_last_member_of_two_serves_when_the_other_is_given_up() {
     logs.use_all(Phase::Stable);
 }
 
-/// A joining member loses its directory after it has voted. Its new directory votes under a new epoch,
-/// pulls all data again, and needs no rebuild after the change.
+/// A joining member loses its data directory after it has voted. With its new directory it votes
+/// under a new ring epoch, pulls all data again, and needs no rebuild after the change.
 #[test]
 fn a_joining_member_that_loses_its_directory_is_named_anew() {
     for n in [1, 3] {
@@ -316,8 +317,9 @@ fn a_joining_member_that_loses_its_directory_is_named_anew() {
     }
 }
 
-/// A node dies for good during a change, and is given up. The commit aborts the change while data
-/// moves, and completes it after that. No key loses a write, and tombstones can be collected again.
+/// A node dies for good during a ring change, and the operator gives it up. That commit aborts the
+/// change while data still moves, and completes it in later phases. No key loses a write, and
+/// tombstones can be collected again.
 #[test]
 fn a_node_that_is_lost_during_a_change_is_given_up() {
     // None of these nodes proposes the switch of reads, so each can die before it has heard of the
@@ -352,7 +354,7 @@ fn a_node_that_is_lost_during_a_change_is_given_up() {
     }
 }
 
-/// Most members die for good while data moves. A forced commit aborts the change, and gives them up.
+/// Most members die for good while data moves. A forced commit aborts the ring change, and removes them.
 #[test]
 fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
     let mut logs = Logs::change(10, 4, 3, &[(Stage::Join, 4)]);

@@ -52,7 +52,7 @@ fn what_a_node_sends_does_not_grow_with_the_cluster() {
     }
 }
 
-/// Returns how long after a death half of the others, and all of them, consider the node down.
+/// Returns how long after a node's death half of the other nodes, and all of them, consider it down.
 fn detection(count: usize, loss: f64) -> (Duration, Option<Duration>) {
     let mut world = GossipWorld::new(count, loss, Config::lan(), 7);
     world.run(Duration::from_secs(20));

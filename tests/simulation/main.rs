@@ -41,8 +41,8 @@ fn rings_with_fewer_members_than_replicas_keep_all_promises() {
     check(&summary);
 }
 
-/// W12: shifting all wall clocks by the same amount changes no dot and no answer. Clocks that differ
-/// between nodes are a class of fault, and may change the timing of answers.
+/// Property W12: shifting all wall clocks by the same amount changes no dot and no answer. Clocks
+/// that differ between nodes are a class of fault, and may change the timing of answers.
 #[test]
 fn the_hour_changes_no_outcome() {
     for seed in 0..5 {

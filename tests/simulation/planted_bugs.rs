@@ -1,4 +1,5 @@
-//! Every planted bug must still match its lines: whoever moves these lines must update the bug.
+//! Every planted bug must still match the source lines that it patches: whoever changes these lines
+//! must update the bug.
 //!
 //! `quorate-sim strength` checks that each bug is found, which takes too long for a test.
 

@@ -12,8 +12,8 @@ use quorate_sim::{
     world::World,
 };
 
-/// Runs a seed with constant ring changes, with or without other faults. Returns how many were
-/// completed.
+/// Runs a seed with constant ring changes, with or without other faults. Returns how many changes
+/// were completed.
 fn changes(seed: u64, calm: bool) -> u64 {
     let mut options = if calm {
         Options::calm(seed)
@@ -22,7 +22,7 @@ fn changes(seed: u64, calm: bool) -> u64 {
     };
     let harmed = options.classes.bit_rot || options.classes.silent_loss;
     if harmed || options.classes.misdirected {
-        // Damage strikes one place of each key's preference list, so owners must not change.
+        // Skip seeds with disk damage: it hits a fixed place in each preference list, so owners must stay.
         return 0;
     }
     options.spare = 2;
@@ -55,8 +55,8 @@ fn who_left_while_another_joined_is_known_after_all_were_started_anew() {
 const HUNDRED: usize = 100;
 const MS: u64 = 1_000_000;
 
-/// A hundred members after their first start, and one spare node. `loss` is the number of lost
-/// messages per million.
+/// Returns a newly started cluster of a hundred members and one spare node. `loss` is the number of
+/// lost messages per million.
 fn a_hundred(loss: u32) -> Story {
     let mut options = Options::calm(100);
     options.nodes = HUNDRED;
@@ -73,7 +73,7 @@ fn a_hundred(loss: u32) -> Story {
 fn until_stable(story: &mut Story, digest: &str) -> (u64, u64) {
     let before = story.world.now;
     let epoch = story.config().epoch;
-    // The client may time out; the decision continues.
+    // The client may time out, while the nodes continue to agree on the change.
     if let Err(Some(error)) = story.ring(0, commit(digest)) {
         eprintln!("{error:?}");
     }
@@ -94,7 +94,7 @@ fn a_ring_of_a_hundred_nodes_becomes_stable() {
     let loss = std::env::var("QUORATE_LOSS").map_or(0, |loss| loss.parse().expect("a number"));
     for percent in [loss] {
         let mut story = a_hundred(percent * 10_000);
-        // The first change adds the names of all directories to the ring.
+        // The first ring change adds the names of all data directories to the ring.
         while story.config().epoch.get() < 2 || !story.is_settled() {
             story.wait(10);
         }

@@ -1,4 +1,4 @@
-//! The exhaustive search, as deep as a quick test allows; `quorate-sim search` goes deeper.
+//! The exhaustive search over histories, as deep as a quick test allows; `quorate-sim search` goes deeper.
 //!
 //! Without any one of the four minting rules, the search finds a shortest history that loses an
 //! acknowledged write. With all rules, it finds none.

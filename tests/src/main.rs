@@ -67,7 +67,7 @@ enum Verb {
         /// First seed; from the clock if absent.
         #[arg(long)]
         seed: Option<u64>,
-        /// Leave a failing run as it is.
+        /// Do not look for a smaller run when a run fails.
         #[arg(long)]
         no_shrink: bool,
     },
@@ -106,7 +106,7 @@ enum Verb {
     /// Plant bugs in a copy of the sources, one after the other, and check that each is found.
     /// Writes the results to `tests/mutants/README.md`.
     Strength {
-        /// Only these.
+        /// Plant only the bugs with these names.
         names: Vec<String>,
         /// Seeds to try for a bug before the unit tests and scenarios.
         #[arg(long, default_value_t = 500)]
@@ -117,7 +117,7 @@ enum Verb {
         /// Directory for the copy and its builds.
         #[arg(long)]
         scratch: Option<PathBuf>,
-        /// The workspace.
+        /// The root of the workspace whose sources are copied.
         #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/.."))]
         source: PathBuf,
         /// Skip the bugs that the last run with this directory has found.
@@ -126,19 +126,19 @@ enum Verb {
     },
     /// Flip comparisons and drop conditions in a copy of the core, and check that each change is found.
     Mechanical {
-        /// Chooses the changes.
+        /// The seed that chooses the changes.
         #[arg(long, default_value_t = 1)]
         seed: u64,
         /// How many changes.
         #[arg(long, default_value_t = 100)]
         changes: usize,
-        /// Seeds of the simulator before a change survives.
+        /// Seeds to simulate for a change before it counts as undetected.
         #[arg(long, default_value_t = 12)]
         seeds: u64,
         /// Directory for the copy and its build.
         #[arg(long)]
         scratch: Option<PathBuf>,
-        /// The workspace.
+        /// The root of the workspace whose sources are copied.
         #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/.."))]
         source: PathBuf,
     },

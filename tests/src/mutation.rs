@@ -19,16 +19,16 @@ pub enum StrengthError {
     /// The sources or the copy cannot be read or written.
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// The lines that a bug replaces are no longer there.
+    /// The source lines that a planted bug replaces no longer exist.
     #[error("{0}")]
     Mutant(#[from] mutant::MutantError),
-    /// The copy does not compile.
+    /// The copy of the sources with the planted bugs does not compile.
     #[error("a planted bug does not compile:\n{0}")]
     Build(String),
-    /// A judge fails without any planted bug.
+    /// A test or seed (a judge) fails without any planted bug.
     #[error("{0} fails without a planted bug")]
     Unsound(String),
-    /// No bug has one of the names.
+    /// The caller named a bug that does not exist.
     #[error("there is no planted bug named {0}")]
     Unknown(String),
 }

@@ -48,7 +48,7 @@ pub struct Classes {
     pub misdirected: bool,
     /// A disk refuses writes for a while.
     pub disk_full: bool,
-    /// Disks are nearly full for a while, each at its own time. Such a node coordinates no puts.
+    /// Disks are nearly full for a while, each at its own time. A node with such a disk coordinates no puts.
     pub disk_low: bool,
     /// Links hold messages back for a while, and then deliver them all at once.
     pub clog: bool,
@@ -65,15 +65,17 @@ pub struct Classes {
     pub ring_steps: bool,
     /// Messages from one node to another are late, and no node is down.
     pub straggler: bool,
-    /// Disks are slow when a directory is restored, so that its node learns late that it is old.
+    /// Disks are slow when a data directory is restored, so that its node learns late that the
+    /// directory is outdated.
     pub slow_restore: bool,
-    /// A node loses its directory while writes that it has acknowledged wait for another replica.
+    /// A node loses its data directory while writes that it has acknowledged wait for another replica.
     pub disk_loss: bool,
-    /// A directory is replaced, and its node starts twice, while another member is down.
+    /// A data directory is replaced, and its node starts twice, while another member is down.
     pub missed_replacement: bool,
-    /// A process dies just when the members agree that its directory is lost.
+    /// A process dies just when the members agree that its data directory is lost.
     pub crash_in_quarantine: bool,
-    /// The node that loses its directory is a pending member, and often loses it while it joins.
+    /// The node that loses its data directory is a pending member, and the loss often happens during
+    /// its join.
     pub lost_joiner: bool,
 }
 
@@ -137,30 +139,30 @@ pub struct NetOptions {
 pub struct DiskOptions {
     /// Least time of a group commit.
     pub sync_min: u64,
-    /// Mean of the exponential part.
+    /// Mean of the exponentially distributed time that a commit takes beyond `sync_min`.
     pub sync_mean: u64,
     /// Slow commits per million.
     pub tail: u32,
-    /// Longest extra time of such a commit.
+    /// Longest extra time of a slow commit.
     pub tail_max: u64,
-    /// The most commands in one commit.
+    /// The most store commands in one group commit.
     pub group_max: usize,
     /// Mean time between the end of a commit and the moment when the node learns of it; 0 for at
     /// once.
     pub told_mean: u64,
-    /// When a scan is answered.
+    /// When the disk answers a scan.
     pub scans: Scans,
-    /// Whether reads are answered at once, as on a real node. Otherwise they wait for earlier
+    /// Whether reads are answered at once, as on a real node. Otherwise they wait for earlier store
     /// commands, which nodes must tolerate too.
     pub reads_at_once: bool,
 }
 
-/// When a scan is answered.
+/// When a simulated disk answers a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scans {
     /// At once, with what is durable.
     AtOnce,
-    /// After all earlier commands.
+    /// After all earlier store commands.
     InTurn,
     /// Later, with what was durable when the scan was requested. Writes complete meanwhile, as on a
     /// real node.
@@ -203,7 +205,7 @@ pub struct WorkloadOptions {
     pub huge: u32,
     /// Writes with a forged context, per million.
     pub forged: u32,
-    /// Requests with almost no time budget, per million.
+    /// Requests with a very short timeout, per million.
     pub hasty: u32,
     /// Writes that are sent to a second node before the first can have answered, per million.
     pub impatient: u32,
@@ -221,13 +223,14 @@ pub struct WorkloadOptions {
     pub sessions: u32,
     /// Requests that are cancelled before or just after their answer, per million.
     pub cancelled: u32,
-    /// How often somebody fills a key with siblings, per million faults.
+    /// How often a client fills a key with siblings, per million faults.
     pub crowds: u32,
-    /// The time that a request allows its node.
+    /// The timeout of a request.
     pub timeout: Duration,
 }
 
-/// What clients of strong keys do, and what happens to their votes. Times are in nanoseconds.
+/// What clients of strong keys do, and what happens to the Paxos messages for these keys. Times are in
+/// nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StrongOptions {
     /// The number of clients. Each runs one operation after the other.
@@ -238,7 +241,7 @@ pub struct StrongOptions {
     pub key_life: u32,
     /// Mean pause of a client between two operations.
     pub interval: u64,
-    /// Budget of a request, in milliseconds.
+    /// Timeout of a request, in milliseconds.
     pub timeout_ms: u32,
     /// Deletes among the writes, per million.
     pub deletes: u32,
@@ -250,12 +253,12 @@ pub struct StrongOptions {
     pub retry: u32,
     /// The longest pause before an attempt is repeated.
     pub linger: u64,
-    /// Votes and proposals that arrive late, per million.
+    /// Paxos votes and proposals that arrive late, per million.
     pub late: u32,
     /// The longest extra delay of a late vote or proposal.
     pub late_max: u64,
-    /// Operations during which the key is damaged on one of its replicas, always the same one, per
-    /// million.
+    /// Operations during which the key's record is damaged, per million. The damage always strikes the
+    /// same replica.
     pub harm: u32,
     /// Whether half of the clients speak the Redis protocol.
     pub redis: bool,
@@ -323,7 +326,7 @@ pub struct Options {
     pub spare: usize,
     /// Mean time between two ring changes; none if the ring never changes.
     pub ring_interval: Option<u64>,
-    /// Mean time between two drains of nodes; none if there are none.
+    /// Mean time between two requests to drain a node; none if no node is drained.
     pub drain_interval: Option<u64>,
     /// Mean time between two listings of keys, in nanoseconds; none if nobody lists during faults.
     pub listing_interval: Option<u64>,
@@ -337,7 +340,7 @@ pub struct Options {
     pub net: NetOptions,
     /// How the disks behave.
     pub disk: DiskOptions,
-    /// The number of clients.
+    /// What the clients do.
     pub workload: WorkloadOptions,
     /// How often faults strike.
     pub nemesis: NemesisOptions,
@@ -354,20 +357,20 @@ pub struct Options {
     pub lww: bool,
     /// Whether the clients' bucket allows fallbacks.
     pub sloppy: bool,
-    /// Faults of whole directories.
+    /// Faults of whole data directories.
     pub extras: Extras,
     /// When a node dies for good; none if all come back.
     pub loss: Option<Loss>,
     /// Clients of strong keys.
     pub strong: StrongOptions,
-    /// Names of faults that are drawn and not carried out.
+    /// Names of the fault classes that the nemesis still chooses, but does not inject.
     pub muted: Vec<&'static str>,
 }
 
-/// The last-write-wins bucket.
+/// The name of the last-write-wins bucket.
 pub const LWW_BUCKET: &str = "latest";
 
-/// The strong bucket.
+/// The name of the strong bucket.
 pub const STRONG_BUCKET: &str = "agreed";
 
 const US: u64 = 1_000;
@@ -377,7 +380,8 @@ const MB: u64 = 1_000_000;
 impl Options {
     /// Draws the options of a seed.
     ///
-    /// Each step has a random stream of its own, so a new step changes nothing that the others draw.
+    /// Each `with_*` step has its own random stream, so adding a step does not change the choices of
+    /// the others.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
         Self::basic(seed)
@@ -393,7 +397,7 @@ impl Options {
             .with_digests()
             .with_neighbours()
             .with_strong_keys()
-            // Each of these steps may narrow the run, and overrides the steps before it.
+            // Each of these steps may focus the run on one situation, and overrides the steps before it.
             .with_lost_directories()
             .with_targeted_faults()
             .with_disk_races()
@@ -409,8 +413,8 @@ impl Options {
             .with_small_rings()
     }
 
-    /// Adds faults of whole directories, which strike one node. Switches off other damage to disks,
-    /// because it could hit the last copy.
+    /// Adds faults of whole data directories, which strike one node. Switches off other damage to
+    /// disks, because it could hit the last copy.
     #[must_use]
     pub fn with_extras(mut self, extras: Extras) -> Self {
         if extras != Extras::NONE {
@@ -447,8 +451,8 @@ impl Options {
         net.loss == 0 && net.tail == 0 && net.busy == 0 && net.bandwidth == 0 && delay < 20 * MS
     }
 
-    /// Returns true if nodes have the product's limits. With smaller ones, a read may fail for a limit
-    /// that its error does not name.
+    /// Returns true if nodes have the product's limits. With smaller limits, a read may fail because of
+    /// a limit that the error does not name.
     #[must_use]
     pub fn has_usual_limits(&self) -> bool {
         self.limits.replica_keys_max == Limits::default().replica_keys_max

@@ -57,7 +57,7 @@ use crate::clients::history::OpIndex;
 pub struct Broken {
     /// The oracle and the promise, for example `durability (P1)`.
     pub promise: &'static str,
-    /// When it was found, in simulated nanoseconds.
+    /// When an oracle found the violation, in simulated nanoseconds.
     pub at: u64,
     /// What happened.
     pub detail: String,
@@ -93,6 +93,6 @@ pub struct Listing {
     pub key: u32,
     /// When the answer was sent.
     pub at: u64,
-    /// One entry per sibling.
+    /// The operation that wrote each sibling.
     pub ops: Vec<OpIndex>,
 }

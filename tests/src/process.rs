@@ -42,9 +42,9 @@ pub enum Input {
     Request(Box<Attempt>),
     /// A message from another node.
     Message(NodeId, Box<Message>),
-    /// A completed disk command.
+    /// The result of a store command that the disk has completed.
     Completion(Completion),
-    /// The timer that it asked for.
+    /// The timer that the state machine asked for has fired.
     Timeout,
     /// A client cancels the attempt with this serial number.
     Cancel(u64),
@@ -55,61 +55,62 @@ pub enum Input {
 pub struct Waiting {
     /// The client's attempt.
     pub attempt: Box<Attempt>,
-    /// World time by which it must be answered.
+    /// Simulated time by which the node must answer the request.
     pub deadline: u64,
 }
 
 /// How a process will die. Times are in nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doom {
-    /// Before the input after so many others; then it stays down for so long.
+    /// The process handles this many more inputs and then dies. It stays down for the given time.
     AfterInputs(u32, u64),
-    /// When its disk's current or next commit ends, before the process learns of it.
+    /// The process dies when its disk's current or next commit ends, before it learns of the commit. It
+    /// stays down for the given time.
     InStep(u64),
-    /// When it learns that a sync failed and stops itself; then it stays down for so long.
+    /// The process stops itself when it learns that a sync failed. It stays down for the given time.
     OnStoreFailure(u64),
 }
 
-/// One process.
+/// The simulated process of one node, with its clocks and its disk.
 #[derive(Debug)]
 pub struct Process {
     /// The member's name.
     pub name: String,
     /// The member's id, derived from its name.
     pub id: NodeId,
-    /// Where it listens.
+    /// The address on which the node listens.
     pub address: String,
-    /// Addresses of the other nodes, as it knows them.
+    /// Addresses of the other nodes, as this node knows them.
     pub links: BTreeMap<NodeId, String>,
     /// Its clocks, which may be wrong.
     pub clock: Clock,
     /// Its disk.
     pub disk: Disk,
-    /// Number of data directories so far.
+    /// The number of data directories that the node has had so far.
     pub directories: usize,
-    /// Number of starts, to recognise timers and disk commands of an earlier run.
+    /// Number of starts, to recognise timers and store commands from before a restart.
     pub life: u32,
     /// The state machine, while the process is up.
     pub machine: Option<Box<Node>>,
-    /// Whether less space is left on its disk than its operator wants to keep.
+    /// Whether the disk's free space is below the configured reserve.
     pub is_low: bool,
-    /// Whether it is paused.
+    /// Whether the process is paused.
     pub paused: bool,
     /// Inputs that arrived during the pause.
     pub backlog: VecDeque<Input>,
-    /// The earliest planned timer.
+    /// When the earliest scheduled timer fires.
     pub timer: Option<u64>,
-    /// Requests that it has not answered.
+    /// Requests that the node has not answered yet.
     pub waiting: BTreeMap<u64, Waiting>,
-    /// Number of requests so far; gives each its id.
+    /// Number of requests so far; also the source of request ids.
     pub requests: u64,
-    /// How it will die, if that is decided.
+    /// How the process will die, if a fault has decided that.
     pub doom: Option<Doom>,
     rng: Rng,
 }
 
 impl Process {
-    /// A member that has never been started.
+    /// Returns the process of a member that has never been started.
     #[must_use]
     pub fn new(name: String, clock: Clock, disk: Disk, rng: Rng) -> Self {
         Self {
@@ -138,7 +139,7 @@ impl Process {
     ///
     /// # Panics
     ///
-    /// If the product refuses a directory that the simulator knows to be sound.
+    /// If the product refuses a data directory that the simulator knows to be sound.
     pub fn start(&mut self, now: u64, ring: &Arc<Ring>, run: &Options, known: &[Member]) {
         assert!(self.machine.is_none(), "one process per directory");
         let opened = self.disk.reopen();
@@ -205,7 +206,7 @@ impl Process {
         std::mem::take(&mut self.waiting).into_values().collect()
     }
 
-    /// The node hears how much space is left, as it does now and then.
+    /// Tells the node whether its disk is nearly full, as the real server does periodically.
     pub fn set_low(&mut self, is_low: bool) {
         self.is_low = is_low;
         if let Some(machine) = &mut self.machine {
@@ -213,13 +214,13 @@ impl Process {
         }
     }
 
-    /// Whether it is running and not paused.
+    /// Returns whether the process is running and not paused.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.machine.is_some() && !self.paused
     }
 
-    /// The size and the maximum of each of its tables.
+    /// Returns the size and the maximum of each of the node's tables and queues.
     #[must_use]
     pub fn levels(&self) -> Vec<Level> {
         let gauges = self
@@ -230,7 +231,7 @@ impl Process {
         gauges.into_iter().map(level).collect()
     }
 
-    /// Whether it reports that it is ready.
+    /// Returns whether the node reports that it is ready.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.is_up()

@@ -32,15 +32,15 @@ use crate::{
 pub struct Report {
     /// The seed.
     pub seed: u64,
-    /// Fingerprint of its options.
+    /// Hash of the run's options.
     pub options_hash: u64,
-    /// Fingerprint of all that happened.
+    /// Hash of all events of the run.
     pub hash: u64,
     /// Fingerprint of what clients learned and which dots were minted.
     pub outcome: u64,
-    /// Simulated nanoseconds in both phases.
+    /// Simulated nanoseconds in the phases of faults and of recovery together.
     pub simulated: u64,
-    /// Events of the world.
+    /// The number of simulated events.
     pub events: u64,
     /// Operations that clients began.
     pub operations: u64,
@@ -144,7 +144,7 @@ impl World {
         self.read_strong()?;
         self.strong.check()?;
         self.agree()?;
-        // Repairs that nobody answers are forgotten after ten seconds.
+        // Nodes forget unanswered repairs after ten seconds.
         self.run_until(self.now + 12 * SECOND);
         self.finish_comparing()?;
         self.expire()?;
@@ -216,8 +216,8 @@ impl World {
         Ok(())
     }
 
-    /// Waits until each node has been without a tree comparison once. Comparisons never stop, but each
-    /// one is short.
+    /// Waits until each node has had a moment with no comparison of Merkle trees in progress.
+    /// Comparisons never stop, but each one is short.
     fn finish_comparing(&mut self) -> Ruling {
         let mut busy: Vec<usize> = (0..self.processes.len()).collect();
         for _ in 0..200 {

@@ -30,7 +30,7 @@ use quorate_core::versions::Rule;
 pub use explore::{Finding, SearchReport};
 pub use setting::{Action, Faults, StampChoice};
 
-/// The results of the searches for one question.
+/// The results of one search, which may cover several families of faults.
 #[derive(Debug)]
 pub struct Reports {
     /// One report for each family of faults.
@@ -103,7 +103,8 @@ pub fn retries(depth: usize) -> Reports {
     }
 }
 
-/// Like [`retries`], but with last-write-wins, and a new stamp for each retry.
+/// Searches histories with retried requests like [`retries`], but only with last-write-wins, and with a
+/// new timestamp for each retry.
 #[must_use]
 pub fn retries_stamped_anew(depth: usize) -> Reports {
     let faults = Faults {

@@ -1,4 +1,4 @@
-//! Scripted runs: a world without random faults, in which only the script's events happen.
+//! Scripted runs, called *stories*: a world without random faults, in which only the script's events happen.
 //!
 //! Every oracle stays on. A story names nodes by their place in the key's preference list:
 //! `owner(key, 0)` coordinates, and the others hold copies.
@@ -23,7 +23,7 @@ const MS: u64 = 1_000_000;
 /// A world without random faults, and its keys.
 #[derive(Debug)]
 pub struct Story {
-    /// The world, for everything beyond puts and gets.
+    /// The simulated world, for scripts that need more than puts and gets.
     pub world: World,
 }
 
@@ -43,7 +43,7 @@ impl Answer {
     ///
     /// # Panics
     ///
-    /// If the answer is not a list.
+    /// If the answer is an error, or there was no answer.
     #[must_use]
     pub fn ops(&self) -> Vec<OpIndex> {
         match self {
@@ -60,7 +60,7 @@ impl Answer {
     ///
     /// # Panics
     ///
-    /// If there is none.
+    /// If the answer has no context.
     #[must_use]
     pub fn seen(&self) -> Seen {
         match self {
@@ -71,7 +71,7 @@ impl Answer {
         }
     }
 
-    /// Returns the code, if it is an error.
+    /// Returns the error code, if the answer is an error.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
@@ -86,7 +86,7 @@ impl Story {
     ///
     /// # Panics
     ///
-    /// If they do not become ready.
+    /// If the nodes do not become ready.
     #[must_use]
     pub fn begin(seed: u64) -> Self {
         Self::with(Options::calm(seed))
@@ -96,7 +96,7 @@ impl Story {
     ///
     /// # Panics
     ///
-    /// If they do not become ready.
+    /// If the nodes do not become ready.
     #[must_use]
     pub fn with(options: Options) -> Self {
         let print = std::env::var_os("QUORATE_TRACE").is_some();
@@ -116,7 +116,7 @@ impl Story {
         events.any(|(reporter, event)| *reporter == node && matches(event))
     }
 
-    /// Returns true if the node has taken the path with this mark.
+    /// Returns true if the node has reported that it reached the code path with this `Mark`.
     #[must_use]
     pub fn has_reached(&self, node: usize, mark: Mark) -> bool {
         self.has_reported(node, |event| *event == Event::Reached(mark))
@@ -159,7 +159,7 @@ impl Story {
         (op, self.send(node, op))
     }
 
-    /// Deletes what was seen. Returns the operation and its answer.
+    /// Deletes the versions that the context `seen` covers. Returns the operation and its answer.
     pub fn delete(&mut self, node: usize, key: u32, seen: Seen) -> (OpIndex, Answer) {
         let op = self.prepare(key, true, Some(seen), Condition::None);
         (op, self.send(node, op))

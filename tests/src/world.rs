@@ -72,7 +72,7 @@ use crate::{
     },
 };
 
-/// What can happen.
+/// An event in the simulation's queue.
 #[derive(Debug)]
 pub enum Event {
     /// A message arrives.
@@ -81,23 +81,24 @@ pub enum Event {
         from: usize,
         /// Receiver.
         to: usize,
-        /// What it says.
+        /// The message.
         payload: Payload,
     },
     /// A client's request arrives.
     Request(Box<Attempt>),
     /// A client receives the answer to one of its attempts, or an error.
     Hear(u64, Heard),
-    /// A node's timer fires. The second field is the run of the process that set it.
+    /// A node's timer fires. The second field is the start count of the process that set the timer.
     Timer(usize, u32),
-    /// A node's disk finishes a commit. The second field is the run of the process that began it.
+    /// A node's disk finishes a commit. The second field is the start count of the process that began
+    /// the commit.
     Disk(usize, u32),
-    /// A node receives completions from its disk. The second field is the run of the process that
-    /// asked.
+    /// A node receives the results of store commands from its disk. The second field is the start count
+    /// of the process that issued the commands.
     Told(usize, u32, Vec<Completion>),
     /// A client begins an operation.
     Operation,
-    /// A client that waits for an attempt sends another to a different node.
+    /// A client that waits for an attempt sends the same write to a different node.
     Again(u64),
     /// A client lists keys.
     List,
@@ -107,13 +108,13 @@ pub enum Event {
     Fault(Fault),
     /// A fault ends.
     Relief(Relief),
-    /// The invariants are checked.
+    /// The oracles check the invariants that must hold at any time.
     Audit,
     /// An operator changes the ring.
     Operator,
     /// A node learns that a client cancels an attempt.
     Cancel(usize, u64),
-    /// An operator drains a node, or ends that.
+    /// An operator drains a node, or puts it back into service.
     Drain,
     /// A client creates, changes or drops a bucket.
     Define,
@@ -121,8 +122,8 @@ pub enum Event {
     Strong(usize),
     /// A Redis command for a strong key arrives at a node.
     Command(usize, usize, StrongOpId),
-    /// A node answers a request from its own Redis queue: the node, the run of its process, the key,
-    /// and the response.
+    /// A node answers a request from its own Redis queue: the node, the start count of its process, the
+    /// key, and the response.
     Answer(usize, u32, usize, Box<Response>),
     /// A client no longer waits for the answer to a Redis command.
     GiveUp(StrongOpId),
@@ -131,9 +132,9 @@ pub enum Event {
 /// A message in flight.
 #[derive(Clone, Debug)]
 pub enum Payload {
-    /// As bytes.
+    /// The message as encoded bytes.
     Encoded(Bytes),
-    /// As a value, when encoding is off.
+    /// The message as a Rust value, when encoding is off.
     Plain(Box<Message>),
 }
 
@@ -148,9 +149,9 @@ pub enum Relief {
     Mend(Vec<(usize, usize)>),
     /// The disk has its usual speed again.
     Disk(usize),
-    /// The disk has space again.
+    /// A full disk accepts writes again.
     Space(usize),
-    /// The disk has plenty of space again.
+    /// A nearly full disk has plenty of space again.
     Room(usize),
 }
 
@@ -161,7 +162,7 @@ pub struct World {
     pub now: u64,
     /// The options of this run.
     pub options: Options,
-    /// Planned events.
+    /// Scheduled events.
     pub queue: EventQueue<Event>,
     /// The nodes.
     pub processes: Vec<Process>,
@@ -173,7 +174,7 @@ pub struct World {
     pub history: History,
     /// The session oracle: what reads have to see.
     pub session: Session,
-    /// The oracle for the stamps of last-write-wins buckets.
+    /// The oracle for the timestamps of last-write-wins buckets.
     pub stamps: Stamps,
     /// The causality oracle: earlier clocks of each record.
     pub causality: Causality,
@@ -185,7 +186,7 @@ pub struct World {
     pub layout: Layout,
     /// All rings so far.
     pub rings: Rings,
-    /// Asks for ring changes.
+    /// The simulated operator, who requests ring changes.
     pub operator: Operator,
     /// The first promise that was broken.
     pub broken: Option<Broken>,
@@ -193,13 +194,13 @@ pub struct World {
     pub rotted: BTreeSet<(usize, u32)>,
     /// Keys that were ever deleted.
     pub deleted: BTreeSet<u32>,
-    /// Garbage-collected records (true) and compacted clocks (false).
+    /// The numbers of garbage-collected records (under `true`) and of compacted clocks (under `false`).
     pub collected: BTreeMap<bool, u64>,
     /// Per key: a clock that covers every version that was live before the key was garbage-collected.
     pub dead_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
-    /// Nodes whose directory was restored, copied or truncated, and is not quarantined yet.
+    /// Nodes whose data directory was restored, copied or truncated, and is not quarantined yet.
     pub displaced: BTreeSet<usize>,
-    /// Nodes whose directory was ever restored, copied or truncated, or was replaced more often
+    /// Nodes whose data directory was ever restored, copied or truncated, or was replaced more often
     /// than the other nodes remember.
     pub touched: BTreeSet<usize>,
     /// Per key: the clocks that were garbage-collected. All owners held these states.
@@ -223,11 +224,11 @@ pub struct World {
     pub asked: AskedFallbacks,
     /// The message oracle.
     pub message_oracle: MessageOracle,
-    /// Saved directories, by node.
+    /// Backups of data directories, by node.
     pub backups: BTreeMap<usize, Image>,
-    /// What clients received, if the caller asked for it.
+    /// The result of each attempt by its serial number, if the caller has switched this recording on.
     pub heard: Option<BTreeMap<u64, Heard>>,
-    /// The events of all nodes with the index of their node, if the caller asked for them.
+    /// The events of all nodes with the index of their node, if the caller has switched this recording on.
     pub events: Option<Vec<(usize, NodeEvent)>>,
     /// Damage that nodes have reported.
     pub reported: BTreeSet<(usize, Bytes)>,
@@ -235,7 +236,7 @@ pub struct World {
     pub verified: Option<Verified>,
     /// The latest page of keys.
     pub listed: Option<KeysReply>,
-    /// Drains nodes.
+    /// The simulated operator who drains nodes.
     pub(crate) drains: Drains,
     /// The node that dies for good.
     pub(crate) node_loss: NodeLoss,
@@ -255,7 +256,7 @@ pub struct World {
     pub(crate) has_large: bool,
     /// Random choices for faults during ring changes.
     pub(crate) turns: Rng,
-    /// Random choices for lost directories.
+    /// Random choices for lost data directories.
     pub(crate) losses: Rng,
     pub(crate) ring: Arc<Ring>,
     pub(crate) known: Vec<Member>,
@@ -504,7 +505,7 @@ impl World {
         self.send_request(attempt);
     }
 
-    /// Some client begins an operation.
+    /// Begins the next operation of a random client.
     pub(crate) fn one_operation(&mut self) {
         let attempt = self
             .workload
@@ -516,7 +517,7 @@ impl World {
         self.send_request(attempt);
     }
 
-    /// A client sends a request.
+    /// Sends a client's request over the network to its node.
     pub fn send_request(&mut self, mut attempt: Attempt) {
         // After the faults, clients know which node is lost for good.
         if !self.faulty && self.node_loss.dead == Some(attempt.target) {

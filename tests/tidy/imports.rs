@@ -1,4 +1,4 @@
-//! Finds which files of a crate import each other, in a circle or upwards.
+//! Finds circular imports between the files of a crate, and imports from a higher layer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

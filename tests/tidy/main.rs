@@ -19,7 +19,7 @@ use std::{
 const FILE_LINES_MAX: usize = 850;
 /// The most files and folders directly in `node/core/src`.
 const CORE_ENTRIES_MAX: usize = 20;
-/// More than the formatter's limit, because the formatter does not break strings.
+/// The longest allowed line. It exceeds the formatter's limit, because the formatter does not break strings.
 const LINE_CHARS_MAX: usize = 110;
 
 /// Names that only code with IO may use.
@@ -56,8 +56,8 @@ const STRAIGHT: [&str; 10] = [
     "node/src",
 ];
 
-/// The modules of the core, from the bottom to the top. Each imports only from lower layers.
-/// A file belongs to the longest path that is listed for it.
+/// The layers of the core's modules, lowest first. A module imports only from lower layers. A file
+/// belongs to the longest listed path that is a prefix of its own.
 const LAYERS: &[&[&str]] = &[
     &["storage/key"],
     &[

@@ -56,7 +56,7 @@ impl fmt::Display for Role {
 /// The content of the URI in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// The id of the cluster.
     pub cluster: u128,
     /// The role of the owner.
     pub role: Role,
@@ -70,7 +70,7 @@ pub enum IdentityError {
     /// The certificate cannot be parsed.
     #[error("the certificate cannot be read")]
     Unreadable,
-    /// It contains no URI of this form, or several.
+    /// The certificate contains no `quorate://` URI, or several.
     #[error("the certificate names {0} identities of the form quorate://, it must be one")]
     NotOne(usize),
     /// The URI is malformed.
@@ -110,7 +110,7 @@ impl Identity {
         Ok(u64::try_from(seconds).unwrap_or(0))
     }
 
-    /// Parses the URI.
+    /// Parses a URI of the form `quorate://<cluster id>/<role>/<name>`.
     pub fn from_uri(uri: &str) -> Result<Self, IdentityError> {
         let malformed = || IdentityError::Malformed(uri.chars().take(120).collect());
         let rest = uri.strip_prefix(SCHEME).ok_or_else(malformed)?;
@@ -131,14 +131,14 @@ impl Identity {
         })
     }
 
-    /// The URI for a certificate.
+    /// Formats this identity as the URI to put in a certificate.
     #[must_use]
     pub fn to_uri(&self) -> String {
         format!("{SCHEME}{:032x}/{}/{}", self.cluster, self.role, self.name)
     }
 }
 
-/// Names follow the same rule as names of ring members.
+/// Returns whether `name` is valid in a certificate. The rule is that for names of ring members.
 fn is_name(name: &str) -> bool {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(good)

@@ -50,7 +50,7 @@ pub enum Alpn {
 }
 
 impl Alpn {
-    /// The name in the handshake (ALPN).
+    /// The protocol's name in the TLS handshake (ALPN).
     #[must_use]
     pub const fn name(self) -> &'static [u8] {
         match self {
@@ -76,7 +76,7 @@ pub enum TlsError {
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The error from reading the file.
         source: std::io::Error,
     },
     /// A file does not contain what it should.
@@ -84,9 +84,9 @@ pub enum TlsError {
     Pem {
         /// The file.
         path: PathBuf,
-        /// A certificate or a private key.
+        /// What the file should contain: a certificate or a private key.
         expected: &'static str,
-        /// Why.
+        /// The error from parsing the file.
         source: pem::Error,
     },
     /// A private key is readable by other users.
@@ -106,7 +106,7 @@ pub enum TlsError {
     /// Certificate and key do not match, or one of them is unusable.
     #[error("the certificates cannot be used: {0}")]
     Rustls(#[from] rustls::Error),
-    /// An unusable authority.
+    /// The certificate of the authority cannot be used.
     #[error("the certificate authority cannot be used: {0}")]
     Authority(#[from] rustls::server::VerifierBuilderError),
     /// The crypto provider lacks the cipher suite that QUIC starts with.
@@ -115,9 +115,9 @@ pub enum TlsError {
     /// The peer's role does not permit the protocol.
     #[error("a certificate with role {role} may not speak {}", protocol(*alpn))]
     RoleDoesNotFit {
-        /// The role.
+        /// The role in the peer's certificate.
         role: Role,
-        /// The protocol.
+        /// The protocol that the peer asked for.
         alpn: Alpn,
     },
     /// The handshake ended without a protocol or a certificate.
@@ -135,9 +135,9 @@ fn protocol(alpn: Alpn) -> &'static str {
 /// When certificates expire, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expiry {
-    /// Our own certificate.
+    /// The expiry of this process's own certificate.
     pub own: u64,
-    /// The authority's certificate; the latest one if there are several.
+    /// The expiry of the authority's certificate; the latest expiry if there are several certificates.
     pub authority: u64,
 }
 
@@ -193,13 +193,13 @@ impl Credentials {
         })
     }
 
-    /// The identity in the own certificate.
+    /// The identity in this process's own certificate.
     #[must_use]
     pub const fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// When the own certificate and the authority's expire.
+    /// When this process's certificate and the authority's certificate expire.
     #[must_use]
     pub const fn expiry(&self) -> Expiry {
         self.expiry
@@ -256,8 +256,8 @@ impl Credentials {
     }
 }
 
-/// The configuration of a server for clients without certificates, which identify themselves
-/// otherwise. Its certificate may be from any authority.
+/// The TLS configuration of a server whose clients have no certificates and authenticate in another
+/// way. The server's certificate may be from any authority.
 pub fn open_server_config(
     certificate: &Path,
     key: &Path,
@@ -269,8 +269,8 @@ pub fn open_server_config(
     Ok(tls)
 }
 
-/// The identity of the peer and the protocol of a connection, once checked that the role permits
-/// it.
+/// Returns the peer's identity and the connection's protocol, or an error if the peer's role does not
+/// permit that protocol.
 pub fn peer_identity(connection: &quinn::Connection) -> Result<(Identity, Alpn), TlsError> {
     let protocol = connection
         .handshake_data()

@@ -82,7 +82,7 @@ pub async fn connect_any(
             let (endpoint, config) = (endpoint.clone(), config.clone());
             tries.spawn(async move {
                 let connecting = endpoint.connect_with(config, address, SERVER_NAME)?;
-                // Biased: a completed handshake matters more than a refusal.
+                // Biased: if the handshake has completed, ignore a simultaneous "connection refused".
                 tokio::select! {
                     biased;
                     connected = connecting => Ok(connected?),
@@ -101,9 +101,8 @@ pub async fn connect_any(
     }
 }
 
-/// Returns if the host reports that no process listens at the address. The system reports this to
-/// connected sockets only, and the socket of QUIC is not connected, so its handshake would time
-/// out.
+/// Completes only when the host reports that no process listens at the address. The system reports
+/// this to connected sockets only. QUIC's socket is not connected, so its handshake would time out.
 async fn refusal(address: SocketAddr) -> io::Error {
     let ask = async {
         let any = match address {

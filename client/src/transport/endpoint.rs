@@ -23,7 +23,7 @@ const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 pub struct EndpointKeys([u8; Self::BYTES]);
 
 impl EndpointKeys {
-    /// Length in bytes.
+    /// Length of the stored keys, in bytes.
     pub const BYTES: usize = 40;
 
     /// Restores stored keys.
@@ -43,7 +43,7 @@ impl EndpointKeys {
         Ok(Self(bytes))
     }
 
-    /// The bytes to store.
+    /// Returns the keys as bytes, for storing them across restarts.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; Self::BYTES] {
         &self.0

@@ -12,11 +12,11 @@ use quinn::{
 
 /// Most bytes that a peer may have in flight on one connection.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// Most bytes that a peer may have in flight on one stream. A lane is one stream, so it gets half.
+/// Most bytes that a peer may have in flight on one stream: half of the connection's window.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// Most bytes sent on a connection and not yet acknowledged.
 const SEND_WINDOW_BYTES: u64 = 16 << 20;
-/// Lanes are few and live long, so this is more than enough.
+/// Most streams on one connection. Streams are few and live long, so this is more than enough.
 const STREAMS_MAX: u32 = 64;
 /// The round trip time assumed until it is measured.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
@@ -33,7 +33,8 @@ pub const PACKET_BYTES_MAX: u16 = 6_400;
 const INITIAL_WINDOW_BYTES: u64 = 10 * PACKET_BYTES_MAX as u64;
 /// Packets that a peer may leave unacknowledged: fewer than the first congestion window holds.
 const UNACKNOWLEDGED_MAX: u32 = 7;
-/// How long it may do so. This bounds the stall when losses have shrunk the window below that.
+/// How long a peer may delay an acknowledgement. This bounds the stall when losses have shrunk the
+/// congestion window below `UNACKNOWLEDGED_MAX` packets.
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
 fn common(idle: Duration) -> TransportConfig {
@@ -43,8 +44,8 @@ fn common(idle: Duration) -> TransportConfig {
     discovery.upper_bound(PACKET_BYTES_MAX);
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_BYTES);
-    // An acknowledgement that cannot wait for data is a packet of its own, and wakes a thread. So
-    // ask for fewer than one for every second packet.
+    // An acknowledgement that cannot travel with data needs its own packet, and wakes a thread. So
+    // ask the peer to acknowledge less often than every second packet.
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(VarInt::from_u32(UNACKNOWLEDGED_MAX))
         .max_ack_delay(Some(ACK_DELAY));

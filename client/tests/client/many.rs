@@ -69,7 +69,7 @@ async fn each_of_many_has_an_outcome_of_its_own() {
     let op = |id: quorate_client::OpId| Bytes::copy_from_slice(id.as_bytes());
     {
         let seen = seen.lock().unwrap();
-        // Only an id that the caller has chosen may have been used before.
+        // Only an operation id that the caller has chosen is flagged as possibly used before.
         assert!(seen.contains(&(op(named), true)));
         assert!(seen.contains(&(op(ids[0]), false)));
     }

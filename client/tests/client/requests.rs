@@ -88,7 +88,7 @@ async fn a_ring_that_a_node_tells_is_followed_at_once() {
     let next = ring.successor(rest.cloned().collect()).unwrap();
     let mut in_a_row = 0;
     wait_until("20 puts in a row avoid the node", async || {
-        // A client that has just connected may have missed the earlier message.
+        // A client that has just connected may have missed the first announcement of the ring.
         cluster.tell_ring(number, &next);
         asked.lock().unwrap().clear();
         client.put("b", "k", "v").send().await.unwrap();

@@ -108,7 +108,7 @@ async fn a_delete_without_a_context_deletes_what_is_there() {
     assert_eq!(node.last().unwrap().context, Some(Bytes::from("both")));
     delete.clone().blind().send().await.unwrap();
     assert_eq!(node.last().unwrap().context, None);
-    // A repetition would read again, and delete values that the first attempt had not seen.
+    // A retry of the delete would read again, and delete values that the first attempt had not seen.
     let again = delete.op_id(id).send().await.unwrap_err();
     assert_eq!(
         (again.code(), node.last()),

@@ -53,12 +53,12 @@ pub struct Node {
     pub ended: Arc<AtomicUsize>,
     /// Requests that were cancelled.
     pub cancelled: Arc<AtomicUsize>,
-    /// The cluster's time in its answers with the ring; zero if it does not know the time.
+    /// The cluster's time that the node reports with the ring; zero if it does not know the time.
     pub time_ms: Arc<AtomicU64>,
     lanes: Lanes,
 }
 
-/// Senders to all connections, for answers and for unasked messages.
+/// A channel to each client connection, for answers and for messages that the node sends unasked.
 type Lanes = Arc<Mutex<Vec<tokio::sync::mpsc::Sender<Bytes>>>>;
 
 /// A cluster of simulated nodes, and a directory with a profile.
@@ -243,7 +243,7 @@ async fn watch(connection: Connection, ended: Arc<AtomicUsize>) {
     }
 }
 
-/// The state of one connection.
+/// The state that a simulated node needs to serve one connection.
 struct Served {
     number: usize,
     handler: Handler,

@@ -69,7 +69,7 @@ impl BucketChange {
     }
 }
 
-/// Settings of a bucket. An absent one gets its default at creation, and keeps its value later.
+/// Settings of a bucket. An absent setting gets its default in `Create`, and is unchanged by `Set`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BucketOptions {
@@ -91,11 +91,11 @@ pub struct BucketOptions {
     pub ttl_ms: Option<u64>,
     /// Largest value in bytes.
     pub value_bytes_max: Option<u32>,
-    /// Number of siblings from which a warning event is raised.
+    /// Number of siblings at which a key causes a warning event.
     pub siblings_warn: Option<u32>,
-    /// Number of siblings from which blind writes are refused.
+    /// Number of siblings at which nodes refuse blind writes (writes without a context) to a key.
     pub siblings_max: Option<u32>,
-    /// Each later write to a strong key gets a version above this one. It is never lowered.
+    /// Each later write to a key of a strong bucket gets a version above this floor, which never falls.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version_floor: Option<u64>,
 }
@@ -103,7 +103,7 @@ pub struct BucketOptions {
 /// The settings of a bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketInfo {
-    /// Name.
+    /// Name of the bucket.
     pub name: String,
     /// Replicas of each key.
     pub n: u8,
@@ -123,11 +123,11 @@ pub struct BucketInfo {
     pub ttl_ms: u64,
     /// Largest value in bytes.
     pub value_bytes_max: u32,
-    /// Number of siblings from which a warning event is raised.
+    /// Number of siblings at which a key causes a warning event.
     pub siblings_warn: u32,
-    /// Number of siblings from which blind writes are refused.
+    /// Number of siblings at which nodes refuse blind writes (writes without a context) to a key.
     pub siblings_max: u32,
-    /// Each write to a strong key gets a version above this one. A restore raises it.
+    /// Each write to a key of a strong bucket gets a version above this floor. Restoring a backup raises it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version_floor: Option<u64>,
     /// The id of the bucket; set only in the answer to `Show`. A bucket that is dropped and

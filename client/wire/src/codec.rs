@@ -19,13 +19,13 @@ use super::{
 /// The deepest nesting of arrays and maps in a body. The protocol's own messages need about six.
 pub const DEPTH_MAX: usize = 32;
 
-/// Why a body cannot be decoded. The stream it came from can still be used.
+/// Why a frame's body cannot be decoded. Later frames of the same stream can still be read.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// A kind that this release does not know.
+    /// The header names a message kind that this release does not know.
     #[error("message kind {kind} is not known here")]
     UnknownKind {
-        /// What the header says.
+        /// The kind number in the frame header.
         kind: u16,
     },
     /// The body does not match its kind.
@@ -50,19 +50,19 @@ fn check_structure(body: &[u8]) -> Result<(), DecodeError> {
     let mut reader = BodyReader::from_read_ref(body);
     reader.set_max_depth(DEPTH_MAX);
     IgnoredAny::deserialize(&mut reader)?;
-    // The reader does not tell its position. Only at the end does it fail to read one more marker.
+    // The reader does not expose its position, so try one more read: only at the end is there no marker.
     match bool::deserialize(&mut reader) {
         Err(BodyError::InvalidMarkerRead(_)) => Ok(()),
         Ok(_) | Err(_) => Err(DecodeError::TrailingBytes),
     }
 }
 
-/// A request without fields. It is a map, so that later releases can add some.
+/// The body of a request without fields: an empty map, so that later releases can add fields.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Empty {}
 
-/// A map around the list, so that later releases can add fields.
+/// Wraps a list in a map, so that later releases can add fields to the body.
 #[derive(Serialize)]
 struct BucketsBody<'a> {
     buckets: &'a [BucketInfo],
@@ -91,7 +91,7 @@ impl Request {
         }
     }
 
-    /// Appends this request as a frame.
+    /// Appends this request to `out` as one frame.
     pub fn append_to(&self, out: &mut BytesMut, id: u64) -> Result<(), EncodeError> {
         let kind = self.kind();
         match self {
@@ -106,7 +106,7 @@ impl Request {
         }
     }
 
-    /// The name of this request in traces, and its bucket; empty if it has none.
+    /// The name of this request in traces, and the name of its bucket (empty if it has no bucket).
     #[must_use]
     pub fn named(&self) -> (&'static str, &str) {
         match self {
@@ -166,7 +166,7 @@ impl Response {
         }
     }
 
-    /// Appends this answer as a frame.
+    /// Appends this answer to `out` as one frame.
     pub fn append_to(&self, out: &mut BytesMut, id: u64) -> Result<(), EncodeError> {
         let kind = self.kind();
         match self {

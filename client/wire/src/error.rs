@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{limit::Limit, words::words};
 
 words! {
-    /// The kind of an error, for programs.
+    /// The machine-readable kind of an error.
     #[non_exhaustive]
     pub enum ErrorCode {
         /// The request is invalid, and will always fail.
@@ -67,9 +67,9 @@ impl ErrorCode {
 pub struct ErrorBody {
     /// What went wrong.
     pub code: ErrorCode,
-    /// For people: what happened, to which node and key, and what to do next. Every interface shows
-    /// the text unchanged. So it calls a parameter by its field name, such as `r`, which HTTP and the
-    /// libraries use too. A flag appears only as part of a whole command for operators.
+    /// Text for people: what happened, to which node and key, and what to do next. HTTP, the
+    /// libraries and the CLI all show it unchanged, so it names parameters by field name (`r`). It
+    /// mentions a CLI flag only as part of a complete command for operators.
     pub message: String,
     /// The limit that caused the error. Always set when `code` is `overloaded`.
     #[serde(default)]
@@ -80,7 +80,7 @@ pub struct ErrorBody {
 }
 
 impl ErrorBody {
-    /// Returns an error without a limit or nodes.
+    /// Returns an error with only a code and a message.
     #[must_use]
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {

@@ -1,10 +1,9 @@
 //! Frames: a header of sixteen bytes, then a body.
 //!
-//! Defines where a message begins and ends, which number identifies its type, and how large it may
-//! be. The limit is checked on the header, before memory is allocated for the body. While a body
-//! arrives, memory grows with the bytes received, not with the announced length.
-//! [`codec`](super::codec) decodes the bodies of clients' messages, and the node decodes those of
-//! messages between nodes.
+//! Defines where a message begins and ends, which number identifies its type, and how large it may be. The
+//! reader checks the size limit on the header, before it allocates memory for the body. While a body arrives,
+//! memory grows with the bytes received, not with the announced length. [`codec`](super::codec) decodes the
+//! bodies of clients' messages, and the node decodes those of messages between nodes.
 //!
 //! All integers are little-endian: length of the body (u32), kind (u16), flags (u8), version (u8),
 //! request id (u64).
@@ -22,9 +21,9 @@ pub const VERSION: u8 = 1;
 pub const VALUE_BYTES_MAX: usize = 4 << 20;
 /// Largest body of a request: the largest value and the other fields.
 pub const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
-/// Largest body of an answer, or of a message between nodes, which may contain all versions of a
-/// key. Each coordinator limits them to a few values of the largest size. But versions of many
-/// coordinators that did not know of each other may add up.
+/// Largest body of an answer, or of a message between nodes, which may contain all siblings of a key.
+/// Each coordinator limits a key's siblings to a few values of the largest size, but siblings that
+/// many coordinators wrote concurrently can add up to more.
 pub const ANSWER_BYTES_MAX: usize = 256 << 20;
 
 /// The types of messages. A number never changes its meaning and is never reused. The node defines
@@ -50,7 +49,7 @@ pub mod kind {
     pub const MAINTENANCE: u16 = 23;
     /// [`Request::RingChange`](crate::Request::RingChange).
     pub const RING_CHANGE: u16 = 31;
-    /// Cancels the request with this id. There is no answer.
+    /// Cancels the request whose id is in the frame header. The node sends no answer.
     pub const CANCEL: u16 = 41;
     /// [`Response::Got`](crate::Response::Got).
     pub const GOT: u16 = 101;
@@ -89,7 +88,7 @@ pub mod kind {
 pub struct Header {
     /// Bytes of the body that follows.
     pub length: u32,
-    /// One of [`kind`].
+    /// The message type: a constant from [`kind`].
     pub kind: u16,
     /// No flags are defined yet. Written as zero, ignored when read.
     pub flags: u8,
@@ -98,7 +97,7 @@ pub struct Header {
 }
 
 impl Header {
-    /// The header's bytes.
+    /// Encodes the header for the wire.
     #[must_use]
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut out = [0; HEADER_BYTES];
@@ -132,17 +131,17 @@ impl Header {
 /// A complete frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// One of [`kind`].
+    /// The message type: a constant from [`kind`].
     pub kind: u16,
     /// No flags are defined yet.
     pub flags: u8,
     /// The request id, which the answer repeats.
     pub id: u64,
-    /// `MessagePack`.
+    /// The message, encoded as `MessagePack`.
     pub body: Bytes,
 }
 
-/// Why a stream cannot be decoded. It must not be used any further.
+/// Why a stream cannot be split into frames. The caller must stop reading the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// A frame version that this release does not support.
@@ -151,12 +150,12 @@ pub enum FrameError {
         /// The value in the header.
         version: u8,
     },
-    /// A body over the limit.
+    /// The header announces a body above the size limit.
     #[error("a frame body of {length} bytes is over the limit of {body_max}")]
     TooLarge {
         /// The value in the header.
         length: u32,
-        /// The limit.
+        /// The largest allowed body, in bytes.
         body_max: usize,
     },
 }
@@ -169,7 +168,7 @@ pub enum EncodeError {
     TooLarge {
         /// Bytes of the body.
         length: usize,
-        /// The limit.
+        /// The largest allowed body, in bytes.
         body_max: usize,
     },
     /// `MessagePack` cannot represent the message.
@@ -192,7 +191,7 @@ pub fn append<T: Serialize + ?Sized>(
     })
 }
 
-/// Calls `append` with `out` and its present length. If `append` fails, removes what it appended.
+/// Calls `append` with `out` and the length of `out`. If `append` fails, truncates `out` to that length.
 fn or_undo(
     out: &mut BytesMut,
     append: impl FnOnce(&mut BytesMut, usize) -> Result<(), EncodeError>,
@@ -239,15 +238,15 @@ pub fn append_cancel(out: &mut BytesMut, id: u64) {
     out.extend_from_slice(&[0x80]);
 }
 
-/// Memory reserved at first for a body that has not arrived. It grows with the bytes received.
+/// Initial buffer size for a body that is still arriving. The buffer grows with the bytes received.
 const FIRST_RESERVE_BYTES: usize = 64 << 10;
 
 /// Splits a stream into frames, without IO. Pass received bytes to [`feed`](Self::feed), then call
 /// [`next_frame`](Self::next_frame) until it returns `None`.
 ///
-/// A body within one chunk is not copied. Other bodies are copied once; of those above 64 KiB, a
-/// part is copied twice. For one frame, the reader holds at most four times the bytes received,
-/// plus 64 KiB, plus the bytes that were fed and not yet decoded.
+/// A body that arrives in one chunk is not copied. Other bodies are copied once, and partly twice if
+/// above 64 KiB. For one frame, the reader holds at most four times the bytes received, plus 64 KiB,
+/// plus the bytes that were fed and not yet decoded.
 #[derive(Debug)]
 pub struct FrameReader {
     body_max: usize,
@@ -271,7 +270,7 @@ impl FrameReader {
         Self::with_body_max(ANSWER_BYTES_MAX)
     }
 
-    /// A reader for a stream from a client, with the smaller limit of requests.
+    /// A reader for a stream from a client. It enforces the smaller size limit for requests.
     #[must_use]
     pub fn for_requests() -> Self {
         Self::with_body_max(BODY_BYTES_MAX)
@@ -288,12 +287,12 @@ impl FrameReader {
         }
     }
 
-    /// Raises the limit, once the stream is known to come from a node.
+    /// Raises the body size limit to that for answers, once the stream is known to come from a node.
     pub const fn allow_answers(&mut self) {
         self.body_max = ANSWER_BYTES_MAX;
     }
 
-    /// Adds received bytes, in order.
+    /// Gives the reader the next chunk of bytes received from the stream.
     pub fn feed(&mut self, chunk: Bytes) {
         if !chunk.is_empty() {
             self.input.push_back(chunk);

@@ -14,31 +14,31 @@ pub const PROTOCOL_MAX: u16 = 1;
 /// The hello of the dialling side.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// Oldest protocol it supports.
+    /// Oldest protocol version that the dialling side supports.
     pub proto_min: u16,
-    /// Newest protocol it supports.
+    /// Newest protocol version that the dialling side supports.
     pub proto_max: u16,
     /// Cluster id: 16 bytes, big-endian.
     pub cluster: Bytes,
-    /// Its name, for logs.
+    /// Name of the dialling side, for logs.
     pub name: String,
-    /// Epoch of its ring; zero if it has none.
+    /// The ring epoch that the dialling side knows; zero if it has no ring.
     pub ring_epoch: u64,
     /// True for a node that connects only to ask to join.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub joins: bool,
 }
 
-/// The answer of the accepting side. Instead of it, that side may send an error and close.
+/// The accepting side's answer to a hello. That side may instead send an error and close the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HelloReply {
     /// The protocol of this connection.
     pub proto: u16,
     /// Cluster id: 16 bytes, big-endian.
     pub cluster: Bytes,
-    /// Its name.
+    /// Name of the accepting node.
     pub node: String,
-    /// Epoch of its ring.
+    /// The ring epoch that the accepting node knows.
     pub ring_epoch: u64,
 }
 
@@ -59,7 +59,7 @@ pub enum HelloError {
 }
 
 impl Hello {
-    /// The hello of this release.
+    /// Returns a hello that offers the protocol versions of this release.
     #[must_use]
     pub fn new(cluster: u128, name: impl Into<String>, ring_epoch: u64) -> Self {
         Self {
@@ -72,7 +72,7 @@ impl Hello {
         }
     }
 
-    /// Checks the cluster, and returns the newest protocol that both sides support.
+    /// Checks that the cluster id matches, and returns the newest protocol that both sides support.
     pub fn agree(&self, cluster: u128) -> Result<u16, HelloError> {
         if self.cluster[..] != cluster.to_be_bytes() {
             return Err(HelloError::Cluster);

@@ -1,14 +1,14 @@
-//! The limits that refusals name.
+//! The resource limits that a node or client library names when it refuses a request.
 
 use super::words::words;
 
 words! {
-    /// The limit or passing condition that caused a refusal.
+    /// The limit or temporary condition that caused a request to be refused.
     #[non_exhaustive]
     pub enum Limit {
         /// The node has its maximum of requests in progress.
         RequestsInFlight = "requests_in_flight",
-        /// The writes in progress hold the node's maximum of bytes.
+        /// The writes in progress on the node have reached their limit in bytes.
         RequestBytesInFlight = "request_bytes_in_flight",
         /// Too many bytes wait to be written to the disk.
         StoreQueueBytes = "store_queue_bytes",
@@ -20,9 +20,9 @@ words! {
         DiskFull = "disk_full",
         /// The node stores its maximum of hints.
         HintBytes = "hint_bytes",
-        /// The node has just started, and is still reading its hints.
+        /// The node has just started, and is still indexing its stored hints.
         HintIndex = "hint_index",
-        /// The node takes part in its maximum of garbage collections.
+        /// The node is answering its maximum of tombstone GC requests.
         GcTasks = "gc_tasks",
         /// Too many Merkle tree comparisons wait for this node.
         TreeAnswers = "tree_answers",
@@ -30,35 +30,36 @@ words! {
         Buckets = "buckets",
         /// The cluster has its maximum of members.
         Members = "members",
-        /// The node is stopping, or an operator drains it. Another node will take the request.
+        /// The node is stopping, or an operator is draining it. The client can use another node.
         Draining = "draining",
         /// The node is moving the records of an outdated data directory into quarantine.
         Quarantining = "quarantining",
-        /// Too few members have registered this process, so it may not acknowledge writes yet.
+        /// The node has restarted, and may not acknowledge writes until enough members have registered it.
         Unregistered = "unregistered",
         /// The key's bucket was dropped.
         BucketDropped = "bucket_dropped",
-        /// The record was read before a garbage collection. The sender must read it again.
+        /// The sender read the record before a tombstone GC round, and must read it again from its store.
         WriteGeneration = "write_generation",
-        /// The node must reserve more key epochs on disk before it can create a version.
+        /// The node must reserve more key epochs (part of a version's dot) on disk before it creates
+        /// a version.
         EpochLease = "epoch_lease",
         /// No majority of the nodes has confirmed this node's clock yet.
         ClocksCompared = "clocks_compared",
-        /// The next timestamp would be too far ahead of the cluster's time.
+        /// The next last-write-wins timestamp would be too far ahead of the cluster's time.
         ClockSkew = "clock_skew",
-        /// The node must reserve more timestamps on disk before it can use one.
+        /// The node must reserve a further range of timestamps on disk before it can issue one.
         StampLease = "stamp_lease",
         /// A strong key has forgotten the operation id, so a retry cannot learn the outcome.
         RememberedOperations = "remembered_operations",
-        /// A joining node has not reported that it is empty, so the plan cannot be committed yet.
+        /// A joining node has not reported that it holds no data, so the ring plan cannot be committed yet.
         NotEmpty = "not_empty",
         /// The node has its maximum of QUIC connections.
         Connections = "connections",
         /// The node has its maximum of busy HTTP connections.
         HttpConnections = "http_connections",
-        /// The HTTP requests in progress hold the maximum of body bytes.
+        /// The bodies of the HTTP requests in progress have reached their limit in bytes.
         HttpBodyBytes = "http_body_bytes",
-        /// The maximum of clients read `/events`.
+        /// The node has its maximum of HTTP clients that stream `/events`.
         HttpEventStreams = "http_event_streams",
         /// An HTTP batch has too many operations.
         BatchOperations = "batch_operations",
@@ -66,15 +67,15 @@ words! {
         BatchAnswerBytes = "batch_answer_bytes",
         /// The node has its maximum of Redis connections.
         RedisConnections = "redis_connections",
-        /// Incomplete Redis commands and transactions hold the maximum of bytes.
+        /// Incomplete Redis commands and transactions have reached their memory limit.
         RedisBytes = "redis_bytes",
-        /// The client library holds its maximum of bytes in unfinished operations.
+        /// The client library's unfinished operations have reached their memory limit.
         ClientOperations = "client_operations",
         /// Too many bytes wait in the client library to be sent to one node.
         LaneBytes = "lane_bytes",
         /// Too many requests of the client library wait for the answers of one node.
         LaneRequests = "lane_requests",
-        /// A session would have to send more contexts than a get may carry.
+        /// A client session has seen more contexts of a key than one get request may carry.
         SessionContexts = "session_contexts",
         /// A limit that only a later release knows.
         #[serde(other)]

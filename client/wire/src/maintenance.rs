@@ -29,16 +29,16 @@ pub enum MaintenanceRequest {
     },
     /// Compares one page of the records of all nodes.
     Verify {
-        /// The `next` of the previous page; `None` for the first page.
+        /// The `next` cursor of the previous page; `None` for the first page.
         after: Option<Bytes>,
     },
-    /// Reports which nodes keep hints, and for whom.
+    /// Reports which nodes keep hints, and for which replicas.
     Hints,
     /// Lists one page of the records that a node has in quarantine.
     Quarantine {
         /// The name of the node.
         node: String,
-        /// The `next` of the previous page; `None` for the first page.
+        /// The `next` cursor of the previous page; `None` for the first page.
         after: Option<Bytes>,
     },
     /// Deletes records from a node's quarantine.
@@ -73,7 +73,7 @@ pub enum MaintenanceReply {
     Hints(HintsReport),
     /// One page of quarantined records.
     Quarantine(QuarantinePage),
-    /// The number of deleted records.
+    /// The number of records deleted from the quarantine.
     Discard(u64),
     /// The node has started or ended draining.
     Drain,
@@ -89,17 +89,17 @@ pub struct PairStatus {
     pub peer: String,
     /// The replication factor of the buckets compared.
     pub n: u8,
-    /// True if their Merkle trees are equal now.
+    /// True if the Merkle trees of the two replicas are equal now.
     pub equal: bool,
     /// True if the last requested comparison has completed.
     pub done: bool,
-    /// Milliseconds since they were last known to agree.
+    /// Milliseconds since the two replicas were last known to agree.
     pub agreed_ms_ago: Option<u64>,
     /// Keys that differ and have not been repaired yet.
     pub behind_keys: u64,
-    /// Records sent from one to the other.
+    /// Records that anti-entropy has sent between the two replicas.
     pub moved_keys: u64,
-    /// Bytes that their comparisons have transferred.
+    /// Bytes that the Merkle tree comparisons of this pair have transferred.
     pub moved_bytes: u64,
     /// Why the last comparison failed, if it did.
     pub trouble: Option<String>,
@@ -109,15 +109,15 @@ pub struct PairStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HintStatus {
-    /// Name of the fallback that keeps them.
+    /// Name of the fallback node that keeps the hints.
     pub holder: String,
-    /// Name of the node that they are meant for.
+    /// Name of the replica that the hints are meant for.
     pub owner: String,
     /// Number of hints.
     pub count: u64,
-    /// Their size in bytes.
+    /// Total size of the hints in bytes.
     pub bytes: u64,
-    /// Age of the oldest in milliseconds, as far as is known.
+    /// Age of the oldest hint in milliseconds, as far as the holder knows.
     pub oldest_ms: u64,
     /// Hints delivered per minute at present.
     pub per_minute: u64,
@@ -137,7 +137,7 @@ pub struct RepairReport {
     pub silent: Vec<String>,
     /// Number of hints on all nodes.
     pub hints: u64,
-    /// Each pair of replicas once.
+    /// The anti-entropy state of each pair of replicas; every pair appears once.
     pub pairs: Vec<PairStatus>,
 }
 
@@ -153,7 +153,7 @@ pub struct HintsReport {
     pub silent: Vec<String>,
 }
 
-/// Why a record was quarantined. Stores keep the number.
+/// Why a record was quarantined. The discriminants are stored on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[repr(u8)]
@@ -164,8 +164,7 @@ pub enum QuarantineReason {
     Old = 2,
     /// The data directory had lost acknowledged writes.
     Lossy = 3,
-    /// The record was received before the cluster agreed that the node's earlier data does not
-    /// count.
+    /// The node received the record before the members had agreed to rebuild it from other replicas.
     Early = 4,
 }
 
@@ -195,21 +194,21 @@ impl QuarantineReason {
 pub struct QuarantineRow {
     /// The id of the record.
     pub id: Bytes,
-    /// Its bucket; `None` if the bucket was dropped.
+    /// The record's bucket; `None` if the bucket was dropped.
     pub bucket: Option<String>,
-    /// Its key.
+    /// The record's key.
     pub key: Bytes,
-    /// When it was quarantined, in Unix milliseconds by the node's clock.
+    /// When the record was quarantined, in Unix milliseconds by the node's clock.
     pub since_ms: u64,
-    /// Why it was quarantined; `None` if the entry is damaged.
+    /// Why the record was quarantined; `None` if the entry is damaged.
     pub why: Option<QuarantineReason>,
     /// For a hint, the node that it was meant for; `None` for the node's own record.
     pub hint_for: Option<String>,
-    /// Its size in bytes.
+    /// The record's size in bytes.
     pub bytes: u64,
     /// True if the record is damaged and cannot be decoded.
     pub damaged: bool,
-    /// Its versions, with values.
+    /// The record's versions, with values.
     pub versions: Vec<Version>,
     /// The remaining time to live of each version in milliseconds; `None` means forever.
     pub ttls_ms: Vec<Option<u64>>,
@@ -229,28 +228,28 @@ pub struct QuarantinePage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScrubStatus {
-    /// Its name.
+    /// Name of the node.
     pub node: String,
     /// True if the node did not answer; the other fields are then meaningless.
     pub silent: bool,
     /// The number of scrubs that were requested since the node started.
     pub wished: u64,
-    /// The value of `wished` when the last complete pass began. A request is done when this
-    /// reaches its number.
+    /// The value of `wished` when the last completed scrub pass began. Scrub request number n is done
+    /// once this is at least n.
     pub fulfilled: u64,
-    /// Completed passes since the node started.
+    /// Scrub passes completed since the node started.
     pub passes: u64,
-    /// True if a pass is running.
+    /// True if a scrub pass is running.
     pub running: bool,
-    /// The part of the token space that the pass has covered, in millionths.
+    /// The part of the token space that the scrub pass has covered, in millionths.
     pub reached_millionths: u32,
-    /// Records read by the running pass, or by the last one.
+    /// Records read by the running scrub pass, or else by the last pass.
     pub records: u64,
-    /// The size of these records in bytes.
+    /// Total size of the records read, in bytes.
     pub bytes: u64,
     /// Damaged records found.
     pub damaged: u64,
-    /// Milliseconds since the last pass ended.
+    /// Milliseconds since the last scrub pass ended.
     pub ended_ms_ago: Option<u64>,
 }
 
@@ -258,7 +257,7 @@ pub struct ScrubStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CompactionStatus {
-    /// Its name.
+    /// Name of the node.
     pub node: String,
     /// True if the node did not answer; the other fields are then meaningless.
     pub silent: bool,
@@ -270,7 +269,7 @@ pub struct CompactionStatus {
     /// True during the first step, which removes expired values and dropped buckets. The second
     /// step rewrites the files of the store.
     pub scrubbing: bool,
-    /// The progress of the current step.
+    /// The progress of the compaction's current step, in percent.
     pub percent: u8,
     /// The size of the store.
     pub disk_bytes: u64,
@@ -283,7 +282,7 @@ words! {
     pub enum Defect {
         /// The record cannot be read.
         Damaged = "damaged",
-        /// The record replaces a damaged one, and not all replicas have been merged into it yet.
+        /// The record replaces a damaged one, and the node has not yet merged in every other replica's copy.
         Suspect = "suspect",
         /// The node holds the record, but is not a replica of the key.
         Misplaced = "misplaced",
@@ -317,7 +316,7 @@ pub struct Verified {
     pub records: u64,
     /// Bytes read.
     pub bytes: u64,
-    /// Keys that changed during every attempt to compare them.
+    /// Number of keys that could not be compared, because they changed during every attempt.
     pub changing: u64,
     /// Nodes that are down or did not answer.
     pub silent: Vec<String>,

@@ -42,31 +42,31 @@ pub enum Request {
 pub struct GetRequest {
     /// Name of the bucket.
     pub bucket: String,
-    /// 1 to 4,096 bytes.
+    /// The key: 1 to 4,096 bytes.
     pub key: Bytes,
     /// Replicas that must answer; the bucket's `r` if absent.
     #[serde(default)]
     pub r: Option<u8>,
-    /// How many of those must be primaries; the bucket's `pr` if absent.
+    /// How many of the `r` replicas must be primaries; the bucket's `pr` if absent.
     #[serde(default)]
     pub pr: Option<u8>,
     /// Contexts that the reader has seen for this key. The answer contains nothing older than any
     /// of them, or is an error with code `stale`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub seen: Vec<Bytes>,
-    /// True for a read of a background job, such as a backup. The answer then has a `share`, by
-    /// which the job paces itself.
+    /// True for a read by a background job, such as a backup. The answer's `share` then tells the job
+    /// what fraction of the time it may work.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub background: bool,
-    /// The remaining time in milliseconds.
+    /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
 }
 
 /// The maximum number of contexts in [`GetRequest::seen`].
 pub const SEEN_MAX: usize = 16;
 
-/// A precondition, checked before the write. If the write is refused, it was certainly not applied.
-/// In strong buckets, the check is exact. In others, two racing writers may both succeed.
+/// A precondition that the node checks before a write; if it fails, the write is not applied. In
+/// strong buckets, check and write are atomic. In other buckets, two racing writers may both succeed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     /// No precondition.
@@ -88,13 +88,13 @@ pub enum Update {
     #[default]
     #[serde(rename = "set")]
     Set,
-    /// Adds `value`, a decimal integer.
+    /// Adds the request's `value`, a decimal integer, to the stored number.
     #[serde(rename = "increment")]
     Increment,
-    /// Appends `value`.
+    /// Appends the request's `value` to the stored value.
     #[serde(rename = "append")]
     Append,
-    /// Leaves the value unchanged: a read that needs a round of agreement. Used between nodes only.
+    /// Leaves the value unchanged: a read that needs a Paxos round. Used between nodes only.
     #[serde(rename = "read")]
     Read,
     /// Deletes the value if it has expired. Used between nodes only.
@@ -108,18 +108,18 @@ pub enum Update {
 pub struct WriteRequest {
     /// Name of the bucket.
     pub bucket: String,
-    /// 1 to 4,096 bytes.
+    /// The key: 1 to 4,096 bytes.
     pub key: Bytes,
     /// The value; absent only in a delete.
     #[serde(default)]
     pub value: Option<Bytes>,
-    /// The sealed context of an earlier answer; absent in a blind write.
+    /// The opaque causal context from an earlier answer; absent in a blind write.
     #[serde(default)]
     pub context: Option<Bytes>,
     /// Distinct nodes that must have the write on disk; the bucket's `w` if absent.
     #[serde(default)]
     pub w: Option<u8>,
-    /// How many of those must be primaries; the bucket's `pw` if absent.
+    /// How many of the `w` nodes must be primaries; the bucket's `pw` if absent.
     #[serde(default)]
     pub pw: Option<u8>,
     /// Whether fallbacks may replace primaries; the bucket's setting if absent.
@@ -141,17 +141,17 @@ pub struct WriteRequest {
     /// When the value expires, in unix milliseconds by the cluster's time, instead of `ttl_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
-    /// Precondition.
+    /// The precondition that must hold for the write to be applied.
     #[serde(default)]
     pub condition: Condition,
-    /// What the write does.
+    /// Whether the write sets the value, increments it or appends to it.
     #[serde(default, skip_serializing_if = "is_set")]
     pub update: Update,
     /// In strong buckets: refuse the write unless the key has this version. 0 means that the key
     /// does not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub if_version: Option<u64>,
-    /// The remaining time in milliseconds.
+    /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
 }
 
@@ -165,7 +165,7 @@ fn is_set(update: &Update) -> bool {
     *update == Update::Set
 }
 
-/// One page of a bucket's keys, in token order.
+/// Asks for one page of a bucket's keys, in token order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeysRequest {
@@ -182,34 +182,34 @@ pub struct KeysRequest {
     /// Replicas of each key that must answer, 1 to n; the bucket's r if absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub r: Option<u8>,
-    /// The remaining time in milliseconds.
+    /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
 }
 
-/// Shows the copy of each replica of a key.
+/// Asks what each replica stores for a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExplainRequest {
     /// Name of the bucket.
     pub bucket: String,
-    /// 1 to 4,096 bytes.
+    /// The key: 1 to 4,096 bytes.
     pub key: Bytes,
-    /// The remaining time in milliseconds.
+    /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
 }
 
-/// An operator's request, with the time that the node has for it.
+/// An operator's request, with its timeout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Timed<T> {
     /// What the operator asks for.
     pub action: T,
-    /// The remaining time in milliseconds.
+    /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
 }
 
 impl BucketRequest {
-    /// Returns this action as a request that has `timeout_ms` milliseconds.
+    /// Wraps this action in a request with a timeout of `timeout_ms` milliseconds.
     #[must_use]
     pub const fn within(self, timeout_ms: u32) -> Request {
         let action = self;
@@ -218,7 +218,7 @@ impl BucketRequest {
 }
 
 impl RingRequest {
-    /// Returns this action as a request that has `timeout_ms` milliseconds.
+    /// Wraps this action in a request with a timeout of `timeout_ms` milliseconds.
     #[must_use]
     pub const fn within(self, timeout_ms: u32) -> Request {
         let action = self;
@@ -227,7 +227,7 @@ impl RingRequest {
 }
 
 impl MaintenanceRequest {
-    /// Returns this action as a request that has `timeout_ms` milliseconds.
+    /// Wraps this action in a request with a timeout of `timeout_ms` milliseconds.
     #[must_use]
     pub const fn within(self, timeout_ms: u32) -> Request {
         let action = self;

@@ -47,17 +47,17 @@ pub enum Response {
 pub struct GetReply {
     /// Live values; empty when the key is absent or deleted.
     pub siblings: Vec<Version>,
-    /// The sealed context; absent only if no replica knows anything about the key.
+    /// The opaque causal context for a later write; absent only if no replica knows the key.
     #[serde(default)]
     pub context: Option<Bytes>,
-    /// Replicas asked.
+    /// Number of replicas that the coordinator asked.
     pub asked: u8,
     /// Replicas that answered in time.
     pub answered: u8,
-    /// How many of these answers came from fallbacks, with the hints that they keep.
+    /// How many of the `answered` replies came from fallback nodes, which answer from their hints.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub fallbacks: u8,
-    /// In strong buckets: rises by one with each write of the key. 0 if there never was one.
+    /// In strong buckets: the key's version, which rises by one with each write. 0 if never written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
     /// Set for a background read: the share of time that background work may take, in thousandths.
@@ -73,7 +73,7 @@ const fn is_zero(value: &u8) -> bool {
 /// A write that reached its quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteReply {
-    /// The sealed context, which covers exactly the versions in `siblings`.
+    /// The opaque causal context, which covers exactly the versions in `siblings`.
     pub context: Bytes,
     /// All versions live at the coordinator after the write.
     pub siblings: Vec<Version>,
@@ -93,7 +93,7 @@ pub struct WriteReply {
     /// In strong buckets: the key's version after the write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// The sum after an increment.
+    /// After an increment, the key's new value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<i64>,
 }
@@ -112,7 +112,7 @@ pub struct KeyItem {
 /// One page of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeysReply {
-    /// In token order.
+    /// The keys of this page, in token order.
     pub items: Vec<KeyItem>,
     /// The cursor of the next page; absent at the end.
     #[serde(default)]
@@ -128,7 +128,7 @@ words! {
         Absent = "absent",
         /// The replica's record is damaged.
         Unreadable = "unreadable",
-        /// The record replaces a damaged one, and not all replicas have been merged into it yet.
+        /// The record replaces a damaged one, and the node has not yet merged in every other replica's copy.
         Suspect = "suspect",
         /// The replica did not answer.
         Silent = "silent",
@@ -158,22 +158,22 @@ pub struct ReplicaReport {
 pub struct AgreementReport {
     /// The key's version in this copy.
     pub version: u64,
-    /// The round in which the copy was written.
+    /// The Paxos round in which the copy was written.
     pub round: RoundReport,
-    /// True if the replica has accepted the copy. Otherwise it does not count for a majority.
+    /// True if the replica has accepted the copy in Paxos. Only accepted copies count for a majority.
     pub accepted: bool,
-    /// The replica ignores all rounds before this one.
+    /// The Paxos round that the replica has promised; it ignores all earlier rounds.
     pub promised: RoundReport,
 }
 
 /// A Paxos round of a strong key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundReport {
-    /// The ring epoch in which it began.
+    /// The ring epoch in which the round began.
     pub epoch: u64,
-    /// Its number in that epoch.
+    /// The round's number within that ring epoch.
     pub number: u64,
-    /// Name of the node that began it; its id if it is no member.
+    /// Name of the node that proposed the round, or its id if it is not a member.
     pub node: String,
 }
 
@@ -184,7 +184,7 @@ pub struct Explanation {
     pub token: u64,
     /// The key's partition.
     pub partition: u32,
-    /// In preference order.
+    /// What each replica stores for the key, in preference-list order.
     pub replicas: Vec<ReplicaReport>,
     /// Names of the fallbacks, in order.
     pub fallbacks: Vec<String>,
@@ -196,9 +196,9 @@ pub struct Explanation {
 /// A hint: a record that a fallback keeps for a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintReport {
-    /// Name of the fallback that keeps it.
+    /// Name of the fallback node that keeps the hint.
     pub holder: String,
-    /// Name of the replica that it is meant for.
+    /// Name of the replica that the hint is meant for.
     pub owner: String,
     /// Versions, without values.
     #[serde(default)]
@@ -255,68 +255,68 @@ impl NodeState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeStatus {
-    /// Name.
+    /// Name of the node.
     pub name: String,
-    /// Uuid of its data directory in hex, if known.
+    /// Uuid of the node's data directory in hex, if known.
     pub id: Option<String>,
     /// QUIC address.
     pub address: String,
-    /// Whether it is alive, and has a place in the ring.
+    /// Whether the node is alive, and has a place in the ring.
     pub state: NodeState,
-    /// Zone.
+    /// The node's failure zone.
     pub zone: String,
-    /// Weight.
+    /// The node's share of the data, relative to the other members.
     pub weight: u32,
-    /// Share of all primary replicas it owns, in millionths.
+    /// The node's share of all primary replicas, in millionths.
     pub owned_millionths: u32,
-    /// Ring epoch it has adopted.
+    /// The ring epoch that the node has adopted.
     pub epoch: u64,
-    /// Hints it keeps for others.
+    /// Number of hints that the node keeps for other nodes.
     pub hints_held: u64,
-    /// Hints others keep for it.
+    /// Number of hints that other nodes keep for this node.
     pub hints_owed: u64,
-    /// The nodes for which it keeps hints, and their number. Absent if it keeps none.
+    /// The replicas for which the node keeps hints, each with its number of hints. Absent if none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hints_for: Vec<(String, u64)>,
-    /// Corrupt records found since it started.
+    /// Corrupt records found since the node started.
     pub corrupt: u64,
-    /// Corrupt records repaired since it started, including some that were found earlier.
+    /// Corrupt records repaired since the node started, including some that were found earlier.
     #[serde(skip_serializing_if = "is_no_count")]
     pub mended: u64,
-    /// Damaged blocks whose records it has not yet fetched from all other replicas.
+    /// Damaged disk blocks whose records the node has not yet fetched from all other replicas.
     #[serde(skip_serializing_if = "is_no_count")]
     pub gaps: u64,
-    /// Seconds since its last scrub pass ended; absent if none has ended since it started.
+    /// Seconds since the node's last scrub pass ended; absent if none has ended since it started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrubbed_seconds_ago: Option<u64>,
-    /// True while it is draining and refuses clients.
+    /// True while the node is draining and refuses clients.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
     /// Keys known to differ from other replicas.
     pub behind_keys: u64,
     /// Bytes on disk.
     pub disk_bytes: u64,
-    /// Free bytes on that disk, if there are so few that the node takes no new values.
+    /// Free bytes on the node's disk; set only if they are so few that the node refuses new values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_low: Option<u64>,
-    /// The release that it runs; `None` if it has not answered.
+    /// The Quorate release that the node runs; `None` if the node has not answered.
     pub version: Option<String>,
-    /// Seconds since it started.
+    /// Seconds since the node started.
     pub uptime_seconds: u64,
     /// The peer whose last successful anti-entropy comparison is oldest, and the seconds since then.
     /// If there was none, the seconds count from the start of the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_pair: Option<(String, u64)>,
-    /// Records in quarantine; see `salvage`.
+    /// Number of records in the node's quarantine; the `salvage` command lists them.
     #[serde(skip_serializing_if = "is_no_count")]
     pub quarantine: u64,
     /// True while the node is rebuilt after its store has lost data. Its copies do not count for
     /// reads.
     pub rebuilding: bool,
-    /// Nodes that it cannot connect to, and why. Absent if there are none.
+    /// Peers that the node cannot connect to, and why. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<(String, String)>,
-    /// When the first of its certificates expires, in Unix seconds; zero if unknown.
+    /// The earliest expiry among the node's certificates, in Unix seconds; zero if unknown.
     #[serde(skip_serializing_if = "is_no_count")]
     pub certificate_expires: u64,
 }
@@ -341,7 +341,7 @@ pub struct ClusterStatus {
     pub epoch: u64,
     /// The step of the current ring change.
     pub ring_state: Phase,
-    /// Ordered by name.
+    /// The status of each node, ordered by name.
     pub nodes: Vec<NodeStatus>,
     /// Set while the ring has fewer nodes than a bucket has replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -17,8 +17,8 @@ pub enum RingRequest {
     Commit {
         /// The digest of the plan. If the plan has changed since, the commit fails with `conflict`.
         digest: String,
-        /// Commits without a majority of the members. Must be the name of the cluster, as a
-        /// confirmation.
+        /// If set, commits without a majority of the members. The value must be the cluster's name,
+        /// as a confirmation.
         force: Option<String>,
     },
     /// Returns to the old ring, if reads have not switched to the new one yet.
@@ -39,7 +39,7 @@ impl RingRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum StagedChange {
-    /// Gives nodes that have joined the cluster their share of the data. All are staged, or none.
+    /// Gives nodes that have joined the cluster their share of the data. Stages all nodes or none.
     Join {
         /// The names of the nodes.
         nodes: Vec<String>,
@@ -69,14 +69,14 @@ pub enum StagedChange {
     Weight {
         /// The name of the member.
         node: String,
-        /// Its share, relative to the other members.
+        /// The member's new share of the data, relative to the other members.
         weight: u32,
     },
     /// Changes a member's failure zone.
     Zone {
         /// The name of the member.
         node: String,
-        /// Its new zone.
+        /// The member's new failure zone.
         zone: String,
     },
     /// Doubles or halves the number of partitions.
@@ -102,17 +102,17 @@ pub struct PlanMove {
 /// The effect of a plan on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanNode {
-    /// Its name.
+    /// Name of the node.
     pub name: String,
-    /// Its zone.
+    /// The node's failure zone.
     pub zone: String,
-    /// Replicas it holds now.
+    /// Partition replicas that the node holds now.
     pub before: u64,
-    /// Replicas it will hold.
+    /// Partition replicas that the node will hold after the change.
     pub after: u64,
-    /// Replicas it receives.
+    /// Partition replicas that the node receives.
     pub moves_in: u32,
-    /// Replicas it gives up.
+    /// Partition replicas that the node gives up.
     pub moves_out: u32,
 }
 
@@ -125,7 +125,7 @@ pub struct RingPlan {
     pub staged: Vec<String>,
     /// Identifies the plan in a commit.
     pub digest: String,
-    /// The command that applies the plan.
+    /// The CLI command that commits this plan.
     pub commit: String,
     /// Partitions of the new ring.
     pub partitions: u32,
@@ -135,9 +135,9 @@ pub struct RingPlan {
     pub nodes: Vec<PlanNode>,
     /// The highest load per weight before the change, divided by the mean, in millionths.
     pub balance_before_ppm: u64,
-    /// The same ratio after the change.
+    /// The highest load per weight after the change, divided by the mean, in millionths.
     pub balance_after_ppm: u64,
-    /// Replicas that move, in millionths of all.
+    /// The fraction of all partition replicas that move, in millionths.
     pub moved_share_ppm: u64,
     /// A lower bound of `moved_share_ppm` for any plan.
     pub minimum_share_ppm: u64,
@@ -148,17 +148,17 @@ pub struct RingPlan {
 /// The progress of one member in a ring change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferRow {
-    /// Its name.
+    /// Name of the member.
     pub node: String,
     /// True if gossip considers the member up.
     pub up: bool,
     /// True if the member has adopted the current epoch.
     pub adopted: bool,
-    /// Transfers it has completed.
+    /// Range transfers that the member has completed.
     pub done: u32,
-    /// Transfers it has to make.
+    /// Range transfers that the member needs in total.
     pub total: u32,
-    /// Bytes it has received.
+    /// Bytes that the member has received in these transfers.
     pub bytes: u64,
     /// True if the member holds no more records that belong to other nodes.
     pub clean: bool,
@@ -176,7 +176,7 @@ pub struct RingStatus {
     pub note: String,
     /// Descriptions of the staged changes.
     pub staged: Vec<String>,
-    /// True if `Remove` named a node outside the ring. The node was forgotten, and nothing was staged.
+    /// True if `Remove` named a node outside the ring: the cluster forgot that node, and staged nothing.
     pub forgotten: bool,
     /// The progress of each member.
     pub transfers: Vec<TransferRow>,

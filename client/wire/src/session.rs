@@ -1,7 +1,7 @@
-//! The state of a session as a token, for another process of the same user.
+//! The state of a client session as a token, which another client process can use to continue it.
 //!
-//! The token is a version byte and one `MessagePack` map. Nodes never get it: they get only the
-//! contexts in it, for one key at a time.
+//! The token is a version byte and one `MessagePack` map. Clients never send the token to nodes, only
+//! the contexts in it, for one key at a time.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ const VERSION: u8 = 1;
 /// The versions that a session has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionToken {
-    /// Ordered by last use, the most recent key at the end.
+    /// The keys that the session has seen, ordered by last use; the most recent comes last.
     pub keys: Vec<SeenKey>,
 }
 
@@ -24,20 +24,20 @@ pub struct SeenKey {
     pub bucket: String,
     /// The key.
     pub key: Bytes,
-    /// Sealed contexts, which only nodes can read.
+    /// The causal contexts that the session has seen; opaque to clients.
     pub contexts: Vec<Bytes>,
-    /// True if replicas have these versions; false if perhaps only fallbacks do.
+    /// True if the key's own replicas have these versions; false if perhaps only fallback nodes do.
     pub settled: bool,
     /// True if a context covers values that the session has not read.
     pub unread: bool,
 }
 
 impl SessionToken {
-    /// Appends the token's bytes.
+    /// Appends the encoded session token to `out`.
     ///
     /// # Panics
     ///
-    /// Never: memory takes everything.
+    /// Never: encoding into memory cannot fail.
     pub fn append_to(&self, out: &mut BytesMut) {
         out.put_u8(VERSION);
         let body = rmp_serde::to_vec_named(self).expect("memory takes everything");

@@ -1,14 +1,14 @@
-//! Enums whose variants are words: the same word on the wire, in JSON and in text for people.
+//! Enums whose variants have one fixed spelling, used on the wire, in JSON and in text for people.
 
 /// A text that names no variant of an enum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected one of: {}", expected.join(", "))]
 pub struct UnknownWord {
-    /// The words of the enum.
+    /// The valid spellings of the enum's variants.
     pub expected: &'static [&'static str],
 }
 
-/// Declares an enum without fields, and derives serde, `Display` and `FromStr` from its words.
+/// Declares a fieldless enum with a string per variant, and derives serde, `Display` and `FromStr`.
 macro_rules! words {
     (
         $(#[$attribute:meta])*

@@ -594,7 +594,7 @@ fn announced_lengths_are_not_believed() {
     assert!(Response::decode(kind::BUCKETS, b"\xdf\xff\xff\xff\xff").is_err());
 }
 
-/// Every kind, known and unknown.
+/// Generates any message kind number, known or unknown.
 fn any_kind() -> impl Strategy<Value = u16> {
     prop_oneof![1_u16..=9, 101_u16..=109, any::<u16>()]
 }

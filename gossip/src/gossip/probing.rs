@@ -1,7 +1,7 @@
 //! Decides which member is probed, when, and what a missing answer means.
 //!
-//! The cause of a missing answer may be local. Pauses of this process, and probes for which even
-//! the helpers send nothing, count against its own health before they count against other members.
+//! The cause of a missing answer may be local. So pauses of this process, and indirect probes to
+//! which even the helping members send nothing, first worsen this process's own health score.
 
 use std::time::Duration;
 
@@ -123,7 +123,7 @@ impl Gossip {
     /// probed again. After the second miss, suspects it.
     pub(super) fn missed(&mut self, now: Instant, probe: &Probe) -> Option<NodeId> {
         let target = probe.target;
-        // Without helpers, this process cannot tell a local problem from a dead target.
+        // Without indirect probes, this process cannot tell a local problem from a dead target.
         let unheard = u32::from(!probe.indirect || self.rows.len() < 2);
         let row = self.rows.get_mut(&target)?;
         let silent = self.config.probe_interval <= now.since(row.heard);
@@ -144,7 +144,7 @@ impl Gossip {
             ..row.update
         };
         self.learn(now, update);
-        // Tell the suspect first: only it can refute.
+        // Ping the suspect at once: only the suspect itself can refute the suspicion.
         self.number += 1;
         self.send(target, Kind::Ping(self.number));
         None

@@ -1,4 +1,4 @@
-//! Decides which updates a message carries, and exchanges pages of rows.
+//! Decides which updates a message carries, and exchanges pages of the membership table.
 //!
 //! Updates are piggybacked on messages that are sent anyway. The least often sent go first, and
 //! each is dropped after a number of messages that grows with the logarithm of the cluster's size.
@@ -22,9 +22,9 @@ use crate::{
 const LAST: NodeId = NodeId::new(u64::MAX);
 
 impl Gossip {
-    /// Applies another member's report. When a partition ends, each side reports the other's members
-    /// as down. This node may have heard such a member just now, so it only suspects the member, which
-    /// has time to refute.
+    /// Applies a second-hand membership update. If it declares down a member that this node has just
+    /// heard from, the member is only suspected, and has time to refute. This matters when a network
+    /// partition ends: each side then reports the other side as down.
     pub(super) fn hear_of(&mut self, now: Instant, mut update: Update) {
         let suspicion = self.suspicion();
         let lives = |row: &Row| {
@@ -38,7 +38,7 @@ impl Gossip {
         self.learn(now, update);
     }
 
-    /// Applies an update if it is newer than the known row, and spreads it.
+    /// Applies a membership update if it is newer than what this node knows, and gossips it on.
     pub(super) fn learn(&mut self, now: Instant, update: Update) {
         if update.node == self.me.node {
             return self.outbid(update);
@@ -63,8 +63,8 @@ impl Gossip {
         }
     }
 
-    /// Refutes an update that suspects this process, or that describes an earlier process of this
-    /// node, by raising the own incarnation.
+    /// Raises this node's incarnation number, to refute an update that suspects this process or
+    /// describes an earlier process of this node.
     fn outbid(&mut self, update: Update) {
         let other = (update.uuid, update.boot) != (self.me.uuid, self.me.boot);
         let above = self.me.incarnation < update.incarnation;
@@ -119,7 +119,7 @@ impl Gossip {
         self.outputs.push_back(Output::Send { to, message });
     }
 
-    /// Sends the next page to a random member that is not down.
+    /// Sends the next page of the membership table to a random member that is not down.
     pub(super) fn push_page(&mut self, now: Instant) {
         let pause = if self.synced {
             self.config.sync_interval
@@ -154,7 +154,7 @@ impl Gossip {
         }
     }
 
-    /// Answers a page with the rows in which this node has newer information.
+    /// Answers a peer's page of the membership table with the rows for which this node has newer news.
     pub(super) fn pushed(&mut self, from: NodeId, first: NodeId, last: NodeId, updates: &[Update]) {
         let told: BTreeMap<NodeId, &Update> = updates.iter().map(|u| (u.node, u)).collect();
         let mut better = Vec::new();
@@ -197,7 +197,7 @@ mod tests {
         }
     }
 
-    /// Member 2 says this about member 3.
+    /// Delivers a message in which member 2 reports `state` for member 3.
     fn report(gossip: &mut Gossip, now: Instant, state: State) {
         let message = Message {
             kind: Kind::Ack(0),

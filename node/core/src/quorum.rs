@@ -8,11 +8,11 @@
 //!
 //! A threshold is capped by the number of owners, for each ring by its own size. So a cluster with
 //! fewer nodes than a bucket's n still works. An owner that is down counts towards that size until
-//! a ring without it is in force.
+//! a ring without that owner is in force.
 //!
-//! Quorums of consecutive rings still overlap. A ring that grows fills its new replicas from all old
-//! ones. In a ring that shrinks, the remaining replicas may be exactly those that missed a write, so
-//! they pull from all old ones too (`rebalance::transfers`).
+//! Quorums of consecutive rings still overlap. A ring that grows fills its new replicas from all
+//! old replicas. In a ring that shrinks, the remaining replicas may be exactly those that missed a
+//! write, so they pull from all old replicas too (`rebalance::transfers`).
 
 use quorate_ring::{NodeId, Partition, Placement, Ring};
 use quorate_wire::{BucketInfo, Mode};
@@ -24,7 +24,7 @@ pub type Nodes = SmallVec<[NodeId; 4]>;
 /// How many owners of a key must agree in one ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Threshold {
-    /// The numbers that a request or its bucket names.
+    /// A fixed number of votes, as set by a request or by its bucket.
     Count {
         /// R or W. A fallback may stand in for an owner.
         total: u8,
@@ -73,7 +73,8 @@ impl Threshold {
         Self::count((n - w + 1).max(n / 2 + 1), 0)
     }
 
-    /// True if any two sets of nodes that reach this threshold in a full ring overlap.
+    /// True if any two sets of owners that reach this threshold overlap, given that the key has all
+    /// n owners.
     #[must_use]
     pub fn overlaps_itself(self, placement: Placement) -> bool {
         self.is_majority_of(placement.replicas().into())
@@ -83,7 +84,8 @@ impl Threshold {
         2 * self.total(owners) > owners
     }
 
-    /// Returns the votes needed among so many owners. A key without owners has no quorum.
+    /// Returns the number of votes needed from a key with `owners` owners. A key without owners has
+    /// no quorum.
     fn total(self, owners: usize) -> usize {
         let wanted = match self {
             Self::Count { total, primaries } => total.max(primaries).into(),
@@ -107,7 +109,7 @@ impl Threshold {
 /// by itself or through a fallback.
 #[derive(Clone, Copy, Debug)]
 pub enum StandIns<'a> {
-    /// The owners for which a fallback has agreed.
+    /// The owners in whose place a fallback has agreed.
     For(&'a [NodeId]),
     /// Fallbacks, each of which can take the place of any one owner.
     Spare(&'a [NodeId]),
@@ -123,7 +125,7 @@ impl StandIns<'_> {
 pub struct Shortfall<'a> {
     /// The key's owners in that ring.
     pub owners: &'a [NodeId],
-    /// The number of votes that was not reached.
+    /// The number of votes that this ring needs.
     pub needed: usize,
     /// True if `needed` counts primaries, so that no fallback can help.
     pub of_primaries: bool,
@@ -133,9 +135,9 @@ pub struct Shortfall<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Quorum {
     threshold: Threshold,
-    /// The owners in the ring that reads ask, in order of preference.
+    /// The owners in the ring that serves reads, in order of preference.
     owners: Nodes,
-    /// The owners in the second ring of a change. Empty unless the quorum is joint.
+    /// The owners in the other ring of a ring change. Empty unless the quorum is joint.
     second: Nodes,
 }
 
@@ -174,7 +176,7 @@ impl Quorum {
         }
     }
 
-    /// Returns this quorum without the second ring.
+    /// Returns this quorum for the ring that serves reads only, without the other ring of a ring change.
     #[must_use]
     pub fn first_ring(&self) -> Self {
         Self {
@@ -192,7 +194,7 @@ impl Quorum {
         }
     }
 
-    /// Returns the owners in the ring that reads ask, in order of preference.
+    /// Returns the owners in the ring that serves reads, in order of preference.
     #[must_use]
     pub fn owners(&self) -> &[NodeId] {
         &self.owners
@@ -211,13 +213,13 @@ impl Quorum {
         self.owners.contains(&node) || self.second.contains(&node)
     }
 
-    /// True if the quorum spans the two rings of a change.
+    /// True if the quorum spans the old and the new ring of a ring change.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.second.is_empty()
     }
 
-    /// Returns the number of votes needed in the ring that reads ask.
+    /// Returns the number of votes needed in the ring that serves reads.
     #[must_use]
     pub fn needed(&self) -> usize {
         self.threshold.total(self.owners.len())
@@ -302,8 +304,8 @@ impl Quorum {
         self.groups().map(room).max().unwrap_or(0)
     }
 
-    /// Returns how many owners have agreed in the ring where fewest have. A ring whose owners have
-    /// all agreed does not lower that number, however small it is.
+    /// Returns how many owners have agreed; for a joint quorum, in the ring where fewest have. A
+    /// ring whose owners have all agreed is left out of that minimum, however small the ring is.
     #[must_use]
     pub fn primaries(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
         let incomplete = self
@@ -323,7 +325,7 @@ impl Quorum {
         candidates
     }
 
-    /// Returns the groups of owners, each of which must reach the threshold by itself.
+    /// Returns the key's owners in each ring. Each group must reach the threshold by itself.
     fn groups(&self) -> impl Iterator<Item = &[NodeId]> {
         let second = self.is_joint().then_some(&self.second[..]);
         [&self.owners[..]].into_iter().chain(second)
@@ -340,7 +342,7 @@ mod tests {
 
     use super::*;
 
-    /// Sets of the nodes 0 to 7 are written as bits.
+    /// Returns a membership test for `set`, in which bit i stands for node i.
     fn has(set: u8) -> impl Fn(NodeId) -> bool {
         move |node| set >> node.get() & 1 == 1
     }

@@ -1,4 +1,4 @@
-//! The table of commands.
+//! The table of Redis commands.
 
 use std::collections::BTreeSet;
 
@@ -13,37 +13,37 @@ use crate::{
 /// How a multi-key command combines the replies for its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Joined {
-    /// Their sum.
+    /// The sum of the keys' replies.
     Sum,
-    /// An array of them.
+    /// An array of the keys' replies.
     Array,
-    /// `OK`.
+    /// A single `OK`.
     Ok,
 }
 
-/// What a command is about.
+/// What a Redis command operates on.
 #[derive(Clone, Copy, Debug)]
 pub enum Scope {
     /// One key: the first argument.
     Key(Apply),
     /// Several independent keys. The number is the arguments per key: 1 as in `DEL`, 2 as in `MSET`.
     Each(Apply, usize, Joined),
-    /// The connection, the database or several keys at once. The server carries it out.
+    /// The connection, the database or several keys at once. The server executes such a command itself.
     Server,
     /// Several keys that would have to change atomically. Such commands are refused.
     Several,
 }
 
-/// A command.
+/// The table entry of a Redis command.
 #[derive(Clone, Copy, Debug)]
 pub struct CommandSpec {
-    /// Its name in lower case.
+    /// The command's name in lower case.
     pub name: &'static str,
     /// The number of words including the name, as in Redis. A negative number -n means at least n.
     pub arity: i32,
-    /// True if it may write.
+    /// True if the command may write.
     pub writes: bool,
-    /// What it is about.
+    /// What the command operates on.
     pub scope: Scope,
 }
 
@@ -248,7 +248,7 @@ static WITHIN_ONE_KEY: &[CommandSpec] = &[
     writes("rpoplpush", 3, lists::rpoplpush),
 ];
 
-/// Finds the command that these words call.
+/// Looks up the Redis command that a client's words (name and arguments) call.
 ///
 /// # Errors
 ///
@@ -320,11 +320,11 @@ pub fn join(mut replies: Vec<Reply>, joined: Joined, writes: bool) -> Reply {
     }
 }
 
-/// The answer to `SDIFF`, `SINTER` or `SUNION`, from the members of each set. Stops after `most`.
+/// Computes `SDIFF`, `SINTER` or `SUNION` from the members of each set; at most `most` members.
 ///
 /// # Errors
 ///
-/// If one of them could not be read.
+/// If one of the sets could not be read.
 pub fn unite(name: &str, sets: Vec<Reply>, most: usize) -> Result<Reply, Reply> {
     let text = |reply| {
         if let Reply::Bulk(bytes) = reply {
@@ -365,13 +365,13 @@ pub struct KeyCommand {
     apply: Apply,
     /// The arguments after the key.
     rest: Words,
-    /// True if it may write.
+    /// True if the command may write.
     pub(crate) writes: bool,
     /// The command's effect, if it can be carried out without reading the key first.
     pub(crate) known: Shortcut,
     /// An estimate of the command's cost in bytes, not counting the key's value.
     pub(crate) bytes: usize,
-    /// True if the answer is the only element of an array.
+    /// True if the command's reply must be wrapped in a one-element array.
     is_listed: bool,
 }
 
@@ -390,13 +390,13 @@ pub(crate) enum Shortcut {
 }
 
 impl KeyCommand {
-    /// The operation of a command on one of its keys.
+    /// Returns the part of a Redis command that applies to one of its keys.
     #[must_use]
     pub fn new(command: &CommandSpec, apply: Apply, rest: Words) -> Self {
         let by = |by: Option<i64>| by.map_or(Shortcut::Nothing, Shortcut::Adds);
         let number = || integer(rest.first()?).ok();
-        // A `SET` with a time outside this range may fail and keep the old value, so it is no plain
-        // replacement.
+        // A `SET` with an expiry time outside this range may fail and keep the old value, so it must
+        // read the key first.
         let is_ttl = |word| integer(word).is_ok_and(|time| (1..1 << 40).contains(&time));
         let is_unit = |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"ex" | b"px");
         let known = match (command.name, rest.len()) {
@@ -426,7 +426,7 @@ impl KeyCommand {
         }
     }
 
-    /// A whole command with one key, as in a transaction.
+    /// Returns a command that names only one key, as in a transaction; `MGET` still replies with an array.
     #[must_use]
     pub fn whole(command: &CommandSpec, apply: Apply, rest: Words) -> Self {
         Self {
@@ -435,7 +435,7 @@ impl KeyCommand {
         }
     }
 
-    /// Carries it out.
+    /// Applies the command to the key's state, and returns its reply.
     pub fn run(&self, entry: &mut KeyState, env: &mut Env) -> Reply {
         match (self.apply)(entry, &self.rest, env) {
             Ok(reply) if self.is_listed => Reply::Array(vec![reply]),

@@ -5,8 +5,8 @@
 //! Otherwise it starts again. So each command is one atomic step, although every node has a queue of
 //! its own, and a busy key costs one write for many commands.
 //!
-//! The read is skipped where it is not needed: after the queue's own last write, before a command that
-//! replaces the value, and for increments, which the key's owners add up themselves.
+//! The queue skips the read where it can: after its own last write, before a command that replaces
+//! the value, and for increments, which the key's replicas add up themselves.
 //!
 //! In buckets that are not strong, a write replaces what was read, and two nodes may write at the
 //! same time. Then the bucket's mode decides what is kept.
@@ -25,12 +25,12 @@ use crate::{
     value::{KeyState, Value},
 };
 
-/// The maximum number of submissions that share one write.
+/// The maximum number of submissions (commands or transactions) that share one write of the key.
 const JOBS_MAX: usize = 256;
 /// How often a batch is retried after a concurrent write has changed the key's version.
 const LOSSES_MAX: u32 = 200;
-/// The highest cost (commands times bytes) of a turn that may run on the node's thread. Such a turn
-/// takes a few milliseconds at most.
+/// The highest cost (commands times bytes) of a call of `advance` that may run on the node's thread.
+/// Such a call takes a few milliseconds at most.
 const LIGHT_MAX: usize = 256 << 10;
 /// The timeout of a request to the node, in milliseconds.
 pub const TIMEOUT_MS: u32 = 5_000;
@@ -74,7 +74,7 @@ enum QueuePhase<W> {
     Reading(Vec<Submission<W>>),
     /// The new state is being written. The prepared replies are sent if the write succeeds.
     Writing(Vec<Submission<W>>, Vec<Replies>, KeyState),
-    /// The sum of these increments is being added by the key's replicas.
+    /// The key's replicas are adding the sum of these increments to the value.
     Adding(Vec<Submission<W>>, Vec<i64>),
 }
 
@@ -86,7 +86,7 @@ pub struct KeyQueue<W> {
     is_strong: bool,
     waiting: VecDeque<Submission<W>>,
     phase: QueuePhase<W>,
-    /// The state after the last write.
+    /// The key's state after this queue's last write, which saves the next read.
     known: Option<Base>,
     losses: u32,
     /// The number of upcoming submissions that run one at a time, to find the one that made the value
@@ -113,8 +113,8 @@ impl<W> KeyQueue<W> {
         }
     }
 
-    /// Adds a submission. If no request is in progress, the caller must then call
-    /// [`advance`](Self::advance).
+    /// Queues a command or transaction. If no request to the node is in progress, the caller must
+    /// then call [`advance`](Self::advance).
     pub fn push(&mut self, job: Submission<W>) {
         self.waiting.push_back(job);
     }
@@ -139,7 +139,7 @@ impl<W> KeyQueue<W> {
         })
     }
 
-    /// Handles the answer to the last request, and begins the next one.
+    /// Handles the node's answer to the queue's last request. Returns the next request and finished replies.
     pub fn advance(&mut self, answer: Option<Response>, env: &mut Env) -> QueueTurn<W> {
         let mut done = Vec::new();
         let mut ask = answer.and_then(|answer| self.answered(answer, env, &mut done));
@@ -219,9 +219,9 @@ impl<W> KeyQueue<W> {
     ) -> Option<Request> {
         let mut entry = base.entry;
         entry.changed = false;
-        // Apply expiry only to a remembered state, which the conditional write verifies. After a read,
-        // the replicas have decided on expiry. If this node hid the value by its own clock, another
-        // node could show it again.
+        // Apply expiry only to the state cached from our last write, which the conditional write
+        // verifies. After a read, the replicas have decided on expiry. If this node hid the value by
+        // its own clock, another node could show it again.
         let is_over = |at| env.time_ms.is_some_and(|now_ms| at <= now_ms);
         if !was_read && entry.expires_at_ms.is_some_and(is_over) {
             entry = KeyState::default();
@@ -279,8 +279,8 @@ impl<W> KeyQueue<W> {
                 if let Some(problem) = problem {
                     fail(refused, &problem, done);
                 }
-                // If the value has a problem, only deletes are left, and they need to know only that it
-                // exists.
+                // If the key has siblings or a damaged value, only deletes are left, and they need to
+                // know only that the key exists.
                 return self.apply(jobs, base, env, true, done);
             }
             (QueuePhase::Writing(jobs, answers, entry), Response::Written(reply)) => {
@@ -359,7 +359,7 @@ impl<W> KeyQueue<W> {
     }
 }
 
-/// Returns true if the submission's first command deletes any value.
+/// Returns true if the submission's first command deletes the key, whatever its value is.
 fn deletes<W>(job: &Submission<W>) -> bool {
     job.steps.first().map(|step| step.known) == Some(Shortcut::Deletes)
 }
@@ -373,7 +373,7 @@ pub fn conflicting(count: usize) -> Reply {
     ))
 }
 
-/// The state after a write.
+/// Returns the key's state, version and context after a successful write.
 fn after(entry: KeyState, reply: &WriteReply) -> Base {
     Base {
         entry,

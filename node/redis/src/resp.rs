@@ -40,7 +40,7 @@ pub struct Parser {
     buffer: BytesMut,
     /// A partly received command: the number of missing words, and the words so far.
     open: Option<(i64, Words)>,
-    /// The memory of these words.
+    /// The memory that the words of the partly received command hold, in bytes.
     held: usize,
     /// The length of the next word, if that has arrived.
     length: Option<usize>,
@@ -144,7 +144,7 @@ impl Parser {
     }
 }
 
-/// Takes a line without its end. None if the end has not arrived.
+/// Takes one line from the buffer, without its line ending. `None` if the line is incomplete.
 fn line(buffer: &mut BytesMut, too_long: &str) -> Result<Option<Bytes>, String> {
     let searched = &buffer[..buffer.len().min(LINE_MAX)];
     let Some(end) = searched.iter().position(|byte| *byte == b'\n') else {
@@ -165,8 +165,8 @@ fn number(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The words of a line. Quotes hold a word together, and double quotes allow escapes. None if they
-/// are not balanced.
+/// Splits an inline command into words. Quotes hold a word together, and double quotes allow escapes.
+/// `None` if the quotes are not balanced.
 fn split(line: &[u8]) -> Option<Words> {
     let mut words = Words::new();
     let mut rest = line.trim_ascii();
@@ -205,7 +205,7 @@ fn split(line: &[u8]) -> Option<Words> {
     Some(words)
 }
 
-/// Reads what follows a backslash.
+/// Decodes the escape sequence after a backslash into `word`, and returns the rest of the input.
 fn unescape<'a>(rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     if let [b'x', high, low, after @ ..] = rest
         && let (Some(high), Some(low)) = (

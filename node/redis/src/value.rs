@@ -93,11 +93,11 @@ impl Value {
 /// The value and expiry of a key, in memory, while commands are applied to it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct KeyState {
-    /// Its value; none if it does not exist.
+    /// The key's value; `None` if the key does not exist.
     pub value: Option<Value>,
-    /// When it expires, in unix milliseconds.
+    /// When the key expires, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
-    /// True if a command has written to it.
+    /// True if a command has written to the key.
     pub changed: bool,
 }
 

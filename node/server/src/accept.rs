@@ -1,9 +1,9 @@
-//! Decides which connections are accepted, and in which role.
+//! Decides which QUIC connections the server accepts, and in which role.
 //!
-//! The TLS handshake has proved that the certificate belongs to this cluster. This module checks
-//! its role against the protocol, and the name of a node against the ring. Until then everything is
-//! bounded: the number of connections and handshakes, and their duration. The node decides what a
-//! client may do, from the [`Principal`] made here.
+//! The TLS handshake has proved that the certificate belongs to this cluster. This module checks the
+//! certificate's role against the protocol, and a peer's name against the ring. Until these checks
+//! pass, the number of connections and handshakes and their duration are bounded. The node decides what
+//! a client may do, from the [`Principal`] made here.
 
 use std::sync::{
     Arc,
@@ -33,15 +33,15 @@ use super::{
 const CONNECTIONS_MAX: usize = 8_192;
 /// With this many handshakes in progress, new clients must first prove their address.
 const HANDSHAKES_BEFORE_RETRY: usize = 64;
-/// The most bytes of answers that may wait for a client. Beyond it, the connection is closed.
+/// The most bytes of answers that may wait for a client. Beyond that, the server closes the connection.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// While more than this waits for a client, its further requests are not read.
+/// While more bytes of answers than this wait for a client, the server does not read its requests.
 const ANSWER_BYTES_PAUSE: usize = 4 << 20;
 /// The maximum number of concurrent streams of a client.
 const CLIENT_STREAMS_MAX: u32 = 64;
 const PEER_STREAMS_MAX: u32 = 8;
 
-/// Accepts connections.
+/// Accepts QUIC connections from clients and peers.
 #[derive(Clone)]
 pub(super) struct QuicAcceptor {
     pub(super) host: Arc<Host>,
@@ -186,7 +186,7 @@ impl QuicAcceptor {
             connection.close(code(close::ROLE), b"not a member of the cluster");
             return Err(AcceptError::NotAMember(identity.name.clone()));
         };
-        // Keep the stream open as long as the connection: the peer takes its end for a disconnect.
+        // Keep the stream open as long as the connection: the peer treats a closed stream as a disconnect.
         let _send = send;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
@@ -195,7 +195,7 @@ impl QuicAcceptor {
         self.host.metrics.connected("peer", 1);
         self.spawn_peer_lane(connection, id, control);
         loop {
-            // All three are cancel-safe.
+            // All three branches are cancel-safe.
             tokio::select! {
                 biased;
                 datagram = connection.read_datagram() => match datagram {
@@ -248,7 +248,7 @@ impl QuicAcceptor {
             role: match identity.role {
                 CertificateRole::Read => Role::Read,
                 CertificateRole::Write => Role::Write,
-                // Nodes never get here: the handshake refuses them for this protocol.
+                // A node's certificate never gets here: the handshake refuses it for the client protocol.
                 CertificateRole::Admin | CertificateRole::Node => Role::Admin,
             },
         });

@@ -1,9 +1,9 @@
 //! Builds a node from its configuration and its data directory.
 //!
-//! Locks and opens the data directory, determines the node's identity, and makes it durable before
-//! the node sends anything. A data directory of another cluster or with other members is refused
-//! and left unchanged. Losses of the store are logged here, once; `identity::start` decides what
-//! identity follows from them.
+//! Locks and opens the data directory, determines the node's identity, and makes it durable before the
+//! node sends anything. A data directory of another cluster or with other members is refused and left
+//! unchanged. If the store has lost data, this module logs that once, and `identity::start` decides
+//! which identity the node gets.
 
 mod beginning;
 pub(super) mod record;
@@ -35,7 +35,7 @@ use super::{
 };
 use crate::config::{MemberConfig, NodeConfig};
 
-/// Derives the key that authenticates contexts. Every other purpose needs a different string.
+/// The string from which the MAC key of causal contexts derives. No other key may use this string.
 const CONTEXT_KEY_PURPOSE: &str = "quorate 2026 context mac";
 
 /// A node that has not sent anything yet, and what the server needs to run it.
@@ -44,7 +44,7 @@ pub(super) struct Booted {
     pub(super) engine: FjallEngine,
     pub(super) credentials: Arc<Credentials>,
     pub(super) ring: Arc<Ring>,
-    /// Set if the node knows addresses of other members, which it can ask to admit it.
+    /// Asks other members to admit this node. `None` if the node knows no member's address.
     pub(super) asker: Option<Joiner>,
     pub(super) me: NodeId,
     pub(super) keys: EndpointKeys,
@@ -52,7 +52,7 @@ pub(super) struct Booted {
     pub(super) record: MembershipFile,
 }
 
-/// Does everything that comes before the first packet.
+/// Builds the node from its configuration and data directory, without starting its network tasks.
 pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeError> {
     config.validate()?;
     let credentials = credentials(config)?;
@@ -156,8 +156,7 @@ fn identify(
     more: Vec<Write>,
 ) -> Result<Identity, ServeError> {
     let lost = opened.amnesia.is_some() || opened.refused.is_some();
-    // An unreadable identity is not an absent one. The node gets a new identity, as after any other
-    // loss.
+    // An unreadable identity record counts as data loss, not as a first start: the node gets a new identity.
     let stored = engine.get(Table::Meta, META_IDENTITY_KEY);
     let unreadable = stored.is_err();
     if let Err(error) = &stored {
@@ -181,7 +180,7 @@ fn identify(
     Ok(identity)
 }
 
-/// The members that the node knows besides those of its ring, and its own address.
+/// Collects the members that the node knows from its configuration file and its store, and itself.
 fn known_members(
     config: &NodeConfig,
     engine: &FjallEngine,

@@ -12,12 +12,12 @@ use quorate_wire::Response;
 
 use super::lane::Lane;
 
-/// The first lane of each client.
+/// The connected clients, each represented by its first lane (the send buffer of a QUIC stream).
 #[derive(Debug, Default)]
 pub(super) struct Clients(Mutex<Vec<Weak<Lane>>>);
 
 impl Clients {
-    /// Adds a client, by the lane on which it sent its hello.
+    /// Adds a client. `lane` is the send buffer of the stream on which the client sent its hello.
     pub(super) fn add(&self, lane: &Arc<Lane>) {
         let mut lanes = self.0.lock().expect("a panic ends the process");
         // Remove disconnected clients whenever the list would have to grow.
@@ -36,7 +36,7 @@ impl Clients {
         }
         let lanes = self.0.lock().expect("a panic ends the process");
         for lane in lanes.iter().filter_map(Weak::upgrade) {
-            // Skip clients that are gone or whose lane is full.
+            // Skip clients that are gone or whose send buffer is full.
             let _ = lane.push(|buffer| {
                 buffer.extend_from_slice(&frame);
                 Ok(())

@@ -35,7 +35,7 @@ impl Clock {
         Instant::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Converts `instant` for the runtime's timers.
+    /// Converts an instant of the node's clock to a tokio instant, for timers.
     pub(super) fn timer(self, instant: Instant) -> tokio::time::Instant {
         (self.start + instant.since(Instant::START)).into()
     }

@@ -18,7 +18,7 @@ pub(super) fn cancelled(frames: &[Frame]) -> BTreeMap<u64, usize> {
     cancels.map(|(at, frame)| (frame.id, at)).collect()
 }
 
-/// Sends an answer. If it is too large for a frame, sends an error instead.
+/// Sends a response to a client. If the response is too large for a frame, sends an error instead.
 pub(super) fn answer(lane: &Lane, frame: u64, response: &Response) {
     match lane.push(|buffer| response.append_to(buffer, frame)) {
         // The client has disconnected.
@@ -34,7 +34,7 @@ pub(super) fn answer(lane: &Lane, frame: u64, response: &Response) {
     }
 }
 
-/// Decodes a request. An invalid one is answered with an error.
+/// Decodes a client's request. If it is invalid, sends the client an error and returns `None`.
 pub(super) fn decode_request(frame: &Frame, lane: &Lane) -> Option<Request> {
     let refuse = |error| {
         let text = format!("the request cannot be read: {error}");
@@ -46,7 +46,7 @@ pub(super) fn decode_request(frame: &Frame, lane: &Lane) -> Option<Request> {
         .ok()
 }
 
-/// Decodes a message. An invalid one is counted and skipped.
+/// Decodes a peer's message. If it is invalid, counts it in the metrics and returns `None`.
 pub(super) fn decode_message(frame: &Frame, metrics: &Metrics) -> Option<Message> {
     match wire::decode_frame(frame) {
         Ok(message) => Some(message),

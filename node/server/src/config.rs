@@ -42,7 +42,7 @@ pub struct NodeConfig {
     /// The buckets of the first Redis databases, from database 0 on. The others are `redis-N`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redis_buckets: Vec<String>,
-    /// The certificate for Redis clients, if it is not the node's own. Reloaded at SIGHUP.
+    /// The certificate shown to Redis clients, instead of the node's own. Reloaded at SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis_tls: Option<RedisTls>,
     /// Host names that HTTP requests may use for this node, in addition to IP addresses and
@@ -56,28 +56,28 @@ pub struct NodeConfig {
     /// The data directory.
     #[serde(default = "default_data_dir")]
     pub data_dir: PathBuf,
-    /// The node's zone. Must be the same as in `members`, if there are any.
+    /// The node's zone. Must match the node's entry in `members`, if that list is not empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// The node's weight. Must be the same as in `members`, if there are any.
+    /// The node's weight. Must match the node's entry in `members`, if that list is not empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    /// When a write is acknowledged.
+    /// Whether the node acknowledges a write before or after syncing it to disk.
     #[serde(default)]
     pub durability: DurabilityMode,
-    /// Milliseconds between syncs with durability `interval`.
+    /// Milliseconds between disk syncs, if `durability` is `interval`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_ms: Option<u64>,
     /// The free disk space, in bytes, below which the node accepts no new data. Deletes and
     /// messages between replicas continue, down to the store's own reserve of 512 MiB.
     #[serde(default = "disk_free_min")]
     pub disk_free_min: u64,
-    /// The maximum number of bytes per second that the scrub reads.
+    /// The maximum number of bytes per second that the scrub (the check of all stored records) reads.
     #[serde(default = "scrub_bytes_per_second")]
     pub scrub_bytes_per_second: u64,
-    /// The minimum age of a tombstone, in seconds, before garbage collection may delete it. It
-    /// affects only the pace, not correctness, since all owners have to agree. At least 900 (15
-    /// minutes), because operation ids are remembered for that long.
+    /// The minimum age of a tombstone, in seconds, before garbage collection may delete it. The age
+    /// does not affect correctness, since all owners have to agree to the deletion. At least 900 (15
+    /// minutes), because nodes remember operation ids for that long.
     #[serde(default = "tombstone_age_seconds")]
     pub tombstone_age_seconds: u64,
     /// The maximum size of the hints for other nodes, in bytes. Each hint counts as 256 bytes more
@@ -103,11 +103,11 @@ pub struct NodeConfig {
     /// nodes that listen on loopback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dev_cut_file: Option<PathBuf>,
-    /// The file that contains this configuration. It is read again at SIGHUP.
+    /// The file that contains this configuration. The server reads it again at SIGHUP.
     #[serde(skip)]
     pub file: Option<PathBuf>,
-    /// Whether to found a cluster if the data directory belongs to none. Can be set only on the
-    /// command line: in the file, it would found another cluster after the data directory was lost.
+    /// Whether to found a cluster if the data directory belongs to none. Can be set only on the command
+    /// line: if the file set it, a node that lost its data directory would found a second cluster.
     #[serde(skip)]
     pub bootstrap: bool,
 }
@@ -138,16 +138,16 @@ const fn hint_bytes_max() -> u64 {
     1 << 30
 }
 
-/// When a write is acknowledged.
+/// Whether a node acknowledges a write before or after syncing it to disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DurabilityMode {
-    /// After the sync. The default: the other modes can lose acknowledged writes.
+    /// Acknowledges after the disk sync. The default: the other modes can lose acknowledged writes.
     #[default]
     Sync,
-    /// At once. Writes are synced every `interval_ms`.
+    /// Acknowledges at once, and syncs to disk every `interval_ms`.
     Interval,
-    /// At once. Writes are synced only at a clean stop.
+    /// Acknowledges at once, and syncs to disk only at a clean stop.
     Memory,
 }
 
@@ -159,19 +159,19 @@ pub struct TlsFiles {
     pub ca: PathBuf,
     /// This node's certificate.
     pub cert: PathBuf,
-    /// Its private key.
+    /// The private key of this node's certificate.
     pub key: PathBuf,
     /// The secret that all nodes of the cluster share.
     pub cluster_key: PathBuf,
 }
 
-/// A certificate from any authority.
+/// The files of a TLS certificate and its key. Any certificate authority may have issued it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RedisTls {
     /// The certificate, followed by its intermediates.
     pub cert: PathBuf,
-    /// Its private key.
+    /// The certificate's private key.
     pub key: PathBuf,
 }
 
@@ -179,7 +179,7 @@ pub struct RedisTls {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSection {
-    /// The name, for display only.
+    /// The cluster's name, for display only.
     #[serde(default = "default_cluster_name")]
     pub name: String,
     /// The number of partitions of the token space, a power of two. The default of 256 suffices for
@@ -205,14 +205,14 @@ impl Default for ClusterSection {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberConfig {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its address for QUIC, `HOST:PORT`.
+    /// The node's address for QUIC, `HOST:PORT`.
     pub address: String,
-    /// Its zone. Replicas are placed in different zones as far as possible.
+    /// The node's zone. Replicas are placed in different zones as far as possible.
     #[serde(default = "default_zone")]
     pub zone: String,
-    /// Its share of the data, relative to the other nodes.
+    /// The node's share of the data, relative to the other nodes.
     #[serde(default = "default_weight")]
     pub weight: u32,
 }
@@ -267,8 +267,8 @@ impl fmt::Display for Problems {
 impl std::error::Error for Problems {}
 
 impl NodeConfig {
-    /// Parses the text of a file in the directory `dir`. Does not validate it, because flags may
-    /// still change it.
+    /// Parses the text of a configuration file in the directory `dir`. Does not validate the
+    /// configuration, because command-line flags may still change it.
     pub fn parse(text: &str, dir: &Path) -> Result<Self, ParseError> {
         let mut config: Self =
             toml::from_str(text).map_err(|error| ParseError(error.to_string()))?;
@@ -289,7 +289,7 @@ impl NodeConfig {
         Ok(config)
     }
 
-    /// The bucket of each Redis database.
+    /// Returns the name of the bucket behind each Redis database, in the order of their numbers.
     pub(crate) fn redis_databases(&self) -> Vec<String> {
         let name = |number| match (self.redis_buckets.get(number as usize), number) {
             (Some(name), _) => name.clone(),
@@ -405,9 +405,8 @@ impl NodeConfig {
         Member::new(&self.name, address, zone, self.weight.unwrap_or(1))
     }
 
-    /// Returns the address of this node if `members` lists it. `advertise` comes first. Then comes
-    /// `listen`, if it differs from the listed address only in its port. Otherwise the listed
-    /// address counts.
+    /// Returns the address that others use for this node, given its entry in `members`: `advertise` if
+    /// set, else `listen` if it has the same IP address as the entry, else the entry's address.
     fn address_of(&self, listed: &MemberConfig) -> String {
         let parse = |address: &str| address.parse::<SocketAddr>().ok();
         let (own, list) = (parse(&self.listen), parse(&listed.address));
@@ -418,7 +417,7 @@ impl NodeConfig {
         self.advertise.as_ref().unwrap_or(other).clone()
     }
 
-    /// Checks a node without a list of members. It needs an address that other nodes can use.
+    /// Checks a configuration without `members`: it needs an address that other nodes can use.
     fn check_alone(&self, problems: &mut Vec<String>) {
         let listen = self.listen.parse::<SocketAddr>();
         let everywhere = listen.is_ok_and(|address| address.ip().is_unspecified());
@@ -479,7 +478,7 @@ impl NodeConfig {
         }
     }
 
-    /// The durability setting in the store's form.
+    /// Converts the durability setting to the store's type.
     #[must_use]
     pub const fn store_durability(&self) -> Durability {
         match (self.durability, self.interval_ms) {

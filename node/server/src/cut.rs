@@ -25,17 +25,17 @@ use quinn::{
 
 use crate::config::NodeConfig;
 
-/// How long a node caches the file. After this time, a change of the file applies on all nodes, even on
-/// those that were paused.
+/// How long a node caches the cut file. After this time, a change of the file applies on all nodes,
+/// even on nodes that were paused.
 pub const READING_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// The groups of nodes that reach only each other. Each line of the file lists the addresses of one
-/// group.
+/// The sides of a simulated network partition: groups of nodes that reach only each other. Each line of
+/// the cut file lists the addresses of one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sides(pub Vec<Vec<SocketAddr>>);
 
 impl Sides {
-    /// Reads the file. Without one, the network is whole and there are no sides.
+    /// Reads the cut file. If it does not exist, there are no sides, and all nodes reach each other.
     pub fn read(file: &Path) -> io::Result<Self> {
         let text = match fs::read_to_string(file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
@@ -62,17 +62,17 @@ impl fmt::Display for Sides {
     }
 }
 
-/// One node's view of the file.
+/// One node's cached copy of the cut file, which describes a simulated network partition.
 #[derive(Debug)]
 pub(super) struct Cut {
     file: PathBuf,
     me: SocketAddr,
-    /// The sides, and when the file has to be read again.
+    /// The groups of nodes as last read, and when the cut file has to be read again.
     reading: Mutex<(Sides, Instant)>,
 }
 
 impl Cut {
-    /// `None` for every node that does not belong to a dev cluster.
+    /// Returns the node's view of the cut file, or `None` if `dev_cut_file` is not configured.
     pub(super) fn of(config: &NodeConfig) -> Option<Self> {
         Some(Self {
             file: config.dev_cut_file.clone()?,
@@ -81,7 +81,7 @@ impl Cut {
         })
     }
 
-    /// Whether packets to this address vanish.
+    /// Whether this node must drop packets to this address, because it is on another side of the cut.
     pub(super) fn hides(&self, address: SocketAddr) -> bool {
         let mut reading = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
         let (sides, due) = &mut *reading;
@@ -100,13 +100,13 @@ impl Cut {
         sides.separate(self.me, address)
     }
 
-    /// Wraps the node's socket.
+    /// Wraps the node's UDP socket in a socket that drops packets to the other sides of the cut.
     pub(super) fn around(self, socket: Arc<dyn AsyncUdpSocket>) -> Arc<dyn AsyncUdpSocket> {
         Arc::new(CutSocket { socket, cut: self })
     }
 }
 
-/// A socket that drops packets for other sides, and reports them as sent.
+/// A socket that drops packets to the other sides of the network cut, and reports them as sent.
 #[derive(Debug)]
 struct CutSocket {
     socket: Arc<dyn AsyncUdpSocket>,

@@ -62,7 +62,7 @@ pub enum ServeError {
     /// The data directory does not belong to this node.
     #[error("{}: {source}", dir.display())]
     Identity {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
         /// The error.
         source: IdentityError,
@@ -75,7 +75,7 @@ pub enum ServeError {
         differences.join(", ")
     )]
     OtherRing {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
         /// The differences.
         differences: Vec<String>,
@@ -87,7 +87,7 @@ pub enum ServeError {
         dir.display()
     )]
     Store {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
         /// The error.
         reason: String,
@@ -99,7 +99,7 @@ pub enum ServeError {
         dir.display()
     )]
     NoCluster {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
     },
     /// The data directory of a member is empty, and no other member knows the cluster.
@@ -113,7 +113,7 @@ pub enum ServeError {
         record.display()
     )]
     NoData {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
         /// The file that records that the node is a member.
         record: PathBuf,
@@ -134,7 +134,7 @@ pub enum ServeError {
     Bind {
         /// The address.
         address: String,
-        /// The setting that contains it.
+        /// The name of the setting that contains the address.
         key: &'static str,
         /// The error.
         source: io::Error,
@@ -166,7 +166,7 @@ impl ServeError {
         }
     }
 
-    /// A configuration that cannot be used, for one reason.
+    /// Creates the error for a configuration with a single problem.
     pub(super) fn config(error: &dyn std::fmt::Display) -> Self {
         Problems(vec![error.to_string()]).into()
     }

@@ -24,7 +24,7 @@ const CLUSTER_KEY_BYTES: usize = 32;
 /// Why a configuration file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("cannot read {}: {source}", path.display())]
     Read {
         /// The file.
@@ -42,7 +42,7 @@ pub enum LoadError {
     },
 }
 
-/// Reads a configuration file. Does not validate it, because flags may still change it.
+/// Reads a configuration file. Does not validate it, because command-line flags may still change it.
 pub fn load_config(path: &Path) -> Result<NodeConfig, LoadError> {
     let text = fs::read_to_string(path).map_err(|source| LoadError::Read {
         path: path.to_owned(),
@@ -72,7 +72,7 @@ pub(super) fn credentials(config: &NodeConfig) -> Result<Credentials, ServeError
     Ok(credentials)
 }
 
-/// Loads the certificate for Redis clients.
+/// Loads the TLS certificate that the node shows to Redis clients.
 pub(super) fn redis_tls(config: &NodeConfig) -> Result<TlsAcceptor, ServeError> {
     let (cert, key) = match &config.redis_tls {
         Some(other) => (&other.cert, &other.key),
@@ -116,8 +116,8 @@ fn refuse_open(path: &Path) -> Result<(), ServeError> {
     }
 }
 
-/// The transport's keys. They are kept across restarts, so that peers and clients notice a restart
-/// at once.
+/// Returns the keys of the QUIC endpoint. They stay the same across restarts, so that peers and clients
+/// accept the stateless resets of a restarted node, and notice the restart at once.
 pub(super) fn endpoint_keys(path: &Path) -> Result<EndpointKeys, ServeError> {
     let io = |source| ServeError::io(path, source);
     match fs::read(path) {

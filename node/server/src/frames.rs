@@ -9,12 +9,12 @@ use quorate_wire::{
     HelloReply, Response, decode_body, frame, frame::kind,
 };
 
-/// The maximum time for a handshake, and for the hello.
+/// The maximum time for a TLS handshake, and for the exchange of hello frames after it.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of chunks read from a stream at once. Each is about a packet.
 const CHUNKS_MAX: usize = 64;
 
-/// Converts a close code to the transport's type.
+/// Converts a connection's close code to QUIC's integer type.
 pub(super) fn code(code: u32) -> VarInt {
     VarInt::from_u32(code)
 }
@@ -47,7 +47,7 @@ pub(super) enum HandshakeError {
     Refused(String),
 }
 
-/// The receiving half of a lane.
+/// Reads frames from the receiving half of a QUIC stream.
 pub(super) struct Frames {
     stream: RecvStream,
     reader: FrameReader,
@@ -127,8 +127,8 @@ impl Frames {
         }
     }
 
-    /// Answers the hello of the connecting side, and returns it. If the two do not agree, tells the
-    /// other side why.
+    /// Answers the hello of the connecting side, and returns that hello. If the two sides are
+    /// incompatible, tells the other side why.
     pub(super) async fn receive_hello(
         &mut self,
         send: &mut SendStream,

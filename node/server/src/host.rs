@@ -1,9 +1,10 @@
 //! Drives the node: passes it every input, and carries out its outputs.
 //!
 //! Everything runs on one thread, so the node needs no queue in front of it. A task that has read a
-//! chunk from a connection passes all its frames to the node at once. The node's answers and
-//! messages are encoded directly into the buffers of lanes, and one writer per lane sends each
-//! buffer as a whole. The lock is hardly ever contended, and never held across an `await`.
+//! chunk from a connection passes all its frames to the node at once. The node's answers and messages
+//! are encoded directly into lanes (the send buffers of QUIC streams), and one writer per lane sends
+//! each buffer as a whole. The lock around the node is hardly ever contended, and never held across an
+//! `await`.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -50,10 +51,10 @@ use super::{
     store_thread::Store,
 };
 
-/// The maximum number of groups of completions processed at once.
+/// The maximum number of batches of store completions that the host passes to the node at once.
 const GROUPS_MAX: usize = 16;
 
-/// The node, and everything that its outputs need.
+/// The node's state machine, with the store, peer links and clock that carry out its outputs.
 pub(super) struct Host {
     inner: Mutex<HostState>,
     /// Notified when the node's next timeout has become earlier.
@@ -80,7 +81,7 @@ struct HostState {
     node: Node,
     store: Store,
     links: BTreeMap<NodeId, Arc<Link>>,
-    /// Pages of the store that the node wants to read.
+    /// The store's scan commands that wait to run. Each reads one page for the node.
     scans: VecDeque<Command>,
     waiting: FxHashMap<u64, OpenRequest>,
     next_request: u64,
@@ -90,7 +91,7 @@ struct HostState {
 }
 
 impl HostState {
-    /// Starts a request, and returns its id.
+    /// Passes a request to the node, remembers who gets the answer, and returns the request's id.
     fn begin(&mut self, now: Moment, asker: Recipient, from: &Principal, request: Request) -> u64 {
         self.next_request += 1;
         let id = self.next_request;
@@ -115,12 +116,12 @@ enum Recipient {
         frame: u64,
     },
     Task(oneshot::Sender<Response>),
-    /// The request was cancelled.
+    /// The request was cancelled, so nobody gets the answer.
     Nobody,
 }
 
 impl Recipient {
-    /// Returns true if the request arrived on the lane `of`, with one of these frame ids.
+    /// Returns true if the request arrived on the client stream `of`, with a frame id in `frames`.
     fn is_among(&self, of: &Arc<Lane>, frames: &BTreeMap<u64, usize>) -> bool {
         match self {
             Self::Lane { lane, frame } => Arc::ptr_eq(lane, of) && frames.contains_key(frame),
@@ -129,7 +130,7 @@ impl Recipient {
     }
 }
 
-/// The answer to a request of a task. Dropping it cancels the request.
+/// The future answer to a request from an HTTP or Redis task. Dropping it cancels the request.
 pub(super) struct PendingResponse {
     host: Arc<Host>,
     id: u64,
@@ -165,11 +166,11 @@ pub(super) struct HostParts {
     pub(super) disk: DiskSpace,
 }
 
-/// What is needed to make links to other nodes.
+/// The credentials and hello with which this node opens links (outgoing connections) to peers.
 pub(super) struct Dialler {
     pub(super) credentials: Mutex<Arc<Credentials>>,
     pub(super) hello: Hello,
-    /// New links go to the task that runs them.
+    /// Sends each new peer link to the task that keeps the links connected.
     pub(super) links: mpsc::UnboundedSender<Arc<Link>>,
 }
 
@@ -239,7 +240,7 @@ impl Host {
         self.inner.lock().expect("a panic ends the process")
     }
 
-    /// Passes on the requests of one client, in the order of their arrival.
+    /// Passes the requests of one client to the node, in the order of their arrival.
     pub(super) fn requests(&self, frames: &mut Vec<Frame>, lane: &Arc<Lane>, from: &Principal) {
         let mut inner = self.inner();
         let now = self.clock.now();
@@ -271,7 +272,7 @@ impl Host {
         self.finish_input(&mut inner);
     }
 
-    /// Passes on a request that did not come over a lane, for example one from HTTP.
+    /// Passes the node a request that did not come over QUIC, for example an HTTP request.
     pub(super) fn ask(self: &Arc<Self>, request: Request, from: &Principal) -> PendingResponse {
         let (sender, answer) = oneshot::channel();
         let mut inner = self.inner();
@@ -297,7 +298,7 @@ impl Host {
         self.finish_input(&mut inner);
     }
 
-    /// Passes on the messages of one peer.
+    /// Passes the messages of one peer to the node.
     pub(super) fn messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
         let mut inner = self.inner();
         let now = self.clock.now();
@@ -423,7 +424,7 @@ impl Host {
         }
     }
 
-    /// Makes a link to a member, unless there is one to its current address.
+    /// Creates a link (an outgoing connection) to a member, unless a link to its current address exists.
     fn meet(&self, inner: &mut HostState, member: &Member) {
         let known = inner.links.get(&member.id);
         if known.is_some_and(|link| link.leads_to_member(member)) {
@@ -462,7 +463,7 @@ impl Host {
         self.dialler.credentials().expiry()
     }
 
-    /// The link to a node.
+    /// Returns the outgoing connection to a peer.
     pub(super) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.inner().links.get(&node).cloned()
     }
@@ -475,7 +476,7 @@ impl Host {
         welcome
     }
 
-    /// Passes on a list of members and their addresses, received from another member.
+    /// Passes the node a list of members and their addresses, received from another member.
     pub(super) fn receive_members(&self, members: &[u8]) {
         let mut inner = self.inner();
         inner.node.handle_members(self.clock.now(), members);
@@ -528,8 +529,8 @@ impl Host {
         }
     }
 
-    /// Submits the node's writes to the store, once every task that has input has had its turn. So
-    /// the requests of all connections share a sync, and copies leave for the other replicas first.
+    /// Submits the node's writes to the store, once every task that has input has had its turn. So the
+    /// requests of all connections share a disk sync, and the messages to other replicas leave first.
     pub(super) async fn run_writes(&self) {
         loop {
             self.writes.notified().await;
@@ -538,8 +539,8 @@ impl Host {
         }
     }
 
-    /// Reads the pages that the node asks for. The node handles other inputs between two pages:
-    /// otherwise a listing that finds few keys would stop everything else for minutes.
+    /// Reads the pages of the store that the node asks for. The node handles other inputs between two
+    /// pages: otherwise a listing that finds few keys would stop everything else for minutes.
     pub(super) async fn run_scans(&self) {
         loop {
             while self.scan() {
@@ -549,7 +550,7 @@ impl Host {
         }
     }
 
-    /// Reads one page. False if there is none to read.
+    /// Runs one waiting scan of the store for the node. Returns false if no scan waits.
     fn scan(&self) -> bool {
         let mut inner = self.inner();
         let Some(scan) = inner.scans.pop_front() else {
@@ -618,7 +619,7 @@ impl Host {
         self.finish_input(&mut inner);
     }
 
-    /// The cluster's time in unix milliseconds. None until a majority has confirmed it.
+    /// The cluster's time in Unix milliseconds. `None` until a majority of the members has confirmed it.
     pub(super) fn time_ms(&self) -> Option<u64> {
         let inner = self.inner();
         inner.node.view().time_ms(self.clock.now())

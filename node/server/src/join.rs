@@ -1,7 +1,7 @@
 //! Joins a cluster by asking one of its members, and answers other nodes that ask.
 //!
-//! Each request has its own connection, and uses the first stream after the hello. The node decides
-//! whether a member may join; `boot` handles the answer.
+//! Each request has its own connection, and uses the first stream after the hello. The asked node
+//! decides whether the new node may join; on the new node, `boot` handles the answer.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,10 +33,10 @@ use super::{
 /// How long a joining node looks for a member that answers.
 const ASK_MAX: Duration = Duration::from_secs(15);
 const ASK_EVERY: Duration = Duration::from_millis(500);
-/// How often a node without a place in the ring checks that the cluster knows it.
+/// How often a node that waits for a place in the ring checks that the cluster still knows it.
 const REMIND_EVERY: Duration = Duration::from_secs(10);
 
-/// What a node needs to ask for admission.
+/// Asks the members of a cluster to admit this node.
 pub(super) struct Joiner {
     pub(super) credentials: Arc<Credentials>,
     pub(super) me: Member,
@@ -69,8 +69,9 @@ enum AskError {
 }
 
 impl AskError {
-    /// Returns true if another attempt is pointless. If this node was a `member` before, a conflict is
-    /// not final: the cluster may still take it for its previous process, at another address.
+    /// Returns true if another attempt to join is pointless. If this node was a `member` before, a
+    /// conflict is not final: the cluster may still believe that the node's previous process runs at
+    /// another address.
     fn is_final(&self, member: bool) -> bool {
         match self {
             Self::Refused(error) if error.code == ErrorCode::Conflict => !member,
@@ -124,8 +125,8 @@ impl Joiner {
                     match self.ask(address).await {
                         Ok(welcome) => return Ok(welcome),
                         Err(error) => {
-                            // Log this only in the first round. The error contains the last
-                            // answers.
+                            // Log failures only in the first pass over the members. The returned error
+                            // contains the last answers.
                             if !told {
                                 tracing::warn!(%address, %error, "cannot join through this member");
                             }
@@ -154,7 +155,7 @@ impl Joiner {
     }
 
     async fn converse(&self, address: &str) -> Result<Welcome, AskError> {
-        // This connection has a socket of its own, which would get around a cut.
+        // This connection has its own socket, so it must obey a simulated network cut (`dev cut`) itself.
         if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
             && cut.hides(address)
         {
@@ -180,7 +181,7 @@ impl Joiner {
         }
     }
 
-    /// Asks a member again from time to time, in three cases:
+    /// Repeats the join request to a member from time to time, in three cases:
     ///
     /// - The node waits for its place in the ring. The member that it asked first may have failed
     ///   before it informed the others.
@@ -207,7 +208,7 @@ impl Joiner {
     }
 }
 
-/// Answers a node that wants to join. `name` is the one in its certificate.
+/// Answers a node that wants to join. `name` is the node name in that node's certificate.
 pub(super) async fn answer(
     host: &Host,
     name: &str,

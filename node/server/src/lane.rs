@@ -36,7 +36,7 @@ struct LaneState {
 /// Why a frame was refused.
 #[derive(Debug)]
 pub(super) enum PushError {
-    /// There is no stream.
+    /// No QUIC stream is attached to the buffer.
     Closed,
     /// The buffer is full.
     Full,
@@ -45,7 +45,7 @@ pub(super) enum PushError {
 }
 
 impl Lane {
-    /// Creates a lane without a stream.
+    /// Creates a send buffer that is not attached to a QUIC stream yet.
     pub(super) fn new(bytes_max: usize) -> Self {
         Self {
             state: Mutex::default(),
@@ -60,7 +60,7 @@ impl Lane {
         self.state.lock().expect("a panic ends the process")
     }
 
-    /// Appends what `encode` writes, and wakes the writer.
+    /// Appends the frames that `encode` writes to the send buffer, and wakes the writer task.
     pub(super) fn push(
         &self,
         encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
@@ -90,7 +90,7 @@ impl Lane {
         state.buffer.len() + state.taken
     }
 
-    /// Waits until at most `bytes` are waiting, or the lane is closed.
+    /// Waits until at most `bytes` are waiting to be sent, or the buffer is closed.
     pub(super) async fn wait_for_backlog(&self, bytes: usize) {
         loop {
             let emptied = self.emptied.notified();
@@ -104,7 +104,7 @@ impl Lane {
         }
     }
 
-    /// Writes to `stream` until that fails. There must be only one writer at a time.
+    /// Writes the buffered frames to `stream` until a write fails. Only one writer may run at a time.
     pub(super) async fn write_to(&self, stream: &mut SendStream) -> WriteError {
         self.state().open = true;
         loop {
@@ -122,23 +122,23 @@ impl Lane {
         }
     }
 
-    /// Discards what is waiting, and refuses further frames until there is a stream again.
+    /// Discards the buffered frames, and refuses further frames until there is a stream again.
     pub(super) fn close(&self) {
         *self.state() = LaneState::default();
         self.emptied.notify_waiters();
     }
 
-    /// Requests that the connection be closed, because the other side does not keep up.
+    /// Tells the connection's task to close the connection, because the other side reads too slowly.
     pub(super) fn give_up(&self) {
         self.given_up.cancel();
     }
 
-    /// Waits for [`give_up`](Self::give_up).
+    /// Waits until [`give_up`](Self::give_up) asks for the connection to be closed.
     pub(super) async fn given_up(&self) {
         self.given_up.cancelled().await;
     }
 
-    /// Accepts frames before the writer has started.
+    /// Makes the buffer accept frames, even before the writer task has started.
     pub(super) fn open(&self) {
         self.state().open = true;
     }

@@ -1,10 +1,10 @@
 //! The server: connects the node to sockets, files, clocks, threads and signals.
 //!
 //! The server decides nothing about the protocols. It passes inputs to the
-//! [`Node`](quorate_core::node::Node), a state machine, and carries out its outputs. One thread
-//! runs the network and the node, so a request passes no queue between its packet and that of its
-//! answer. A second thread runs the store, whose commits block. So two processors are busy, and no
-//! request waits for a lock.
+//! [`Node`](quorate_core::node::Node), a state machine, and carries out its outputs. One thread runs
+//! the network and the node, so no queue lies between a request's packet and its answer's packet. A
+//! second thread runs the store, whose commits block. So two processors are busy, and no request waits
+//! for a lock.
 //!
 //! | task | its end means |
 //! |---|---|
@@ -13,7 +13,7 @@
 //! | completions | the store's thread has ended |
 //! | the store's thread | the node is stopping, or its disk failed: exit 1 |
 //!
-//! A panic in any of them ends the process.
+//! A panic in any of these tasks ends the process.
 #![expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -99,7 +99,7 @@ const LOG: &str = "info,fjall=warn,lsm_tree=warn";
 const LOG_VERBOSE: &str = "info,fjall=warn,lsm_tree=warn,quorate_server=debug,quorate_client=debug";
 /// How long a graceful stop waits for requests in progress.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a graceful stop waits for peers and clients to receive the close.
+/// How long a graceful stop waits for peers and clients to learn that their connections are closed.
 const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
 const SURROUNDINGS_EVERY: Duration = Duration::from_secs(2);
 
@@ -120,12 +120,12 @@ pub struct Stop {
 }
 
 impl Stop {
-    /// Finishes the requests in progress, then stops.
+    /// Makes the node finish the requests in progress, and then stop.
     pub fn gently(&self) {
         self.gently.cancel();
     }
 
-    /// Stops at once.
+    /// Makes the node stop at once.
     pub fn now(&self) {
         self.gently.cancel();
         self.now.cancel();
@@ -139,7 +139,7 @@ pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeErro
     run(config, &Stop::default(), ProcessUse::Own)
 }
 
-/// Runs a node within a process that also does other things, until `stop` is used.
+/// Runs a node within a process that also does other things, until the caller triggers `stop`.
 pub fn serve_within(config: &NodeConfig, stop: &Stop) -> Result<ExitReason, ServeError> {
     run(config, stop, ProcessUse::Shared)
 }
@@ -165,7 +165,7 @@ fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReas
     let reason = runtime.block_on(Box::pin(live(
         config, booted, sockets, clock, stop, process,
     )))?;
-    // This ends the connections that did not end by themselves.
+    // Shutting down the runtime ends the connections that are still open.
     runtime.shutdown_timeout(GOODBYE_TIMEOUT);
     tracing::info!(?reason, "stopped");
     Ok(reason)
@@ -267,7 +267,7 @@ async fn live(
     let _ = timeout(GOODBYE_TIMEOUT, endpoint.wait_idle()).await;
     ended.cancel();
     host.close_store();
-    // The completions end once the thread has flushed and dropped its end of the channel.
+    // The completions task ends once the store's thread has flushed and dropped its end of the channel.
     let _ = completing.await;
     let flushed = thread.join().expect("a panic ends the process");
     let flush_failure = || flushed.err().map(|error| error.to_string());
@@ -359,8 +359,8 @@ fn assemble(
 }
 
 impl Server {
-    /// Starts every task. Returns the handles of the completions task and the store's thread, which
-    /// must end last.
+    /// Starts every task. Returns the handles of the store's thread and of the task that receives its
+    /// completions; these two must end last.
     fn spawn(self, tasks: &TaskTracker, ended: &CancellationToken) -> (JoinHandle<()>, StoreJoin) {
         let host = self.host;
         let running = run_links(
@@ -414,7 +414,7 @@ impl Server {
     }
 }
 
-/// Runs every link until another one replaces it, or the node stops.
+/// Keeps every link to a peer connected, until a newer link replaces it or the node stops.
 async fn run_links(
     mut links: mpsc::UnboundedReceiver<Arc<Link>>,
     endpoint: Endpoint,
@@ -435,7 +435,7 @@ async fn run_links(
     }
 }
 
-/// Waits for a stop, then for the requests in progress.
+/// Waits until the node is told to stop, then until the requests in progress are answered.
 async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
     // Biased: a failed store stops the node at once.
     tokio::select! {

@@ -1,4 +1,4 @@
-//! A link: the outgoing connection to one peer, with one lane per class of messages.
+//! A link: the outgoing connection to one peer, with a lane (a send buffer) per class of messages.
 //!
 //! A link reconnects for as long as it exists. It only sends; the peer has its own link back to
 //! this node. Without a connection, messages are dropped: the protocols tolerate any loss, and old
@@ -30,13 +30,13 @@ use super::{
     metrics::Metrics,
 };
 
-/// The buffer for control messages, which are small and few.
+/// The size of the send buffer for control messages, which are small and few.
 const CONTROL_BYTES_MAX: usize = 4 << 20;
-/// The buffer for requests. If a slow peer fills it, requests use other replicas.
+/// The size of the send buffer for requests. If a slow peer fills it, requests use other replicas.
 const DATA_BYTES_MAX: usize = 32 << 20;
-/// The buffer for background copies.
+/// The size of the send buffer for records that background work copies to the peer.
 const BULK_BYTES_MAX: usize = 16 << 20;
-/// A data message larger than this uses the bulk lane, so that small ones need not wait behind it.
+/// A larger data message uses the bulk stream, so that small messages need not wait behind it.
 const LARGE_BYTES: usize = 128 << 10;
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -97,7 +97,7 @@ impl Link {
         }
     }
 
-    /// Whether this link leads to the current address of that member.
+    /// Whether this link leads to the current address of `member`.
     pub(super) fn leads_to_member(&self, member: &Member) -> bool {
         self.name == member.name && self.address == member.address
     }
@@ -127,12 +127,12 @@ impl Link {
         self.replaced.cancelled().await;
     }
 
-    /// Whether this link leads to the node with that name.
+    /// Whether this link leads to the node called `name`.
     pub(super) fn leads_to(&self, name: &str) -> bool {
         self.name == name
     }
 
-    /// Sends a message. If that is not possible, drops and counts it.
+    /// Sends a message to the peer. If that is not possible, drops the message and counts the drop.
     pub(super) fn send(&self, class: Class, message: &Message, metrics: &Metrics) {
         let (lane, name) = match class {
             Class::Gossip => return self.send_gossip(message, metrics),
@@ -166,8 +166,8 @@ impl Link {
         }
     }
 
-    /// Sends gossip as a datagram; if the queue is full, the oldest datagrams are dropped. A
-    /// message that is too large for a datagram uses the control lane.
+    /// Sends gossip as a datagram; if the queue is full, QUIC drops the oldest datagrams. A message
+    /// that is too large for a datagram uses the control stream.
     fn send_gossip(&self, message: &Message, metrics: &Metrics) {
         if let Message::Gossip(gossip) = message {
             metrics.gossip.sent(&gossip.kind);
@@ -209,7 +209,7 @@ impl Link {
         Some((self.name.clone(), rtt))
     }
 
-    /// The peer's name and the reason, if the last attempt to connect failed.
+    /// The peer's name and the error, if the last attempt to connect failed.
     pub(super) fn failure(&self) -> Option<(String, String)> {
         let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
         Some((self.name.clone(), failure.clone()?))
@@ -224,7 +224,7 @@ impl Link {
         self.back.notify_one();
     }
 
-    /// Keeps the link connected. Never returns; drop it when the node stops.
+    /// Keeps the link connected. Never returns; drop the future when the node stops.
     pub(super) async fn run(&self, endpoint: Endpoint) {
         let mut backoff = BACKOFF_FIRST;
         let mut told = false;
@@ -281,7 +281,7 @@ impl Link {
             .unwrap_or(Err(DialError::Silent))
     }
 
-    /// Writes the lanes until the connection ends. Returns why it ended.
+    /// Sends the link's buffered messages to the peer until the connection ends. Returns why it ended.
     async fn serve(
         &self,
         connection: Connection,
@@ -327,7 +327,7 @@ impl Link {
     }
 }
 
-/// A factor from 0.5 to 1.5, so that nodes that lost each other do not reconnect simultaneously.
+/// A jitter factor from 0.5 to 1.5, so that nodes that lost each other do not reconnect simultaneously.
 fn spread(now: Instant) -> f64 {
     let noise = xxhash_rust::xxh3::xxh3_64(format!("{now:?}").as_bytes()) % 1_000;
     #[expect(clippy::cast_precision_loss, reason = "below a thousand")]

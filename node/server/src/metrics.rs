@@ -134,7 +134,7 @@ struct Series {
     duration: Histogram,
 }
 
-/// All series of one node.
+/// All Prometheus time series of one node.
 #[derive(Debug)]
 pub(super) struct Metrics {
     registry: Registry,
@@ -182,19 +182,19 @@ pub(super) struct Snapshot {
     pub(super) uptime: Duration,
     pub(super) disk_bytes: u64,
     pub(super) disk_free: u64,
-    /// The share of time for background work, in thousandths.
+    /// The share of the node's time that background work may use, in thousandths.
     pub(super) share: u32,
     /// The number of damaged records that have been repaired.
     pub(super) mended: u64,
     /// The time that each background job has used.
     pub(super) spent: Vec<(&'static str, Duration)>,
-    /// Tombstones found by the last scan, and GC candidates that are waiting.
+    /// The number of tombstones that the last scan found, and of those waiting for garbage collection.
     pub(super) tombstones: (u64, usize),
     pub(super) hedging: Hedging,
 }
 
 fn latency() -> Histogram {
-    // 100 us to 13 s, doubling.
+    // Histogram buckets from 100 us to 13 s, doubling.
     Histogram::new(exponential_buckets(0.000_1, 2.0, 18))
 }
 
@@ -356,7 +356,7 @@ impl Metrics {
         self.connections.get_or_create(&[("role", role)]).inc_by(by);
     }
 
-    /// All metrics in the text format.
+    /// Returns all metrics in the text format of Prometheus.
     pub(super) fn encode(&self, now: &Snapshot) -> String {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.in_flight.set(gauge(now.in_flight));
@@ -384,7 +384,7 @@ impl Metrics {
     }
 }
 
-/// Requests by operation and outcome.
+/// Registers the request metrics for each pair of operation and outcome.
 fn requests(registry: &mut Registry) -> [[Series; OUTCOMES.len()]; OPS.len()] {
     let totals = Family::<RequestLabels, Counter>::default();
     let durations = Family::<RequestLabels, Histogram>::new_with_constructor(latency);

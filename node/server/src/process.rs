@@ -9,7 +9,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::error::ServeError;
 
-/// With fewer open files the store or the HTTP server would run out of them under load.
+/// The lowest acceptable limit of open files. Below it, the store or HTTP would run out under load.
 const FILES_MIN: u64 = 1_024;
 
 /// Ticks per second in `/proc/self/stat`. The kernel's interface fixes this value.

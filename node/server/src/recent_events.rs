@@ -4,8 +4,8 @@
 //! new entry replaces the old one, and `times` counts the repetitions. So one busy key does not
 //! displace everything else. Readers read the remaining entries at their own pace.
 //!
-//! The entries name keys, unlike the logs: their readers have a token with which they may list keys
-//! anyway. Events that happen with every request are left out; there are counters for them.
+//! Unlike the logs, the entries name keys: their readers have a bearer token with which they may list
+//! keys anyway. Events that happen with every request are left out; metrics count those.
 
 use std::{collections::VecDeque, sync::Mutex};
 
@@ -81,7 +81,7 @@ impl RecentEvents {
         self.newest.send_replace(number);
     }
 
-    /// All entries with a number above `after`.
+    /// Returns all events whose sequence number is above `after`.
     pub(super) fn since(&self, after: u64) -> Vec<RecentEvent> {
         let kept = self.kept.lock().expect("a panic ends the process");
         let late = kept.iter().filter(|entry| after < entry.number);

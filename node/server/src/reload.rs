@@ -22,10 +22,10 @@ use super::{
     token::Tokens,
 };
 
-/// What a reload reads, and what it updates.
+/// Reloads certificates and revoked tokens from the configuration file into the running server.
 pub(super) struct Reload {
     pub(super) file: PathBuf,
-    /// The node's name, whatever the file says now.
+    /// The node's name at its start. A reload ignores a changed name in the configuration file.
     pub(super) name: String,
     pub(super) host: Arc<Host>,
     pub(super) endpoint: Endpoint,
@@ -47,7 +47,7 @@ enum Unusable {
 }
 
 impl Reload {
-    /// Reloads at every SIGHUP, until the node stops.
+    /// Reloads certificates and revoked tokens at every SIGHUP, until the node stops.
     pub(super) async fn run(self, ended: CancellationToken) {
         let Ok(mut hangup) = signal(SignalKind::hangup()) else {
             tracing::warn!("SIGHUP cannot be watched: certificates are read at the start only");

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::metrics::Metrics;
 
-/// Reports one event. `name` translates the ids of nodes.
+/// Logs one event of the node, and counts it in the metrics. `name` turns a node's id into its name.
 pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::Minted { .. } => {
@@ -208,7 +208,7 @@ fn report_identity(event: &Event, metrics: &Metrics) {
     }
 }
 
-/// Reports garbage collection, and what blocks it.
+/// Logs and counts the events of garbage collection, including what blocks it.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the others are told above")]
 fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {

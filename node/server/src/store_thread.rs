@@ -1,7 +1,7 @@
 //! Runs the store: writes on a thread of its own, reads on the node's thread.
 //!
-//! A commit blocks for milliseconds, so it needs its own thread; a read does not. The channel for
-//! commands has no limit of its own: the node bounds what it has submitted.
+//! A commit blocks for milliseconds, so it needs its own thread; a read does not. The channel for store
+//! commands is unbounded, because the node itself limits how many it submits.
 
 use std::{
     io, mem,
@@ -17,7 +17,7 @@ use quorate_store::{
 };
 use tokio::sync::mpsc;
 
-/// The capacity of the channel for groups of completions.
+/// The capacity of the channel that carries batches of completions from the store's thread to the node.
 const COMPLETIONS_MAX: usize = 64;
 
 /// The node's access to the store.
@@ -28,7 +28,7 @@ pub(super) struct Store {
     reader: FjallReader,
 }
 
-/// Waits for the end of the thread, and returns the error of its last flush, if any.
+/// The join handle of the store's thread. Joining returns the error of the last flush, if any.
 pub(super) type StoreJoin = JoinHandle<Result<(), CommitError>>;
 
 /// The server's access to the store's thread.
@@ -38,7 +38,7 @@ pub(super) struct StoreThread {
     pub(super) thread: StoreJoin,
 }
 
-/// Starts the thread.
+/// Starts the store's thread.
 pub(super) fn start(
     engine: FjallEngine,
     durability: Durability,
@@ -52,7 +52,7 @@ pub(super) fn start(
         .name("store".to_owned())
         .spawn(move || {
             let mut worker = Worker::new(engine, durability);
-            // Without a receiver the process is ending, and only the last flush matters.
+            // If the completions have no receiver, the process is ending, and only the last flush matters.
             quorate_store::run(&mut worker, &received, |group| {
                 let _ = done.blocking_send(group);
             })
@@ -114,24 +114,24 @@ impl Store {
         !self.waiting.is_empty()
     }
 
-    /// Passes the waiting writes to the thread.
+    /// Passes the waiting writes to the store's thread.
     pub(super) fn submit(&mut self) {
         if let Some(commands) = &self.commands
             && self.has_waiting()
         {
-            // The thread only ends when the sender is dropped.
+            // Sending cannot fail: the store's thread ends only when this sender is dropped.
             let _ = commands.send(mem::take(&mut self.waiting));
         }
     }
 
-    /// Lets the thread flush and end.
+    /// Submits the waiting writes, and lets the store's thread flush and end.
     pub(super) fn close(&mut self) {
         self.submit();
         self.commands = None;
     }
 }
 
-/// The engine, with measurements of its syncs.
+/// A wrapper of the storage engine that measures the duration of its disk syncs.
 #[derive(Debug)]
 struct TimedEngine {
     engine: FjallEngine,

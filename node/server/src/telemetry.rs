@@ -44,11 +44,11 @@ static WRITER: OnceLock<SyncSender<LogItem>> = OnceLock::new();
 
 enum LogItem {
     Line(Vec<u8>),
-    /// Answered once all earlier lines have been written.
+    /// Asks the logging thread to reply once it has written all earlier lines.
     Flush(SyncSender<()>),
 }
 
-/// Passes each line to the thread that writes.
+/// Passes each log line to the thread that writes to standard error.
 struct LogQueue;
 
 impl io::Write for LogQueue {
@@ -65,7 +65,7 @@ impl io::Write for LogQueue {
     }
 }
 
-/// Limits warnings and errors. The engine, for example, logs every read of a damaged block.
+/// Rate-limits warnings and errors. The storage engine, for example, logs every read of a damaged block.
 #[derive(Default)]
 struct Repeats(Mutex<HashMap<Identifier, Period>>);
 
@@ -75,7 +75,7 @@ struct Period {
 }
 
 impl Period {
-    /// Counts a line. True if it may be written.
+    /// Counts a log line. Returns true if the line is within this period's limit.
     fn admits(&mut self, now: Instant) -> bool {
         if self.began + REPEATS_PERIOD <= now {
             LOST.fetch_add(self.lines.saturating_sub(REPEATS_MAX), Ordering::Relaxed);
@@ -149,13 +149,13 @@ fn write(entries: &Receiver<LogItem>, out: &mut impl io::Write) {
             LogItem::Line(_) => {
                 LOST.fetch_add(1, Ordering::Relaxed);
             }
-            // The receiver is gone if its timeout has passed.
+            // The receiver is gone if the caller of `flush` has timed out.
             LogItem::Flush(done) => drop(done.try_send(())),
         }
     }
 }
 
-/// Waits until all lines so far have been written, but no longer than the timeout.
+/// Waits until all log lines so far have been written, but no longer than `FLUSH_TIMEOUT`.
 pub fn flush() {
     let Some(writer) = WRITER.get() else {
         return;
@@ -186,7 +186,7 @@ pub(super) fn abort_on_panic() {
 mod tests {
     use super::*;
 
-    /// A writer that fails as often as it says, then stores what it gets.
+    /// A writer that fails the given number of times, and then stores the bytes that it gets.
     struct Broken(usize, Vec<u8>);
 
     impl io::Write for Broken {

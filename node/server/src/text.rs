@@ -6,8 +6,8 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytesize::ByteSize;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 
-/// The maximum length of a duration's text. humantime panics on some sums of exactly 2^64 seconds,
-/// and these take more characters to write.
+/// The maximum length of a duration's text. It keeps out the longer texts that add up to exactly 2^64
+/// seconds, on which `humantime` may panic.
 const DURATION_CHARS_MAX: usize = 20;
 /// The end of the year 9999 in Unix milliseconds. RFC 3339 cannot express later times.
 const RFC3339_MS_MAX: u64 = 253_402_300_799_999;
@@ -24,7 +24,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         Err(_) => humantime::parse_duration(text)
             .map_err(|_| format!("{text:?} is not a duration like 250ms, 5s, 2m, 1h or 7d"))?,
     };
-    // Rounding is no option: a time to live of 0 ms means that the value never expires.
+    // Refuse instead of rounding: a time to live rounded to 0 ms would mean that the value never expires.
     match u64::try_from(duration.as_millis()) {
         Ok(ms) if Duration::from_millis(ms) == duration => Ok(duration),
         Ok(_) => Err(format!("{text:?} is not a whole number of milliseconds")),

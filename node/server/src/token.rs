@@ -18,10 +18,10 @@ use super::{error::ServeError, files::cluster_key};
 
 /// The prefix of every token, so that people and secret scanners recognise it.
 const PREFIX: &str = "quorate1.";
-/// Derives the key that authenticates tokens. Every other purpose needs a different string.
+/// The string from which the MAC key of bearer tokens derives. No other key may use this string.
 const PURPOSE: &str = "quorate 2026 http token mac";
 const MAC_BYTES: usize = 32;
-/// The role, then the expiry in Unix seconds.
+/// The length of a token's header: the role, then the expiry in Unix seconds.
 const HEAD_BYTES: usize = 9;
 const TOKEN_CHARS_MAX: usize = 512;
 
@@ -50,12 +50,12 @@ pub enum BadToken {
 }
 
 impl TokenKey {
-    /// Derives the key from the cluster's secret.
+    /// Derives the MAC key of bearer tokens from the cluster's secret.
     pub(super) fn of(secret: &[u8; 32]) -> Self {
         Self(blake3::derive_key(PURPOSE, secret))
     }
 
-    /// Derives the key from the file with the cluster's secret.
+    /// Derives the MAC key of bearer tokens from the file with the cluster's secret.
     pub fn load(path: &Path) -> Result<Self, ServeError> {
         Ok(Self::of(&cluster_key(path)?))
     }
@@ -81,7 +81,7 @@ impl TokenKey {
         let body = bytes.len().checked_sub(MAC_BYTES);
         let (body, mac) = bytes.split_at(body.ok_or(BadToken::Foreign)?);
         let mac: [u8; MAC_BYTES] = mac.try_into().map_err(|_| BadToken::Foreign)?;
-        // Comparing hashes takes constant time.
+        // `blake3::Hash` compares in constant time, so timing does not reveal the MAC.
         if blake3::keyed_hash(&self.0, body) != blake3::Hash::from_bytes(mac) {
             return Err(BadToken::Foreign);
         }

@@ -52,7 +52,7 @@ pub(crate) struct Cli {
         value_delimiter = ','
     )]
     pub(crate) nodes: Vec<String>,
-    /// Send every request to that one node.
+    /// Send every request to a single node: the one in --node, else the first in the profile.
     #[arg(
         long,
         global = true,

@@ -16,13 +16,13 @@ use crate::{
     worker::{Durability, GROUP_BYTES_MAX, GROUP_COMMANDS_MAX, Worker},
 };
 
-/// The longest time between two syncs of the mark.
+/// The longest time between two syncs of the mark file, which holds the number of the last durable commit.
 const MARK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Executes commands until every sender is dropped, then makes everything durable.
 ///
-/// Commands arrive in lists: the thread wakes at the first message, and a command that came alone
-/// would get a sync of its own.
+/// Senders pass commands in lists: the thread wakes at the first message, so a command sent alone would
+/// get an fsync of its own.
 ///
 /// `sink` receives the completions of each group at once. After a failure, every further command
 /// completes as failed; the loop still runs until all senders are dropped, and then returns the
@@ -70,7 +70,7 @@ pub fn run<E: Engine>(
     }
 }
 
-/// How many of the waiting commands form the next group.
+/// Returns how many of the waiting commands go into the next group commit.
 fn group_len(waiting: &VecDeque<Command>) -> usize {
     let mut bytes = 0;
     let has_room = |command: &&Command| {

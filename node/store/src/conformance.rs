@@ -1,4 +1,4 @@
-//! Tests for every engine, run against each engine alone and against both at once.
+//! Tests that every engine must pass. They run on each engine, and also compare the two engines' results.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -264,7 +264,7 @@ fn a_worker_serves_a_group_of_commands(subject: &mut dyn Subject) {
     }
 }
 
-/// Fails every commit after the first `commits`.
+/// An engine wrapper that fails every commit after the first `commits`.
 struct Failing<'a> {
     engine: &'a mut dyn Subject,
     commits: usize,

@@ -28,7 +28,8 @@ use std::{
 pub const FORMAT: u32 = 1;
 
 const FORMAT_PREFIX: &str = "quorate store ";
-/// The marker of development builds. Their formats have the same version numbers, and other bytes.
+/// How the FORMAT file of development builds begins. Their formats reuse the version numbers of
+/// releases, but are incompatible.
 const DEVELOPMENT_PREFIX: &str = "quorate data ";
 
 /// Why a data directory cannot be used. Nothing in it was changed.
@@ -62,7 +63,7 @@ pub enum OpenError {
         /// The format that was found.
         found: u32,
     },
-    /// The directory has an engine, but its format cannot be read.
+    /// The directory has engine files, but no readable FORMAT file.
     #[error("{} is not a legible data directory: {reason}", dir.display())]
     Foreign {
         /// The directory.
@@ -100,7 +101,7 @@ impl Directory {
     /// Creates the directory if necessary, locks it, and checks its format.
     pub(super) fn open(path: &Path) -> Result<Self, OpenError> {
         let io = |error: io::Error| OpenError::io(path, &error);
-        // The first check comes before the lock file is created, so that a refusal changes nothing.
+        // Check the format before creating the lock file, so that a refused directory stays unchanged.
         has_format(path)?;
         fs::create_dir_all(path).map_err(io)?;
         let lock_path = path.join("lock");
@@ -146,7 +147,7 @@ impl Directory {
         &self.path
     }
 
-    /// Quarantines the engine's files, and returns their new path.
+    /// Moves the engine's files aside, to `engine.refused-N`, and returns their new path.
     pub(super) fn quarantine_engine(&self) -> io::Result<PathBuf> {
         let quarantined = self.unused("engine.refused-");
         fs::rename(self.engine(), &quarantined)?;

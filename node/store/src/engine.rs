@@ -9,7 +9,8 @@ use quorate_core::storage::{Table, Unreadable, Write};
 
 /// An ordered map of bytes per table.
 pub trait Engine {
-    /// Reads one key. An absent object in a [gap](quorate_core::storage::gap) is unreadable.
+    /// Reads one key. A missing record is reported as unreadable if it lies in a token range that the
+    /// store has lost (a [gap](quorate_core::storage::gap)).
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable>;
 
     /// Reads keys in ascending order. A scan stops before the first damaged item; it fails only if
@@ -29,9 +30,9 @@ pub trait Engine {
 /// When a commit has to be durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Persist {
-    /// Before `commit` returns.
+    /// The commit is durable before `commit` returns.
     Now,
-    /// At the next flush, or with the next commit that uses `Persist::Now`.
+    /// The commit becomes durable at the next flush, or with the next commit that uses `Persist::Now`.
     Later,
 }
 
@@ -77,7 +78,7 @@ pub struct Page {
 /// Why a commit failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommitError {
-    /// Refused before anything was written. Later commits may succeed.
+    /// The disk is full, and nothing was written. Later commits may succeed.
     #[error("the disk is full")]
     Full,
     /// The batch may or may not be on disk. The engine accepts no further commits.
@@ -85,14 +86,14 @@ pub enum CommitError {
     Failed(String),
 }
 
-/// What opening an engine found.
+/// The result of opening an engine: its last commit, and any loss or damage that was found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Opened {
     /// The number of the last commit.
     pub sequence: u64,
-    /// Acknowledged writes are lost. The node needs a new identity, and the data of its peers.
-    /// Reported at every start until [`AMNESIA_KEY`](quorate_core::storage::AMNESIA_KEY) is
-    /// deleted.
+    /// Set if acknowledged writes are lost. The node then needs a new identity, and the data of its
+    /// peers. Reported at every start until the node deletes
+    /// [`AMNESIA_KEY`](quorate_core::storage::AMNESIA_KEY).
     pub amnesia: Option<Amnesia>,
     /// The engine did not open. Its files were quarantined, and an empty engine was created.
     pub refused: Option<Refused>,
@@ -111,9 +112,9 @@ pub struct Amnesia {
 /// Describes an engine whose files did not open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// The directory that holds its files now.
+    /// The directory to which the engine's files were moved.
     pub moved_to: String,
-    /// Why it did not open.
+    /// Why the engine did not open.
     pub reason: String,
 }
 
@@ -122,6 +123,6 @@ pub struct Refused {
 pub struct Trimmed {
     /// The file that holds the part that was cut off.
     pub saved_as: String,
-    /// What is wrong with that part.
+    /// What was wrong with the end that was cut off.
     pub reason: String,
 }

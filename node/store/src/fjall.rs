@@ -53,12 +53,12 @@ use crate::{
     mark::{Mark, MarkContent},
 };
 
-/// How many damaged tables a start mends to read the node's own state.
+/// At most this many damaged SSTables are repaired at startup, in order to read the `Meta` table.
 const MENDINGS_MAX: usize = 16;
 
 /// An open engine, and its only writer.
 pub struct FjallEngine {
-    // The first field, so that the thread has ended when the engine is closed.
+    // Must be the first field, so that the maintenance thread has ended before the database is dropped.
     _keeper: KeeperThread,
     reader: FjallReader,
     writer: SharedWriter,
@@ -167,8 +167,8 @@ impl FjallEngine {
         self.reader.clone()
     }
 
-    /// Starts the keeper, and reads the node's own state. A `loss` is stored in the engine, so that
-    /// every start reports it until the node has dealt with it.
+    /// Starts the maintenance thread (keeper), and loads the `Meta` table. Stores `loss`, the reason for
+    /// a loss of data, so that every start reports it until the node has dealt with it.
     fn begin(writer: Writer, loss: Option<String>) -> Result<(Self, Option<Amnesia>), OpenError> {
         let (path, reader) = (writer.directory.engine(), writer.reader.clone());
         let writer = SharedWriter::new(writer);
@@ -210,7 +210,8 @@ impl FjallEngine {
     }
 
     /// Calls `write`, and repeats it while a failed compaction blocks the database. Before each
-    /// repetition, the keeper mends a damaged table or stops the writer for good.
+    /// repetition, waits for the maintenance thread to repair a damaged SSTable or stop the writer for
+    /// good.
     fn write(&self, write: impl Fn(&mut Writer) -> Result<(), Halt>) -> Result<(), CommitError> {
         loop {
             let outcome = write(&mut self.writer.lock());
@@ -353,7 +354,7 @@ fn try_start(
 struct Expected {
     /// The last commit in its journals, after their torn end was cut off.
     in_journals: Option<u64>,
-    /// Whether there was any commit.
+    /// Whether the data directory has ever had a commit.
     any: bool,
 }
 

@@ -30,22 +30,23 @@ const TRAILER: [u8; 4] = *b"FJL\x03";
 const TAG_START: u8 = 1;
 const TAG_ITEM: u8 = 2;
 const TAG_END: u8 = 3;
-/// Tag, kind, compression, keyspace, and the lengths of key, value and stored value.
+/// Size of a journal item's header: tag, kind, compression, keyspace, and the lengths of key, value and
+/// stored value.
 const ITEM_HEADER_BYTES: usize = 1 + 1 + 1 + 8 + 2 + 4 + 4;
 
-/// The keys with a meaning for the audit.
+/// The keys that the check of the journals looks for in each batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Keys<'a> {
     /// The key whose value is the number of the commit.
     pub(super) sequence: &'a [u8],
-    /// A batch that writes this key may skip numbers: it records a loss that is already known.
+    /// A batch that writes this key may skip commit numbers: it records a loss that is already known.
     pub(super) skip: &'a [u8],
 }
 
-/// The result of an audit.
+/// The result of checking the journals for lost commits.
 #[derive(Debug, Default)]
 pub(super) struct Audit {
-    /// Commits are missing in the middle, for this reason.
+    /// Set, with the reason, if commits are missing although later ones exist.
     pub(super) hole: Option<String>,
     /// The newest journal has to be cut here before the engine can open safely.
     pub(super) tail: Option<Tail>,

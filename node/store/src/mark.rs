@@ -29,7 +29,7 @@ const MAGIC: [u8; 8] = *b"QRMARK\0\x01";
 const SLOT_BYTES: u64 = 4096;
 const RECORD_BYTES: usize = 20;
 
-/// An open mark.
+/// The open mark file, which stores the number of the last durable commit.
 #[derive(Debug)]
 pub(super) struct Mark {
     file: File,
@@ -37,17 +37,17 @@ pub(super) struct Mark {
     dirty: bool,
 }
 
-/// The content of an existing mark.
+/// What was read from an existing mark file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MarkContent {
     /// The last commit known to have been durable.
     Sequence(u64),
-    /// Neither slot can be read.
+    /// Neither of the file's two copies of the commit number can be read.
     Damaged,
 }
 
 impl Mark {
-    /// Creates a mark at zero. Its content is durable, its directory entry is not.
+    /// Creates a mark file with commit number zero. Syncs the file, but not its directory entry.
     pub(super) fn create(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new()
             .read(true)
@@ -68,12 +68,13 @@ impl Mark {
         Ok(mark)
     }
 
-    /// Opens an existing mark.
+    /// Opens an existing mark file, and reads the commit number in it.
     pub(super) fn open(path: &Path) -> io::Result<(Self, MarkContent)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let slots = [read(&file, 0), read(&file, 1)];
         let found = slots.iter().flatten().max().copied();
-        // The next write must not overwrite the only intact record.
+        // Choose the slot for the next write, so that it does not overwrite the newest intact commit
+        // number.
         let slot = u64::from(slots[0].is_some() && slots[0] == found);
         let found = found.map_or(MarkContent::Damaged, MarkContent::Sequence);
         Ok((
@@ -86,7 +87,7 @@ impl Mark {
         ))
     }
 
-    /// Records a durable commit, without syncing the mark.
+    /// Writes the number of a durable commit to the mark file, without syncing the file.
     pub(super) fn write(&mut self, sequence: u64) -> io::Result<()> {
         let mut record = [0; RECORD_BYTES];
         record[..8].copy_from_slice(&MAGIC);
@@ -99,7 +100,7 @@ impl Mark {
         Ok(())
     }
 
-    /// Makes the record durable.
+    /// Syncs the mark file.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         if self.dirty {
             self.file.sync_data()?;

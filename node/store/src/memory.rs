@@ -54,7 +54,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// A value from the metadata of the saved directory.
+    /// Returns the value of `key` in this image's `Meta` table.
     pub fn meta(&self, key: &[u8]) -> Option<&Bytes> {
         self.meta.get(key)
     }
@@ -67,7 +67,7 @@ struct Undo {
     before: Option<Bytes>,
 }
 
-/// Faults that are armed and have not happened yet.
+/// Faults that the simulator has injected, and that have not taken effect yet.
 #[derive(Clone, Debug, Default)]
 struct Armed {
     sync_fails: bool,
@@ -177,7 +177,8 @@ impl MemoryEngine {
         self.image.clone()
     }
 
-    /// Replaces the directory with an old copy, including the mark. The engine must be reopened.
+    /// Replaces the simulated data directory with an old copy, including its record of the last durable
+    /// commit. The engine must be reopened.
     pub fn restore(&mut self, image: Image) {
         *self = Self {
             image,
@@ -253,8 +254,8 @@ impl MemoryEngine {
         true
     }
 
-    /// Loses the objects in a range of tokens and notes the gap, as the real engine does with a
-    /// damaged block.
+    /// Deletes the records in a range of tokens, and notes the range as lost in the `Meta` table, as the
+    /// real engine does with a damaged block.
     pub fn lose_block(&mut self, gap: Gap) {
         let is_lost = |key: &&Bytes| gap.overlaps(token_of(key), token_of(key));
         let lost = self.image.objects.keys().filter(is_lost).cloned();
@@ -265,7 +266,7 @@ impl MemoryEngine {
         self.sync();
     }
 
-    /// The gaps that are noted.
+    /// Returns the token ranges that the `Meta` table notes as lost.
     pub fn gaps(&self) -> impl Iterator<Item = Gap> {
         let from = self.image.meta.range(Bytes::from_static(GAP_PREFIX)..);
         from.map_while(|(key, _)| Gap::parse(key))

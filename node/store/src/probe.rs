@@ -1,6 +1,6 @@
 //! Measures how long this disk takes to make four kilobytes durable.
 //!
-//! All figures about durable writes depend on this one.
+//! Benchmark results for durable writes depend on this latency.
 #![expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,

@@ -16,26 +16,26 @@ use quorate_core::storage::{Command, Completion, Table, Ticket, Write};
 
 use crate::engine::{Bounds, CommitError, Engine, Persist};
 
-/// The maximum number of commands in a group.
+/// The maximum number of commands in one group commit.
 pub const GROUP_COMMANDS_MAX: usize = 256;
 
-/// A group accepts no further command once it has this many bytes. A larger group would only delay
+/// A group commit takes no further command once it has this many bytes. A larger group would only delay
 /// the commands at its front.
 pub const GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
-    /// After the sync. The default.
+    /// Writes are acknowledged after their fsync. The default.
     #[default]
     Sync,
-    /// At once. Commits are synced at this interval; a power cut may lose what was acknowledged
-    /// since the last sync.
+    /// Writes are acknowledged at once, and synced at this interval. A power cut may lose what was
+    /// acknowledged since the last sync.
     Interval {
         /// Milliseconds between syncs.
         ms: u64,
     },
-    /// At once. Commits are synced only at a clean stop.
+    /// Writes are acknowledged at once, and synced only at a clean stop.
     Memory,
 }
 
@@ -48,7 +48,7 @@ pub struct Worker<E> {
     batch: Vec<Write>,
 }
 
-/// A command whose writes are in the batch, and whose completion is still to be made.
+/// A command of the current group commit that has no `Completion` yet.
 enum Uncompleted {
     /// A write, with the range of its changes in the batch.
     Written(Ticket, Range<usize>),
@@ -87,7 +87,7 @@ impl<E: Engine> Worker<E> {
         self.durability
     }
 
-    /// The first failure, if there was one. A poisoned worker fails every command.
+    /// Returns the engine's first failure, if any. After a failure, the worker fails every command.
     pub fn poisoned(&self) -> Option<&str> {
         self.poisoned.as_deref()
     }
@@ -145,7 +145,7 @@ impl<E: Engine> Worker<E> {
         completions
     }
 
-    /// Executes a single read, outside of any group.
+    /// Executes a single read at once, outside of any group commit.
     pub fn read(&self, ticket: Ticket, table: Table, key: &Bytes) -> Completion {
         match &self.poisoned {
             Some(reason) => Completion::Failed {
@@ -159,8 +159,8 @@ impl<E: Engine> Worker<E> {
         }
     }
 
-    /// Makes every earlier commit durable. Call it between groups: at the interval of
-    /// [`Durability::Interval`], and otherwise from time to time, which also syncs the mark.
+    /// Makes every earlier commit durable, and syncs the mark file with the last commit's number. Call
+    /// it between group commits: at the interval of [`Durability::Interval`], or else from time to time.
     pub fn flush(&mut self) -> Result<(), CommitError> {
         if let Some(reason) = &self.poisoned {
             return Err(CommitError::Failed(reason.clone()));
@@ -172,9 +172,9 @@ impl<E: Engine> Worker<E> {
 
     /// Decides whether the batch is synced at once.
     ///
-    /// The node's own metadata and its hints are always synced, whatever the durability of objects.
-    /// If a power cut took back a lease, two incarnations of the node could create the same dot.
-    /// And a hint may be the only copy of a write.
+    /// The node's own metadata and its hints are always synced, whatever the durability of objects. If a
+    /// power cut undid a reservation of actor epochs, two processes of the node could create the same
+    /// dot. And a hint may be the only copy of a write.
     fn persist(&self) -> Persist {
         let own = || {
             self.batch

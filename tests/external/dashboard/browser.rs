@@ -105,7 +105,7 @@ impl Browser {
         serde_json::from_slice(&bytes).expect("chromium speaks JSON")
     }
 
-    /// Calls a method, and stores the events that arrive before the answer.
+    /// Calls a method of the `DevTools` protocol, and stores the events that arrive before the answer.
     pub(crate) fn call(&mut self, method: &str, params: Value) -> Value {
         self.number += 1;
         let mut message = json!({ "id": self.number, "method": method, "params": params });

@@ -29,7 +29,7 @@ const PREFIX: &str = "quorate-test-";
 /// A cluster of `n1`, `n2`, ... at 10.77.0.1, 10.77.0.2, ..., on a separate network.
 pub(crate) struct Lan {
     dir: TempDir,
-    /// The prefix of its namespaces.
+    /// The prefix of the names of the cluster's network namespaces.
     name: String,
     nodes: Vec<Child>,
 }
@@ -128,7 +128,7 @@ impl Lan {
         ended(&output)
     }
 
-    /// Like [`ask`](Self::ask), for a command that must succeed.
+    /// Runs a command through node `number`, checks that it succeeds, and returns its answer.
     pub(crate) fn ok(&self, number: usize, args: &[&str]) -> Value {
         let Ended { exit, json } = self.ask(number, args);
         assert_eq!(exit, 0, "{args:?} at n{number}: {json}");

@@ -17,8 +17,8 @@ const NEAR: [usize; 2] = [1, 2];
 const FAR: [usize; 3] = [3, 4, 5];
 const KEYS: usize = 30;
 
-/// Writes until it is acknowledged. After an unknown outcome, it retries with the same operation
-/// id. Returns the new context, and whether a fallback kept a hint.
+/// Repeats a put until it is acknowledged, with the same operation id after an unknown outcome.
+/// Returns the new context, and whether a fallback kept a hint.
 fn put(shell: &mut Dialogue, key: &str, value: &str, context: Option<&str>) -> (String, bool) {
     let seen = context.map_or_else(String::new, |context| format!(" --context {context}"));
     let line = format!("put default {key} {value} --timeout 1s{seen}");
@@ -47,9 +47,8 @@ fn values(answer: &Value) -> BTreeSet<String> {
     values.map(str::to_owned).collect()
 }
 
-/// Writes on one side of the split. Each key of the first family is written with the context from
-/// before the split, and again with the new context. Keys of a second family are written without a
-/// context. Returns how many of these writes counted a hint.
+/// Writes on one side of the split: each `seen` key with its context from before the split, and again
+/// with the new context; other keys without a context. Returns how many writes needed a hint.
 fn write_on(lan: &Lan, nodes: &[usize], side: &str, before: &BTreeMap<String, String>) -> usize {
     let mut shells: Vec<Dialogue> = nodes.iter().map(|number| lan.shell(*number)).collect();
     let mut hinted = 0;
@@ -64,8 +63,8 @@ fn write_on(lan: &Lan, nodes: &[usize], side: &str, before: &BTreeMap<String, St
     hinted
 }
 
-/// Both sides accept all writes. Afterwards, every node shows what either side has acknowledged,
-/// and nothing that was replaced.
+/// Both sides of a network split accept all writes. Afterwards, every node shows what either side has
+/// acknowledged, and nothing that was replaced.
 #[test]
 fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards() {
     let lan = Lan::of(5);
@@ -170,7 +169,7 @@ fn both_sides_of_a_cut_network_read_and_write() {
             old.insert(key, replicas);
         }
     }
-    // The small side has no replica of the first key.
+    // Choose the sides so that the smaller one has no replica of the first key.
     let far = &old["old0"][..];
     let near: Vec<usize> = (1..=5).filter(|node| !far.contains(node)).collect();
 
@@ -210,8 +209,8 @@ fn digest(lan: &Lan, by: usize) -> String {
     digest.to_owned()
 }
 
-/// The minority cannot commit a change, and says so, whether or not it already knows that it is the
-/// minority. After the network heals, its operator learns that the change of the majority has won.
+/// The minority cannot commit a ring change, and says so, whether or not it already knows that it is
+/// the minority. After the network heals, its operator learns that the majority's change has won.
 #[test]
 fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_is_told() {
     let lan = Lan::of(5);
@@ -276,7 +275,7 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
         let weights = (weight(&lan, by, "n1"), weight(&lan, by, "n5"));
         assert_eq!(weights, (Some(1), Some(2)), "as n{by} sees it");
     }
-    // The plan that lost belongs to an old ring.
+    // The minority's plan was made for a ring that has since been replaced.
     let late = lan.ask(1, &["ring", "commit", &lost]);
     assert_eq!(late.exit, 6, "{}", late.json);
     assert_eq!(late.json["error"]["code"], "conflict", "{}", late.json);

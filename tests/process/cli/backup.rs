@@ -26,8 +26,8 @@ fn damage(file: &Path) {
     fs::write(file, bytes).unwrap();
 }
 
-/// Backups carry data across changes of the nodes' formats, so every release must restore this one.
-/// Never write the fixture again: it stands for the backups that users have.
+/// Backups carry data across changes of the nodes' formats, so every release must restore this
+/// fixture. Never regenerate it: it stands for the backups that users have.
 #[test]
 fn a_backup_of_format_1_is_restored() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/backup-format-1/since");
@@ -78,7 +78,7 @@ fn a_backup_holds_everything_and_comes_back() {
         assert_eq!(verified[field], backup[field], "{field}");
     }
 
-    // The next backup has only the changes.
+    // The next backup is incremental: it contains only the changes.
     dev.ok(&["delete", "default", "k2", "--w", "3"]);
     dev.ok(&["put", "default", "k3", "changed"]);
     let tuesday = dev.ok(&["backup", "tuesday", "--since", "monday"]).json;
@@ -147,7 +147,7 @@ fn a_backup_holds_everything_and_comes_back() {
 fn a_restore_does_not_replace_what_is_written_while_it_runs() {
     let dev = Dev::start();
     let modes = ["lww", "siblings", "strong"];
-    // This bucket is restored first, and waits for the third node.
+    // The restore begins with this bucket, where w=3 makes it wait for the third node.
     dev.ok(&["bucket", "create", "all", "--w", "3"]);
     dev.ok(&["put", "all", "k", "v"]);
     let put = |key: &str, value: &str| modes.map(|mode| dev.ok(&["put", mode, key, value]));
@@ -206,7 +206,7 @@ fn a_target_that_fails_leaves_no_backup_that_seems_complete() {
     fs::write(path("file"), "").unwrap();
     assert_ne!(dev.run(&["backup", "file/b"]).exit, 0);
 
-    // The backups wait for the third node, while their targets fail.
+    // The backups wait for the stopped third node, while the test breaks their target directories.
     dev.node("stop", 3);
     let running = ["gone", "blocked"].map(|name| {
         let backup = dev

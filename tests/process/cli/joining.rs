@@ -41,7 +41,7 @@ fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill
         assert_eq!(states(&status.json), waiting, "as n{number} sees it");
     }
 
-    // The pending member is still known after all nodes have been killed.
+    // The cluster still knows the member that waits for a place in the ring, after all nodes were killed.
     for number in 1..=4 {
         dev.node("kill", number);
     }
@@ -266,8 +266,8 @@ fn who_has_another_name_address_or_cluster_does_not_get_in() {
     );
     assert_eq!(both.exit, 2);
 
-    // A node with a certificate from another authority gets no answer. It names the member that it
-    // asked.
+    // A node with a certificate from another authority gets no answer. Its error names the member
+    // that it asked.
     let at = nodes.dir.path();
     assert_eq!(run_in(at, &["tls", "ca", "--out", "ca2"]).exit, 0);
     fs::remove_dir_all(at.join("m2")).unwrap();
@@ -292,7 +292,7 @@ fn whether_nodes_may_stop_is_asked_before_they_are() {
     let two = dev.refused(6, "conflict", &["cluster", "check", "--down", "n2,n3"]);
     assert_eq!(two.json["error"]["buckets"][0]["writes"], false);
     dev.refused(2, "invalid_argument", &["cluster", "check", "--down", "n9"]);
-    // The check counts a killed node as down at once, before gossip has noticed it.
+    // The check whether a node may be stopped counts a killed node as down before gossip has noticed.
     dev.node("kill", 1);
     let late = dev.refused(6, "conflict", &["cluster", "check", "--down", "n2"]);
     let message = late.json["error"]["message"].as_str().unwrap();

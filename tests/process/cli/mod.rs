@@ -42,7 +42,7 @@ fn a_value_is_written_read_replaced_and_deleted() {
         b"one"
     );
 
-    // Without a context, a value becomes a sibling. With the context of both, it replaces them.
+    // A put without a context adds a sibling. A put with the context of both siblings replaces them.
     dev.ok(&["put", "default", "k", "two"]);
     let both = dev.ok(&["get", "default", "k"]);
     assert_eq!(both.values(), ["one", "two"]);
@@ -148,7 +148,7 @@ fn the_last_context_is_the_one_of_the_last_answer() {
     dev.ok(&last("one"));
     dev.ok(&last("two"));
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["two"]);
-    // A write must not replace `two` with a context that has not seen it.
+    // The remembered context has not seen the new sibling, so `--context last` is refused until a get.
     dev.ok(&["put", "default", "k", "three"]);
     let unread = dev.refused(2, "bad_context", &last("four"));
     let message = unread.json["error"]["message"].as_str().unwrap();
@@ -371,7 +371,7 @@ fn the_cluster_shows_itself() {
     assert!(nodes.iter().all(|node| node["state"] == "up"), "{status}");
     let ring = dev.ok(&["ring", "show"]).json;
     assert_eq!(ring["partitions"].as_array().unwrap().len(), 256);
-    // The first configuration names no data directories; the second one does.
+    // The ring of epoch 1 does not name the members' data directories; the ring of epoch 2 does.
     assert_eq!(
         (&ring["epoch"], &ring["state"]),
         (&2.into(), &"stable".into())

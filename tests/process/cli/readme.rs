@@ -66,7 +66,7 @@ fn take<'a>(said: &'a str, before: &str) -> Option<&'a str> {
     line.split_whitespace().next()
 }
 
-/// Runs the commands of a story. `place` replaces the ports by free ones.
+/// Runs the commands of a section of the documentation. `place` replaces their ports by free ones.
 fn act(dir: &Path, profile: Option<&str>, story: &[Step<'_>], place: impl Fn(&str) -> String) {
     let mut digest = String::new();
     let mut profile = profile.map(str::to_owned);
@@ -112,7 +112,7 @@ fn the_story_in_the_readme_is_true() {
     act(dev.dir.path(), None, &change, str::to_owned);
 }
 
-/// Stops the processes that a failed story has left running.
+/// Stops the processes that a failed test has left running, when it is dropped.
 struct Killer<'a>(&'a Path);
 
 impl Drop for Killer<'_> {
@@ -126,7 +126,7 @@ fn a_cluster_is_set_up_as_the_chapter_says() {
     let ports = Ports::reserve();
     let dir = tempfile::tempdir().unwrap();
     let _killer = Killer(dir.path());
-    // The chapter appends the last digit of each port. The first ports of a block end in 0.
+    // Replace all but the last digit of the chapter's ports. Reserved ports count up from a multiple of ten.
     let place = |command: &str| {
         let quic = format!("127.0.0.1:{}", ports.quic(1).port() / 10);
         let http = format!("127.0.0.1:{}", ports.http(1).port() / 10);
@@ -138,7 +138,7 @@ fn a_cluster_is_set_up_as_the_chapter_says() {
     act(dir.path(), None, &set_up, place);
 }
 
-/// The documentation of the library is compiled, so the program in it works.
+/// The README's program equals the one in the library's documentation, which the doc tests compile.
 #[test]
 fn the_program_in_the_readme_is_the_one_in_the_library() {
     let program = README.split("```rust\n").nth(1).unwrap();

@@ -11,7 +11,8 @@ use std::{
 use quorate_harness::{Dev, signal, wait_until};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::ring};
 
-/// Gives the first node a new certificate for Redis clients. Returns a client that trusts only this.
+/// Gives the first node a new certificate for Redis clients. Returns a TLS client configuration that
+/// trusts only that certificate.
 fn certify(dev: &Dev) -> Arc<ClientConfig> {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let key = dev.path("node1/redis.key");

@@ -91,7 +91,7 @@ fn roles_decide_who_may_do_what() {
     let write = profile("write", "quorate-dev/ca");
     dev.ok(&["--profile", &write, "put", "default", "k2", "w"]);
     dev.refused(7, "denied", &["--profile", &write, "bucket", "create", "b"]);
-    // The quarantine may contain data that these users must no longer see.
+    // Quarantined records may contain data that users with the read or write role must no longer see.
     for profile in [&read, &write] {
         dev.refused(7, "denied", &["--profile", profile, "salvage", "n1"]);
         let restore = ["salvage", "n1", "default", "k", "--restore"];

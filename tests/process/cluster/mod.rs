@@ -106,8 +106,8 @@ fn under_fire(faults: impl FnOnce(&Dev) + Send) {
     writing(&dev, |_| faults(&dev));
 }
 
-/// Like `under_fire`, in an existing cluster. `faults` gets a function that waits for a given
-/// number of further acknowledged writes.
+/// Runs `faults` while clients write to the cluster `dev`, then checks all acknowledged writes.
+/// `faults` gets a function that waits for a given number of further acknowledged writes.
 fn writing(dev: &Dev, faults: impl FnOnce(&dyn Fn(u64))) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let stop = Arc::new(AtomicBool::new(false));
@@ -139,7 +139,7 @@ fn writing(dev: &Dev, faults: impl FnOnce(&dyn Fn(u64))) {
     eprintln!("{writes} writes acknowledged");
 }
 
-/// Holds a fault, so that clients run into it.
+/// Sleeps while a fault lasts, so that clients run into the fault.
 fn hold() {
     std::thread::sleep(Duration::from_millis(300));
 }

@@ -30,9 +30,9 @@ fn ring(dev: &Dev, node: u16) -> Option<(u64, String)> {
     Some((ring["epoch"].as_u64()?, ring["state"].as_str()?.to_owned()))
 }
 
-/// The node that commits a change is killed before, during and after the members agree on it. If
-/// they have agreed, the others continue the change as far as they can, or abort it on request.
-/// When the node returns, all nodes must have the same ring.
+/// The node that commits a ring change is killed before, during and after the members agree on it. If
+/// they have agreed, the others continue the change as far as they can, or abort it on request. When
+/// the node returns, all nodes must have the same ring.
 #[test]
 fn a_change_outlives_the_node_that_was_asked_for_it() {
     let dev = Dev::of(4);
@@ -42,7 +42,7 @@ fn a_change_outlives_the_node_that_was_asked_for_it() {
         for (round, wait_ms) in [0, 3, 10, 30, 100, 300].into_iter().enumerate() {
             let weight = if round % 2 == 0 { "3" } else { "1" };
             // Staging and planning get ten tries. They fail if a member answers too late, or if the
-            // change of the last round has only now been agreed on and is still moving data.
+            // previous iteration's ring change has only now been agreed on and is still moving data.
             let mut plans = (0..10).filter_map(|_| {
                 let before = agreed(&dev, &[1, 2, 3, 4]);
                 asked(&dev, 1, &["ring", "stage", "weight", "n4", weight])?;

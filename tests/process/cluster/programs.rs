@@ -80,7 +80,7 @@ fn a_program_without_async_writes_reads_lists_and_deletes() {
     }
     client.wait(bucket.delete("k1").send()).expect("deleted");
     let found = client.iterate(bucket.keys().prefix("k1").stream());
-    // 10 to 19, and 100 to 199.
+    // The keys numbered 10 to 19, and 100 to 199.
     assert_eq!(found.map(Result::unwrap).count(), 110);
 }
 

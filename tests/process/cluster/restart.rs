@@ -48,7 +48,7 @@ async fn load(client: Client, name: usize, tally: Arc<LoadCounts>) {
     }
 }
 
-/// Runs `work` on each node in turn under load, with further operations in between.
+/// Runs `work` on each node in turn under load, and lets the load make progress between two nodes.
 fn in_turn(work: impl Fn(&Dev, u16)) {
     let dev = Dev::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");

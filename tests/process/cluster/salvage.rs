@@ -1,4 +1,4 @@
-//! The quarantined records of a restored directory, as an operator sees them.
+//! The quarantined records of a restored data directory, as an operator sees them.
 
 use std::fs;
 

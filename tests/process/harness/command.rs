@@ -164,7 +164,7 @@ impl Dialogue {
         self.child.wait().unwrap().code()
     }
 
-    /// Like [`end`](Self::end), but closes the program's output first.
+    /// Closes the program's output, waits for its end, and returns its exit code.
     pub fn stop_reading(mut self) -> Option<i32> {
         drop(self.answers);
         self.child.wait().unwrap().code()

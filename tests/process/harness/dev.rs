@@ -149,7 +149,7 @@ impl Dev {
         self.command(args).output().unwrap()
     }
 
-    /// Like [`output`](Self::output), for a command that reads `input`.
+    /// Runs a command with JSON output and `input` on its stdin, and returns its raw output.
     pub fn feed(&self, args: &[&str], input: &[u8]) -> Output {
         let mut command = self.command(args);
         command
@@ -166,7 +166,7 @@ impl Dev {
         ended(&self.output(args))
     }
 
-    /// Like [`run`](Self::run), but sends all requests to one node.
+    /// Runs a command that sends all its requests to node `number`, and parses its JSON answer.
     pub fn through(&self, number: u16, args: &[&str]) -> Ended {
         self.run(&[&["--pin", "--node", &self.address(number)], args].concat())
     }
@@ -220,7 +220,7 @@ impl Dev {
         self.ok(&["cluster", "wait-converged", "--timeout", "2m"]);
     }
 
-    /// Lets a copy of a data directory grow old enough for the cluster to recognise it as stale.
+    /// Sleeps until a copy of a data directory is old enough for the cluster to recognise it as stale.
     ///
     /// A node that writes starts a new incarnation within two seconds, and announces it within two
     /// more. The promise under test is about that age, so this sleeps.

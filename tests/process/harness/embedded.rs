@@ -214,7 +214,7 @@ impl Drop for EmbeddedNode {
     }
 }
 
-/// A connection with one stream.
+/// A client that sends raw frames to a node, on one QUIC stream.
 pub struct FrameClient {
     _endpoint: Endpoint,
     /// The QUIC connection.
@@ -263,7 +263,7 @@ impl FrameClient {
             return Err(format!("{:?}", Response::decode(reply.kind, &reply.body)));
         }
         let reply: HelloReply = decode_body(&reply.body).unwrap();
-        // The first configuration, or the second one, which names the data directories.
+        // The founding ring has epoch 1. Epoch 2 adds the names of the members' data directories.
         assert!((1..=2).contains(&reply.ring_epoch));
         Ok(client)
     }
@@ -319,7 +319,7 @@ impl FrameClient {
         Ok(Response::decode(frame.kind, &frame.body).unwrap())
     }
 
-    /// Like [`try_ask`](Self::try_ask), on a connection that must stay open.
+    /// Sends a request, and reads its answer. Panics if the connection ends.
     pub async fn ask(&mut self, request: &Request) -> Response {
         self.try_ask(request).await.unwrap()
     }

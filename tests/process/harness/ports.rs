@@ -5,8 +5,8 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-/// All blocks lie below the ephemeral range. An outgoing connection could otherwise take the port of a
-/// killed node before the node restarts.
+/// The lowest test port. All lie below the ephemeral range, or an outgoing connection could take the
+/// port of a killed node before the node restarts.
 const FIRST: u16 = 11_000;
 const BLOCKS: u32 = 1_000;
 const NODES_MAX: u16 = 10;
@@ -26,9 +26,9 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Reserves a free block.
+    /// Reserves a free block of ports.
     pub fn reserve() -> Self {
-        // Counting on, instead of starting over, lets the nodes of a finished test end in peace.
+        // Take the next block, not the first free one: a finished test's nodes may still be stopping.
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let mut blocks = (0..BLOCKS).map(|_| {
             let block = (std::process::id() + NEXT.fetch_add(1, Ordering::Relaxed)) % BLOCKS;

@@ -59,7 +59,7 @@ pub fn wait_until<A: Attempt>(what: &str, mut poll: impl FnMut() -> A) -> A::Out
     }
 }
 
-/// Like [`wait_until`], for async tests.
+/// Awaits `poll` until it succeeds, and returns its output: the async form of [`wait_until`].
 pub async fn wait_until_async<A: Attempt>(
     what: &str,
     mut poll: impl AsyncFnMut() -> A,
@@ -73,7 +73,8 @@ pub async fn wait_until_async<A: Attempt>(
     }
 }
 
-/// Returns a tenth of the time waited so far, so that short waits end promptly and long ones cost little.
+/// Returns the pause before the next poll: a tenth of the time waited so far, so that short waits end
+/// promptly and long ones cost little.
 #[track_caller]
 fn next_pause(began: Instant, what: &str, found: &str) -> Duration {
     let waited = began.elapsed();

@@ -133,7 +133,7 @@ impl HttpClient {
         answer
     }
 
-    /// Opens the stream of server-sent events, which starts with earlier ones.
+    /// Opens the stream of server-sent events, which begins by replaying earlier events.
     pub(crate) fn events(&self) -> EventStream {
         let mut stream = self.connect();
         let head_bytes = self.head("GET", "/events", &[], None);

@@ -6,7 +6,7 @@ use quorate_harness::{Dev, wait_until};
 
 use super::ask::HttpClient;
 
-/// The limit of a node on connections with data requests.
+/// Most HTTP connections on which a node serves data requests at the same time.
 const CONNECTIONS_MAX: usize = 256;
 
 /// Starts a put whose body never ends. An empty `length` selects chunked encoding.

@@ -54,7 +54,7 @@ fn data_goes_round_with_siblings_and_contexts() {
     let one = web.get("/kv/default/k", &[("X-Quorate-Expect", "one")]);
     assert_eq!(one.status, 412);
 
-    // The context of both values replaces both. After that it no longer matches.
+    // A put with the context of both siblings replaces both. After that, this context no longer matches.
     let seen = both.header("x-quorate-context").unwrap();
     let again = web.get("/kv/default/k?r=1", &[("X-Quorate-Context", seen)]);
     assert_eq!((again.status, values(&again)), (300, values(&both)));
@@ -76,7 +76,7 @@ fn data_goes_round_with_siblings_and_contexts() {
     let gone = other.get("/kv/default/k", &[]);
     assert_eq!((gone.status, &gone.json()["found"]), (404, &json!(false)));
     assert!(gone.header("x-quorate-context").is_some());
-    // The key has not changed since it was deleted.
+    // The key has not changed since it was deleted, so the entity tag of the 404 answer still matches.
     let tag = gone.header("etag").unwrap();
     let new = web.put("/kv/default/k", b"new", &[("If-Match", tag)]);
     assert_eq!(

@@ -71,8 +71,8 @@ fn change(dev: &Dev, verb: &str, pair: [u16; 2], mut meanwhile: impl FnMut()) {
     insist(dev, "ring wait --timeout 4m");
 }
 
-/// Repeats the load until `course` has ended, and returns the report of each run. All runs use the
-/// same records.
+/// Repeats the load until the closure `course` has returned, and returns the report of each run. All
+/// runs use the same records.
 fn under_load(dev: &Dev, course: impl FnOnce() + Send) -> Vec<Value> {
     let load = "run --workload a --clients 16 --records 500 --rate 250 --duration 8s --verify";
     thread::scope(|scope| {
@@ -153,7 +153,7 @@ fn members_that_are_killed_while_they_join_and_leave_lose_nothing() {
     eprintln!("{} operations, {} rounds", sum(&runs, "ops"), rounds());
 }
 
-/// Chooses the moment of a fault, or its length.
+/// Sleeps for a random time, to vary the moment of a fault or its length.
 fn pause(rng: &mut Pcg64Mcg) {
     thread::sleep(Duration::from_millis(rng.random_range(0..1_500)));
 }

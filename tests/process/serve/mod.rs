@@ -59,8 +59,8 @@ async fn got(client: &mut FrameClient, request: Request) -> GetReply {
     }
 }
 
-/// Repeats a request while it is unavailable. A node that has just started does not count for quorums
-/// until the others know it.
+/// Repeats a request while the answer is `unavailable`. A node that has just started does not count
+/// for quorums until the other nodes know it.
 async fn available(client: &mut FrameClient, request: &Request) -> Response {
     let ask = async || match client.ask(request).await {
         Response::Error(error) if error.code == ErrorCode::Unavailable => Err(error),
@@ -108,8 +108,8 @@ async fn three_nodes_store_a_value_and_any_of_them_returns_it() {
         metrics.contains("quorate_requests_total{op=\"put\",outcome=\"ok\"} 1"),
         "{metrics}"
     );
-    // A node serves requests before it is ready. It is ready once it has compared buckets with all
-    // others.
+    // A node serves requests before it is ready. It is ready once it has compared its list of buckets
+    // with all other nodes.
     wait_for_readiness(&cluster, 200).await;
     assert!(http(&cluster, 0, "/health/live", "db-1.example").starts_with("HTTP/1.1 200"));
     assert!(http(&cluster, 0, "/", "db-1.example").starts_with("HTTP/1.1 403"));
@@ -144,7 +144,7 @@ async fn a_node_that_drains_is_not_ready_and_serves_until_its_grace_period_is_ov
     node.ask_to_stop();
     wait_for_readiness(&cluster, 503).await;
     written(&mut client, Request::Put(write)).await;
-    // New clients are still accepted. They are sent to other nodes with their next request.
+    // The stopping node still accepts new clients, and sends them elsewhere at their next request.
     let page = http(&cluster, 0, "/", "db-1.example:8400");
     assert!(page.starts_with("HTTP/1.1 200"), "{page}");
     cluster.client(0, Role::Read).await;

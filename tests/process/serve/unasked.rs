@@ -70,7 +70,7 @@ async fn clients_are_told_where_a_member_is_that_has_moved() {
     let _node = cluster.start(0);
     let moves = cluster.start(1);
     let mut listener = cluster.client(0, Role::Read).await;
-    // The member must have been up at its first address.
+    // Connecting proves that the member was up at its first address, before it moves.
     drop(cluster.client(1, Role::Read).await);
     drop(moves);
     let mut config = cluster.config(1);

@@ -11,7 +11,7 @@ use quorate_ring::{NodeId, NodeUuid};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
-/// The number of messages that a paused process does not lose.
+/// Number of messages that the socket of a paused process buffers; further ones are lost.
 const BUFFER: usize = 4;
 
 enum Due {
@@ -19,7 +19,7 @@ enum Due {
     Deliver(usize, usize, Message),
 }
 
-/// A cluster of detectors.
+/// A simulated cluster of failure detectors.
 pub(crate) struct GossipWorld {
     pub(crate) now: Instant,
     pub(crate) loss: f64,
@@ -146,8 +146,8 @@ impl GossipWorld {
         }
     }
 
-    /// Sends all outputs and sets the next timer, at most 50 ms ahead, because a message may have
-    /// made an earlier one necessary.
+    /// Sends all outputs of node `at`, and sets its next timer. The timer is at most 50 ms ahead,
+    /// because an arriving message may make an earlier wake-up necessary.
     fn flush(&mut self, at: usize) {
         self.handle_outputs(at);
         let next = self.nodes[at].as_ref().unwrap().poll_timeout();
@@ -183,7 +183,7 @@ impl GossipWorld {
         }
     }
 
-    /// Returns how many other nodes consider it down.
+    /// Returns how many other nodes consider node `about` down.
     pub(crate) fn seen_down(&self, about: usize) -> usize {
         let others = self.nodes.iter().enumerate().filter(|(by, _)| *by != about);
         let opinions = others.filter_map(|(_, node)| node.as_ref()?.state(id(about)));

@@ -1,7 +1,7 @@
 //! Decides when clients send the contexts that they have seen, and when they cancel requests.
 //!
-//! A cancelled request is answered and checked like any other: what the node says about it must be
-//! true.
+//! A cancelled request is answered and checked like any other: the outcome that the node reports must
+//! be true.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use crate::{
 };
 
 impl World {
-    /// Some clients cancel a request after a while.
+    /// Decides whether the client cancels this attempt after a while, and schedules the cancellation.
     pub(crate) fn plan_cancel(&mut self, attempt: &Attempt) {
         if let Some(pause) = self.workload.take_back_after(attempt) {
             let event = Event::Cancel(attempt.target, attempt.serial);
@@ -28,7 +28,7 @@ impl World {
         }
     }
 
-    /// A node learns that a request is cancelled.
+    /// Tells a node that the client has cancelled the attempt with this serial number.
     pub(crate) fn cancel(&mut self, node: usize, serial: u64) {
         self.trace.mix(self.now, node as u64, serial);
         self.health.cancel(serial);
@@ -42,7 +42,7 @@ impl World {
         same.map(|(id, _)| RequestId(*id)).collect()
     }
 
-    /// Checks that an answer covers the contexts that the reader sent.
+    /// Checks that the answer to a get is not older than the causal contexts that the reader sent.
     pub(crate) fn check_cover(&self, attempt: &Attempt, reply: &GetReply) -> Ruling {
         let (Request::Get(get), Call::Read(read)) = (&attempt.request, &attempt.call) else {
             return Ok(());

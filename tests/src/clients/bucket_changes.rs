@@ -19,7 +19,7 @@ const BUDGET: u64 = 4_000_000_000;
 /// values of that setting.
 const FIRST_MARK: u32 = 70_000;
 
-/// Draws the changes, and keeps their history.
+/// Chooses random changes of buckets, and keeps their history.
 #[derive(Debug)]
 pub(crate) struct BucketChanges {
     rng: Rng,

@@ -3,8 +3,8 @@
 //!
 //! Operations are numbered, and the number is part of the operation id, so each version can be traced
 //! to its operation. Each write remembers which writes its author had *seen* through its context.
-//! Following that relation back from the live versions shows which writes were rightly replaced. The
-//! product contributes only answers and reports of minted dots.
+//! Following that relation back from the live versions shows which writes were rightly replaced. From
+//! the nodes, the history takes only their answers and their reports of minted dots.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,7 +41,7 @@ pub fn place(number: u32) -> usize {
 pub struct Seen {
     /// The context, as the node returned it.
     pub context: Bytes,
-    /// The writes whose versions the answer listed, and the deletes that the context covers.
+    /// The writes whose versions were listed with the context, and the deletes that the context covers.
     pub ops: Rc<[OpIndex]>,
 }
 
@@ -50,9 +50,9 @@ pub struct Seen {
 pub enum OpStatus {
     /// No attempt has been answered, or one was answered with `unknown_outcome`.
     Unknown,
-    /// Every attempt so far was refused for certain.
+    /// Every attempt so far was refused, and certainly had no effect.
     NotApplied,
-    /// Acknowledged.
+    /// A node has acknowledged the write.
     Acknowledged {
         /// When the first acknowledgement was sent.
         at: u64,
@@ -66,7 +66,7 @@ pub enum Reuse {
     No,
     /// The id was also sent with another write.
     Tried,
-    /// A version under this id may come from that other write.
+    /// A node minted a version under this id, which may belong to the other write that reused the id.
     Minted,
 }
 
@@ -74,7 +74,7 @@ pub enum Reuse {
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "a write is so in many ways")]
 pub struct Op {
-    /// Its key.
+    /// The number of the key.
     pub key: u32,
     /// True for a delete.
     pub delete: bool,
@@ -82,7 +82,7 @@ pub struct Op {
     pub value_bytes: usize,
     /// Its value; none for a delete.
     pub value: Option<Bytes>,
-    /// The context it carries; the same in every attempt.
+    /// The causal context that the write carries; the same in every attempt.
     pub seen: Option<Seen>,
     /// How long its value lives, in milliseconds; for ever if zero.
     pub ttl_ms: u64,
@@ -94,12 +94,11 @@ pub struct Op {
     pub sloppy: bool,
     /// Its precondition.
     pub condition: Condition,
-    /// For a conditional write: the writes that every quorum read had to see when this one was first
-    /// sent.
+    /// For a conditional write: the writes that every quorum read had to see when this write was first sent.
     pub front: Vec<Established>,
-    /// A forged context, issued by no node for this key. A write with one must not happen.
+    /// A forged context, issued by no node for this key. Nodes must refuse a write that carries one.
     pub forged: Option<Bytes>,
-    /// When it was first sent.
+    /// When the client first sent the write, in simulated nanoseconds.
     pub started: u64,
     /// The number of crashes before the write was first sent.
     pub deaths: u64,
@@ -112,17 +111,17 @@ pub struct Op {
     pub lent: bool,
     /// Attempts sent.
     pub attempts: u32,
-    /// Attempts that were refused for certain.
+    /// The number of attempts that were refused and certainly had no effect.
     pub refused: u32,
     /// Its outcome so far.
     pub outcome: OpStatus,
-    /// Whether its id was used for another write.
+    /// Whether a client used this write's operation id for another write.
     pub reuse: Reuse,
-    /// The dots minted for it.
+    /// The dots that nodes minted for this write.
     pub dots: Vec<Dot>,
-    /// If its value expires: the earliest and the latest time at which it may.
+    /// If the value has a ttl: the earliest and the latest time at which it may expire.
     pub expires: Option<(u64, u64)>,
-    /// In a last-write-wins bucket: the stamps of its versions.
+    /// In a last-write-wins bucket: the timestamps of this write's versions.
     pub stamps: Vec<Stamp>,
     /// True once an acknowledged write is known to have replaced this one.
     pub settled: bool,
@@ -133,13 +132,13 @@ pub struct Op {
 }
 
 impl Op {
-    /// Returns whether answers may leave out its version although nothing has replaced it.
+    /// Returns whether answers may leave out this write's version although nothing has replaced it.
     #[must_use]
     pub const fn may_hide(&self) -> bool {
         self.delete || self.ttl_ms > 0
     }
 
-    /// Returns whether it is a delete or its value has expired, so that a coordinator may drop it.
+    /// Returns whether this write is a delete or its value has expired, so that a coordinator may drop it.
     #[must_use]
     pub const fn is_over(&self, now: u64) -> bool {
         self.delete || (self.ttl_ms > 0 && self.started + self.ttl_ms * 1_000_000 <= now)
@@ -153,15 +152,16 @@ pub struct History {
     pub ops: Vec<Op>,
     /// Per key, which operation each dot belongs to.
     pub dots: Vec<BTreeMap<Dot, OpIndex>>,
-    /// Per key, how many operation ids it has received: those of its writes, and those that their
-    /// authors had seen.
+    /// Per key, the number of operation ids that the key has received: those of its writes, and those
+    /// that their authors had seen.
     pub ids: Vec<usize>,
     /// Per key: when its tombstone was last collected. The key forgot its operation ids then, although
     /// older requests may still be in flight.
     pub collected: Vec<u64>,
     /// Garbage-collected deletes and expired values.
     pub collected_ops: BTreeSet<OpIndex>,
-    /// True if the clocks of most nodes may be wrong. Then nodes may take recent ids for old ones.
+    /// True if the clocks of most nodes may be wrong. Then nodes may forget recent operation ids as if
+    /// they were old.
     pub clocks_differ: bool,
     search: u32,
 }
@@ -185,7 +185,7 @@ impl History {
     ///
     /// # Panics
     ///
-    /// If a run has more than four thousand million of them.
+    /// If a run has more than four thousand million operations.
     pub fn push(&mut self, mut op: Op) -> OpIndex {
         let index = u32::try_from(self.ops.len()).expect("a run has fewer operations");
         let index = OpIndex(index);
@@ -201,9 +201,9 @@ impl History {
     }
 
     /// Returns whether a write with this context replaces every version of another operation, even if
-    /// that was minted several times. A context names a limited number of operations, and no deletes or
-    /// expired values. Of these it replaces only what its clock covers, so a later retry leaves another
-    /// tombstone.
+    /// that operation was minted several times. A context names a limited number of operations, and no
+    /// deletes or expired values. Of the unnamed operations, the write replaces only the versions that
+    /// the context's clock covers, so a later retry leaves another tombstone.
     ///
     /// No clock covers a collected tombstone any more, so it may return from a slow replica. It hides
     /// nothing, and [`gc`](crate::oracle::gc) checks that no value returns with it.
@@ -227,13 +227,13 @@ impl History {
         op.dots.len() > 1 && (collected || (since > RECENT_MIN && old))
     }
 
-    /// Returns the operation that a wire id names, if it is one of ours.
+    /// Returns the operation with this operation id, if the workload issued the id.
     #[must_use]
     pub fn find(&self, op_id: &[u8]) -> Option<OpIndex> {
         self.find_number(u128::from_be_bytes(op_id.try_into().ok()?))
     }
 
-    /// Returns the operation whose wire id is this number, if it is one of ours.
+    /// Returns the operation whose id is this number, if the workload issued the id.
     #[must_use]
     pub fn find_number(&self, op_id: u128) -> Option<OpIndex> {
         let index = u32::try_from(op_id.checked_sub(ID_TAG)?).ok()?;
@@ -292,7 +292,7 @@ impl History {
         hash
     }
 
-    /// Returns whether the latest search visited this operation or started from it.
+    /// Returns whether the latest call of `ancestors` visited this operation or started from it.
     #[must_use]
     pub fn met(&self, index: OpIndex) -> bool {
         self.op(index).visited == self.search
@@ -305,7 +305,7 @@ pub fn op_id(index: OpIndex) -> Bytes {
     Bytes::copy_from_slice(&(ID_TAG + u128::from(index.0)).to_be_bytes())
 }
 
-/// Returns the value that an operation writes: its number, then bytes that follow from it.
+/// Returns the value that an operation writes: its number, then bytes derived from that number.
 #[must_use]
 pub fn value(index: OpIndex, bytes: usize) -> Bytes {
     let mut value = Vec::with_capacity(bytes.max(4));

@@ -18,7 +18,7 @@ use crate::{
 const TIMEOUT_MS: u32 = 1_000;
 
 impl World {
-    /// Asks some node for the first page of keys, and plans the next listing.
+    /// Asks some node for the first page of keys, and schedules the next listing.
     pub(crate) fn list_some(&mut self) {
         let Some(interval) = self.options.listing_interval.filter(|_| self.faulty) else {
             return;

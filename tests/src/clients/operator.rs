@@ -1,7 +1,7 @@
 //! An operator who changes the ring during a run.
 //!
-//! The operator stages a change, asks for the plan, and commits it; sometimes aborts it. Each
-//! request goes to a random node, which may be down. The operator gives a node up only if it is dead for
+//! The operator stages a change, asks for the plan, and commits it; sometimes aborts it. Each request
+//! goes to a random node, which may be down. The operator removes a node as dead only if it is dead for
 //! good (see `node_loss`).
 
 use std::collections::BTreeSet;
@@ -14,15 +14,15 @@ use crate::{options::Options, world::rng::Rng};
 /// The operator keeps at least this many members, one for each replica, unless the ring was founded
 /// with fewer.
 const MEMBERS_MIN: usize = 3;
-/// The time that a node has for a request of the operator.
+/// The timeout of the operator's requests.
 const TIMEOUT_MS: u32 = 3_000;
 
-/// Draws the operator's requests.
+/// Chooses the operator's requests at random.
 #[derive(Debug)]
 pub struct Operator {
     interval: u64,
     names: Vec<String>,
-    /// Owners replaced so far, if each is to be replaced in turn.
+    /// The number of owners replaced so far, in runs that replace each owner in turn.
     turns: Option<usize>,
     /// Whether the ring may shrink to one member.
     is_small: bool,
@@ -108,9 +108,10 @@ impl Operator {
         Some(RingRequest::Stage(change).within(TIMEOUT_MS))
     }
 
-    /// Returns the next request to give up a node that is dead for good.
+    /// Returns the operator's next request towards removing a permanently dead node from the ring.
     pub fn give_up(&mut self, node: String) -> Request {
-        // Changes that were staged before may prevent a plan, or its commit.
+        // Ring changes that were staged earlier may block the removal's plan or commit, so sometimes
+        // unstage them.
         let request = if self.rng.chance(200_000) {
             RingRequest::Unstage
         } else {
@@ -119,11 +120,11 @@ impl Operator {
         request.within(TIMEOUT_MS)
     }
 
-    /// Returns the next request after this answer, if any.
+    /// Returns the operator's next request after this answer, if any.
     pub fn heard(&mut self, response: &Response) -> Option<Request> {
         if let Response::Plan(plan) = response {
             // Several staged leaves may add up to a ring of one member, which would not survive a lost
-            // directory.
+            // data directory.
             let members = plan.nodes.iter().filter(|node| node.after > 0).count();
             if members == 1 && !self.is_small {
                 return Some(RingRequest::Unstage.within(TIMEOUT_MS));

@@ -26,7 +26,7 @@ use crate::{
 /// How long a client waits for the answer to a command, in nanoseconds.
 const PATIENCE: u64 = 6_000_000_000;
 
-/// The queues of all nodes.
+/// The per-key queues of Redis commands on all nodes.
 #[derive(Debug)]
 pub struct RedisQueues {
     queues: BTreeMap<(usize, usize), KeyQueue<StrongOpId>>,
@@ -52,8 +52,7 @@ impl RedisQueues {
     }
 }
 
-/// Reduces an operation to one that the Redis protocol can express. Its conditions cannot name a
-/// version.
+/// Reduces an operation to one that the Redis protocol can express. Redis conditions cannot name a version.
 pub(crate) fn sayable(mut deed: Deed) -> Deed {
     match &mut deed {
         Deed::Set(None, _) => return Deed::Drop,
@@ -107,7 +106,7 @@ fn told(deed: &Deed, reply: Reply) -> Option<Told> {
 }
 
 impl World {
-    /// A client sends an operation as a command to some node.
+    /// Sends a client's operation to a random node as a Redis command.
     pub(crate) fn send_command(&mut self, waiter: StrongOpId, key: usize) {
         let node = self.strong.some_node(self.processes.len());
         if let Some(at) = self.network.client_send(self.now) {
@@ -117,7 +116,7 @@ impl World {
         self.queue.plan(self.now + PATIENCE, gives_up);
     }
 
-    /// A command arrives at a node.
+    /// Handles a Redis command that arrives at a node.
     pub(crate) fn command(&mut self, node: usize, key: usize, waiter: StrongOpId) {
         let Some(deed) = self.strong.deed(waiter) else {
             return;
@@ -145,7 +144,7 @@ impl World {
         }
     }
 
-    /// Passes the node's response to the queue of a key, and sends the queue's next request.
+    /// Passes the node's response to a key's queue of Redis commands, and sends the queue's next request.
     pub(crate) fn advance_queue(&mut self, node: usize, key: usize, answer: Option<Response>) {
         let process = &self.processes[node];
         let Some(machine) = &process.machine else {

@@ -1,5 +1,5 @@
-//! Clients of a strong bucket. They read, write, count and compare, each one operation after the other,
-//! and send what got no answer again through another node.
+//! Clients of a strong bucket. They read, write, increment and compare-and-set, one operation at a
+//! time, and retry unanswered operations through another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,8 +38,8 @@ const LAST_KEYS: usize = 3;
 /// The shortest and the longest time that an impatient client waits, in nanoseconds.
 const IMPATIENCE: (u64, u64) = (2_000_000, 80_000_000);
 const TTL_MAX_MS: u64 = 300;
-/// The ttl of a lease. It is longer than any run, and shorter than the error of some wrong clocks. So a
-/// lease that expires during a run is a lost write.
+/// The ttl of some strong writes. It is longer than any run, and shorter than the error of some wrong
+/// clocks. So if such a value expires during a run, a write was lost.
 const LEASE_MS: u64 = 240_000;
 /// The longest time for which the same nodes receive Paxos messages late, in nanoseconds.
 const DEAF_MAX: u64 = 400_000_000;
@@ -65,14 +65,14 @@ struct OpenOp {
     attempts: u32,
     /// The serial number of the last attempt.
     serial: u64,
-    /// An attempt may still take effect.
+    /// True if an unanswered attempt may still take effect.
     doubtful: bool,
     answered: bool,
-    /// The client pauses before the next attempt.
+    /// True while the client pauses before the next attempt.
     rests: bool,
 }
 
-/// The clients of the strong bucket, and what they were told.
+/// The clients of the strong bucket, and the answers that they received.
 #[derive(Debug)]
 pub struct StrongClients {
     registers: Vec<Register>,
@@ -129,7 +129,7 @@ impl StrongClients {
         self.registers.iter().try_for_each(Register::check)
     }
 
-    /// Ends all misbehaviour of clients and votes.
+    /// Ends the misbehaviour of strong clients, and the delays of Paxos messages.
     pub(crate) const fn calm_down(&mut self) {
         self.options.late = 0;
         self.options.impatient = 0;
@@ -159,7 +159,7 @@ impl StrongClients {
         }
     }
 
-    /// Returns a node for the next command.
+    /// Returns a random node for the next Redis command.
     pub(crate) fn some_node(&mut self, count: usize) -> usize {
         self.rng.index(count)
     }
@@ -275,7 +275,7 @@ fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32) -> Request {
 }
 
 impl World {
-    /// Plans the first operation of every client of strong keys.
+    /// Schedules the first operation of every client of strong keys.
     pub(crate) fn plan_strong(&mut self) {
         for client in 0..self.strong.options.clients {
             let pause = self.strong.rng.exponential(self.strong.options.interval);
@@ -448,7 +448,7 @@ impl World {
         Ok(())
     }
 
-    /// A client hears of its operation, or gives up waiting.
+    /// Handles the answer to an attempt of a strong client, or the client's timeout.
     pub(crate) fn strong_heard(
         &mut self,
         StrongOpId { client, op }: StrongOpId,
@@ -501,7 +501,7 @@ impl World {
                     if self.strong.answered != before || self.broken.is_some() {
                         break;
                     }
-                    // An order to drain may have arrived late.
+                    // An operator's request to drain a node may have arrived late.
                     self.let_back();
                     self.strong_alone(key, deed.clone());
                 }
@@ -541,7 +541,7 @@ impl World {
         self.strong.target = None;
     }
 
-    /// Runs one operation until it ends, or for eight seconds.
+    /// Runs one operation on a strong key until it ends, or for eight seconds.
     fn strong_alone(&mut self, key: usize, deed: Deed) {
         self.strong_begin(0, key, deed);
         for _ in 0..400 {

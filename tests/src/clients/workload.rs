@@ -33,7 +33,7 @@ const ATTEMPTS_MAX: u32 = 4;
 /// The largest value that the bucket allows.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// Moves those keys to the front that share a leaf of the Merkle tree with another key.
+/// Moves the keys that share a leaf of the Merkle tree with another key to the front of `keys`.
 fn neighbours_first(keys: &mut [Bytes], bucket: &str) {
     let leaf = |key: &Bytes| leaf_of(Token::of(TOKEN_SEED, bucket, key).get());
     let mut count: BTreeMap<u32, u32> = BTreeMap::new();
@@ -60,11 +60,11 @@ pub enum Call {
     Reuse(OpIndex),
     /// An operator's request.
     Operate,
-    /// A change of a bucket, with its unique mark.
+    /// A change of a bucket, with the unique number (mark) that identifies the change.
     Define(u32),
     /// An operation on a strong key: its client, and its number.
     Strong(usize, u32),
-    /// A request from a node's Redis queue: the strong key, and the run of the node's process.
+    /// A request from a node's Redis queue: the strong key, and the start count of the node's process.
     Queue(usize, u32),
 }
 
@@ -77,11 +77,11 @@ pub struct Attempt {
     pub client: usize,
     /// The node.
     pub target: usize,
-    /// The time that the request allows the node, in nanoseconds.
+    /// The timeout of the request, in nanoseconds.
     pub budget: u64,
-    /// The operation behind it.
+    /// The operation behind the request.
     pub call: Call,
-    /// What is sent.
+    /// The request that the client sends.
     pub request: Request,
 }
 
@@ -97,7 +97,7 @@ pub enum Heard {
     Silence,
 }
 
-/// Numbers for the summary.
+/// Counts of what clients did, for the summary of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WorkCounts {
     /// Operations started.
@@ -116,7 +116,7 @@ pub struct WorkCounts {
     pub conditional: u64,
     /// Writes with a forged context.
     pub forged: u64,
-    /// Requests with almost no time budget.
+    /// Requests with a very short timeout.
     pub hasty: u64,
     /// Writes of values near the size limit.
     pub huge: u64,
@@ -162,18 +162,18 @@ pub struct Workload {
     rng: Rng,
     /// If set, all operations use this key.
     aim: Option<u32>,
-    /// Draws the quorums of writes.
+    /// Random choices for the quorums of writes.
     demands: Rng,
-    /// Draws which reads carry a context, and which requests are cancelled.
+    /// Random choices of which reads carry a context, and which requests are cancelled.
     behaviour: Rng,
     /// Difference between the cluster's time, which nodes tell to clients, and the true time.
     pub time_offset_ms: i64,
-    /// For the summary.
+    /// Counts of what clients did, for the summary of a run.
     pub counts: WorkCounts,
 }
 
 impl Workload {
-    /// Makes all further operations use this key; `None` ends that.
+    /// Makes all further operations use this key; `None` allows all keys again.
     pub const fn aim(&mut self, key: Option<u32>) {
         self.aim = key;
     }
@@ -225,7 +225,7 @@ impl Workload {
         self.waiting.len()
     }
 
-    /// Returns the strong operation of a pending attempt, if it has one.
+    /// Returns the operation on a strong key to which a pending attempt belongs, if any.
     pub(crate) fn strong(&self, serial: u64) -> Option<StrongOpId> {
         if let Call::Strong(client, op) = self.waiting.get(&serial)?.call {
             Some(StrongOpId { client, op })
@@ -271,7 +271,7 @@ impl Workload {
         self.write(client, op, history)
     }
 
-    /// Some gets carry the context that their client has of the key.
+    /// Sometimes adds to a get the latest context that its client has for the key.
     fn within_session(&mut self, attempt: Attempt) -> Attempt {
         let Call::Read(read) = &attempt.call else {
             return attempt;
@@ -393,7 +393,7 @@ impl Workload {
             .then(|| self.rng.below(nanos(self.options.timeout) / 8))
     }
 
-    /// A client that is still waiting for an attempt sends the write to another node too.
+    /// Sends a write to a second node too, while its client still waits for the first attempt.
     pub fn again(&mut self, serial: u64, history: &mut History) -> Option<Attempt> {
         let Attempt {
             client,
@@ -412,7 +412,7 @@ impl Workload {
         Some(self.retarget(next, elsewhere))
     }
 
-    /// A client uses the id of an acknowledged put for another put.
+    /// Returns a different put that reuses the operation id of an acknowledged put.
     fn reuse(&mut self, client: usize, index: OpIndex, history: &mut History) -> Attempt {
         self.counts.reused += 1;
         let timeout_ms = self.timeout_ms();
@@ -456,7 +456,7 @@ impl Workload {
         }
     }
 
-    /// Sends a read that the caller has chosen.
+    /// Returns an attempt for a read that the caller has chosen.
     pub fn get(&mut self, client: usize, read: Read, r: Option<u8>) -> Attempt {
         let timeout_ms = self.timeout_ms();
         let request = Request::Get(GetRequest {
@@ -473,7 +473,7 @@ impl Workload {
         self.attempt(client, target, budget, Call::Read(read), request)
     }
 
-    /// Sends a write, for the first time or as a retry.
+    /// Returns an attempt for a write, sent for the first time or as a retry.
     pub fn write(&mut self, client: usize, index: OpIndex, history: &mut History) -> Attempt {
         let timeout_ms = self.timeout_ms();
         let op = &mut history.ops[index.at()];
@@ -541,7 +541,7 @@ impl Workload {
         attempt
     }
 
-    /// A client receives the result of an attempt. Returns its next attempt, if any.
+    /// Passes the result of an attempt to its client. Returns the client's next attempt, if any.
     pub fn heard(&mut self, serial: u64, heard: Heard, history: &mut History) -> Option<Attempt> {
         let attempt = self.waiting.remove(&serial)?;
         let again = match heard {
@@ -580,8 +580,8 @@ impl Workload {
         Some(next)
     }
 
-    /// Returns whether a client now uses the operation id for another write. The first must be a put
-    /// without a context, so that only the values differ.
+    /// Returns whether a client now uses the operation id for another write. The first write must be a
+    /// put without a context, so that only the values differ.
     fn may_reuse(&mut self, attempt: &Attempt, history: &History) -> bool {
         let Call::Write(index) = attempt.call else {
             return false;
@@ -596,7 +596,8 @@ impl Workload {
         attempt
     }
 
-    /// Clients retry when the outcome is unknown or the node was unavailable or overloaded.
+    /// Returns the chance of a retry after this response, per million. Clients retry only if the
+    /// outcome is unknown, or the node was unavailable or overloaded.
     fn after_error(&self, response: &Response) -> u32 {
         let Response::Error(error) = response else {
             return 0;
@@ -654,7 +655,7 @@ pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
 }
 
 impl Op {
-    /// Returns a write that was not sent yet.
+    /// Returns a new write that no client has sent yet.
     #[must_use]
     pub fn new(key: u32, delete: bool, started: u64) -> Self {
         Self {

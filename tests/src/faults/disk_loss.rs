@@ -1,9 +1,8 @@
 //! Disk loss at the worst moment: decides when a node loses its data directory.
 //!
-//! Either writes are waiting for one more replica when another holder loses its directory. Or a
-//! member is down while a directory is replaced, and learns of the new one only after a further
-//! restart. The choices come from a separate random stream, and only runs with these fault classes
-//! have them.
+//! Either writes are waiting for one more replica when another holder loses its data directory. Or a member
+//! is down while a directory is replaced, and learns of the new one only after a further restart. The choices
+//! come from a separate random stream, and only runs with these fault classes have them.
 
 use quorate_ring::ClusterConfig;
 
@@ -14,14 +13,14 @@ use crate::{
 };
 
 const MS: u64 = 1_000_000;
-/// The number of requests for the affected key, and the time between two of them.
+/// The number of requests for the affected key. `LAST_PACE` is the time between two requests.
 const LAST: u64 = 40;
 const LAST_PACE: u64 = MS / 2;
-/// How long the disk is slow after its node has lost the directory.
+/// How long a node's disk stays slow after the node has lost its data directory.
 const MOURNS: u64 = 1_500 * MS;
 
 impl World {
-    /// A node loses its directory.
+    /// Makes a node lose its data directory, in one of two badly timed ways.
     pub(crate) fn lose_disk(&mut self, node: usize) {
         if self.options.classes.missed_replacement && self.losses.chance(250_000) {
             self.lose_disk_unheard(node);
@@ -30,9 +29,9 @@ impl World {
         }
     }
 
-    /// Cuts off one owner of a key, except from `node`, so that writes wait for it. Then `node`
-    /// loses its directory. When the cluster knows of the loss, the other owner is reachable again.
-    /// By then, what the lost directory acknowledged must no longer count.
+    /// Cuts off one owner of a key, except from `node`, so that writes wait for that owner. Then `node`
+    /// loses its data directory. When the cluster knows of the loss, the other owner is reachable
+    /// again. By then, what the lost directory acknowledged must no longer count.
     fn lose_disk_before_copy(&mut self, node: usize) {
         let Some((key, other)) = self.some_key_of(node) else {
             return;
@@ -45,7 +44,7 @@ impl World {
         self.lose_directory(node, LAST * LAST_PACE + 5 * MS, down * MS);
     }
 
-    /// Crashes a member while `node` gets a new directory. The member returns after the new
+    /// Crashes a member while `node` gets a new data directory. The member returns after the new
     /// directory has been opened a second time.
     fn lose_disk_unheard(&mut self, node: usize) {
         let mut others: Vec<usize> = (0..self.processes.len()).collect();
@@ -63,7 +62,7 @@ impl World {
             .plan(self.now + down + anew, Event::Fault(opened_again));
     }
 
-    /// Returns a key that the node owns, and another owner of it.
+    /// Returns a key that the node owns, and another owner of that key.
     fn some_key_of(&mut self, node: usize) -> Option<(usize, usize)> {
         let owned = |key: &usize| self.layout.owners[*key].contains(&node);
         let keys: Vec<usize> = (0..self.layout.owners.len()).filter(owned).collect();
@@ -101,7 +100,7 @@ impl World {
         self.queue.plan(lost + 1, slow);
     }
 
-    /// Perhaps crashes a node that has just learned that its directory counts as lost, while it
+    /// Perhaps crashes a node that has just learned that its data directory counts as lost, while it
     /// quarantines its records.
     pub(crate) fn break_off(&mut self, node: usize, config: &ClusterConfig) {
         let aims = self.options.classes.crash_in_quarantine && self.faulty;

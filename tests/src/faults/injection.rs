@@ -1,7 +1,7 @@
 //! Fault injection: carries out the faults that the nemesis chooses, and ends them.
 //!
-//! Faults that destroy data are reported to the oracles here, so that these expect only what is
-//! left.
+//! This module reports faults that destroy data to the oracles, so that they expect only the remaining
+//! copies.
 
 use bytes::Bytes;
 use quorate_core::{
@@ -25,7 +25,7 @@ use crate::{
     world::{Event, REFUSAL, RESTART, Relief, World},
 };
 
-/// Time between two of the last requests before a power cut.
+/// The time between two requests of the burst that precedes a power cut.
 const BROWNOUT_PACE: u64 = 500_000;
 /// The shortest time for which a disk stays nearly full: an operator has to free the space.
 const SPACE_MIN: u64 = 4_000_000_000;
@@ -263,8 +263,8 @@ impl World {
         }
     }
 
-    /// Saves a node's directory, or restores the saved state. A restore needs enough members that
-    /// know a newer incarnation, so that the cluster always recognises the old state.
+    /// Saves a node's data directory, or restores the saved backup. A restore needs enough members that
+    /// know a newer incarnation of the node, so that the cluster always recognises the old state.
     fn restore(&mut self, node: usize, lasts: u64) {
         let Some(image) = self.backups.remove(&node) else {
             let image = self.processes[node].disk.snapshot();
@@ -283,7 +283,7 @@ impl World {
         }
     }
 
-    /// Returns whether the other members will recognise this image as an old state of the node's
+    /// Returns whether the other members will recognise this image as an old state of the node's data
     /// directory.
     pub fn is_recognised(&self, node: usize, image: &Image) -> bool {
         let Some(old) = image.meta(META_IDENTITY_KEY) else {
@@ -298,8 +298,8 @@ impl World {
             let incarnations = disk.synced(Table::Meta, META_INCARNATIONS_KEY);
             incarnations.is_some_and(|incarnations| knows_better(&incarnations, old))
         };
-        // A process serves once this many other nodes have registered it. One of them must know the
-        // newer incarnation.
+        // A process serves once this many other nodes have registered its start. One of them must know
+        // the newer incarnation.
         let heard_by = if is_member(node) {
             members.len() / 2
         } else {
@@ -324,7 +324,7 @@ impl World {
         })
     }
 
-    /// Returns whether a node may lose its directory. The configuration must name the directory of
+    /// Returns whether a node may lose its data directory. The configuration must name the directory of
     /// every member, or nobody could tell that it was replaced; and other nodes must hold copies.
     fn directories_may_go(&self) -> bool {
         let newest = self.rings.newest();
@@ -360,8 +360,8 @@ impl World {
         spread.then_some((owners[key % owners.len()], number))
     }
 
-    /// Kills a node and gives it another directory. It restarts after `lasts` nanoseconds, if
-    /// given.
+    /// Kills a node and gives it another data directory. The node restarts after `lasts` nanoseconds,
+    /// if given.
     pub fn replace_directory(&mut self, node: usize, lasts: Option<u64>, image: Image) {
         self.distrust(node);
         self.displaced.insert(node);
@@ -416,7 +416,7 @@ impl World {
             return;
         }
         if self.processes[node].disk.is_full() {
-            // A process cannot start until its lease of epochs is on disk. Try again later.
+            // A process cannot start until it has reserved a range of dot epochs on disk. Try again later.
             let relief = Event::Relief(Relief::Start(node));
             self.queue.plan(self.now + RESTART, relief);
             return;
@@ -502,7 +502,7 @@ impl World {
         damaged
     }
 
-    /// Loses a block of a node's disk that held the record of this key, and no other.
+    /// Destroys the disk block that holds a node's record of this key. No other record is lost.
     pub fn lose_block(&mut self, node: usize, key: u32) {
         let token = token_of(&self.layout.store_keys[place(key)]);
         let process = &mut self.processes[node];
@@ -528,7 +528,7 @@ impl World {
         damaged
     }
 
-    /// Returns the bytes of a key on a node's synced disk.
+    /// Returns the encoded record of a key on a node's synced disk.
     #[must_use]
     pub fn stored(&self, node: usize, key: u32) -> Option<Bytes> {
         self.bytes(node, key)

@@ -1,10 +1,10 @@
 //! The nemesis decides, from the seed, which fault strikes and when.
 //!
-//! Faults always leave one good copy of each acknowledged write, so that every loss is a
-//! bug. Damage to single records (bit rot, silent loss, misdirected writes) always strikes the
-//! same replica of a key, and only in runs whose writes ask for at least two. Damage to whole
-//! directories strikes only one node of a run, and never together with the former. A disk that
-//! failed a sync keeps what it synced before.
+//! Faults always leave one good copy of each acknowledged write, so that every loss is a bug. Damage to
+//! single records (bit rot, silent loss, misdirected writes) always strikes the same replica of a key,
+//! and only in runs whose writes ask for at least two. Damage to whole data directories strikes only
+//! one node of a run, and never together with damage to single records. A disk that failed a sync keeps
+//! what it synced before.
 
 use std::collections::BTreeMap;
 
@@ -22,35 +22,35 @@ const BROWNOUT_MAX: u64 = 300_000_000;
 pub enum Fault {
     /// These processes die at once; each restarts after its time.
     Crash(Vec<(usize, u64)>),
-    /// This process dies when its disk ends a commit.
+    /// This process dies when its disk ends a commit, and stays down for the given time.
     CrashInStep(usize, u64),
-    /// This process dies after so many further inputs.
+    /// This process dies after the given number of inputs, and stays down for the given time.
     CrashAfter(usize, u32, u64),
-    /// This process pauses for so long.
+    /// This process pauses for the given time.
     Pause(usize, u64),
-    /// These directed links are cut for so long.
+    /// These directed links are cut for the given time.
     Cut(Vec<(usize, usize)>, u64),
     /// A wall clock jumps to this offset in milliseconds.
     Clock(usize, i64),
-    /// A disk is slow for so long.
+    /// This node's disk is slow for the given time.
     SlowDisk(usize, u64),
-    /// The next sync of this disk fails.
+    /// The next sync of this node's disk fails. The node stops, and stays down for the given time.
     FsyncError(usize, u64),
-    /// Something stored is damaged.
+    /// Data on a node's disk is damaged.
     Harm(Harm),
-    /// This disk takes no writes for so long.
+    /// This disk takes no writes for the given time.
     DiskFull(usize, u64),
-    /// This disk is nearly full for so long.
+    /// This disk is nearly full for the given time.
     DiskLow(usize, u64),
-    /// These directed links hold all messages back for so long.
+    /// These directed links hold all messages back for the given time.
     Clog(Vec<(usize, usize)>, u64),
-    /// These nodes are cut off, each after its delay and for its time.
+    /// These nodes are cut off from all others. Each entry has the node, a delay, and a duration.
     Swizzle(Vec<(usize, u64, u64)>),
-    /// So many requests arrive at one instant.
+    /// This many client requests arrive at one instant.
     Overload(u32),
     /// A blind put with a value of this many bytes for this key.
     Upload(u32, usize),
-    /// A request for this key.
+    /// A client sends a request for this key.
     Wanted(u32),
     /// One replica of this key is cut off for the given time. When it returns, another replica is cut
     /// off, and the record on the third is damaged.
@@ -58,16 +58,16 @@ pub enum Fault {
     /// These disks are slow for the given time. Then, after the given number of requests, their
     /// processes die at once. Each restarts after its own time.
     Brownout(Vec<(usize, u64)>, u64, u32),
-    /// This node loses its directory at the worst moment.
+    /// This node loses its data directory, for example while writes wait for another replica.
     LoseDisk(usize),
     /// Some node dies for good.
     LoseNode,
 }
 
-/// Damage to what is stored.
+/// Damage to the data on a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Harm {
-    /// One replica of this key is damaged; which one follows from the key.
+    /// The record of this key is corrupted on its damageable replica, which is always the same one.
     BitRot(usize),
     /// The damageable replica of this key silently loses its record.
     SilentLoss(usize),
@@ -75,17 +75,17 @@ pub enum Harm {
     Misdirected(usize),
     /// This node restarts with an empty disk.
     Wipe(usize, u64),
-    /// This node's directory is saved, or restored to the saved state.
+    /// This node's data directory is backed up, or restored from the backup if there is one.
     Restore(usize, u64),
     /// This disk acknowledges the next write and does not carry it out.
     LyingDisk(usize),
     /// This node loses power, and with it the end of its journal.
     DamagedJournal(usize, u64),
-    /// This node restarts on a copy of the other node's directory.
+    /// This node restarts on a copy of the other node's data directory.
     Clone(usize, usize, u64),
 }
 
-/// The classes that act through [`Fault`].
+/// The classes of fault that the nemesis injects as a [`Fault`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum FaultClass {
     Crash,
@@ -114,7 +114,7 @@ enum FaultClass {
     DiskLoss,
 }
 
-/// Draws faults.
+/// Chooses random faults, and their times.
 #[derive(Debug)]
 pub struct Nemesis {
     classes: Vec<FaultClass>,
@@ -123,7 +123,7 @@ pub struct Nemesis {
     nodes: usize,
     keys: usize,
     hot_keys: usize,
-    /// The one node whose whole directory may be damaged.
+    /// The one node whose whole data directory may be damaged.
     victim: usize,
     muted: Vec<&'static str>,
     rng: Rng,
@@ -158,7 +158,7 @@ impl Nemesis {
         (!self.classes.is_empty()).then(|| self.rng.exponential(self.interval))
     }
 
-    /// Returns the next fault; none if it is muted.
+    /// Returns the next fault; none if its class is switched off in `Options::muted`.
     pub fn strike(&mut self) -> Option<Fault> {
         let class = *self.rng.pick(&self.classes);
         let node = self.rng.index(self.nodes);
@@ -252,7 +252,7 @@ impl Nemesis {
             .collect()
     }
 
-    /// Some nodes are cut off one after the other, and return in another order.
+    /// Returns a fault that cuts some nodes off one after the other, and reconnects them in another order.
     fn swizzle(&mut self) -> Fault {
         let mut cuts = Vec::new();
         for node in 0..self.nodes {

@@ -1,4 +1,4 @@
-//! A node that dies for good, and the operator who gives it up.
+//! A node that dies for good, and the operator who removes it from the ring.
 //!
 //! In some runs, one node of the ring dies and never starts again: at a step of a ring change, or at
 //! any time. The operator stages `remove --dead` for it until that is agreed on, also after all other
@@ -25,7 +25,7 @@ pub(crate) struct NodeLoss {
     rng: Rng,
     /// The node, once it is dead.
     pub(crate) dead: Option<usize>,
-    /// The step of the ring change in which it was given up first.
+    /// The step of the ring change at which the operator first asked to remove the dead node.
     given_up_in: Option<Phase>,
 }
 
@@ -50,7 +50,7 @@ impl NodeLoss {
 }
 
 impl World {
-    /// Plans the death of a node, in runs where it dies at a random moment.
+    /// Schedules the death of a node, in runs where it dies at a random moment.
     pub(crate) fn plan_loss(&mut self) {
         if self.options.loss == Some(Loss::AnyTime) {
             let at = self.node_loss.rng.below(self.options.duration);
@@ -68,7 +68,7 @@ impl World {
         }
     }
 
-    /// A node of the present or the previous ring dies for good, unless one has died already.
+    /// Kills a node of the present or the previous ring for good, unless a node has died for good already.
     pub(crate) fn lose_node(&mut self) {
         let config = self.rings.newest();
         let is_small = |ring: &Ring| ring.members().len() < MEMBERS_MIN;
@@ -106,7 +106,7 @@ impl World {
         true
     }
 
-    /// The operator throws the disk of the dead node away, so that the last oracles do not look at it.
+    /// Discards the disk of the dead node, so that the final checks of the oracles ignore it.
     pub(crate) fn discard_dead_disk(&mut self) {
         if let Some(node) = self.node_loss.dead {
             self.processes[node].disk.restore(Image::default());

@@ -1,5 +1,5 @@
-//! Faults aimed at moments that chance rarely meets: the steps of a ring change, and the first
-//! messages after a directory was restored.
+//! Faults aimed at moments that chance rarely meets: the steps of a ring change, and the first messages
+//! after a data directory was restored.
 //!
 //! When a ring begins to change, an owner with a slow disk learns of it late, accepts writes under
 //! the old ring, and loses power. Or a member that is about to leave keeps hints, because it alone
@@ -23,10 +23,10 @@ const WANTED: u64 = 60;
 const WANTED_AFTER: u64 = 3_000 * MS;
 /// How long an owner is unreachable, so that other nodes keep hints for it.
 const AWAY: u64 = 2_500 * MS;
-/// How long the other disks are slow after a directory was restored.
+/// How long the other nodes' disks are slow after a data directory was restored.
 const LATE: u64 = 900 * MS;
-/// The number of requests for each key that only the restored directory holds, and the time between
-/// two.
+/// The number of requests for each key that only the restored data directory holds. `HAUNTED_PACE` is
+/// the time between two requests.
 const HAUNTED: u64 = 12;
 const HAUNTED_PACE: u64 = 15 * MS;
 /// How long an owner receives Paxos messages late after a ring change.
@@ -61,7 +61,8 @@ impl World {
         }
     }
 
-    /// If the first pending node is joining, perhaps wipes its directory soon, and its votes with it.
+    /// If the first pending node is joining, perhaps wipes its data directory soon, including its Paxos
+    /// votes.
     fn wipe_joiner(&mut self, config: &ClusterConfig) {
         let node = self.options.nodes;
         let id = self.processes[node].id;
@@ -87,7 +88,7 @@ impl World {
     }
 
     /// Delays Paxos messages for a strong key that gets new owners. During the change, all new owners
-    /// but one receive them late. After the change, only that one does.
+    /// but one receive them late. After the change, only the remaining new owner does.
     fn divide_votes(&mut self, phase: Phase, old: &Ring, new: &Ring) {
         let Some(name) = self.strong.first_key() else {
             return;
@@ -173,9 +174,9 @@ impl World {
             })
     }
 
-    /// Slows the disks of the other nodes after a directory was restored, so that they report late that
-    /// it is old. Meanwhile clients ask for keys that only this directory holds, because the other
-    /// nodes have garbage-collected them.
+    /// Slows the disks of the other nodes after a data directory was restored, so that these nodes are
+    /// late to report it as outdated. Meanwhile clients ask for keys that only this directory holds,
+    /// because the other nodes have garbage-collected them.
     pub(crate) fn say_it_late(&mut self, node: usize, after: u64) {
         for other in (0..self.processes.len()).filter(|other| *other != node) {
             let slow = Event::Fault(Fault::SlowDisk(other, LATE));

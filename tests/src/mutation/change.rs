@@ -1,4 +1,5 @@
-//! Mechanical changes of the core: finds all of them, lets a seed choose some, and plants those.
+//! Mechanical mutations of the core crate: finds all possible changes, lets a seed choose some, and
+//! plants the chosen ones.
 //!
 //! A change flips one comparison, or drops one condition. Tests, macros and constant expressions are
 //! left alone. The name of a change is a hash of the seed and of its code, and the lowest names are
@@ -34,7 +35,7 @@ pub struct Change {
     bytes: Range<usize>,
     /// The expression, on one line.
     code: String,
-    /// The value that the expression always has if it is dropped; none if it is flipped.
+    /// The constant that replaces a dropped condition; none if the change flips a comparison.
     forced: Option<bool>,
 }
 
@@ -67,8 +68,8 @@ pub fn choose(root: &Path, seed: u64, count: usize) -> io::Result<(Vec<Change>, 
     Ok((changes, all))
 }
 
-/// Plants all changes at once, each behind its switch. Returns the new text of each file under `root`
-/// that they change.
+/// Plants all changes at once, each behind a run-time switch. Returns the new text of each file under
+/// `root` that they change.
 ///
 /// # Errors
 ///
@@ -107,7 +108,7 @@ fn changed(name: &'static str, forced: Option<bool>, value: bool) -> bool {{
     )
 }
 
-/// Wraps each expression in a call of the switch. Lines keep their numbers.
+/// Wraps each changed expression in a call of the function that `switch` generates. Lines keep their numbers.
 fn planted<'a>(changes: impl Iterator<Item = &'a Change>, mut text: String) -> String {
     let mut insertions = Vec::new();
     for change in changes {
@@ -125,7 +126,7 @@ fn planted<'a>(changes: impl Iterator<Item = &'a Change>, mut text: String) -> S
     text
 }
 
-/// All changes of one file.
+/// Returns all possible changes of one source file.
 fn find(file: &str, text: &str, seed: u64) -> syn::Result<Vec<Change>> {
     let mut finder = Finder(Vec::new());
     finder.visit_file(&syn::parse_file(text)?);
@@ -149,11 +150,13 @@ fn find(file: &str, text: &str, seed: u64) -> syn::Result<Vec<Change>> {
     Ok(changes.collect())
 }
 
-/// Collects expressions, each with the value that is forced on it.
+/// Collects the expressions to change, each with the constant that replaces it; none for a flipped
+/// comparison.
 struct Finder(Vec<(proc_macro2::Span, Option<bool>)>);
 
 impl Finder {
-    /// Drops a condition, unless it binds names, or its parts are dropped one by one.
+    /// Adds a change that drops a condition, unless the condition binds names, or its parts are dropped
+    /// one by one.
     fn drop_condition(&mut self, condition: &Expr, forced: bool) {
         let has_parts = matches!(condition, Expr::Binary(it) if neutral(&it.op).is_some());
         if !has_parts && !matches!(condition, Expr::Let(_)) {

@@ -21,15 +21,15 @@ pub enum Judge {
     Scenario(String),
     /// A run of the simulator.
     Seed {
-        /// Decides the options of the run.
+        /// The seed, which decides the options of the run.
         seed: u64,
-        /// See [`Plan::variant`](crate::run::replay::Plan::variant).
+        /// Varies the random choices of the run; see [`Plan::variant`](crate::run::replay::Plan::variant).
         variant: u64,
     },
 }
 
 impl Judge {
-    /// Returns the usual run of a seed.
+    /// Returns the judge that runs a seed without a variant.
     #[must_use]
     pub const fn seed(seed: u64) -> Self {
         Self::Seed { seed, variant: 0 }

@@ -22,7 +22,7 @@ use super::{
 /// the change, plus `SLACK`.
 const SLOWDOWN_MAX: u32 = 3;
 const SLACK: Duration = Duration::from_secs(5);
-/// The longest time of a judge without a change.
+/// The time limit of a judge while no change is switched on.
 const TIME_MAX: Duration = Duration::from_mins(5);
 
 /// Which changes to make, and how long to look for them.
@@ -32,22 +32,22 @@ pub struct Mechanical {
     pub source: PathBuf,
     /// Directory for the copy and its build. It is kept, so that the next time is faster.
     pub scratch: PathBuf,
-    /// Chooses the changes.
+    /// The seed that chooses the changes.
     pub seed: u64,
     /// The number of changes.
     pub changes: usize,
-    /// Seeds of the simulator before a change survives.
+    /// The number of seeds to simulate for a change before it counts as undetected.
     pub seeds: u64,
 }
 
-/// What became of one change.
+/// The result of testing one change.
 #[derive(Clone, Debug)]
 pub struct Fate {
     /// The change.
     pub change: Change,
-    /// The number of judges to which it makes a difference.
+    /// The number of judges in whose run the change alters the value of its expression.
     pub judges: usize,
-    /// The first one that failed; none if the change survives.
+    /// The first judge that failed with the change; none if no judge detected it.
     pub found_by: Option<Judge>,
 }
 
@@ -55,9 +55,9 @@ pub struct Fate {
 #[derive(Debug)]
 struct Baseline {
     judge: Judge,
-    /// How long it takes without a change.
+    /// How long the judge takes without a change.
     takes: Duration,
-    /// The names of the changes that make a difference to it.
+    /// The names of the changes that would alter the value of an expression in this judge's run.
     reaches: BTreeSet<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Planted bugs as text: what they break, and which lines become which.
+//! The file format of planted bugs: what a bug breaks, and which source lines it replaces with what.
 //!
 //! ```text
 //! # Breaks: a node goes on under an epoch of an earlier process
@@ -24,11 +24,11 @@ pub const SWITCH: &str = "QUORATE_PLANTED";
 /// A bug that can be planted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mutant {
-    /// Its file's name.
+    /// The name of the bug's file.
     pub name: String,
-    /// What it breaks, in a few words.
+    /// What the bug breaks, in a few words.
     pub breaks: String,
-    /// The lines that it replaces.
+    /// The source lines that the bug replaces.
     pub edits: Vec<Edit>,
 }
 
@@ -37,11 +37,11 @@ pub struct Mutant {
 pub struct Edit {
     /// Path from the root of the workspace.
     pub file: String,
-    /// The function that contains them.
+    /// The name of the function that contains the lines to find.
     pub within: String,
     /// The lines to find.
     pub find: Vec<String>,
-    /// Their replacement.
+    /// The lines that replace those in `find`.
     pub replace: Vec<String>,
 }
 
@@ -51,28 +51,28 @@ pub enum MutantError {
     /// A file cannot be read.
     #[error("{0}: {1}")]
     Io(String, io::Error),
-    /// The text does not have the form above.
+    /// The bug's file does not have the format that the module's documentation shows.
     #[error("{0}: {1}")]
     Form(String, &'static str),
-    /// The lines do not occur exactly once.
+    /// The lines to replace do not occur exactly once.
     #[error("{name}: the lines to replace are in {file} {times} times:\n{lines}")]
     NotUnique {
         /// The bug.
         name: String,
         /// The file to change.
         file: String,
-        /// How often they occur.
+        /// How often the lines occur.
         times: usize,
         /// The lines to find.
         lines: String,
     },
 }
 
-/// All bugs of a workspace, by name.
+/// Returns all planted bugs of a workspace, sorted by name.
 ///
 /// # Errors
 ///
-/// If one cannot be read.
+/// If a bug's file cannot be read.
 pub fn all(source: &Path) -> Result<Vec<Mutant>, MutantError> {
     let dir = source.join("tests/mutants");
     let fail = |error| MutantError::Io(dir.display().to_string(), error);
@@ -97,7 +97,7 @@ impl Mutant {
     ///
     /// # Errors
     ///
-    /// If it does not have the form above.
+    /// If the text does not have the format that the module's documentation shows.
     pub fn parse(name: &str, text: &str) -> Result<Self, MutantError> {
         let wrong = |what| MutantError::Form(name.to_owned(), what);
         let header = |title: &str| {
@@ -143,7 +143,7 @@ impl Mutant {
         })
     }
 
-    /// Returns the bodies of the functions that it changes in a file, by the line at which they begin.
+    /// Returns the bodies of the functions that this bug changes in a file, by the line at which they begin.
     fn bodies(&self, file: &str, lines: &[&str]) -> Result<BTreeMap<usize, String>, MutantError> {
         let mut bodies = BTreeMap::new();
         for edit in self.edits.iter().filter(|edit| edit.file == file) {
@@ -181,7 +181,8 @@ pub fn plant(mutants: &[Mutant], root: &Path) -> Result<BTreeMap<String, String>
     Ok(files)
 }
 
-/// A file in which each function begins with its faulty bodies, each behind its switch.
+/// Returns the file's text with the bugs planted: each affected function begins with its faulty bodies,
+/// each behind a run-time switch.
 fn planted(mutants: &[Mutant], file: &str, text: &str) -> Result<String, MutantError> {
     let lines: Vec<&str> = text.lines().collect();
     let mut new: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -208,7 +209,8 @@ enum Section {
 }
 
 impl Edit {
-    /// Returns the text with the lines replaced; or how often they occur, if not once.
+    /// Returns the text with the lines replaced; or the number of matches, if the lines do not occur
+    /// exactly once.
     fn apply(&self, text: &str) -> Result<String, usize> {
         let lines: Vec<&str> = text.lines().collect();
         let wanted = squeezed(&self.find);
@@ -246,8 +248,8 @@ fn squeezed(lines: &[impl AsRef<str>]) -> String {
     text
 }
 
-/// Returns the lines between the braces of a formatted function: it ends where its own indentation
-/// closes.
+/// Returns the lines between the braces of a formatted function: the body ends at the closing brace
+/// with the function's own indentation.
 fn body(lines: &[&str], name: &str) -> Option<Range<usize>> {
     let starts = |line: &&str| {
         line.find(name).is_some_and(|at| {

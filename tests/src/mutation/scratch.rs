@@ -23,14 +23,15 @@ const PARTS: [&str; 10] = [
     "benches",
 ];
 
-/// The copy.
+/// A copy of the workspace's sources, with planted bugs.
 #[derive(Debug)]
 pub struct Scratch {
     root: PathBuf,
 }
 
 impl Scratch {
-    /// Makes the copy, or updates an old one, with the `planted` texts instead of their files.
+    /// Copies the sources to `root`, or updates an old copy. Files named in `planted` get the text
+    /// given there.
     ///
     /// # Errors
     ///
@@ -69,7 +70,7 @@ impl Scratch {
     ///
     /// # Errors
     ///
-    /// If it does not compile.
+    /// If the program does not compile.
     pub fn build(&self, command: &str) -> Result<PathBuf, StrengthError> {
         let mut cargo = self.cargo(&command.split(' ').collect::<Vec<_>>());
         let output = cargo
@@ -95,8 +96,8 @@ impl Scratch {
     }
 }
 
-/// Copies a file or a directory, with the `planted` texts instead of their files. Equal files are not
-/// written, so that they are not compiled again. Files that no longer exist are deleted.
+/// Copies a file or a directory. Files named in `planted` get the text given there. Unchanged files are
+/// not written, so that they are not compiled again. Files that no longer exist are deleted.
 fn copy(from: &Path, to: &Path, planted: &BTreeMap<PathBuf, String>) -> io::Result<()> {
     if from.is_file() {
         let text = match planted.get(from) {

@@ -55,7 +55,7 @@ struct BugSearch<'a, Say> {
     programs: Programs,
     tests: Vec<Judge>,
     table: Mutex<Table>,
-    /// For each judge that has failed with a bug: whether it passes without one.
+    /// For each judge that has failed with a bug: whether the judge passes with no bug switched on.
     sound: Mutex<BTreeMap<Judge, bool>>,
     /// The judges that found the bugs of this run.
     finders: Mutex<Vec<Judge>>,
@@ -209,7 +209,8 @@ mod tests {
 
     use super::*;
 
-    /// Stands in for all three programs. Seed 0 fails even without a bug.
+    /// A script that stands in for the unit tests, the scenarios and the simulator. Seed 0 fails even
+    /// without a bug.
     const PROGRAM: &str = r#"#!/bin/sh
 case "$QUORATE_PLANTED $*" in
   *--list) echo "module::check: test" ;;

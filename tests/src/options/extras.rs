@@ -1,6 +1,6 @@
 //! Faults of whole data directories, which a caller may also request by name.
 
-/// Classes of fault that strike a whole directory. Seeds draw all but `lying_disk`, which the
+/// Classes of fault that strike a whole data directory. Seeds draw all but `lying_disk`, which the
 /// product is not made to survive. A caller may request each by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(
@@ -17,12 +17,12 @@ pub struct Extras {
     pub lying_disk: bool,
     /// The end of a journal is lost although it was synced.
     pub damaged_journal: bool,
-    /// A node starts on a copy of another node's directory.
+    /// A node starts on a copy of another node's data directory.
     pub clone: bool,
 }
 
 impl Extras {
-    /// No such fault.
+    /// No fault of a whole data directory.
     pub const NONE: Self = Self {
         wipe: false,
         restore: false,

@@ -50,7 +50,7 @@ impl Options {
         self
     }
 
-    /// In some runs, one node loses its directory from time to time.
+    /// In some runs, one node loses its data directory from time to time.
     pub(super) fn with_lost_directories(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0907);
         if !self.classes.harm_records() && rng.chance(500_000) {
@@ -76,8 +76,9 @@ impl Options {
 
     /// In some runs, the limit of bytes for a key is so low that a few siblings reach it.
     pub(super) fn with_full_keys(mut self) -> Self {
-        // The same limit bounds the expired values that a node with a wrong clock keeps, and how far
-        // one record may exceed the limit of a queue. Runs that depend on that keep the real limit.
+        // The limit of bytes for a key also bounds the expired values that a node with a wrong clock
+        // keeps, and how far one record may exceed the limit of a queue. Runs that depend on that keep
+        // the real limit.
         let usual = Limits::default();
         let fits = self.workload.huge == 0
             && self.workload.mortal == 0
@@ -89,7 +90,7 @@ impl Options {
         self
     }
 
-    /// In some runs, a joining node that votes on strong keys loses its directory.
+    /// In some runs, a joining node that votes on strong keys loses its data directory.
     pub(super) fn with_lost_joiners(mut self) -> Self {
         let joins = self.ring_interval.is_some() && self.spare > 0 && self.strong.clients > 0;
         let is_sound = self.extras == Extras::NONE && !self.classes.harm_records();

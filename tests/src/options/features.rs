@@ -28,7 +28,7 @@ impl Options {
         self
     }
 
-    /// In most runs, tombstones are collected: either when no client can retry any more, or at once.
+    /// In most runs, tombstones are garbage-collected: either when no client can retry any more, or at once.
     pub(super) fn with_gc(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0909);
         let kind = rng.below(10);
@@ -45,7 +45,7 @@ impl Options {
         self.gc_at_once(&mut rng)
     }
 
-    /// Collects tombstones as soon as all owners agree. Clients never retry in such a run.
+    /// Makes nodes garbage-collect tombstones as soon as all owners agree. Clients never retry in such a run.
     pub(super) fn gc_at_once(mut self, rng: &mut Rng) -> Self {
         let work = &mut self.workload;
         self.limits.tombstone_age = Duration::from_millis(*rng.pick(&[0, 50, 300, 1_000]));
@@ -113,9 +113,9 @@ impl Options {
         self
     }
 
-    /// Keeps strong clients from retrying in runs that collect tombstones at once, where a retry may
-    /// find no trace of its first attempt. That excludes Redis clients, for which the nodes retry.
-    /// Nodes also repeat a forwarded request until its deadline, so tombstones live that long.
+    /// Keeps strong clients from retrying in runs that collect tombstones at once, where a retry may find no
+    /// trace of its first attempt. Such runs have no Redis clients, because nodes retry Redis commands
+    /// themselves. Nodes also repeat a forwarded request until its deadline, so tombstones live that long.
     pub(super) fn without_late_retries(mut self) -> Self {
         if self.limits.tombstone_age <= Duration::from_secs(1) {
             self.strong.retry = 0;

@@ -12,7 +12,7 @@ use crate::world::rng::Rng;
 
 impl Options {
     /// Draws when disks answer scans. In some runs, faults target the steps of ring changes, restored
-    /// directories or single links.
+    /// data directories or single links.
     pub(super) fn with_targeted_faults(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0917);
         self.disk.scans = *rng.pick(&[Scans::AtOnce, Scans::Later]);
@@ -55,8 +55,8 @@ impl Options {
         options
     }
 
-    /// Draws how late nodes hear from their disks. In some runs, a node loses its directory while writes
-    /// wait for another replica, or dies while it quarantines its records.
+    /// Draws how late nodes learn of finished disk commits. In some runs, a node loses its data
+    /// directory while writes wait for another replica, or dies while it quarantines its records.
     pub(super) fn with_disk_races(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0918);
         self.disk.reads_at_once = !rng.chance(120_000);
@@ -72,7 +72,7 @@ impl Options {
         self
     }
 
-    /// One node loses its directory again and again, without other faults.
+    /// One node loses its data directory again and again, without other faults.
     fn disk_loss(mut self, rng: &mut Rng) -> Self {
         self.classes = Classes {
             disk_loss: true,
@@ -197,8 +197,8 @@ impl Options {
         self
     }
 
-    /// Deletes and collects strong keys at once. A late retry would count as a new operation, so
-    /// clients make one attempt only.
+    /// Makes clients delete strong keys often, and nodes garbage-collect the tombstones at once. A late
+    /// retry would count as a new operation, so clients make one attempt only.
     fn with_collected_keys(&mut self, rng: &mut Rng) {
         *self = self.clone().gc_at_once(rng);
         self.limits.tombstone_age = Duration::from_millis(500);
@@ -219,7 +219,7 @@ impl Options {
     /// some of these runs, the ring changes all the time, and little else goes wrong.
     pub(super) fn with_patient_strong_clients(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0931);
-        // A short timeout stays: runs that collect tombstones at once need it.
+        // Keep a short timeout, because runs that garbage-collect tombstones at once need it.
         let strong = &self.strong;
         if !self.delivers_in_time() || strong.late > 0 || strong.timeout_ms < 1_500 {
             return self;

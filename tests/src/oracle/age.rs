@@ -1,23 +1,24 @@
 //! W11, P4: no node merges a record that was read before a garbage collection of its key.
 //!
 //! Nodes refuse such records by their *write generation*, a counter that each collection raises. A
-//! member that lost its directory has lost these counters. So it accepts nothing that was read before
-//! the other members agreed on the loss. A record that is sent again under a later generation was read
-//! again, so it includes everything on its sender's disk. A directory that is being quarantined accepts
-//! nothing and returns nothing, even after a restart.
+//! member that lost its data directory has lost these counters. So it accepts nothing that was read
+//! before the other members agreed on the loss. A record that is sent again under a later generation
+//! was read again, so it includes everything on its sender's disk. A directory that is being
+//! quarantined accepts nothing and returns nothing, even after a restart.
 
 use super::Broken;
 
 pub(crate) const PROMISE: &str = "age (P4, W11)";
 
-/// Reports that a node acknowledges a write that is too old for its directory, which is being rebuilt.
+/// Reports that a node whose data directory is being rebuilt acknowledges a record that was read before
+/// the old directory was lost.
 #[must_use]
 pub fn too_old(node: &str, least: u64, at: u64) -> Broken {
     let detail = format!("{node} is being rebuilt and merges what was read before {least:#x}");
     Broken::new(PROMISE, at, detail)
 }
 
-/// Reports that a node sends an old state again under a new generation.
+/// Reports that a node resends an outdated record under a newer write generation.
 #[must_use]
 pub fn renewed(node: &str, key: u32, before: u64, now: u64, at: u64) -> Broken {
     let detail = format!(
@@ -27,7 +28,7 @@ pub fn renewed(node: &str, key: u32, before: u64, now: u64, at: u64) -> Broken {
     Broken::new(PROMISE, at, detail)
 }
 
-/// Reports that a node answers before its directory is completely quarantined.
+/// Reports that a node answers before its data directory is completely quarantined.
 #[must_use]
 pub fn half_quarantined(node: &str, what: &str, at: u64) -> Broken {
     let detail = format!("{node} {what} before all that it held was set aside");

@@ -17,17 +17,17 @@ const PROMISE: &str = "availability";
 /// A request that takes longer than this has waited for a node that does not answer.
 const STALL: u64 = 1_000_000_000;
 
-/// A number of nodes: either those that are healthy, or those that a request needs.
+/// A number of nodes: either the healthy nodes, or the nodes that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Count {
     /// Nodes that answer or store, replicas or not.
     pub nodes: usize,
-    /// Replicas of the key among them.
+    /// How many of these nodes are replicas of the key.
     pub replicas: usize,
 }
 
 impl Count {
-    /// Returns whether these healthy nodes are at least the `needed` ones.
+    /// Returns whether this count of healthy nodes reaches the `needed` count.
     #[must_use]
     pub const fn suffices(self, needed: Self) -> bool {
         needed.nodes <= self.nodes && needed.replicas <= self.replicas

@@ -83,7 +83,7 @@ pub fn answered_twice(node: &str, request: u64, at: u64) -> Broken {
     Broken::new(PROMISE, at, detail)
 }
 
-/// Reports that a request has no answer after its deadline and the slack.
+/// Reports that a request is still unanswered `SLACK` after its deadline.
 #[must_use]
 pub fn unanswered(node: &str, request: u64, deadline: u64, at: u64) -> Broken {
     let detail = format!("{node} has not answered request {request}, due at {deadline}");

@@ -1,7 +1,8 @@
 //! P6, W8: buckets have one history. What nodes answer about changes fits the order of the cluster
 //! configurations, and in the end every node knows the same buckets.
 //!
-//! Every requested change sets a unique mark, by which it is recognised.
+//! Every requested change sets a bucket setting to a unique number, its *mark*, by which the oracle
+//! recognises the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,16 +14,16 @@ use super::{Broken, Ruling};
 
 const PROMISE: &str = "buckets (P6, W8)";
 
-/// A requested change.
+/// A change of a bucket that a client has requested.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wish {
-    /// Its unique mark.
+    /// The unique number that identifies the change in the bucket's settings.
     pub mark: u32,
     /// What is to happen to the bucket.
     pub change: BucketChange,
     /// The bucket.
     pub name: String,
-    /// The epoch of the newest confirmed change at the time of this request.
+    /// The configuration epoch of the newest confirmed change at the time of this request.
     pub after: u64,
 }
 
@@ -30,7 +31,8 @@ pub struct Wish {
 #[derive(Debug, Default)]
 pub struct Buckets {
     known: BTreeMap<String, BucketInfo>,
-    /// Epochs of changes by mark. Drops leave no mark, so they are listed by name.
+    /// The configuration epoch of each change, by its mark. Drops leave no mark, so `dropped` lists
+    /// them by bucket name.
     changed: BTreeMap<u32, u64>,
     dropped: BTreeMap<String, BTreeSet<u64>>,
     wishes: BTreeMap<u32, Wish>,
@@ -58,12 +60,12 @@ impl Buckets {
         self.wishes.insert(wish.mark, wish);
     }
 
-    /// The first node has adopted a cluster configuration.
+    /// Checks the buckets of a cluster configuration when the first node adopts it.
     ///
     /// # Errors
     ///
-    /// If it contains a change that nobody requested or that was refused, or changes a fixed
-    /// setting.
+    /// If the configuration contains a change that nobody requested or that was refused, or changes a
+    /// fixed setting.
     pub fn adopted(&mut self, config: &ClusterConfig, at: u64) -> Ruling {
         self.epoch = config.epoch.get();
         let Ok(catalogue) = Catalogue::from_bytes(&config.buckets) else {
@@ -115,12 +117,12 @@ impl Buckets {
         Ok(())
     }
 
-    /// A node confirms a change.
+    /// Checks a node's confirmation of the bucket change with this mark.
     ///
     /// # Errors
     ///
-    /// If the change was not agreed on, or only before another one that had already been confirmed
-    /// when it was requested.
+    /// If the members never agreed on the change, or ordered it before a change that was already
+    /// confirmed when this one was requested.
     pub fn made(&mut self, mark: u32, at: u64) -> Ruling {
         let Some(wish) = self.wishes.get(&mark) else {
             return Ok(());
@@ -143,11 +145,11 @@ impl Buckets {
         }
     }
 
-    /// A node refuses a change.
+    /// Checks a node's refusal of the bucket change with this mark.
     ///
     /// # Errors
     ///
-    /// If the change was made.
+    /// If the change was made nevertheless.
     pub fn not_made(&mut self, mark: u32, code: ErrorCode, at: u64) -> Ruling {
         if code == ErrorCode::UnknownOutcome {
             return Ok(());
@@ -167,7 +169,7 @@ impl Buckets {
     ///
     /// # Errors
     ///
-    /// If they are not those agreed on last.
+    /// If the node's buckets differ from those that the members agreed on last.
     pub fn at_the_end(&self, node: &str, listed: &[BucketInfo], at: u64) -> Ruling {
         if self.known.is_empty() || self.known.values().eq(listed) {
             return Ok(());

@@ -15,15 +15,15 @@ use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "causality (P2, W1, W4)";
 
-/// The latest clock of each record.
+/// The latest vector clock of each node's record of each key.
 #[derive(Debug, Default)]
 pub struct Causality {
     clocks: BTreeMap<(usize, u32), Clock>,
-    /// Records whose clock may shrink once, because all owners agreed.
+    /// Records whose clock may shrink once, because all owners agreed to compact it.
     agreed: BTreeSet<(usize, u32)>,
 }
 
-/// Records a dot that a node has minted, and checks that no other operation has it.
+/// Records a dot that a node has minted, and checks that no other operation has the same dot.
 pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -> Ruling {
     if let Some(before) = history.dots[place(key)].insert(dot, op) {
         let detail = format!("dot {dot:?} of key {key} minted for {before:?} and for {op:?}");
@@ -68,7 +68,7 @@ pub fn listed(history: &History, listing: &Listing) -> Ruling {
 }
 
 impl Causality {
-    /// Checks the clock that a node's synced disk holds for a key now.
+    /// Checks that a key's vector clock on a node's synced disk has not shrunk without agreement.
     pub fn clock(&mut self, node: usize, key: u32, clock: &Clock, at: u64) -> Ruling {
         if let Some(before) = self.clocks.get(&(node, key))
             && !clock.dominates(before)
@@ -81,7 +81,7 @@ impl Causality {
         Ok(())
     }
 
-    /// All owners have agreed to remove clock entries, so this clock may shrink once.
+    /// Allows a record's clock to shrink once, because all owners have agreed to remove entries from it.
     pub fn may_shrink(&mut self, node: usize, key: u32) {
         self.agreed.insert((node, key));
     }

@@ -1,9 +1,9 @@
 //! P6: preconditions are advisory, but not arbitrary.
 //!
-//! A conditional write asks a quorum first, so it meets every version established before it began.
-//! An `if-absent` write is not acknowledged beside such a version, and an `if-match` write not
-//! beside one that its author had not seen. Concurrent writes may both succeed, and become
-//! siblings.
+//! A conditional write asks a quorum first, so it sees every version that was *established*
+//! (acknowledged, or returned by a quorum read) before it began. An `if-absent` write is not
+//! acknowledged beside such a version, and an `if-match` write not beside one that its author had not
+//! seen. Concurrent writes may both succeed, and become siblings.
 //!
 //! A refusal is certain (the outcome oracle checks that) and needs a reason. `if-absent` is never
 //! refused for a key that nobody wrote, and `if-match` never if its author had seen every write.
@@ -94,8 +94,8 @@ pub fn refused(
     Ok(())
 }
 
-/// Returns whether the author had seen every minted write, and each was minted once and cannot be
-/// hidden.
+/// Returns whether this write's author had seen every other minted write, and each of those was minted
+/// once and is neither a delete nor an expiring value.
 fn saw_all(history: &mut History, index: OpIndex) -> bool {
     history.ancestors(&[index], |_, _| true);
     let mut minted = history.dots[place(history.op(index).key)].values();

@@ -19,7 +19,7 @@ pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// Checks that a write was refused for its context only if that was forged.
+/// Checks that a write was refused for its context only if the context was forged.
 pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> Ruling {
     if code != ErrorCode::BadContext || history.op(index).forged.is_some() {
         return Ok(());

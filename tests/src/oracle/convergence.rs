@@ -10,13 +10,13 @@ const PROMISE: &str = "convergence (P5, W10)";
 /// The longest time for recovery, in simulated nanoseconds.
 pub const RECOVERY_MAX: u64 = 60_000_000_000;
 
-/// The replicas of a key still differ when the time is over.
+/// Reports that the replicas of a key still differ after `RECOVERY_MAX`.
 pub fn differs(key: u32, detail: &str, at: u64) -> Ruling {
     let detail = format!("the replicas of key {key} still differ: {detail}");
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// The cluster does not answer, although all faults have ended.
+/// Reports that the cluster does not answer, although all faults have ended.
 pub fn silent(detail: &str, at: u64) -> Ruling {
     Err(Broken::new(PROMISE, at, detail.to_owned()))
 }

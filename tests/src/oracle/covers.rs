@@ -2,8 +2,8 @@
 //! every r and whichever nodes are down. A node that cannot give such an answer returns an error.
 //!
 //! The oracle compares clocks: what a context covers is either shown or was replaced. An answer may
-//! know nothing of the key, or only later epochs of the nodes that wrote it (compaction leaves
-//! those), if every replica has answered.
+//! know nothing of the key, or only later epochs of the nodes that wrote it (clock compaction keeps
+//! only those epochs), if every replica has answered.
 
 use quorate_core::versions::{Actor, Clock};
 
@@ -16,9 +16,9 @@ const PROMISE: &str = "sessions (P3)";
 pub struct SessionAnswer<'a> {
     /// The key.
     pub key: u32,
-    /// Covers everything that the reader has seen.
+    /// The merged clock of all contexts that the reader sent.
     pub seen: &'a Clock,
-    /// The clock of the answer's context; none if it has none.
+    /// The clock of the answer's context; `None` if the answer has no context.
     pub shown: Option<&'a Clock>,
     /// Replicas that answered.
     pub answered: u8,

@@ -14,7 +14,7 @@ use crate::clients::history::{History, OpIndex, OpStatus};
 
 pub(crate) const PROMISE: &str = "durability (P1, W2)";
 
-/// An acknowledgement when it leaves its node.
+/// The acknowledgement of a write, at the moment when the coordinator sends it.
 #[derive(Debug)]
 pub struct Ack<'a> {
     /// The write.
@@ -74,9 +74,9 @@ pub fn acknowledged(history: &History, ack: &Ack<'_>) -> Ruling {
     Ok(())
 }
 
-/// Checks at the end that every acknowledged write is among `live`, or was seen by their authors,
-/// directly or through other writes. `live` has the operations whose versions or tombstones still
-/// exist.
+/// Checks at the end that every acknowledged write is among `live`, or was seen by the authors of the
+/// live writes, directly or through other writes. `live` has the operations whose versions or
+/// tombstones still exist.
 pub fn at_the_end(history: &mut History, live: &[OpIndex], at: u64) -> Ruling {
     history.ancestors(live, |_, _| true);
     for (number, op) in (0_u32..).zip(&history.ops) {

@@ -2,8 +2,8 @@
 //! the time that most clocks show. In the end, no disk holds a value that expired long ago, and
 //! none has lost a value without a ttl.
 //!
-//! Other oracles check that an expired write does not bring back what it replaced: its version
-//! remains and covers that.
+//! Other oracles check that an expired write does not bring back what it replaced: its version remains
+//! and covers the replaced versions.
 
 use quorate_core::versions::{Container, SEEN_MAX};
 
@@ -15,14 +15,15 @@ const PROMISE: &str = "expiry (P4)";
 /// for an answer.
 const LATE: u64 = 2_000_000_000;
 
-/// Returns whether a write's value may have expired by that time.
+/// Returns whether a write's value may have expired by the given time.
 #[must_use]
 pub fn may_be_over(op: &Op, at: u64) -> bool {
     op.expires
         .is_some_and(|(earliest, _)| earliest <= at + LATE)
 }
 
-/// Checks the answer to a read that began at `started`; `shown` includes versions that are hidden.
+/// Checks the answer to a read that began at `started`; `shown` includes the deletes and expired values
+/// that the answer does not list.
 pub fn answered(history: &History, started: u64, listing: &Listing, shown: &[OpIndex]) -> Ruling {
     let broken = |index: &OpIndex, what: &str| {
         let op = history.op(*index);

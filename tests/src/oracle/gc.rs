@@ -13,7 +13,7 @@ use super::{Broken, Ruling};
 
 pub(crate) const PROMISE: &str = "tombstone GC (P4, W11)";
 
-/// One garbage collection.
+/// One garbage collection of a key: the deletion of its tombstone, or the compaction of its clock.
 #[derive(Debug)]
 pub struct Collected<'a> {
     /// The key.
@@ -27,7 +27,7 @@ pub struct Collected<'a> {
 }
 
 impl Collected<'_> {
-    /// Checks that a deleted record had no live value.
+    /// Checks that a garbage-collected record had no live value.
     pub fn is_dead(&self) -> Ruling {
         let live = self.state.siblings().find(|(_, s)| s.value.is_some());
         match live {

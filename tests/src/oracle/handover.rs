@@ -8,7 +8,7 @@ use super::Broken;
 
 pub(crate) const PROMISE: &str = "handover (P1, W7)";
 
-/// Reports that a record was deleted, and some owners lack it.
+/// Reports that a former owner deleted a record that some present owners lack.
 #[must_use]
 pub fn early(holder: &str, key: u32, lacking: &[&str], at: u64) -> Broken {
     let detail = format!("{holder} deleted key {key}, and {lacking:?} lack what it held");

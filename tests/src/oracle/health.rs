@@ -32,7 +32,7 @@ const NOTICED: u64 = 3_000_000_000;
 /// The bucket's limit of siblings.
 const SIBLINGS_MAX: usize = 100;
 
-/// Since when a node has been healthy, in each of three degrees; `None` while it is not.
+/// Since when a node has been healthy, in each of three senses; `None` while it is not.
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeHealth {
     /// The process runs, and its disk is as fast as usual.
@@ -51,7 +51,7 @@ pub struct Health {
     nodes: Vec<NodeHealth>,
     /// Since when each link has been open, by sender and receiver.
     links: Vec<Vec<Option<u64>>>,
-    /// When each node last met one of its limits.
+    /// When each node last reached one of its resource limits.
     refused_at: Vec<Option<u64>>,
     /// When the health of a node or a link last changed.
     changed: u64,
@@ -59,7 +59,7 @@ pub struct Health {
     ring_changed: u64,
     /// The serial numbers of the requests that clients have cancelled.
     cancelled: BTreeSet<u64>,
-    /// The number of requests that had to succeed, and did.
+    /// The number of requests that the availability promise required to succeed, and that did.
     pub owed: u64,
 }
 
@@ -113,7 +113,7 @@ impl Health {
 }
 
 impl World {
-    /// Updates the health of all nodes and links. Call this whenever it may have changed.
+    /// Updates the health of all nodes and links. Call this whenever their health may have changed.
     pub(crate) fn note_health(&mut self) {
         let now = self.now;
         let count = self.processes.len();
@@ -171,7 +171,7 @@ impl World {
     }
 
     /// Returns a group of nodes that have been running and could all reach each other since the given
-    /// time. It is built from `node` outwards, and prefers the key's replicas.
+    /// time. The group grows from `node`, and prefers the key's replicas.
     fn healthy_around(&self, node: usize, key: u32, since: u64) -> Vec<usize> {
         let owners = &self.layout.owners[place(key)];
         let others = (0..self.processes.len()).filter(|other| !owners.contains(other));
@@ -254,8 +254,8 @@ impl World {
         !self.processes[replica].is_up() || is_cut(node, replica) || is_cut(replica, node)
     }
 
-    /// Returns the nodes that a read can count on: replicas that this node hears, whether or not they
-    /// hear each other, and in a sloppy bucket one other member for each replica that is away.
+    /// Returns the nodes that a read can count on: replicas that this node can reach, whether or not they can
+    /// reach each other, and in a sloppy bucket one other member for each replica that is dead or cut off.
     fn readers(&self, node: usize, read: &Read, began: u64) -> Count {
         let since = began - SETTLED;
         // A read of a majority brings replicas up to date before it answers.
@@ -284,9 +284,9 @@ impl World {
         }
     }
 
-    /// Returns whether a write failed for a limit of its key. Either it would be one sibling too many,
-    /// which is reported as an unknown outcome if another coordinator is silent. Or the key got so many
-    /// writes since the first attempt that no replica remembers whether this one was applied.
+    /// Returns whether a write failed for a limit of its key. Either the write would add one sibling too
+    /// many, which is reported as an unknown outcome if another coordinator is silent. Or the key got so many
+    /// writes since the first attempt that no replica remembers whether this write was applied.
     fn is_lost_in_a_crowd(&self, call: &Call, error: &ErrorBody) -> bool {
         let Call::Write(index) = call else {
             return false;
@@ -297,8 +297,8 @@ impl World {
         error.code == ErrorCode::UnknownOutcome && (since > WINDOW || self.is_crowded(key))
     }
 
-    /// Returns whether a replica of a key holds so many siblings, or so large ones, that another may be
-    /// refused.
+    /// Returns whether a replica of a key holds so many siblings, or so large ones, that a further
+    /// sibling may be refused.
     fn is_crowded(&self, key: u32) -> bool {
         let mut owners = self.layout.owners[place(key)].iter();
         owners.any(|&node| {
@@ -415,7 +415,7 @@ impl World {
                 && self.is_well(**node, Degree::HasRoom, since)
         });
         let others = others.count();
-        // A node with plenty of space has to coordinate: a replica, or a fallback for one that is away.
+        // A node with plenty of space has to coordinate: a replica, or a fallback for a replica that is down.
         let is_away = |node: &usize| !self.processes[*node].is_up();
         let stands_in = op.sloppy && others > 0 && owners.iter().any(is_away);
         if roomy == 0 && !stands_in && !op.delete {

@@ -9,14 +9,14 @@ use super::{Broken, Ruling};
 
 pub(crate) const PROMISE: &str = "hint obligations (W6, W7)";
 
-/// A hint that was deleted.
+/// A hint that a fallback has deleted.
 #[derive(Debug)]
 pub struct Gone<'a> {
-    /// The node that kept it.
+    /// The node that kept the hint.
     pub holder: &'a str,
-    /// The owner for which it was kept.
+    /// The owner for which the hint was meant.
     pub owner: &'a str,
-    /// Its key.
+    /// The key of the hint.
     pub key: u32,
     /// The time of the deletion.
     pub at: u64,

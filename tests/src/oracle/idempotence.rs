@@ -13,11 +13,11 @@ use crate::clients::history::{History, OpIndex, Reuse, place};
 
 pub(crate) const PROMISE: &str = "idempotence (P6, W5)";
 
-/// A retry must be recognised until its key has received this many further operation ids. A record
+/// Replicas must recognise a retry until its key has received this many further operation ids. A record
 /// remembers twice as many.
 pub const WINDOW: usize = 32;
 
-/// The excuse for a replaced value that has come back.
+/// The reason with which oracles excuse a replaced value that has come back.
 pub(super) const FORGOTTEN: &str = "the id of a write that was applied twice may be forgotten";
 
 /// Checks that a write is refused for a reused operation id only if the id was reused.
@@ -29,9 +29,9 @@ pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> R
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// Checks a second write that was acknowledged under the id of an earlier one. That is excused if a
-/// process has died since, if the id may be forgotten, or if replicas know only the id of the first
-/// write, and so take the second for a retry. `deaths` counts the crashes so far.
+/// Checks a second write that was acknowledged under the id of an earlier one. The oracle excuses this
+/// if a process has died since, if the id may be forgotten, or if replicas know only the id of the
+/// first write, and so take the second for a retry. `deaths` counts the crashes so far.
 pub fn reused(history: &History, index: OpIndex, deaths: u64, at: u64) -> Ruling {
     let op = history.op(index);
     let since = history.ids[place(op.key)] - op.ids_before;

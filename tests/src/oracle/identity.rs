@@ -1,4 +1,4 @@
-//! P1: a directory is fenced only if it may hold an old state.
+//! P1: the members fence (shut out) a node's data directory only if it may hold an old state.
 //!
 //! Members accept a directory that continues from its last run, or replaces a lost one, however
 //! late they learn of it. Otherwise the writes that it alone has acknowledged would be quarantined.
@@ -7,7 +7,7 @@ use super::Broken;
 
 const PROMISE: &str = "identity (P1)";
 
-/// Reports that a node was fenced although its directory was never restored, copied or truncated.
+/// Reports that a node was fenced although its data directory was never restored, copied or truncated.
 #[must_use]
 pub fn refused(node: &str, at: u64) -> Broken {
     let detail = format!("{node} is fenced, and goes on from its last life");

@@ -1,6 +1,5 @@
-//! P1 with last-write-wins: an acknowledged write is replaced only by one with a greater stamp. In
-//! the end, every key holds a write whose stamp is at least that of every write acknowledged for
-//! it.
+//! P1 with last-write-wins: an acknowledged write is replaced only by one with a greater timestamp (*stamp*).
+//! In the end, every key holds a write whose stamp is at least that of every write acknowledged for it.
 //!
 //! P3: with R + W > N, a read shows no write with a smaller stamp than one established before it
 //! began, and nothing that an acknowledged write had seen and replaced.
@@ -17,11 +16,11 @@ use crate::clients::history::{History, OpIndex, OpStatus, place};
 
 const PROMISE: &str = "last write wins (P1, P3)";
 
-/// The stamps that reads of each key must show at least.
+/// For each key, the lowest last-write-wins timestamps that reads may still show.
 #[derive(Debug)]
 pub struct Latest {
     redis_queues: Vec<Vec<(Stamp, Established)>>,
-    /// The greatest stamp of a garbage-collected delete.
+    /// Per key: the greatest timestamp of a garbage-collected delete.
     collected: Vec<Option<Stamp>>,
 }
 
@@ -41,13 +40,14 @@ impl Latest {
         *collected = Some(stamp).max(*collected);
     }
 
-    /// Returns the greatest stamp of a garbage-collected delete of a key.
+    /// Returns the greatest timestamp of a garbage-collected delete of a key.
     #[must_use]
     pub fn forgotten(&self, key: u32) -> Option<Stamp> {
         self.collected[place(key)]
     }
 
-    /// Returns the stamps that a read must show at least if it starts now.
+    /// Returns the established writes of a key, with their timestamps. A read that starts now must show
+    /// none older.
     #[must_use]
     pub fn front(&self, key: u32) -> Vec<(Stamp, Established)> {
         self.redis_queues[place(key)].clone()
@@ -107,8 +107,8 @@ impl Latest {
     }
 }
 
-/// Checks at the end that each key holds a stamp at least as great as those of all writes
-/// acknowledged for it. `held` returns the stamp that a key holds.
+/// Checks at the end that each key holds a timestamp at least as great as those of all writes
+/// acknowledged for it. `held` returns the timestamp that a key holds.
 pub fn at_the_end(history: &History, held: impl Fn(u32) -> Option<Stamp>, at: u64) -> Ruling {
     for (number, op) in (0_u32..).zip(&history.ops) {
         let held = held(op.key);

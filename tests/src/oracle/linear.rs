@@ -30,7 +30,7 @@ pub enum Wanted {
 /// What an operation does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Deed {
-    /// Reads.
+    /// Reads the value.
     Get,
     /// Writes a value, or deletes it.
     Set(Option<Bytes>, Wanted),
@@ -38,13 +38,13 @@ pub enum Deed {
     Lend(Bytes),
     /// Deletes the value if there is one, and changes nothing otherwise.
     Drop,
-    /// Adds to a number.
+    /// Adds to the value, which is a number.
     Increment(i64),
-    /// Appends.
+    /// Appends bytes to the value.
     Append(Bytes),
 }
 
-/// What a client was told.
+/// The answer that a client received for an operation on a strong key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Told {
     /// The value, and its version if the client learns it.
@@ -64,7 +64,7 @@ impl Told {
         }
     }
 
-    /// Returns the answer as a client sees it that learns no versions.
+    /// Returns this answer without its version, as a client sees it whose protocol has no versions.
     #[must_use]
     pub fn without_version(self) -> Self {
         match self {
@@ -82,14 +82,14 @@ struct RegisterState {
     /// The key's version if `exact` is set, and otherwise a lower bound for it.
     version: u64,
     exact: bool,
-    /// The value may expire at any time.
+    /// True if the value has a ttl, and so may expire at any time.
     mortal: bool,
 }
 
-/// The beginning of an order of operations.
+/// A prefix of a candidate linearization.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Prefix {
-    /// The number of answers that this order explains.
+    /// The number of answers, in order of time, that are consistent with this prefix.
     explained: usize,
     /// The operations that have taken effect, and are answered later or never. Sorted.
     early: Vec<u32>,
@@ -140,7 +140,7 @@ impl RegisterState {
         ends
     }
 
-    /// Like `after`, but assumes that the value has not expired.
+    /// Returns the possible states and answers after an operation, assuming that the value has not expired.
     fn at_once(&self, deed: &Deed) -> Vec<(Self, Told)> {
         let done = |state: Self, number| {
             let told = Told::Done(Some(state.version), number);
@@ -204,7 +204,8 @@ impl RegisterState {
         }
     }
 
-    /// Narrows the version by an answer. Returns false if the answer contradicts the state.
+    /// Updates what is known of the key's version from the version in an answer. Returns false if the
+    /// answer contradicts the state.
     fn learn(&mut self, version: u64) -> bool {
         let fits = if self.exact {
             version == self.version
@@ -285,8 +286,8 @@ impl Register {
                 .extract_if(.., |op| !self.told.contains_key(op));
             let used: Vec<u32> = used.collect();
             let tried = seen.entry(answered).or_default();
-            // An unanswered operation need never take effect, so a prefix that uses more of them
-            // explains nothing new.
+            // An unanswered operation need never take effect, so a prefix that uses more unanswered
+            // operations explains nothing new.
             if !tried
                 .iter()
                 .any(|fewer| fewer.iter().all(|op| used.contains(op)))
@@ -322,7 +323,7 @@ impl Register {
         }
     }
 
-    /// Pushes every prefix that is one step longer, the likeliest one last.
+    /// Pushes every prefix that is one operation longer onto the search's stack, the likeliest one last.
     fn extend(&self, mut prefix: Prefix, answer: &AnswerMoment, stack: &mut Vec<Prefix>) {
         if let Ok(place) = prefix.early.binary_search(&answer.op) {
             prefix.early.remove(place);

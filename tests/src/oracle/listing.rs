@@ -12,7 +12,7 @@ use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "listing (P1)";
 
-/// Compares the keys of a whole listing with those that must and may be in it.
+/// Compares the keys of a whole listing with the keys that it must contain, and those that it may contain.
 pub fn compare(listed: &[Bytes], must: &BTreeSet<Bytes>, may: &BTreeSet<Bytes>, at: u64) -> Ruling {
     let unique: BTreeSet<Bytes> = listed.iter().cloned().collect();
     let missing: Vec<&Bytes> = must.difference(&unique).collect();
@@ -53,7 +53,7 @@ pub fn left_out(history: &History, session: &Session, read: &Read, at: u64) -> R
     }
 }
 
-/// A listing does not end.
+/// Reports that a listing of keys does not end.
 pub fn endless(at: u64) -> Ruling {
     let detail = "no listing of all keys at rest".to_owned();
     Err(Broken::new(PROMISE, at, detail))

@@ -7,25 +7,25 @@ const PROMISE: &str = "maintenance (P8)";
 /// The longest time for a scrub of all nodes, and for `verify`, in simulated nanoseconds.
 pub const PASS_MAX: u64 = 60_000_000_000;
 
-/// A scrub has ended without a report of a record that was damaged before it.
+/// Reports that a scrub has missed a record that was damaged before the scrub began.
 pub fn overlooked(node: &str, key: u32, at: u64) -> Ruling {
     let detail = format!("{node} has scrubbed, and not found the damage to key {key}");
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// A scrub does not end.
+/// Reports that a scrub does not end.
 pub fn endless(node: &str, at: u64) -> Ruling {
     let detail = format!("{node} was told to scrub and is not through");
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// The other replicas have not repaired a damaged record.
+/// Reports that the other replicas have not repaired a damaged record.
 pub fn unrepaired(key: u32, detail: &str, at: u64) -> Ruling {
     let detail = format!("key {key} was not repaired after a scrub: {detail}");
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// `verify` reports a problem that does not exist, or does not end.
+/// Reports that `verify` finds a problem that does not exist, or does not end.
 pub fn false_alarm(detail: &str, at: u64) -> Ruling {
     Err(Broken::new(PROMISE, at, detail.to_owned()))
 }

@@ -40,7 +40,7 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
     None
 }
 
-/// The trees of two replicas still differ when the time is over.
+/// Reports that the Merkle trees of two replicas still differ after the time allowed for recovery.
 pub fn differ(detail: &str, at: u64) -> Ruling {
     Err(Broken::new(PROMISE, at, detail.to_owned()))
 }
@@ -77,13 +77,13 @@ pub fn stored_truth(process: &Process, at: u64) -> Ruling {
     })
 }
 
-/// A tree did not match its store, although no disk was damaged.
+/// Reports that a Merkle tree did not match its store, although no disk was damaged.
 pub fn astray(node: &str, leaves: u64, at: u64) -> Ruling {
     let detail = format!("{node}: {leaves} leaves did not follow the store");
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// A comparison does not end.
+/// Reports that a comparison of Merkle trees does not end.
 pub fn endless(node: &str, at: u64) -> Ruling {
     let detail = format!("{node} has been comparing for too long");
     Err(Broken::new(PROMISE, at, detail))
@@ -93,15 +93,15 @@ fn is_ours(level: &Level) -> bool {
     level.name.starts_with("tree_")
 }
 
-/// Returns whether a comparison is in progress.
+/// Returns whether the node is comparing Merkle trees with another node.
 #[must_use]
 pub fn is_comparing(process: &Process) -> bool {
     let mut levels = process.levels().into_iter();
     levels.any(|level| is_ours(&level) && level.value != 0)
 }
 
-/// Returns the levels of all tables, except those that are never empty for long: comparisons and GC
-/// candidates.
+/// Returns the sizes of a node's tables and queues, except those that are never empty for long: Merkle
+/// tree comparisons and GC candidates.
 #[must_use]
 pub fn without(process: &Process) -> Vec<Level> {
     let levels = process.levels().into_iter();

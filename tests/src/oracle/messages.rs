@@ -35,7 +35,7 @@ use crate::{
 /// A replica write that a node has received, perhaps several times.
 #[derive(Clone, Copy, Debug)]
 struct Taken {
-    /// The newest epoch that the sender or the receiver knew at that time.
+    /// The newest ring epoch that the sender or the receiver knew when the write arrived.
     known: RingEpoch,
     token: u64,
     /// Set if the node was being rebuilt and had to refuse the write as too old: the lowest write
@@ -45,16 +45,16 @@ struct Taken {
     sound: u32,
 }
 
-/// One run of a node's process.
+/// What the oracle knows of a node's process between one start and the next crash.
 #[derive(Debug, Default)]
 struct Life {
     began: u64,
-    /// True once another node has answered this process's announcement.
+    /// True once another node has answered this process's start-up announcement.
     heard: bool,
-    /// True if the process started on a directory whose quarantine is not finished.
+    /// True if the process started on a data directory whose quarantine is not finished.
     quarantining: bool,
     taken: BTreeMap<(NodeId, RpcId), Taken>,
-    /// The latest generation under which each request was sent.
+    /// The latest write generation under which the process sent each replica write.
     sent: BTreeMap<RpcId, u64>,
 }
 
@@ -65,7 +65,7 @@ pub struct MessageOracle {
     votes: Votes,
     /// The node that minted each operation; none if several did.
     minters: BTreeMap<OpIndex, Option<usize>>,
-    /// When a node last lost its directory, or the identity in it.
+    /// When a node last lost its data directory, or the identity stored there.
     pub(crate) lost_at: BTreeMap<usize, u64>,
 }
 
@@ -74,7 +74,7 @@ impl MessageOracle {
         self.lives.entry(node).or_default()
     }
 
-    /// Records that a node has lost its directory, or the identity in it.
+    /// Records that a node has lost its data directory, or the identity stored there.
     pub fn lost(&mut self, node: usize, at: u64) {
         self.lost_at.insert(node, at);
     }
@@ -85,12 +85,12 @@ impl MessageOracle {
         *minter = minter.filter(|known| *known == node);
     }
 
-    /// Forgets old votes when an epoch is decided.
+    /// Forgets old Paxos votes when the configuration of an epoch is decided.
     pub fn decided(&mut self, epoch: u64) {
         self.votes.decided(epoch);
     }
 
-    /// Notes events that concern a node's directory.
+    /// Records that a node has finished its quarantine, or that its data directory was fenced as outdated.
     pub fn note(&mut self, node: usize, event: &NodeEvent, at: u64) {
         if let NodeEvent::Quarantined { .. } = event {
             self.life(node).quarantining = false;
@@ -139,8 +139,8 @@ impl World {
         if *epoch < config.epoch && !config.admits(*epoch, Token::new(key.token)) {
             return;
         }
-        // With `clone`, the directory may be a copy from a node that never agreed to refuse old
-        // generations.
+        // With the `clone` fault, the data directory may be a copy from a node that never agreed to
+        // refuse old write generations.
         let lost = self
             .rings
             .lost(process.id)
@@ -257,11 +257,12 @@ impl World {
         }
     }
 
-    /// Checks that this process is registered and outside of a quarantine, so that it may acknowledge.
+    /// Checks that a process may acknowledge writes: another node has answered its start-up
+    /// announcement, and no quarantine of its data directory is in progress.
     fn speaks(&mut self, node: usize, config: &ClusterConfig, what: &str) -> Ruling {
         let me = self.processes[node].id;
         let life = self.message_oracle.life(node);
-        // After this time, a node may serve although nobody has answered its announcement.
+        // After this time, a node may serve although nobody has answered its start-up announcement.
         let patience = nanos(self.options.limits.ready_wait) / 10 * 9;
         let is_new = self.now < life.began + patience;
         let unheard = is_new && !life.heard && config.concerned().iter().any(|other| *other != me);
@@ -280,8 +281,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks a repeated replica write: a newer generation is allowed only for a record that was
-    /// read again.
+    /// Checks a repeated replica write: a newer write generation is allowed only for a record that was
+    /// read from the disk again.
     fn sends(&mut self, node: usize, config: &ClusterConfig, message: &Message) -> Ruling {
         let Message::Replicate {
             id,
@@ -409,7 +410,7 @@ impl World {
         Err(handover::early(holder, number, &names, self.now))
     }
 
-    /// Checks the replicas that an acknowledgement counts. If the coordinator knows that a
+    /// Checks the replicas that an acknowledgement counts. If the coordinator knows that a data
     /// directory was lost, only what the new directory holds counts.
     pub(crate) fn check_counted(
         &mut self,
@@ -457,8 +458,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether the configuration says that a node's directory is lost, and it was not lost
-    /// again since.
+    /// Returns whether the configuration says that a node's data directory is lost, and the directory
+    /// was not lost again since.
     fn is_lost(&self, config: &ClusterConfig, node: usize) -> bool {
         let id = self.processes[node].id;
         let again = self.message_oracle.lost_at.get(&node);
@@ -479,7 +480,7 @@ impl World {
         covers || self.is_kept(node, index) || self.was_collected(index)
     }
 
-    /// Checks that the directories that a configuration names in place of lost ones have been rebuilt.
+    /// Checks that each data directory that a configuration names in place of a lost one has been rebuilt.
     pub(crate) fn check_named(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
         for node in 0..self.processes.len() {
             let id = self.processes[node].id;

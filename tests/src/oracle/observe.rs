@@ -1,4 +1,4 @@
-//! Shows the oracles what nodes say and do.
+//! Passes the answers and events of nodes to the oracles.
 //!
 //! An answer is checked when the node gives it, even if it never reaches the client: a node must
 //! stand by every answer.
@@ -41,7 +41,7 @@ use crate::{
 const W_BUCKET: u8 = 2;
 
 impl World {
-    /// Records a broken promise. Only the first one counts.
+    /// Records a broken promise. A run keeps only its first broken promise.
     pub(crate) fn rule(&mut self, ruling: Ruling) {
         if let Err(broken) = ruling {
             self.trace.line(self.now, format_args!("{broken}"));
@@ -49,7 +49,7 @@ impl World {
         }
     }
 
-    /// Checks an event. Returns true if the node says that it has to stop.
+    /// Checks an event that a node reports. Returns true if the node says that it has to stop.
     pub(crate) fn check_event(&mut self, node: usize, event: &NodeEvent) -> bool {
         if self.trace.prints() {
             let name = &self.processes[node].name;
@@ -106,7 +106,7 @@ impl World {
             {
                 self.never("handover (P1, W7)", event)
             }
-            // The records of a restored directory can do no harm any more.
+            // The outdated records of a restored data directory are gone now, and can do no more harm.
             NodeEvent::Quarantined { .. } | NodeEvent::Rebuilt => {
                 self.displaced.remove(&node);
                 false
@@ -160,7 +160,7 @@ impl World {
         false
     }
 
-    /// Checks that a node is fenced for an old directory only if the directory may be old.
+    /// Checks that the members fence a node's data directory as outdated only if it may really be outdated.
     fn check_fenced(&mut self, node: usize) -> bool {
         if !self.touched.contains(&node) {
             let name = &self.processes[node].name;
@@ -314,7 +314,7 @@ impl World {
         }
     }
 
-    /// Identifies the operations that an answer lists, and checks what must hold for every list.
+    /// Identifies the operations that an answer lists, and checks what must hold for every list of siblings.
     fn listing(&self, key: u32, response: &Response) -> Result<Listing, Broken> {
         let at = self.now;
         let (versions, _) = versions(response).unwrap_or_default();
@@ -375,8 +375,8 @@ impl World {
     }
 
     /// Returns whether a replica's disk was damaged, and does not hold this operation again yet. The
-    /// replica's cache may still show the operation, so a quorum read of it does not prove that W disks
-    /// hold it.
+    /// replica's cache may still show the operation, so a quorum read that returns it does not prove
+    /// that W disks hold it.
     fn is_forgotten(&self, key: u32, index: OpIndex) -> bool {
         let mut owners = self.layout.owners[place(key)].iter();
         owners.any(|&node| self.rotted.contains(&(node, key)) && !self.covers(node, index))
@@ -388,10 +388,10 @@ impl World {
         excuse_if(is_damaged, promise, "a copy was damaged")
     }
 
-    /// Returns whether replicas must remember the latest operation ids of a key. They need not if one
-    /// of them lost its record, or drops what it has in memory because its disk is full. They need not
-    /// if a quorum may be out of reach either: a retried write then proceeds without one. And while the
-    /// ring changes, a former replica forwards writes, which may arrive late.
+    /// Returns whether replicas must remember the latest operation ids of a key. They need not remember
+    /// them if one replica lost its record, or drops what it has in memory because its disk is full.
+    /// They need not if a quorum may be out of reach either: a retried write then proceeds without one.
+    /// And while the ring changes, a former replica forwards writes, which may arrive late.
     fn remembers_operations(&self, key: u32) -> bool {
         let classes = &self.options.classes;
         let damaged = |node| self.rotted.contains(&(node, key));
@@ -514,7 +514,8 @@ impl World {
         covered
     }
 
-    /// Returns whether an operation was garbage-collected, itself or with what replaced it.
+    /// Returns whether an operation was garbage-collected, either itself or together with the write
+    /// that replaced it.
     pub(crate) fn was_collected(&self, index: OpIndex) -> bool {
         let op = self.history.op(index);
         let seen = self.collected_clocks.get(&op.key);
@@ -539,8 +540,9 @@ impl World {
     }
 
     /// Returns the operations that a context covers: the versions listed beside it, and deletes and
-    /// expired values, which are never listed. The context names some of the latter. Others were
-    /// dropped by a coordinator, or were too many: they follow from the context's clock.
+    /// expired values, which are never listed. The context names some of the unlisted operations.
+    /// Others were dropped by a coordinator, or did not fit into the context: this function derives
+    /// them from the context's clock.
     fn seen(&self, listing: &Listing, context: Option<&Bytes>) -> Option<Seen> {
         let context = context?;
         let mut ops = listing.ops.clone();

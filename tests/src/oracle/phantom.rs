@@ -10,8 +10,8 @@ use crate::clients::history::{History, OpIndex, Reuse};
 
 const PROMISE: &str = "no phantom (P8)";
 
-/// Identifies the operation of a listed version, and checks it. Values are compared only with
-/// `with_value`, because answers to writes may leave them out.
+/// Identifies the operation of a listed version, and checks that a client wrote that version. Values
+/// are compared only with `with_value`, because answers to writes may leave them out.
 pub fn recognise(
     history: &History,
     key: u32,

@@ -1,5 +1,5 @@
-//! P3: a rebuilt directory counts for its member only when it holds what the other owners of its
-//! keys hold.
+//! P3: a member's rebuilt data directory counts in quorums only when it holds what the other owners of
+//! its keys hold.
 //!
 //! When the ring names the new directory, it has every write that `w` replicas had acknowledged
 //! before the members agreed on the loss, unless no other owner has it. From then on, reads ask
@@ -11,7 +11,7 @@ use crate::clients::history::OpIndex;
 
 pub(crate) const PROMISE: &str = "rebuilt (P3)";
 
-/// Reports a rebuilt directory that counts again, but lacks a write.
+/// Reports a rebuilt data directory that counts in quorums again, but lacks a write.
 #[must_use]
 pub fn lacks(node: &str, key: u32, op: OpIndex, other: &str, at: u64) -> Broken {
     let detail =

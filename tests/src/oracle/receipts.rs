@@ -12,21 +12,22 @@ use super::Broken;
 
 const PROMISE: &str = "receipts (P1, W8, W9)";
 
-/// Reports that a write is acknowledged under a newer ring than that under which it arrived.
+/// Reports that a replica acknowledges a write that arrived under an older ring, although the key has
+/// moved since.
 #[must_use]
 pub fn across(node: &str, known: RingEpoch, now: RingEpoch, at: u64) -> Broken {
     let detail = format!("{node} gives a receipt under ring {now} for what came under {known}");
     Broken::new(PROMISE, at, detail)
 }
 
-/// Reports an acknowledgement or a vote from a process that no member has registered.
+/// Reports an acknowledgement or a Paxos vote from a process whose start no other member has registered.
 #[must_use]
 pub fn unheard(node: &str, what: &str, at: u64) -> Broken {
     let detail = format!("{node} {what} before any member has taken note of its process");
     Broken::new(PROMISE, at, detail)
 }
 
-/// Reports that a client's acknowledgement counts a copy that was lost with its directory.
+/// Reports that a client's acknowledgement counts a copy that was lost with its data directory.
 #[must_use]
 pub fn lost(coordinator: &str, key: u32, holder: &str, at: u64) -> Broken {
     let detail = format!(

@@ -25,12 +25,12 @@ pub struct Rings {
     lost: BTreeMap<NodeId, Lost>,
 }
 
-/// The members agree that a member's directory is lost.
+/// The members' agreement that one member's data directory is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lost {
     /// The epoch of the configuration that declares the loss.
     pub epoch: u64,
-    /// When the first node adopted that configuration.
+    /// When that configuration was first adopted by any node.
     pub at: u64,
     /// The hash of the ring at that time.
     pub ring: u128,
@@ -80,31 +80,33 @@ impl Rings {
             .unwrap_or(u8::MAX)
     }
 
-    /// Completed and aborted changes.
+    /// Returns the number of completed and aborted ring changes.
     #[must_use]
     pub const fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// When the first node learned that data moves, in the latest change.
+    /// Returns when a node first adopted the step of the latest ring change in which data moves.
     #[must_use]
     pub const fn moving_since(&self) -> u64 {
         self.moving_since
     }
 
-    /// Returns the loss of a member's directory, while it counts as lost.
+    /// Returns the agreed loss of a member's data directory, unless a new directory has replaced the
+    /// lost one.
     #[must_use]
     pub fn lost(&self, node: NodeId) -> Option<&Lost> {
         self.lost.get(&node).filter(|lost| lost.now)
     }
 
-    /// Returns the latest loss of a member's directory, even if a new one has replaced it.
+    /// Returns the latest loss of a member's data directory, even if a new directory has replaced the
+    /// lost one.
     #[must_use]
     pub fn lost_before(&self, node: NodeId) -> Option<&Lost> {
         self.lost.get(&node)
     }
 
-    /// A node has adopted a configuration. Returns true if it is the newest so far.
+    /// Records and checks a configuration that a node has adopted. Returns true if it is the newest so far.
     ///
     /// # Errors
     ///

@@ -15,7 +15,7 @@ use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "session (P3, P4)";
 
-/// The excuse for a request during which a replica lost the key.
+/// The reason with which oracles excuse a request during which a replica lost the key.
 pub(super) const MOOT: &str = "a replica lost the key during the request";
 
 /// A write that every later quorum read has to see.
@@ -23,9 +23,9 @@ pub(super) const MOOT: &str = "a replica lost the key during the request";
 pub struct Established {
     /// The write.
     pub op: OpIndex,
-    /// Number of replicas that certainly hold it.
+    /// Number of replicas that certainly hold the write.
     pub w: u8,
-    /// When it was established.
+    /// When the write was acknowledged, or returned by a quorum read.
     pub at: u64,
 }
 
@@ -36,9 +36,9 @@ pub struct Session {
     redis_queues: Vec<Vec<Established>>,
     /// Per key: when one of its replicas last lost the record without knowing it.
     lost_at: Vec<Option<u64>>,
-    /// Per key: when the directory of one of its replicas was last restored to an earlier state.
+    /// Per key: when the data directory of one of its replicas was last restored to an earlier state.
     put_back_at: Vec<Option<u64>>,
-    /// In a last-write-wins bucket, this oracle is used in place of the fronts.
+    /// The oracle that replaces the `front` checks in a last-write-wins bucket.
     pub latest: Option<Latest>,
 }
 
@@ -53,7 +53,8 @@ pub struct Read {
     pub started: u64,
     /// The writes that the read has to see: the key's front when the read started.
     pub front: Vec<Established>,
-    /// In a last-write-wins bucket: the stamps that the read must show at least.
+    /// In a last-write-wins bucket: the established writes with their timestamps. The read must show
+    /// none older.
     pub latest: Vec<(Stamp, Established)>,
 }
 
@@ -85,19 +86,19 @@ impl Session {
         }
     }
 
-    /// Records that the damageable replica of a key has silently lost it. Every write established
-    /// before has one holder fewer.
+    /// Records that a replica has silently lost its record of a key. Every write established before has
+    /// one holder fewer.
     pub fn weakened(&mut self, key: u32, at: u64) {
         self.lost_at[place(key)] = Some(at);
     }
 
-    /// A replica's directory was restored to an earlier state. Other members will report that, but
-    /// until the replica hears from one, it answers reads with r = 1.
+    /// Records that a replica's data directory was restored to an earlier state. Until another member
+    /// tells the replica so, it still answers reads with r = 1.
     pub fn put_back(&mut self, key: u32, at: u64) {
         self.put_back_at[place(key)] = Some(at);
     }
 
-    /// Returns whether any `r` replicas include one that holds this write.
+    /// Returns whether every set of `r` replicas includes one that holds this write.
     #[must_use]
     pub(super) fn reaches(&self, key: u32, r: u8, known: &Established) -> bool {
         let reaches = self.n < r + self.left(key, r, known.w, known.at);
@@ -151,7 +152,7 @@ impl Session {
         self.forgot_since(read.key, read.started)
     }
 
-    /// Returns whether a replica has lost a key since then.
+    /// Returns whether a replica has lost a key since the given time.
     #[must_use]
     pub(super) fn forgot_since(&self, key: u32, at: u64) -> bool {
         self.lost_at[place(key)].is_some_and(|lost| at <= lost)
@@ -178,7 +179,8 @@ impl Session {
         });
     }
 
-    /// A delete was garbage-collected. What its author had seen is replaced for good.
+    /// Records that a delete was garbage-collected, so the writes that its author had seen are replaced
+    /// for good.
     pub fn collected(&mut self, history: &mut History, index: OpIndex, stamp: Option<Stamp>) {
         let key = history.op(index).key;
         history.ops[index.at()].settled = true;
@@ -195,8 +197,8 @@ impl Session {
         }
     }
 
-    /// Checks the answer to a read: `listing` has the live versions, `shown` also the deletes
-    /// behind them.
+    /// Checks the answer to a read: `listing` has the live versions, `shown` also the deletes that the
+    /// answer's context covers.
     pub fn answered(
         &mut self,
         history: &mut History,

@@ -1,4 +1,4 @@
-//! Checks the stamps of last-write-wins buckets (P1).
+//! Checks the timestamps (*stamps*) of last-write-wins buckets (P1).
 //!
 //! - A stamp is above those of the writes that its author had seen.
 //! - A stamp is not ahead of the time, unless its key already has such a stamp.
@@ -17,35 +17,35 @@ const PROMPT: u64 = 250_000_000;
 /// The longest delay with which a node learns the clocks of other nodes: the time for which it waits
 /// for an answer.
 const LATE: u64 = 2_000_000_000;
-/// The tolerance for stamps, which count in milliseconds and may run ahead in a burst.
+/// The tolerance for timestamps, which count in milliseconds and may run ahead in a burst of writes.
 const ROUNDING_MS: u64 = 10;
 
-/// What is known of each key.
+/// What the oracle knows of one key's timestamps.
 #[derive(Clone, Copy, Debug, Default)]
 struct KeyStamps {
-    /// The acknowledged write that was first sent after all others.
+    /// Of all acknowledged writes, the one that its client began last.
     last: Option<OpIndex>,
-    /// The greatest stamp.
+    /// The greatest timestamp that a write to the key has received.
     greatest: Option<Stamp>,
 }
 
-/// The stamps of a run.
+/// The oracle for the last-write-wins timestamps of a run.
 #[derive(Debug)]
 pub struct Stamps {
     keys: Vec<KeyStamps>,
 }
 
-/// A dot that was minted with a stamp.
+/// A dot that a node minted with a last-write-wins timestamp.
 #[derive(Clone, Copy, Debug)]
 pub struct Minted {
     /// The operation that got the dot.
     pub op: OpIndex,
-    /// Its stamp.
+    /// The timestamp of the new version.
     pub stamp: Stamp,
     /// The true time in unix milliseconds; `None` if the node cannot know it.
     pub time_ms: Option<u64>,
-    /// True if the write first read a majority, for the latest stamp or for its precondition, and no
-    /// earlier attempt was executed. Such a write may take effect whenever that read ends.
+    /// True if the write first read a majority, for the latest timestamp or for its precondition, and
+    /// no earlier attempt was executed. Such a write may take effect whenever that read ends.
     pub asks_first: bool,
 }
 
@@ -67,7 +67,7 @@ impl Stamps {
         }
     }
 
-    /// Checks the stamp that a node has given to a write.
+    /// Checks the last-write-wins timestamp that a node has given to a write.
     pub fn minted(&mut self, history: &History, minted: &Minted, at: u64) -> Ruling {
         let Minted {
             op: index, stamp, ..
@@ -76,7 +76,7 @@ impl Stamps {
         let known = &mut self.keys[place(op.key)];
         let before = known.greatest;
         known.greatest = before.max(Some(stamp));
-        // A write may have several stamps; the author saw at least the lowest.
+        // A write may have several timestamps; the author saw at least the lowest.
         let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
         let floor = seen.filter_map(|&seen| history.op(seen).stamps.iter().min());
         if let Some(floor) = floor.max()
@@ -97,7 +97,7 @@ impl Stamps {
             );
             return Err(Broken::new(PROMISE, at, detail));
         }
-        // A write that reuses an id was sent at another time than the recorded one.
+        // A write that reuses an operation id was not sent at the time that the history records for that id.
         let Some(last) = known
             .last
             .filter(|last| *last != index && op.reuse == Reuse::No)

@@ -27,7 +27,7 @@ pub fn has_majorities(config: &ClusterConfig, token: Token, n: u8, healthy: &[No
     })
 }
 
-/// Reports that a request was refused although its majorities were healthy.
+/// Reports that a request was refused although a majority of the key's owners in each ring was healthy.
 #[must_use]
 pub fn refused(
     node: &str,

@@ -27,7 +27,7 @@ struct Said {
 }
 
 impl Votes {
-    /// A voter answers a ballot for an epoch.
+    /// Records and checks a voter's answer to a Paxos ballot for a configuration epoch.
     ///
     /// # Errors
     ///
@@ -61,9 +61,10 @@ impl Votes {
         Ok(())
     }
 
-    /// Forgets old votes when an epoch is decided.
+    /// Forgets old Paxos votes when the configuration of an epoch is decided.
     pub fn decided(&mut self, epoch: u64) {
-        // A voter that has not heard of the decision may still be asked, so some epochs are kept.
+        // A voter that has not heard of the decision may still be asked, so keep the votes of the last
+        // eight epochs.
         self.said = self.said.split_off(&(epoch.saturating_sub(8), 0));
     }
 }

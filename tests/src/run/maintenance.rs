@@ -22,7 +22,7 @@ const SECOND: u64 = 1_000_000_000;
 /// The most records that are damaged before the final scrub.
 const DAMAGED_MAX: usize = 6;
 
-/// An operator who drains nodes, and ends that again.
+/// An operator who drains random nodes, and puts them back into service.
 #[derive(Debug)]
 pub(crate) struct Drains {
     rng: Rng,
@@ -84,7 +84,7 @@ impl World {
     ///
     /// If damage is not found or not repaired in time.
     pub(crate) fn scrub_everything(&mut self) -> Ruling {
-        // Directory faults have caused enough damage already.
+        // Faults of whole data directories have caused enough damage already.
         if self.broken.is_some() || self.options.extras != Extras::NONE {
             return Ok(());
         }
@@ -129,16 +129,16 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether a damaged record still exists and was not reported. Garbage collection or the
-    /// compaction of its clock may have replaced it.
+    /// Returns whether a damaged record still exists and its node has not reported it. Garbage
+    /// collection or the compaction of its clock may have replaced the record.
     fn is_overlooked(&self, node: usize, key: u32) -> bool {
         let name = &self.workload.keys()[place(key)];
         let is_there = self.bytes(node, key).is_some() && self.record(node, key).is_none();
         is_there && !self.reported.contains(&(node, name.clone()))
     }
 
-    /// Damages some records. Returns the copies that the scrub must find. The others can no longer
-    /// be read at all, and are found by comparing replicas.
+    /// Damages some records. Returns the copies that the scrub must find. The other damaged copies can
+    /// no longer be read at all, and are found by comparing replicas.
     fn damage_some(&mut self) -> BTreeSet<(usize, u32)> {
         let mut rng = Rng::new(self.options.seed, 0x5c0b);
         // Draws the keys of which a second copy is damaged.
@@ -155,7 +155,8 @@ impl World {
             if twice && owners.iter().all(|&owner| self.keeps_a_value(owner, key)) {
                 nodes.extend(owners.iter().find(|owner| **owner != nodes[0]));
             }
-            // If a leaf cannot be listed, the scrub does not find further damage in it.
+            // Damage at most one key per Merkle leaf: the scrub finds no further damage in a leaf that
+            // it cannot list.
             let token = self.layout.record_keys[place(key)].token;
             if !repairable || !struck.insert(leaf_of(token)) {
                 continue;
@@ -195,7 +196,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// If it finds something, or does not look at every record.
+    /// If `verify` finds a problem, or does not look at every record.
     pub(crate) fn verify_everything(&mut self) -> Ruling {
         let limit = self.now + maintenance::PASS_MAX;
         let before = self.records_stored();

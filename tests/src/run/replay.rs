@@ -18,13 +18,13 @@ pub struct Plan {
     /// Zero for the seed's own run. Any other number keeps the seed's options, and changes all random
     /// choices during the run.
     pub variant: u64,
-    /// Simulated seconds with faults, if not the usual ones.
+    /// Simulated seconds with faults, if the caller overrides the default duration.
     pub seconds: Option<u64>,
     /// Whether messages are encoded.
     pub encode: bool,
-    /// What is removed from the run.
+    /// The faults that shrinking has removed from the run.
     pub without: Without,
-    /// Faults of whole directories, as requested by the caller.
+    /// Faults of whole data directories, as requested by the caller.
     pub extras: Extras,
 }
 
@@ -47,7 +47,7 @@ pub enum ReplayError {
 }
 
 impl Plan {
-    /// Returns the usual run of a seed.
+    /// Returns the plan that runs a seed without any changes.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self {

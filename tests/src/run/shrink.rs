@@ -9,7 +9,7 @@ use crate::run::{Report, replay::Plan, soak::guarded, without::Without};
 
 const SECOND: u64 = 1_000_000_000;
 
-/// Returns the smallest failing run found within `most`, and its report.
+/// Returns the smallest failing run found within the wall time `most`, and its report.
 #[must_use]
 pub fn shrink(plan: Plan, report: Report, most: Duration) -> (Plan, Report) {
     let mut shrinker = Shrinker {

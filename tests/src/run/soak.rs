@@ -174,7 +174,7 @@ fn processor_time() -> Duration {
     Duration::from_nanos(nanos.unwrap_or(0))
 }
 
-/// The extent of a soak.
+/// How many seeds a soak test runs, for how long, and on how many threads.
 #[derive(Clone, Copy, Debug)]
 pub struct Soak {
     /// The longest wall time.

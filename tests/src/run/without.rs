@@ -10,7 +10,7 @@ use crate::options::{Options, Scans};
 /// The name of a fault, and the function that removes it from the options.
 type Knob = (&'static str, fn(&mut Options));
 
-/// All knobs, in the order in which they are tried.
+/// All removable faults, in the order in which shrinking tries to remove them.
 const KNOBS: [Knob; 51] = [
     ("crash", |o| o.muted.push("crash")),
     ("power_cut", |o| o.muted.push("power_cut")),
@@ -71,12 +71,12 @@ const KNOBS: [Knob; 51] = [
     ("lost_node", |o| o.loss = None),
 ];
 
-/// A set of things removed from a run.
+/// A set of faults that are removed from a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Without(u64);
 
 impl Without {
-    /// The complete run.
+    /// The empty set: no fault is removed.
     pub const NOTHING: Self = Self(0);
 
     /// Returns one set for each single fault.
@@ -96,7 +96,7 @@ impl Without {
         self.0 == 0
     }
 
-    /// Removes the set from these options.
+    /// Switches this set's faults off in the given options.
     pub fn apply(self, options: &mut Options) {
         for (place, (_, knob)) in KNOBS.iter().enumerate() {
             if self.0 & (1 << place) != 0 {

@@ -13,7 +13,7 @@ use super::{
 pub struct Finding {
     /// The broken promise.
     pub what: &'static str,
-    /// The steps that lead there.
+    /// The steps that lead to the broken promise.
     pub steps: Vec<Action>,
 }
 

@@ -8,8 +8,9 @@
 //! collection, which either owner may start at any time. The number of states is finite, and all
 //! are searched.
 //!
-//! Members that own nothing are fenced too. No node accepts what they sent before the fence, but a
-//! hint that they kept would count as new after it, so they must hold none.
+//! The *fence* is the point at which members raise their write generation. Members that own nothing are
+//! fenced too. No node accepts what they sent before the fence, but a hint that they kept would count
+//! as new after it, so they must hold none.
 //!
 //! Without any one of the rules, a deleted value comes back in some history, or a value that nobody
 //! deleted is lost. So each rule is needed.
@@ -37,20 +38,20 @@ const MESSAGES: usize = 1;
 /// The rules of garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GcRule {
-    /// An owner agrees only if it holds exactly the same state.
+    /// An owner agrees to the collection only if it holds exactly the proposed state.
     SameState,
-    /// All owners must agree.
+    /// All owners must agree to the collection.
     AllOwners,
-    /// A member that holds a hint does not agree.
+    /// A member that holds a hint does not agree to the collection.
     NoHints,
     /// Nodes refuse states that were read before the fence, the point at which all members raise their
     /// write generation.
     Fence,
-    /// The fence begins after all owners have agreed.
+    /// Members raise their write generation only after all owners have agreed to the collection.
     FenceLast,
-    /// A state that an operation sends carries the generation of the operation's start, not of its end.
+    /// A state that an operation sends carries the write generation of the operation's start, not of its end.
     OldAsBegun,
-    /// An operation ignores answers that were read before its node's fence.
+    /// An operation ignores answers that were read before its node raised its write generation.
     AnswersToo,
     /// An owner deletes its record only if that is still the agreed state.
     SameAtCommit,
@@ -93,7 +94,7 @@ pub enum GcStep {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct GcNode {
     store: Id,
-    /// Number of epochs used.
+    /// The number of dot epochs that the node has used.
     epochs: u8,
     fenced: bool,
 }
@@ -108,7 +109,7 @@ impl GcNode {
     }
 }
 
-/// A state in flight, and whether it was read after the fence.
+/// A state in flight, and whether it was read after its sender raised its write generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Carried {
     state: Id,
@@ -127,7 +128,7 @@ struct GcState {
     writes: u8,
     /// The writes that are values, not deletes.
     values: WriteSet,
-    /// The state on which the owners are to agree; zero before the round starts.
+    /// The state on which the owners are to agree; zero before the garbage collection starts.
     wanted: Id,
     yes: u8,
     committed: u8,
@@ -251,8 +252,8 @@ impl GcSearch {
         if state.reader == 0 {
             steps.extend((0..3).map(|node| GcStep::Begin { node }));
         } else {
-            // The read restarts when its node is fenced, but may still receive answers to its
-            // earlier requests.
+            // The read restarts when its node raises its write generation, but may still receive
+            // answers to its earlier requests.
             let node = state.reader - 1;
             if state.nodes[usize::from(node)].fenced && !state.read.late {
                 steps.push(GcStep::Begin { node });
@@ -312,7 +313,7 @@ impl GcSearch {
         Carried { late, ..state.read }
     }
 
-    /// Takes a step. Returns what was lost by it, if anything.
+    /// Applies a step to the state. Returns a description of the loss if the step lost a value.
     fn take(&mut self, state: &mut GcState, step: GcStep) -> Option<&'static str> {
         match step {
             GcStep::Put { node } => self.write(state, node, true),
@@ -454,7 +455,7 @@ impl GcState {
     }
 }
 
-/// Returns the minter of a node that has used this many epochs.
+/// Returns the dot minter of a node that has used this many dot epochs.
 fn minter(node: u8, used: u8) -> Minter {
     let mut minter = Minter::new(NodeUuid::new(1 + u128::from(node)), 1, 100);
     for _ in 0..used {
@@ -463,7 +464,7 @@ fn minter(node: u8, used: u8) -> Minter {
     minter
 }
 
-/// Returns the steps to the last state.
+/// Returns the steps that lead from the initial state to the last state found.
 fn way(origins: &[(u32, GcStep)]) -> Vec<GcStep> {
     let mut steps = Vec::new();
     let mut at = origins.len() - 1;

@@ -1,8 +1,8 @@
-//! Stores every distinct container once.
+//! Stores every distinct container (a key's versions and clock) once.
 //!
-//! Histories share nearly all their containers. A state refers to them by number, so states are
-//! small, comparable and cheap to copy. Histories also repeat what is done with containers. That
-//! only depends on the arguments, so each result is computed once.
+//! Histories share nearly all their containers. A state refers to them by number, so states are small,
+//! comparable and cheap to copy. Histories also repeat what is done with containers. Such an operation
+//! depends only on the arguments, so each result is computed once.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -18,7 +18,7 @@ use quorate_core::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The tag of a merge in the cache of results. Other tags are steps of nodes.
+/// The tag of a merge in the cache of results. The other tags stand for a node that writes or receives.
 const MERGED: u8 = u8::MAX;
 
 /// A set of writes, by number.
@@ -38,7 +38,7 @@ pub(super) struct Pooled {
     pub(super) twice: bool,
 }
 
-/// A new container, the writes that it includes, and whether its node used an epoch.
+/// A new container, the writes that it includes, and whether its node used up a dot epoch.
 pub(super) type Made = (Container, WriteSet, bool);
 
 /// A map whose keys are hashes already.

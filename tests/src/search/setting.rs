@@ -4,14 +4,14 @@ use std::fmt;
 
 use quorate_core::versions::Rule;
 
-/// How versions are stamped with last-write-wins.
+/// Which last-write-wins timestamp a version gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StampChoice {
-    /// No stamps: concurrent writes become siblings.
+    /// No timestamps: concurrent writes become siblings.
     None,
-    /// With the time when the request was first sent, which is the same at every coordinator.
+    /// The time when the request was first sent, which is the same at every coordinator.
     OfTheRequest,
-    /// With the time of execution. Then a late request wins over writes that have replaced it.
+    /// The time of execution. Then a late request wins over writes that have replaced it.
     OfTheExecution,
 }
 
@@ -29,7 +29,7 @@ pub struct Faults {
     pub cuts: u8,
     /// Whether requests are retried at any node.
     pub retries: bool,
-    /// Stamps for last-write-wins.
+    /// Which last-write-wins timestamp a version gets.
     pub stamps: StampChoice,
     /// The most writes in one history.
     pub writes: u8,
@@ -123,9 +123,9 @@ pub enum Action {
     Blind { node: u8 },
     /// A client writes with the context that it read last. The write is on disk at once.
     Put { client: u8, node: u8 },
-    /// As [`Action::Blind`], but not yet on disk at the coordinator.
+    /// A client writes without a context. The write is not yet on the coordinator's disk.
     BlindUnsynced { node: u8 },
-    /// As [`Action::Put`], but not yet on disk at the coordinator.
+    /// A client writes with the context that it read last. The write is not yet on the coordinator's disk.
     PutUnsynced { client: u8, node: u8 },
     /// A client retries a write.
     Retry { write: u8, node: u8 },

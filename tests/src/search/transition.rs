@@ -104,7 +104,7 @@ pub enum TransitionStep {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 struct TransitionState {
-    /// The newest ring that was agreed on.
+    /// The epoch of the newest ring that the members agreed on.
     chosen: u8,
     aborted: bool,
     /// The ring each node has adopted.
@@ -430,7 +430,7 @@ fn each(nodes: NodeSet) -> impl Iterator<Item = u8> {
     (0..8).filter(move |node| nodes & 1 << node != 0)
 }
 
-/// Returns the steps to the last state.
+/// Returns the steps that lead from the initial state to the last state found.
 fn way(origins: &[(u32, TransitionStep)]) -> Vec<TransitionStep> {
     let mut steps = Vec::new();
     let mut at = origins.len() - 1;

@@ -18,7 +18,8 @@ const FALLBACK: usize = 3;
 const CLIENTS: usize = 2;
 /// Nodes that must have a write on disk before it is acknowledged.
 const QUORUM: u32 = 2;
-/// The tags of a node's steps: it writes for a client, or receives a state from another node.
+/// Tags in the pool's cache of results for a node's steps: it writes for a client, or receives a state
+/// from another node.
 const WRITES: u8 = 0;
 const RECEIVES: u8 = 1;
 /// Most writes in one history.
@@ -102,7 +103,7 @@ impl ModelState {
         xxhash_rust::xxh3::xxh3_64(&bytes)
     }
 
-    /// Every possible step from here.
+    /// Appends every step that is possible in this state to `out`.
     ///
     /// Unused primaries are equivalent, so only the first of them is tried.
     pub(super) fn actions(&self, setting: &Setting<'_>, out: &mut Vec<Action>) {
@@ -161,7 +162,8 @@ impl ModelState {
         self.nodes[node].latest != self.nodes[node].durable
     }
 
-    /// Takes a step. Returns false if it changed no replica, so that no promise can be broken.
+    /// Applies a step to this state. Returns false if it changed no replica, so that no promise can be
+    /// broken.
     pub(super) fn apply(&mut self, setting: &Setting<'_>, pool: &mut Pool, action: Action) -> bool {
         match action {
             Action::Blind { node } => self.put(setting, pool, node.into(), 0),
@@ -291,7 +293,7 @@ impl ModelState {
         made.is_some()
     }
 
-    /// Returns false if the state was refused.
+    /// Merges a sent container into a node's own. Returns false if the node refuses it.
     fn receive(&mut self, setting: &Setting<'_>, pool: &mut Pool, at: usize, sent: Id) -> bool {
         let node = self.nodes[at];
         let call = [RECEIVES, small(at), node.boot, node.next, 0, 0, 0, 0];
@@ -380,7 +382,7 @@ fn uuid(node: usize) -> NodeUuid {
     NodeUuid::new(node as u128 + 1)
 }
 
-/// Returns the minter of a node, after the epochs that this process has used.
+/// Returns the dot minter of a node, which continues after the dot epochs that its process has used.
 fn minter(at: usize, node: ModelNode) -> Minter {
     let mut minter = Minter::new(uuid(at), node.boot.into(), u64::MAX);
     for _ in node.boot..node.next {
@@ -406,7 +408,7 @@ fn request(write: usize, context: Context) -> VersionWrite {
     }
 }
 
-/// Returns the minting rule that demands a new epoch, skipping the rules that the search leaves out.
+/// Returns the minting rule that demands a new dot epoch, skipping the rules that the search leaves out.
 fn demanded(
     setting: &Setting<'_>,
     at: usize,

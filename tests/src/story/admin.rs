@@ -18,7 +18,7 @@ use crate::{
 };
 
 const MS: u64 = 1_000_000;
-/// The time that a node has for a request about the ring.
+/// The timeout of a request about the ring.
 const RING_TIMEOUT_MS: u32 = 1_000;
 
 /// A change that a story stages for one node.
@@ -28,7 +28,7 @@ pub enum Stage {
     Join,
     /// The node leaves the ring.
     Leave,
-    /// The node is given up as dead.
+    /// The node is removed from the ring as dead.
     Remove,
     /// The node gets the weight 2.
     Weight,
@@ -63,8 +63,8 @@ impl Story {
         }
     }
 
-    /// Creates a strong bucket with `n` replicas, and writes the empty value to the keys "0", "1"
-    /// and so on. No oracle follows their values.
+    /// Creates a strong bucket with `n` replicas, and writes the empty value to the keys "0", "1" and
+    /// so on. No oracle checks their values.
     ///
     /// # Panics
     ///
@@ -94,13 +94,14 @@ impl Story {
         }
     }
 
-    /// Sends a request that no oracle follows to a node, and waits for the answer.
+    /// Sends a request to a node, and waits for the answer, which no oracle checks.
     pub fn ask(&mut self, node: usize, request: Request, timeout_ms: u32) -> Option<Response> {
         let serial = self.send_operator(node, request, timeout_ms);
         self.hear_operator(serial)
     }
 
-    /// As [`ask`](Self::ask), without waiting. Pass the returned number to [`hear`](Self::hear).
+    /// Sends a request that no oracle checks, without waiting. Pass the returned number to
+    /// [`hear`](Self::hear).
     pub fn send_operator(&mut self, node: usize, request: Request, timeout_ms: u32) -> u64 {
         let world = &mut self.world;
         let client = world.options.workload.clients;
@@ -137,12 +138,11 @@ impl Story {
         self.hear_ring(serial)
     }
 
-    /// Stages changes through a node, given as pairs of change and node. Returns the digest of the
-    /// plan.
+    /// Stages ring changes through a node, given as pairs of change and node. Returns the digest of the plan.
     ///
     /// # Panics
     ///
-    /// If one of them is refused.
+    /// If the node refuses one of the changes.
     pub fn stage(&mut self, by: usize, changes: &[(Stage, usize)]) -> String {
         for (stage, node) in changes {
             let node = format!("n{}", node + 1);
@@ -157,7 +157,7 @@ impl Story {
                 Stage::Weight => StagedChange::Weight { node, weight: 2 },
             });
             let mut told = self.ring(by, asked.clone());
-            // If messages are lost, not all nodes may have confirmed it in time.
+            // If messages are lost, not all nodes may have confirmed the staged change in time.
             let unknown =
                 |it: &RingResult| matches!(it, Err(Some(e)) if e.code == ErrorCode::UnknownOutcome);
             while unknown(&told) {
@@ -168,7 +168,8 @@ impl Story {
         self.plan_digest(by).expect("a plan")
     }
 
-    /// Asks a node for the plan, and returns its digest. Returns `None` if the node has no plan.
+    /// Asks a node for the plan of the staged ring changes, and returns its digest. Returns `None` if
+    /// the node has no plan.
     pub fn plan_digest(&mut self, node: usize) -> Option<String> {
         let serial = self.start_ring(node, RingRequest::Plan);
         let Response::Plan(plan) = self.hear_operator(serial)? else {

@@ -41,7 +41,7 @@ impl Clock {
         clock
     }
 
-    /// A process starts: its monotonic clock begins at zero.
+    /// Resets the monotonic clock to zero, when the node's process starts.
     pub fn boot(&mut self, now: u64) {
         self.booted_at = now;
     }

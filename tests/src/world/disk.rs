@@ -1,9 +1,8 @@
 //! A node's disk: the product's store worker with its in-memory engine, and simulated time.
 //!
-//! All commands that wait when a commit begins share it, as in the product's store thread. They are
-//! executed when the commit ends. After a crash before that moment, the seed decides whether they
-//! are lost, or were written and not synced. In the latter case, the engine keeps them or discards
-//! them.
+//! All store commands that wait when a commit begins share it, as in the product's store thread. They are
+//! executed when the commit ends. After a crash before that moment, the seed decides whether they are lost,
+//! or were written and not synced. In the latter case, the engine keeps them or discards them.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -41,7 +40,8 @@ pub struct Disk {
     deleted: BTreeSet<Bytes>,
     /// Hints deleted since the last call of `take_hints_gone`, with their contents.
     hints_gone: Vec<(Bytes, Bytes)>,
-    /// The same for records, except those deleted in a crash.
+    /// Records deleted since the last call of `take_objects_gone`, with their contents, except those
+    /// deleted in a crash.
     objects_gone: Vec<(Bytes, Bytes)>,
     rng: Rng,
     chance: Pcg64Mcg,
@@ -79,7 +79,7 @@ impl Disk {
         self.worker.execute(vec![command])
     }
 
-    /// Returns how long a scan takes if it is not answered at once.
+    /// Returns how long one page of a scan takes, in runs that answer scans later.
     pub fn time_of_page(&mut self) -> u64 {
         let time = self.options.sync_min + self.rng.exponential(self.options.sync_mean);
         if self.slow { time * SLOWDOWN } else { time }
@@ -100,7 +100,7 @@ impl Disk {
         (now < self.told).then_some(self.told)
     }
 
-    /// Queues a command. Returns when the commit ends, if this command begins one.
+    /// Queues a store command. Returns when the commit ends, if this command begins one.
     pub fn submit(&mut self, now: u64, command: Command) -> Option<u64> {
         self.waiting.push_back(command);
         self.begin(now)
@@ -135,7 +135,7 @@ impl Disk {
         (completions, self.begin(now))
     }
 
-    /// The machine loses power. Synced commits stay; the seed decides about the others.
+    /// Simulates a power cut. Synced commits stay; the seed decides whether unsynced writes survive.
     pub fn crash(&mut self) {
         let group = mem::take(&mut self.group);
         self.waiting.clear();
@@ -150,19 +150,19 @@ impl Disk {
         self.worker.engine_mut().crash(&mut self.chance);
     }
 
-    /// Returns the objects deleted since the last call.
+    /// Returns the store keys of the records deleted since the last call.
     pub fn take_deleted(&mut self) -> BTreeSet<Bytes> {
         mem::take(&mut self.deleted)
     }
 
-    /// Remembers the contents of hints that a group is about to delete.
+    /// Remembers the contents of hints that a group of store commands is about to delete.
     fn note_hints(&mut self, group: &[Command]) {
         let gone = self.gone(group, Table::Hints);
         self.hints_gone.extend(gone);
     }
 
-    /// Returns the entries that a group of commands is about to delete from a table, except those that
-    /// it quarantines.
+    /// Returns the entries that a group of store commands is about to delete from a table, except those
+    /// that it quarantines.
     fn gone(&self, group: &[Command], table: Table) -> Vec<(Bytes, Bytes)> {
         let kept = group.iter().filter(|command| !quarantining(command));
         let keys = kept.flat_map(|command| deleted_in(command, table));
@@ -201,7 +201,7 @@ impl Disk {
         opened
     }
 
-    /// Commits a command at once. A process uses this for the writes at its start.
+    /// Commits a store command at once. A process uses this for the writes at its start.
     pub fn commit_now(&mut self, command: Command) -> Vec<Completion> {
         self.worker.execute([command])
     }
@@ -213,7 +213,7 @@ impl Disk {
         self.worker.engine().get(table, key).ok().flatten()
     }
 
-    /// Returns the stored sums of the Merkle trees.
+    /// Returns the Merkle tree hashes that are stored on the disk.
     #[must_use]
     pub fn trees(&self) -> Vec<(Bytes, Bytes)> {
         let engine = self.worker.engine();
@@ -221,7 +221,7 @@ impl Disk {
         page.map(|page| page.items).unwrap_or_default()
     }
 
-    /// All synced objects, if all are readable.
+    /// Returns all synced records, if all are readable.
     #[must_use]
     pub fn objects(&self) -> Option<Vec<(Bytes, Bytes)>> {
         let page = self
@@ -231,12 +231,12 @@ impl Disk {
         page.ok().filter(|page| !page.more).map(|page| page.items)
     }
 
-    /// Makes the disk slow, or ends that.
+    /// Makes the disk slow, or restores its usual speed.
     pub fn set_slow(&mut self, slow: bool) {
         self.slow = slow;
     }
 
-    /// The next sync fails.
+    /// Makes the next sync fail.
     pub fn fail_next_sync(&mut self) {
         self.worker.engine_mut().fail_next_sync();
     }
@@ -265,7 +265,7 @@ impl Disk {
         self.full
     }
 
-    /// The next put of an object is acknowledged, but is lost or overwrites another key.
+    /// Makes the disk acknowledge the next put of a record, but lose it or write it over another key.
     pub fn lie_about_next_put(&mut self) {
         let lost = self.rng.chance(500_000);
         let engine = self.worker.engine_mut();
@@ -276,18 +276,18 @@ impl Disk {
         }
     }
 
-    /// Returns a backup of the directory in its present state.
+    /// Returns a backup of the data directory in its present state.
     #[must_use]
     pub fn snapshot(&self) -> Image {
         self.worker.engine().snapshot()
     }
 
-    /// Replaces the directory by a backup. It must be reopened.
+    /// Replaces the data directory by a backup. The caller must then reopen the store.
     pub fn restore(&mut self, image: Image) {
         self.worker.engine_mut().restore(image);
     }
 
-    /// A power cut that also destroys synced commits at the end of the journal.
+    /// Simulates a power cut that also destroys synced commits at the end of the journal.
     pub fn damage_journal(&mut self) {
         self.group.clear();
         self.waiting.clear();
@@ -352,7 +352,7 @@ fn deleted_in(command: &Command, wanted: Table) -> impl Iterator<Item = &Bytes> 
     })
 }
 
-/// Returns whether a command moves what it deletes to the quarantine.
+/// Returns whether a store command moves what it deletes to the quarantine.
 fn quarantining(command: &Command) -> bool {
     let Command::Write { writes, .. } = command else {
         return false;

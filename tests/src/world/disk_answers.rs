@@ -1,8 +1,8 @@
 //! Decides when nodes learn what their disks have done.
 //!
-//! A real node learns of a commit after it ends, so its reads may show writes that it does not know
-//! to be complete. It handles other inputs between a scan and its answer. In some runs, scans are
-//! answered at once, or wait for earlier commands.
+//! A real node learns of a commit after it ends, so its reads may show writes that it does not know to
+//! be complete. It handles other inputs between a scan and its answer. In some runs, scans are answered
+//! at once, or wait for earlier store commands.
 
 use quorate_core::{
     node::Node,
@@ -43,7 +43,7 @@ impl World {
         }
     }
 
-    /// A commit ends.
+    /// Ends the current commit of a node's disk, unless the process that began it has died.
     pub(crate) fn commit(&mut self, node: usize, life: u32) {
         let process = &mut self.processes[node];
         if process.life != life || process.machine.is_none() {
@@ -66,7 +66,7 @@ impl World {
         }
     }
 
-    /// A node receives completions from its disk.
+    /// Passes the results of store commands from a node's disk to the node.
     pub(crate) fn tell(&mut self, node: usize, life: u32, completions: Vec<Completion>) {
         if self.processes[node].life != life {
             return;

@@ -23,7 +23,7 @@ impl<E> Default for EventQueue<E> {
 }
 
 impl<E> EventQueue<E> {
-    /// Plans an event.
+    /// Schedules an event for the given time.
     pub fn plan(&mut self, at: u64, event: E) {
         let slot = self.free.pop().unwrap_or(self.events.len());
         if slot == self.events.len() {

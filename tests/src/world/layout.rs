@@ -14,11 +14,11 @@ use quorate_wire::{BucketOptions, Mode};
 use crate::options::{LWW_BUCKET, Options, STRONG_BUCKET};
 
 const PARTITIONS: u32 = 64;
-/// Decides the tokens of all keys.
+/// The seed of the hash that maps keys to ring tokens.
 pub const TOKEN_SEED: u32 = 0x5175;
 const REPLICAS_MAX: u8 = 5;
 
-/// The ring, and what follows from it for every key.
+/// The ring, and the owners and record key of every key of the run.
 #[derive(Debug)]
 pub struct Layout {
     ring: Arc<Ring>,
@@ -146,7 +146,7 @@ pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
 ///
 /// # Panics
 ///
-/// If the product refuses to make it.
+/// If the product refuses to create one of the buckets.
 #[must_use]
 pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let sloppy = run.sloppy;

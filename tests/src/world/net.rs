@@ -36,9 +36,9 @@ pub struct NetCounts {
 /// When the copies of one message arrive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Arrivals {
-    /// The message, unless it was lost.
+    /// When the message arrives; none if it was lost.
     pub first: Option<u64>,
-    /// Its duplicate, if there is one.
+    /// When the duplicate arrives, if there is one.
     pub second: Option<u64>,
 }
 
@@ -71,7 +71,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Links between this many nodes.
+    /// Returns a network with links between this many nodes.
     #[must_use]
     pub fn new(nodes: usize, options: NetOptions, seed: u64) -> Self {
         let mut speeds = Rng::new(seed, 0x0e71);

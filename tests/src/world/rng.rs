@@ -16,7 +16,7 @@ pub struct Rng {
 }
 
 impl Rng {
-    /// Returns the stream named `stream` of a run's `seed`.
+    /// Returns the random stream with the number `stream` for a run's `seed`.
     #[must_use]
     pub fn new(seed: u64, stream: u64) -> Self {
         let mut rng = Self {
@@ -64,7 +64,7 @@ impl Rng {
         per_million > 0 && self.below(1_000_000) < u64::from(per_million)
     }
 
-    /// Exponentially distributed with this mean, computed with whole numbers only.
+    /// Returns an exponentially distributed number with this mean, computed with whole numbers only.
     pub fn exponential(&mut self, mean: u64) -> u64 {
         let word = self.word() | 1;
         let zeros = u64::from(word.leading_zeros());
@@ -84,7 +84,7 @@ impl Rng {
 ///
 /// # Panics
 ///
-/// If it is longer than 584 years.
+/// If the duration is longer than 584 years.
 #[must_use]
 pub fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).expect("durations here are below 584 years")

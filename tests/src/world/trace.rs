@@ -14,7 +14,7 @@ use quorate_core::message::ScanRequest;
 use quorate_core::message::{Message, ReplicaState, RpcId, ring::RingMessage};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The running hash.
+/// The running hash of all events of a run, and whether they are printed.
 #[derive(Debug)]
 pub struct Trace {
     hash: u64,
@@ -63,7 +63,7 @@ impl Trace {
         self.hash
     }
 
-    /// Events so far.
+    /// Returns the number of events so far.
     #[must_use]
     pub const fn events(&self) -> u64 {
         self.events
@@ -114,7 +114,8 @@ pub fn fingerprint(message: &Message) -> u64 {
     }
 }
 
-/// A short prefix is enough: a record begins with a checksum of all its bytes.
+/// Hashes a message's kind, its id, and a prefix of its bytes. The prefix is enough, because a record
+/// begins with a checksum of all its bytes.
 fn name(kind: u64, id: RpcId, bytes: &[u8]) -> u64 {
     let head = &bytes[..bytes.len().min(HEAD_BYTES)];
     xxh3_64_with_seed(
@@ -125,7 +126,7 @@ fn name(kind: u64, id: RpcId, bytes: &[u8]) -> u64 {
 
 const HEAD_BYTES: usize = 64;
 
-/// The first bytes of a value's `Debug` output. Formatting stops when they are full.
+/// The first bytes of a value's `Debug` output. Formatting stops when the buffer is full.
 #[derive(Default)]
 struct Head {
     bytes: Vec<u8>,

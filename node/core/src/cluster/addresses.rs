@@ -1,9 +1,9 @@
 //! Tracks the current addresses of members, and which members were forgotten.
 //!
-//! The ring defines the members and what they own. Their addresses may change without agreement.
-//! Each member announces its own address, with a version above every other version it has heard for
-//! itself. All others gossip the address with the highest version. A wrong address does no harm,
-//! because a node that answers there must present the member's certificate.
+//! The ring defines the members and what they own. The members' addresses may change without
+//! agreement. Each member announces its own address, with a version above every other version it
+//! has heard for itself. All others gossip the address with the highest version. A wrong address
+//! does no harm, because a node that answers there must present the member's certificate.
 //!
 //! Not decided here: which messages are sent.
 
@@ -52,7 +52,8 @@ struct AnnouncedAddress {
     address: String,
 }
 
-/// A node that an operator has removed. Gossip about it is ignored up to this version.
+/// A node that an operator has removed. Gossip about the node is ignored unless its member record
+/// has a version above `version`.
 #[derive(Clone, Debug)]
 pub(crate) struct ForgottenNode {
     pub(crate) member: Member,
@@ -72,14 +73,14 @@ pub(crate) struct AddressBook {
 }
 
 impl AddressBook {
-    /// The address of a member, if it differs from the one in the ring.
+    /// Returns the address that a member has announced in place of its address in the ring, if any.
     pub(crate) fn address(&self, node: NodeId) -> Option<&str> {
         self.moved
             .get(&node)
             .map(|announced| announced.address.as_str())
     }
 
-    /// The highest known version for a node; zero if it has never moved.
+    /// Returns the highest known version of a node's address; zero if the node has never moved.
     pub(crate) fn version(&self, node: NodeId) -> u64 {
         let moved = self.moved.get(&node).map(|announced| announced.version);
         let gone = self.gone.get(&node).map(|gone| gone.version);
@@ -116,7 +117,7 @@ impl AddressBook {
         said.map(|(node, announced)| (*node, announced.address.as_str(), announced.version))
     }
 
-    /// Records that a node was forgotten. True if that is new.
+    /// Records that an operator has removed a node. True if the address book has changed.
     pub(crate) fn forget(&mut self, gone: ForgottenNode) -> bool {
         let id = gone.member.id;
         let known = self.gone.get(&id).map(|known| known.version);
@@ -129,8 +130,8 @@ impl AddressBook {
         true
     }
 
-    /// True if gossip with this version is about a forgotten node. A later version means that the
-    /// node has joined again, so it is no longer marked as forgotten.
+    /// True if the node was forgotten and `version` of its member record predates that. A later
+    /// version means that the node has joined again, which clears its mark as forgotten.
     pub(crate) fn is_gone(&mut self, node: NodeId, version: u64) -> bool {
         let gone = self.gone.get(&node).map(|gone| gone.version);
         let outlived = gone.is_some_and(|gone| gone < version);
@@ -151,7 +152,7 @@ impl AddressBook {
         self.gone.retain(|_, gone| gone.since.away(now) < after);
     }
 
-    /// Sets this node's own entry.
+    /// Sets the name and address that this node announces for itself.
     pub(crate) fn reside(&mut self, own: Member) {
         self.own = Some(own);
     }

@@ -5,12 +5,12 @@
 //!
 //! A dropped bucket leaves nothing in the catalogue. Bucket ids only rise: an id consists of the
 //! number of the node that created the bucket, and a counter. The catalogue keeps the last counter
-//! of each node. So an id up to that counter without a bucket belongs to a dropped one, and a
-//! higher id is not known here yet. A member that was away, however long, can therefore tell which
-//! data it must delete.
+//! of each node. So an id up to that counter that is missing from the catalogue belongs to a
+//! dropped bucket, and a higher id to a bucket that this node has not heard of yet. A member that
+//! was away, however long, can therefore tell which data it must delete.
 //!
-//! Not decided here: when a change is proposed (`rebalance::buckets`), and which nodes must have it
-//! before it is confirmed (`rebalance::define`).
+//! Not decided here: when a change is proposed (`rebalance::buckets`), and which nodes must have
+//! the change before the client gets its reply (`rebalance::define`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,8 +48,8 @@ const FORMAT: u16 = 1;
 const DEFAULT_ID: u64 = MAKERS << COUNT_BITS | 1;
 /// Bits of a bucket id that hold the counter. The bits above hold the creator's number.
 const COUNT_BITS: u32 = 40;
-/// Number of distinct creators in ids, which keeps the catalogue small. Two nodes may share a
-/// number, because changes are agreed on one after the other.
+/// Number of distinct creator numbers in bucket ids; the limit keeps the catalogue small. Two nodes
+/// may share a number, because the members agree on one catalogue change at a time.
 const MAKERS: u64 = 256;
 
 /// The definition of a bucket.
@@ -57,7 +57,7 @@ const MAKERS: u64 = 256;
 pub struct Bucket {
     /// Identifies the bucket in the addresses of its keys.
     pub id: BucketId,
-    /// Its name and settings.
+    /// The bucket's name and settings.
     pub info: Arc<BucketInfo>,
 }
 
@@ -80,7 +80,7 @@ impl Bucket {
 struct CatalogueEntry {
     #[serde(rename = "b")]
     id: u64,
-    /// Shared with the requests in progress.
+    /// The bucket's name and settings, shared with the requests in progress.
     #[serde(
         rename = "i",
         serialize_with = "BucketInfo::serialize",
@@ -104,13 +104,13 @@ struct Encoded {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Catalogue {
     entries: BTreeMap<String, CatalogueEntry>,
-    /// The last counter used by each creator.
+    /// For each creator (a node's number), the counter in the id of the last bucket that it created.
     made: BTreeMap<u64, u64>,
     /// The buckets by id. Derived from `entries`.
     by_id: BTreeMap<BucketId, Arc<BucketInfo>>,
 }
 
-/// The bytes are damaged, or of a format that this release does not know.
+/// The error for an encoded catalogue that is damaged, or has a format unknown to this release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a bucket catalogue this release can read")]
 pub struct BadCatalogue;
@@ -134,7 +134,7 @@ fn default_info(name: &str) -> BucketInfo {
     }
 }
 
-/// Sets the number of replicas, and majorities as quorums.
+/// Sets a bucket's number of replicas to `n`, and its read and write quorums to a majority of `n`.
 fn fit(info: &mut BucketInfo, n: u8) {
     info.n = n;
     info.r = info.n / 2 + 1;
@@ -160,8 +160,8 @@ impl Catalogue {
         Self::of(vec![entry], BTreeMap::new())
     }
 
-    /// Returns the buckets of a configuration. Until the first change, these are the founding
-    /// buckets for `replicas_limit`.
+    /// Decodes the catalogue of a cluster configuration. If no bucket was ever changed, returns the
+    /// catalogue of a new cluster for `replicas_limit`.
     pub(crate) fn of_config(
         config: &ClusterConfig,
         replicas_limit: u8,
@@ -212,8 +212,8 @@ impl Catalogue {
         })
     }
 
-    /// True if the bucket was dropped. All records of its keys are to be deleted, wherever they
-    /// are. Its id is never used again.
+    /// True if the bucket was dropped. Every node must then delete its records of the bucket. The
+    /// bucket's id is never used again.
     #[must_use]
     pub fn is_dropped(&self, id: BucketId) -> bool {
         self.has_known(id.0) && !self.by_id.contains_key(&id)
@@ -399,7 +399,7 @@ impl Catalogue {
             .into()
     }
 
-    /// The reverse of [`to_bytes`](Self::to_bytes).
+    /// Decodes a catalogue that [`to_bytes`](Self::to_bytes) has encoded.
     ///
     /// # Errors
     ///
@@ -433,7 +433,8 @@ pub fn check_name(name: &str) -> Result<(), ErrorBody> {
     Ok(())
 }
 
-/// Strong buckets have no quorums and no siblings to configure.
+/// Refuses options that do not fit the bucket's mode: a strong bucket has no quorums or siblings to
+/// configure.
 fn check_options(info: &BucketInfo, options: &BucketOptions) -> Result<(), ErrorBody> {
     let quorums = [options.r, options.w, options.pr, options.pw];
     let siblings = options.siblings_warn.or(options.siblings_max);

@@ -1,12 +1,12 @@
-//! Decides which peers this node reaches now. Requests are routed by that.
+//! Decides which peers this node can reach now. Requests are routed to those peers.
 //!
-//! Gossip says whether a node is alive, and asks third nodes to find out. In a partial cut, a peer
-//! is alive and still of no use to this node. So each node sends every peer a heartbeat once a
-//! second, and repeats it until the peer answers. Only an answer counts, because a cut may be in
-//! one direction. A peer is out of reach at most 2.25 s after its last answer.
+//! Gossip says whether a node is alive, and asks third nodes to find out. In a partial network partition, a
+//! peer is alive and still of no use to this node. So each node sends every peer a heartbeat once a second,
+//! and repeats it until the peer answers. Only an answer counts, because a link may fail in one direction
+//! only. A peer is out of reach at most 2.25 s after its last answer.
 //!
 //! Silence is counted in heartbeats, not in time. So a process that was paused does not take its
-//! own pause for a cut.
+//! own pause for a network failure.
 //!
 //! Each answer carries the peer's wall clock, for `hybrid_clock`.
 
@@ -34,7 +34,7 @@ const FRESH_MS: u64 = 1_000;
 struct PeerBeats {
     /// Heartbeats since the peer's last answer.
     unanswered: u32,
-    /// When the last heartbeat was sent because of a message from the peer.
+    /// When a message from this unreachable peer last prompted an extra heartbeat to it.
     prompted: Option<Instant>,
     /// The boot number of the peer's process, once it has announced itself.
     boot: Option<u64>,
@@ -101,8 +101,8 @@ impl Heartbeats {
             }
         }
         let awaits = self.peers.values().any(|peer| peer.is_awaited());
-        // A round that falls between two repetitions waits for the next one. Otherwise it would
-        // count a heartbeat as unanswered that was only just sent.
+        // While heartbeats are being repeated, the regular heartbeat to all peers waits for the
+        // next repetition. Otherwise a heartbeat that was only just sent would count as unanswered.
         self.wakes = if awaits {
             now + REPEAT
         } else {
@@ -110,7 +110,7 @@ impl Heartbeats {
         };
     }
 
-    /// Learns from a message of a peer whether this node reaches it.
+    /// Marks a peer as within reach if its message shows that this node's messages get through.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "other messages show only that the peer can send"
@@ -127,8 +127,8 @@ impl Heartbeats {
             | Message::Fetched { .. }
             | Message::Replicated { .. }
             | Message::Forwarded { .. } => true,
-            // A restarted peer starts with a clean record. It may report that it is ready before it
-            // has answered its first heartbeat.
+            // A restarted peer counts as within reach again. It may report that it is ready before
+            // it has answered its first heartbeat.
             Message::Announce { who, .. } => {
                 peer.boot.replace(who.boot) != Some(who.boot) && peer.is_lost()
             }
@@ -141,13 +141,13 @@ impl Heartbeats {
             }
             peer.unanswered = 0;
         } else if peer.is_lost() && peer.prompted.is_none_or(|at| at + REPEAT <= now) {
-            // The cut may have ended: do not wait for the next round.
+            // The link may work again: send a heartbeat now, without waiting for the regular one.
             peer.prompted = Some(now);
             out.send(from, Class::Gossip, Message::Heartbeat { id });
         }
     }
 
-    /// True if this process has sent the heartbeat with this id just now.
+    /// True if this process has sent the heartbeat with this id within the last `FRESH_MS`.
     pub(crate) const fn is_fresh(&self, id: RpcId, now: Instant) -> bool {
         self.id(now).0.wrapping_sub(id.0) <= FRESH_MS
     }

@@ -12,7 +12,7 @@ const PRICE: u32 = 100;
 const FIRST: u32 = 10 * PRICE;
 const MOST: u32 = 50 * PRICE;
 
-/// The budget for hedges, and counters.
+/// The budget for hedged reads, and counts of the hedges that it allowed and denied.
 #[derive(Clone, Copy, Debug)]
 pub struct Hedging {
     credit: u32,

@@ -1,4 +1,4 @@
-//! Decides the time used for stamps (where the last write wins) and for expiry.
+//! Decides the time used for last-write-wins timestamps (*stamps*) and for the expiry of values.
 //!
 //! A single clock may be hours off, so no node trusts only its own. The time is the median of its
 //! wall clock and the last known wall clocks of its peers, advanced by the monotonic clock. With an
@@ -10,15 +10,14 @@
 //! (after Marzullo, 1984). When clocks disagree later, the last confirmed time runs on. A process
 //! that has never had a confirmed time refuses whatever depends on it.
 //!
-//! A new stamp is above every stamp that was taken or merged before. It is also below a durable
-//! bound, and a restarted node continues above that bound, whatever its clock shows. A stamp too
-//! far ahead of the time is not merged, because it would win against every write of the coming
-//! hours.
+//! A new stamp is above every stamp that this node has issued or merged. It is also below a durable bound,
+//! and a restarted node continues above that bound, whatever its clock shows. A stamp too far ahead of the
+//! time is not merged, because it would win against every write of the coming hours.
 //!
 //! Even with correct clocks, last-write-wins loses acknowledged writes. This module only prevents
 //! that one wrong clock makes it lose all writes for hours.
 //!
-//! Not decided here: which buckets use stamps, and what happens to a refused state.
+//! Not decided here: which buckets use stamps, and what happens to a record whose stamp is refused.
 
 use std::{cmp::Ordering, collections::BTreeMap};
 
@@ -40,25 +39,26 @@ pub(crate) const META_BOUND_KEY: &[u8] = b"stamps";
 const UNCERTAINTY_MAX_MS: u64 = 1_000;
 /// The assumed maximum difference between the confirmed times of two nodes.
 const SKEW_MAX_MS: u64 = 10_000;
-/// If a peer's clock seems to have gone back by less than this, its message is taken to be delayed.
+/// If a peer's clock seems to have gone back by less than this, assume that the network has delayed
+/// the peer's message.
 const DELAY_MAX_MS: i64 = 500;
-/// A stamp further ahead of the time than this was taken by a wrong clock. The limit allows for the
-/// difference between correct clocks, and for the distance of the bound.
+/// A last-write-wins timestamp further ahead of the cluster's time than this comes from a wrong
+/// clock. The limit allows for skew between correct clocks, and for `BOUND_AHEAD_MS`.
 const STAMP_AHEAD_MAX_MS: u64 = 20_000;
-/// A new bound on timestamps is set this far ahead of the time.
+/// The durable upper bound on timestamps is set this far ahead of the cluster's time.
 const BOUND_AHEAD_MS: u64 = 5_000;
-/// The bound is extended when less than this is left.
+/// The durable bound on timestamps is raised when it is less than this ahead of the cluster's time.
 const BOUND_LOW_MS: u64 = 3_000;
-/// If stamps are already ahead of the time, the bound is only this far ahead of them. Each restart
-/// continues from the bound, so a larger distance would move stamps further ahead with every
-/// restart.
+/// If timestamps are already ahead of the cluster's time, their durable bound is only this far
+/// ahead of them. Each restart continues from the bound, so a larger distance would move timestamps
+/// further ahead with every restart.
 const BOUND_AHEAD_OF_STAMPS_MS: u64 = 200;
 
 #[derive(Debug)]
 enum Bound {
     /// The stored bound has not been read yet, so the timestamps of earlier processes are unknown.
     Unread(Option<Ticket>),
-    /// Stamps below this bound may be taken.
+    /// The durable bound is known: this node may issue timestamps below `ms`.
     Known {
         ms: u64,
         writing: Option<BoundWrite>,
@@ -82,7 +82,8 @@ pub(crate) fn no_time() -> ErrorBody {
     ErrorBody::overloaded(Limit::ClocksCompared, message)
 }
 
-/// Explains to people why no stamp can be taken, if the limit is one of [`HybridClock::take`].
+/// Explains to people why this node cannot issue a timestamp. None unless `limit` is an error of
+/// [`HybridClock::take`].
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the other limits are not about time"
@@ -99,7 +100,7 @@ pub(crate) const fn explain(limit: Limit) -> Option<&'static str> {
     }
 }
 
-/// A node's knowledge of the time.
+/// A node's estimate of the cluster's time, and its source of last-write-wins timestamps.
 #[derive(Debug)]
 pub(crate) struct HybridClock {
     /// The last known wall clock of each peer, minus this node's monotonic clock, in milliseconds.
@@ -177,8 +178,8 @@ impl HybridClock {
         self.sort();
     }
 
-    /// Returns the offset at this index among all known clocks in ascending order, this node's
-    /// included.
+    /// Returns the offset from the monotonic clock of the `place`-th earliest known wall clock,
+    /// this node's included.
     fn nth(&self, place: usize, now: Moment) -> i64 {
         let own = offset(now.wall_ms, now);
         match place.cmp(&self.offsets.partition_point(|offset| *offset < own)) {
@@ -197,7 +198,8 @@ impl HybridClock {
         self.offsets.len() >= self.unheard
     }
 
-    /// Returns the median offset, if a majority of the clocks confirms it now.
+    /// Returns the median wall clock as an offset from the monotonic clock, if a majority of the
+    /// clocks confirms it now.
     fn agreed(&self, now: Moment) -> Option<i64> {
         let known = self.offsets.len() + 1;
         let majority = usize::midpoint(known, self.unheard) + 1;
@@ -224,7 +226,7 @@ impl HybridClock {
         Some(self.confirmed_ms(now)?.saturating_sub(SKEW_MAX_MS))
     }
 
-    /// True if the stamp is so far ahead that a wrong clock must have taken it.
+    /// True if the timestamp is so far ahead of the cluster's time that it must come from a wrong clock.
     fn is_ahead(&self, stamp: Stamp, now: Moment) -> bool {
         self.guess_ms(now).saturating_add(STAMP_AHEAD_MAX_MS) < stamp.ms()
     }
@@ -239,9 +241,9 @@ impl HybridClock {
         follows
     }
 
-    /// Discards stamps from a period in which most clocks were ahead, once a majority
-    /// agrees on the time again. Returns by how many milliseconds the stamps were ahead. None if
-    /// there is nothing to correct, or if the clocks do not agree yet.
+    /// Moves the last timestamp and its bound back after a period in which most clocks were ahead,
+    /// once a majority agrees on the time again. Returns by how many milliseconds timestamps were
+    /// ahead. None if there is nothing to correct, or if the clocks do not agree yet.
     pub(crate) fn correct(&mut self, now: Moment) -> Option<u64> {
         let bound_ms = match self.bound {
             Bound::Unread(_) => 0,
@@ -279,18 +281,19 @@ impl HybridClock {
         Ok(stamp)
     }
 
-    /// True until [`reading`](Self::reading) has been called.
+    /// True if the stored bound on timestamps must still be requested from the store, that is,
+    /// until [`reading`](Self::reading) is called.
     pub(crate) const fn wants_to_read(&self) -> bool {
         matches!(self.bound, Bound::Unread(None))
     }
 
-    /// Notes that the stored bound is being read.
+    /// Notes the ticket of the store command that reads the bound on timestamps.
     pub(crate) fn reading(&mut self, ticket: Ticket) {
         self.bound = Bound::Unread(Some(ticket));
     }
 
-    /// Handles the stored bound. False if the ticket belongs to another component. An unreadable
-    /// bound is assumed to be as far ahead as possible.
+    /// Takes the bound on timestamps that the store has read. False if `ticket` belongs to another
+    /// store command. An unreadable bound is assumed to be `BOUND_AHEAD_MS` ahead of the time.
     pub(crate) fn read(
         &mut self,
         ticket: Ticket,
@@ -310,7 +313,7 @@ impl HybridClock {
         true
     }
 
-    /// Returns the store write that raises the bound, if the bound is about to run out.
+    /// Returns the store write that raises the bound on timestamps, if the time is about to reach it.
     pub(crate) fn extend(&mut self, now: Moment, ticket: Ticket) -> Option<Write> {
         let (time, taken) = (self.guess_ms(now), self.last.ms());
         let Bound::Known { ms, writing } = &mut self.bound else {
@@ -330,8 +333,8 @@ impl HybridClock {
         })
     }
 
-    /// Handles a write that is durable, or was refused because the disk is full. False if the
-    /// ticket belongs to another component.
+    /// Handles the store's result of writing a new bound on timestamps; `stored` is false if the
+    /// disk was full. Returns false if `ticket` belongs to another store command.
     pub(crate) fn written(&mut self, ticket: Ticket, stored: bool) -> bool {
         let Bound::Known { ms, writing } = &mut self.bound else {
             return false;
@@ -346,7 +349,7 @@ impl HybridClock {
     }
 }
 
-/// Encodes the bound: magic and version, milliseconds, checksum.
+/// Encodes the bound on timestamps for the store: magic and version, milliseconds, checksum.
 fn encode(ms: u64) -> Bytes {
     let mut out = BytesMut::from(&b"QSB\x01"[..]);
     out.extend_from_slice(&ms.to_le_bytes());
@@ -465,7 +468,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Whatever a minority of the clocks shows, and whichever clocks were heard so far.
+        /// Holds whatever a minority of the clocks shows, and whichever clocks were heard so far.
         #[test]
         fn a_confirmed_time_is_the_right_one(
             errors in proptest::collection::vec(-5_000_i64..5_000, 0..4),
@@ -535,7 +538,8 @@ mod tests {
         assert!(stamp < second.take(now).unwrap());
     }
 
-    /// All clocks are an hour ahead for a moment. `clock` takes a stamp, and its bound follows.
+    /// Sets all clocks an hour ahead for a moment, in which `clock` issues a timestamp and raises
+    /// its bound.
     fn excursion(clock: &mut HybridClock) -> Write {
         let now = at(1_000, START_MS + HOUR_MS);
         for id in [2, 3] {

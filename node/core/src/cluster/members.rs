@@ -3,7 +3,7 @@
 //!
 //! A *pending member* has joined the cluster and is not in the ring. The member that admits a node
 //! announces it to all others. If a message is lost, a later progress report repeats it. A pending
-//! member also asks again until it has a place.
+//! member also asks again to join until it has a place in the ring.
 //!
 //! A node that starts at another address announces it to each peer until that peer has reached it.
 //! A node outside the ring is forgotten when no node has heard from it for long, or when it is down
@@ -41,8 +41,8 @@ impl Cluster {
         self.hold_place(out);
     }
 
-    /// Adds the nodes that are listed in the configuration file or stored on disk, besides those of
-    /// the ring.
+    /// Adds as pending members the nodes outside the ring that the configuration file lists, or
+    /// that an earlier process has stored on disk.
     pub(crate) fn recall(&mut self, out: &mut Outbox, known: &KnownMembers) {
         for member in &known.listed {
             self.add_peer(out, member.clone());
@@ -149,8 +149,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Announces this node's address with a higher version, if the cluster knows a different
-    /// address for it.
+    /// If the cluster knows a wrong address for this node, announces the right address with a
+    /// higher version.
     pub(crate) fn hold_place(&mut self, out: &mut Outbox) {
         let Some(own) = self.addresses.own().cloned() else {
             return;
@@ -207,7 +207,8 @@ impl Cluster {
         true
     }
 
-    /// Tries another address for a member of the founding ring, until the member announces its own.
+    /// Tries another address for a member of the founding ring, until that member announces its own
+    /// address.
     pub(crate) fn expect_at(&mut self, out: &mut Outbox, node: NodeId, address: &str) {
         let config = Arc::clone(&self.config);
         let listed = config.member(node);
@@ -370,8 +371,8 @@ impl Cluster {
         true
     }
 
-    /// Updates the pending members after a ring change. A node that has left the ring becomes one,
-    /// unless it was declared dead. A node that has joined is no longer one.
+    /// Updates the pending members after a ring change. A node that has left the ring becomes a pending
+    /// member, unless it was declared dead. A node that has joined the ring stops being pending.
     pub(crate) fn keep_those_who_left(&mut self, out: &mut Outbox, before: &ClusterConfig) {
         let heard = LastHeard::now(self.now.mono);
         for member in leavers(before, &self.config.dead.clone()) {
@@ -448,15 +449,15 @@ impl Cluster {
         out.persist(vec![members], Then::Nothing);
     }
 
-    /// Returns the store write that saves the known nodes besides the members of `after`. It must
-    /// share a batch with that configuration. Otherwise a crash between the two would lose track of
-    /// nodes that have left.
+    /// Returns the store write that saves the known nodes besides the members of the configuration
+    /// `after`. The caller must store both in one batch. Otherwise a crash between the two writes
+    /// would lose track of nodes that have left.
     pub(crate) fn members_after(&self, after: &ClusterConfig) -> Write {
         Write::meta(META_MEMBERS_KEY, records_to_bytes(&self.records(after)))
     }
 
-    /// Returns what a configuration does not say: pending members, changed addresses, and forgotten
-    /// nodes.
+    /// Returns the member records that the configuration `after` lacks: pending members, changed
+    /// addresses, and forgotten nodes.
     fn records(&self, after: &ClusterConfig) -> Vec<MemberRecord> {
         let now = self.now.mono;
         let mut all: BTreeMap<NodeId, MemberRecord> = BTreeMap::new();
@@ -502,8 +503,8 @@ impl Cluster {
     }
 }
 
-/// Returns the members of both rings that were not declared dead. `dead` adds those that a later
-/// configuration declares dead.
+/// Returns the members of the old and the new ring, except those that `config` declares dead and
+/// those in `dead`, which a later configuration declares dead.
 fn leavers<'a>(config: &'a ClusterConfig, dead: &[NodeId]) -> impl Iterator<Item = &'a Member> {
     let old = config.old.iter().flat_map(Ring::members);
     let all = config.ring.members().iter().chain(old);

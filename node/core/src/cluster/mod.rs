@@ -62,9 +62,9 @@ pub(crate) struct Cluster {
     pub(crate) founding: Arc<Ring>,
     /// The cluster configuration in force.
     pub(crate) config: Arc<ClusterConfig>,
-    /// The ring that reads ask.
+    /// The ring whose owners serve reads. During a ring change, first the old ring and then the new.
     pub(crate) ring: Arc<Ring>,
-    /// During a ring change, the second ring whose quorum writes need.
+    /// During a ring change, the ring that does not serve reads. Writes need a quorum in it too.
     pub(crate) other: Option<Arc<Ring>>,
     /// The buckets of `config`, decoded.
     pub(crate) catalogue: Catalogue,
@@ -74,7 +74,7 @@ pub(crate) struct Cluster {
     pub(crate) addresses: AddressBook,
     pub(crate) gossip: Gossip,
     pub(crate) heartbeats: Heartbeats,
-    /// Nodes that are draining: they are asked last.
+    /// Nodes that are draining. Requests go to them last.
     pub(crate) draining: BTreeSet<NodeId>,
     /// True once this node has reported that it is ready.
     pub(crate) ready: bool,
@@ -83,7 +83,7 @@ pub(crate) struct Cluster {
     /// When this process began to shut down.
     pub(crate) stopping: Option<Instant>,
     pub(crate) surroundings: Surroundings,
-    /// The ranges in which the store may lack records, because it has dropped damaged blocks.
+    /// The key ranges in which the store may lack records, because it has dropped damaged blocks.
     pub(crate) gaps: Vec<Gap>,
 }
 
@@ -175,11 +175,11 @@ impl Cluster {
         self.stopping.or(self.drained).is_some()
     }
 
-    /// True if copies on this node may count towards a quorum in this state of its lifecycle.
+    /// True if copies on this node may count towards a quorum while the node is in state `lifecycle`.
     ///
-    /// An unregistered data directory may turn out to be an outdated one. While a node is rebuilt,
-    /// its copies count only after the members have agreed to suspend the old directory, because
-    /// records merged before that are quarantined.
+    /// A data directory that the members have not registered yet may turn out to be outdated. While
+    /// a node is rebuilt, its copies count only after the members have agreed to suspend the old
+    /// data directory, because the node quarantines the records that it merged before that.
     pub(crate) fn trusts_copies(&self, lifecycle: Lifecycle) -> bool {
         match lifecycle {
             Lifecycle::Serving | Lifecycle::Isolated => true,
@@ -194,7 +194,7 @@ impl Cluster {
     /// True if this node's data directory may lack records that the node has acknowledged.
     pub(crate) fn must_rebuild(&self, identity: &Identity) -> bool {
         match self.config.directory(self.me) {
-            // A joining member pulls all that it needs, whatever its directory has lost before.
+            // A joining member pulls all that it needs, whatever its data directory has lost before.
             None if self.config.strong_directory(self.me) == Some(identity.uuid) => false,
             // This is the only member, so no other node has records that it lacks.
             Some(_) if self.config.voters.len() == 1 => false,
@@ -223,8 +223,8 @@ impl Cluster {
         self.now.mono + wanted.min(self.limits.timeout_max)
     }
 
-    /// True unless `node` has stopped answering this node's heartbeats. Requests are routed by
-    /// this.
+    /// True unless `node` has stopped answering this node's heartbeats. Requests are routed to the
+    /// nodes for which this is true.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
         self.heartbeats.reaches(node)
     }
@@ -240,7 +240,7 @@ impl Cluster {
         2 * self.out_of_reach().count() < self.ring.members().len()
     }
 
-    /// Returns the advice that ends an error about nodes out of reach.
+    /// Returns the advice for the user that is appended to an error message about unreachable nodes.
     pub(crate) fn advice(&self) -> &'static str {
         let mut others = self.ring.members().iter().filter(|m| m.id != self.me);
         if others.any(|member| self.reaches(member.id)) {
@@ -285,30 +285,31 @@ impl Cluster {
         member
     }
 
-    /// Returns the ring that reads ask, with the current addresses of its members. Clients route by
-    /// it.
+    /// Returns the ring that serves reads, with the current addresses of its members. Clients route
+    /// their requests by this ring.
     pub(crate) fn routing_ring(&self) -> Ring {
         self.ring.relocated(|node| self.addresses.address(node))
     }
 
-    /// Returns the key's owners in the ring that reads ask. Empty if its bucket is unknown.
+    /// Returns the key's owners in the ring that serves reads. Empty if its bucket is unknown.
     pub(crate) fn owners(&self, address: &RecordKey) -> Vec<NodeId> {
         self.owners_in(&self.ring, address).to_vec()
     }
 
-    /// Returns the key's owners in the second ring of a change, whose quorum a write needs as well.
-    /// Empty if no change moves the key.
+    /// During a ring change, returns the key's owners in the ring that does not serve reads; a
+    /// write needs their quorum as well. Empty if no ring change moves the key.
     pub(crate) fn others(&self, address: &RecordKey) -> Vec<NodeId> {
         let ring = self.second_ring(address);
         ring.map_or_else(Vec::new, |ring| self.owners_in(ring, address).to_vec())
     }
 
-    /// Returns the quorum among the key's owners in the ring that reads ask.
+    /// Returns the quorum among the key's owners in the ring that serves reads.
     pub(crate) fn quorum(&self, address: &RecordKey, threshold: Threshold) -> Quorum {
         self.quorum_in(&self.ring, address, threshold)
     }
 
-    /// Returns the quorum that a write needs. While a change moves the key, it spans both rings.
+    /// Returns the quorum that a write needs. While a ring change moves the key, the quorum spans
+    /// the old and the new ring.
     pub(crate) fn joint_quorum(&self, address: &RecordKey, threshold: Threshold) -> Quorum {
         let first = self.quorum(address, threshold);
         match self.second_ring(address) {
@@ -363,12 +364,12 @@ impl Cluster {
         all
     }
 
-    /// True if this node owns the key in either ring.
+    /// True if this node owns the key, in the old or the new ring during a ring change.
     pub(crate) fn belongs_here(&self, address: &RecordKey) -> bool {
         self.belongs_to(self.me, address)
     }
 
-    /// True if `node` owns the key in either ring.
+    /// True if `node` owns the key, in the old or the new ring during a ring change.
     pub(crate) fn belongs_to(&self, node: NodeId, address: &RecordKey) -> bool {
         let owns = |ring| self.owners_in(ring, address).contains(&node);
         owns(&self.ring) || self.second_ring(address).is_some_and(owns)
@@ -404,13 +405,15 @@ impl Cluster {
         }
     }
 
-    /// Returns the placement whose owners include those of every bucket.
+    /// Returns the placement with the most replicas among all buckets. Its owners of a key include
+    /// those of every other placement.
     pub(crate) fn widest_placement(&self) -> Placement {
         let placements = self.catalogue.placements();
         placements.last().copied().unwrap_or(Placement::new(1))
     }
 
-    /// Returns the error for a request that reaches too few owners. `what` names its quorum option.
+    /// Returns the error for a request that reaches too few owners. `what` is the name of the
+    /// quorum option that cannot be met, such as "r".
     pub(crate) fn unavailable(&self, what: &str, needed: usize, replicas: &[NodeId]) -> ErrorBody {
         let down = self.names(replicas.iter().copied().filter(|n| !self.reaches(*n)));
         let up = replicas.len() - down.len();
@@ -438,7 +441,8 @@ pub(crate) fn takes_part(config: &ClusterConfig, node: NodeId) -> bool {
     }
 }
 
-/// Returns the ring that reads ask, and the second ring that writes need during a change.
+/// Returns the ring that serves reads and, during a ring change, the second ring in which writes
+/// need a quorum.
 pub(crate) fn rings(config: &ClusterConfig) -> (Arc<Ring>, Option<Arc<Ring>>) {
     (Arc::new(config.reading()), config.other().map(Arc::new))
 }

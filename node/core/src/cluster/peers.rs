@@ -20,9 +20,9 @@ use crate::{cluster::hedging::Hedging, message::RpcId, runtime::limits::Limits};
 
 /// Assumed latency of a peer that has not answered yet.
 const FIRST_GUESS: Duration = Duration::from_millis(50);
-/// The estimate of a peer's *usual time* settles where one read in this many takes longer.
+/// A peer's *usual time* is the read latency that only one read in this many exceeds.
 const USUALLY: u64 = 50;
-/// Each quick read lowers a peer's usual time by `1 / STEP` of itself.
+/// Each read that a peer answers within its usual time lowers that estimate by `1 / STEP` of itself.
 const STEP: u64 = 512;
 /// A peer that was not asked for this long gets a trial request.
 const TRY_AFTER: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ struct RoundTrip {
     deviation_us: u64,
 }
 
-/// A trial request: nobody waits for its answer.
+/// A request that only measures the latency of a peer: no operation waits for its answer.
 #[derive(Clone, Copy, Debug)]
 struct Trial {
     rpc: RpcId,
@@ -44,7 +44,7 @@ struct Trial {
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     latency: BTreeMap<NodeId, RoundTrip>,
-    /// The usual time of each peer for a read, in nanoseconds.
+    /// For each peer, the time within which it answers nearly all reads, in nanoseconds.
     usual: BTreeMap<NodeId, u64>,
     /// When each peer was last sent a request whose answer is timed.
     asked: BTreeMap<NodeId, Instant>,
@@ -81,8 +81,8 @@ impl Peers {
         peers.iter().copied().find(rests)
     }
 
-    /// Records a trial request. If the last one is still unanswered, the peer has been silent since
-    /// then.
+    /// Records that a peer is sent a trial request. If the previous trial is still unanswered, the
+    /// time since then counts as silence of the peer.
     pub(crate) fn tries(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
         self.asks(peer, now);
         let trial = Trial { rpc, sent: now };
@@ -91,8 +91,8 @@ impl Peers {
         }
     }
 
-    /// Records the answer to a trial request, if it is one. It has more weight than other answers,
-    /// because the remembered latency may be outdated.
+    /// Records a peer's latency if `rpc` answers its trial request. This sample has more weight
+    /// than others, because the remembered latency may be outdated.
     pub(crate) fn tried(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
         let Some(trial) = self.trials.get(&peer).filter(|trial| trial.rpc == rpc) else {
             return;

@@ -1,5 +1,5 @@
-//! Defines how a node joins a running cluster: its description of itself, and the welcome it
-//! receives.
+//! Defines how a node joins a running cluster: how the node describes itself, and the welcome
+//! message that it receives.
 //!
 //! The pending member asks any member. The welcome contains everything that a node must know before
 //! it can take part: the ring the cluster was founded with, the current cluster configuration, the
@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::addresses::LastHeard;
 
-/// A node that has joined but is not in the ring. Of several records, the one with the highest
-/// version counts.
+/// A node that has joined the cluster but is not in the ring. Of several descriptions of one node,
+/// the highest version counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PendingMember {
     pub(crate) member: Member,
@@ -27,8 +27,8 @@ pub(crate) struct PendingMember {
 }
 
 impl PendingMember {
-    /// True if this record replaces the other one. If two records have the same version, the
-    /// remaining fields decide, so that all nodes choose the same one.
+    /// True if this description of a pending member supersedes `other`. If their versions are
+    /// equal, the remaining fields decide, so that all nodes choose the same description.
     pub(crate) fn replaces(&self, other: &Self) -> bool {
         let rank = |pending: &Self| {
             let Member {
@@ -44,16 +44,16 @@ impl PendingMember {
     }
 }
 
-/// A pending member or an address, as sent between nodes and stored on disk.
+/// A pending member, a member's new address or a forgotten node, as sent between nodes and stored on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
-    /// The name in its certificate.
+    /// The name in the node's certificate.
     pub name: String,
-    /// Its address for other nodes, as host:port.
+    /// The address at which other nodes reach the node, as host:port.
     pub address: String,
-    /// Its failure zone.
+    /// The node's failure zone.
     pub zone: String,
-    /// Its weight: its share of data relative to other nodes.
+    /// The node's share of data relative to other nodes.
     pub weight: u32,
     /// The version of this record. It rises when the node joins with another description, or moves.
     /// The record with the highest version counts.
@@ -105,15 +105,15 @@ impl From<&Member> for MemberRecord {
 pub struct Welcome {
     /// Name of the cluster, for people.
     pub cluster_name: String,
-    /// The ring with which the cluster was founded, in its own format.
+    /// The ring with which the cluster was founded, encoded by `Ring::to_bytes`.
     pub ring: Bytes,
-    /// The current cluster configuration, in its own format.
+    /// The current cluster configuration, encoded by `ClusterConfig::to_bytes`.
     pub config: Bytes,
     /// The pending members, in the format of [`records_to_bytes`].
     pub members: Bytes,
 }
 
-/// Encodes records for disk and network.
+/// Encodes member records for disk and network.
 ///
 /// # Panics
 ///
@@ -125,8 +125,8 @@ pub fn records_to_bytes(records: &[MemberRecord]) -> Bytes {
         .into()
 }
 
-/// The reverse of [`records_to_bytes`]. Returns no records if the bytes are damaged: other nodes
-/// will send them again.
+/// Decodes the output of [`records_to_bytes`]. Returns no member records if the bytes are damaged:
+/// other nodes will send them again.
 #[must_use]
 pub fn records_from_bytes(bytes: &[u8]) -> Vec<MemberRecord> {
     decode_body(bytes).unwrap_or_default()

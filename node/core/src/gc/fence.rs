@@ -1,6 +1,7 @@
-//! Answers the rounds of tombstone GC, and decides whether a round may fence a write generation.
+//! Handles the messages of tombstone GC rounds, and decides whether this node accepts a round's fence.
 //!
-//! A fence raises the generation of a slot, and is answered once the generation is durable.
+//! A fence raises the write generation of a slot (1/256 of the key space), so that the node refuses
+//! records that were read earlier. The node answers the fence once the new generation is durable.
 //!
 //! Not decided here: how generations are stored and put into force (`lifecycle::generations`).
 
@@ -54,7 +55,7 @@ impl TombstoneGc {
                     Err(readiness) => answer_fence(cx, from, id, readiness),
                 }
             }
-            // The node routes `Behind` to `lifecycle`, not here.
+            // The node passes `Behind` messages to the `lifecycle` module, so none arrives here.
             GcMessage::Behind { .. } => {}
             GcMessage::Voted { .. } | GcMessage::Fenced { .. } | GcMessage::Committed { .. } => {
                 self.answer(cx, from, id, body);
@@ -63,15 +64,15 @@ impl TombstoneGc {
         None
     }
 
-    /// Answers a fence once its write generation is on disk. `first` is true if this write raised
-    /// the generation.
+    /// Answers a GC round's fence request once its write generation is on disk. `first` is true if
+    /// this disk write is the one that raised the generation.
     pub(crate) fn raised(&mut self, cx: &mut Cx<'_>, clean: bool, raise: Raise, first: bool) {
         let Raise {
             slot, generation, ..
         } = raise;
         if let Some((from, id, epoch)) = raise.fence {
             let readiness = readiness(cx, epoch, clean);
-            // Two fences may have been written at the same time. Only the higher one holds.
+            // Two fences of this slot may have been stored concurrently. Only the higher generation holds.
             let current = first || cx.replica.generations.of(slot) == generation;
             let hints = holds_hint(cx, slot);
             let readiness = if readiness != GcReadiness::Good {

@@ -1,7 +1,8 @@
 //! Candidates of garbage collection: keys whose tombstones or old clock entries may be deleted.
 //!
-//! The background scan finds them. The queue is bounded; a candidate that does not fit is found
-//! again by the next scan. It is ordered by slot, since all keys of a round are in one slot.
+//! The background scan finds the candidates. The queue is bounded; the next scan finds again any
+//! candidate that did not fit. Candidates are grouped by slot (1/256 of the key space), since one GC
+//! round covers one slot.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +12,10 @@ use crate::{
     versions::{Container, digest},
 };
 
-/// Maximum number of waiting keys.
+/// Maximum number of keys that wait for a GC round.
 pub(crate) const WAITING_MAX: usize = 16_384;
 
-/// A key whose tombstones or closed epochs may be collected.
+/// A key whose tombstones, or whose obsolete clock entries (closed epochs), may be collected.
 #[derive(Clone, Debug)]
 pub(crate) struct GcCandidate {
     pub(crate) address: RecordKey,
@@ -26,8 +27,7 @@ pub(crate) struct GcCandidate {
 }
 
 impl GcCandidate {
-    /// Returns the record as a candidate. `None` if it has a live value and its clock has no closed
-    /// epoch.
+    /// Returns the record as a GC candidate. `None` if it has a live value and no obsolete clock entry.
     pub(crate) fn of(address: &RecordKey, container: &Container) -> Option<Self> {
         let closed = container.closed_epochs().len();
         let goal = if container.is_all_tombstones() {
@@ -51,12 +51,12 @@ impl GcCandidate {
     }
 }
 
-/// The keys that wait for a round, and the number of tombstones.
+/// The keys that wait for a GC round, and this node's count of tombstones.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     waiting: BTreeMap<u8, BTreeMap<RecordKey, (u128, Goal)>>,
     count: usize,
-    /// Tombstones found in this pass of the scan, and in the last complete one.
+    /// Tombstones found in the current pass of the background scan, and in the last complete pass.
     met: u64,
     tombstones: u64,
 }
@@ -79,18 +79,18 @@ impl Queue {
         }
     }
 
-    /// Restarts the count of tombstones, because the scan begins a new pass.
+    /// Restarts the count of tombstones, because the background scan begins a new pass.
     pub(crate) const fn begin_pass(&mut self) {
         self.met = 0;
     }
 
-    /// Publishes the count of tombstones, because the scan has completed a pass.
+    /// Publishes the count of tombstones, because the background scan has completed a pass.
     pub(crate) const fn end_pass(&mut self) {
         self.tombstones = self.met;
     }
 
-    /// Takes the candidates for the next round, from the first slot after `last` that has any.
-    /// Wraps around.
+    /// Takes the candidates for the next GC round, from the first key-space slot after `last` that
+    /// has any. Wraps around.
     pub(crate) fn take(&mut self, last: u8) -> Option<(u8, Vec<Candidate>)> {
         let after = last.checked_add(1).into_iter();
         let mut after = after.flat_map(|next| self.waiting.range(next..));
@@ -114,7 +114,7 @@ impl Queue {
         Some((slot, taken))
     }
 
-    /// Queues the candidates of an abandoned round again.
+    /// Queues the candidates of an abandoned GC round again.
     pub(crate) fn give_back(&mut self, slot: u8, candidates: Vec<Candidate>) {
         let keys = self.waiting.entry(slot).or_default();
         for candidate in candidates {
@@ -134,7 +134,7 @@ impl Queue {
     }
 }
 
-/// Maximum number of keys in one round.
+/// Maximum number of keys in one GC round.
 pub(crate) const ROUND_KEYS_MAX: usize = 64;
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! The initiator of garbage collection: runs one round at a time, through vote, fence and commit.
 //!
-//! The initiator keeps all state of a round. It repeats lost questions a few times, and then gives
-//! the round up. That is harmless: fenced slots stay fenced, and records that were not deleted
-//! stay. The keys wait for another round, or the scan finds them again.
+//! The initiator keeps all state of a round. It resends unanswered requests a few times, and then
+//! abandons the round. That is harmless: raised write generations stay raised, and records that were
+//! not deleted stay. The keys wait for another round, or the background scan finds them again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,12 +22,12 @@ use crate::{
     storage::generations::Generations,
 };
 
-/// Pause between two checks for candidates.
+/// Pause between two checks for keys that are due for GC.
 const IDLE: Duration = Duration::from_secs(1);
-/// Pause after a round that was blocked.
+/// Pause after a node has blocked a GC round, for example by being down.
 const BLOCKED: Duration = Duration::from_secs(5);
 const UNCLEAN: &str = "has left the ring, and not said that it has delivered everything";
-/// How often a question is sent before the round is given up.
+/// How often the initiator sends a vote, fence or commit request before it abandons the GC round.
 const TRIES_MAX: u32 = 4;
 
 #[derive(Debug)]
@@ -48,7 +48,8 @@ struct GcRound {
     epoch: RingEpoch,
     slot: u8,
     keys: Vec<Key>,
-    /// The highest generation reported so far; from the fence on, the generation of the fence.
+    /// During the vote, the highest write generation that members have reported. Afterwards, the
+    /// generation to which the round raises the slot.
     generation: u64,
     step: GcStep,
     rpc: RpcId,
@@ -60,16 +61,16 @@ struct GcRound {
     tries: u32,
 }
 
-/// Starts rounds for the keys whose first owner is this node.
+/// Starts tombstone GC rounds for the keys whose first owner is this node.
 #[derive(Debug)]
 pub(crate) struct TombstoneGc {
-    /// Answers the questions of all initiators, this node included.
+    /// Answers the GC requests of all initiators, this node included.
     pub(crate) voter: GcVoter,
     pub(crate) candidates: Queue,
     round: Option<GcRound>,
     last: u8,
     next: Instant,
-    /// The node that blocked the last round, and the reason.
+    /// The node that blocked the last GC round, and the reason.
     blocked: Option<(NodeId, &'static str)>,
 }
 
@@ -89,8 +90,8 @@ impl TombstoneGc {
         self.round.as_ref().map_or(self.next, |round| round.again)
     }
 
-    /// Starts a round or repeats a question, if it is time; early calls change nothing. `unclean`
-    /// is a node outside the ring that may still hold data it has to deliver.
+    /// Starts a GC round or resends its current request, if that is due; early calls change nothing.
+    /// `unclean` is a node outside the ring that may still hold data it has to deliver.
     pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>, unclean: Option<NodeId>) {
         let now = cx.now.mono;
         if now < self.wakes() {
@@ -108,7 +109,7 @@ impl TombstoneGc {
         round.ask(cx);
     }
 
-    /// Abandons the current round, because answers under the previous ring no longer count.
+    /// Abandons the current GC round, because answers under the previous ring no longer count.
     pub(crate) fn replan(&mut self, cx: &mut Cx<'_>) {
         if self.round.is_some() {
             self.give_up(cx, cx.cluster.me, GcReadiness::Moving.as_str());
@@ -134,8 +135,8 @@ impl TombstoneGc {
             self.next = cx.now.mono + BLOCKED;
             return self.is_blocked(cx, *down, "is not up");
         }
-        // A node outside the ring still has records to deliver. They may be acknowledged writes,
-        // and would be refused after a fence, so wait.
+        // A node outside the ring still has records to deliver, perhaps acknowledged writes. Owners
+        // would refuse them once GC has raised the write generation, so wait.
         if let Some(node) = unclean {
             self.next = cx.now.mono + BLOCKED;
             return self.is_blocked(cx, node, UNCLEAN);
@@ -176,7 +177,7 @@ impl TombstoneGc {
         self.round = Some(round);
     }
 
-    /// Handles a member's answer to the current step of the round.
+    /// Handles a member's answer to the vote, fence or commit request of the current GC round.
     pub(crate) fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, answer: GcMessage) {
         let Some(round) = self.round.as_mut().filter(|round| round.rpc == id) else {
             return;
@@ -200,8 +201,8 @@ impl TombstoneGc {
                 let refused = asked.filter_map(|(key, agreed)| (!agreed).then_some(key));
                 for key in refused {
                     let address = round.keys[key].candidate.place.clone();
-                    // For a strong key, a proposer may have died after its promise. That promise
-                    // blocks GC until the owners agree on the key again.
+                    // For a strong key, a Paxos proposer may have died after the owner promised its
+                    // round. That promise blocks GC until the owners agree on the key again.
                     let is_strong = cx.cluster.catalogue.strong(address.bucket).is_some();
                     if round.refused.insert(key) && is_strong {
                         cx.out.tell(News::Unsettled(address));
@@ -227,7 +228,7 @@ impl TombstoneGc {
         }
     }
 
-    /// Starts the next step of the round. All members have answered the current one.
+    /// Starts the next step (fence or commit) of the GC round, once all members have answered.
     fn proceed(&mut self, cx: &mut Cx<'_>) {
         let Some(round) = &mut self.round else {
             return;
@@ -242,8 +243,8 @@ impl TombstoneGc {
                 if round.keys.is_empty() {
                     return self.end(cx);
                 }
-                // All owners hold exactly these states. The fence must refuse all state that
-                // was read before now, so its generation is above that of every member.
+                // All owners hold exactly these records. To make members refuse every copy that was
+                // read before now, choose a write generation above that of every member.
                 round.generation = Generations::next(round.generation, round.epoch);
                 round.step = GcStep::Fence;
                 let members = cx.cluster.ring.members().iter();
@@ -270,8 +271,8 @@ impl TombstoneGc {
         let now = cx.now.mono;
         if let Some(round) = self.round.take() {
             let took = now.since(round.begun);
-            // Vote, fence and commit each take a round trip. The governor does not count that time
-            // as work.
+            // Vote, fence and commit each take a round trip. The governor, which paces background
+            // work, does not count that time as work.
             let travel = cx.cluster.gossip.round_trip_max() * 3;
             self.next = now + cx.governor.rest(took.saturating_sub(travel)).max(took);
         }
@@ -297,7 +298,7 @@ impl TombstoneGc {
 }
 
 impl GcRound {
-    /// Asks the members that have not answered.
+    /// Sends the GC round's current request to the members that have not answered it.
     fn ask(&mut self, cx: &mut Cx<'_>) {
         let patience = self.waiting.keys().map(|node| cx.patience(*node)).max();
         let patience = patience.unwrap_or(IDLE) * 4 * (self.tries + 1);

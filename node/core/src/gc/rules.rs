@@ -3,7 +3,7 @@
 use super::queue::GcCandidate;
 use crate::{message::gc::Goal, runtime::context::Cx};
 
-/// True if this node holds a hint for a key of the slot.
+/// True if this node holds a hint for any key in this slot (1/256) of the key space.
 pub(crate) fn holds_hint(cx: &Cx<'_>, slot: u8) -> bool {
     let first = u64::from(slot) << 56;
     cx.replica.holds_hint_in(&(first..=first | u64::MAX >> 8))
@@ -15,7 +15,7 @@ pub(crate) fn is_old(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
     touched_at_ms.saturating_add(age) <= cx.guessed_time_ms()
 }
 
-/// True if this node should propose the candidate now. Only the first owner of a key does.
+/// True if this node should propose the key for a GC round now. Only a key's first owner does.
 pub(crate) fn is_due(cx: &Cx<'_>, candidate: &GcCandidate) -> bool {
     let ripe = match candidate.goal {
         Goal::Collect => is_old(cx, candidate.touched_at_ms),

@@ -1,4 +1,4 @@
-//! When a tombstone may go: the three rounds, as their initiator and as one of those who are asked.
+//! Tests of tombstone GC (vote, fence, commit), with the node as initiator and as responding member.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -24,7 +24,7 @@ use crate::{
     versions::digest,
 };
 
-/// A node that is the first owner of a deleted key, whose tombstone is old enough.
+/// Returns a node that is the first owner of a deleted key with an old enough tombstone, and the key.
 fn deleted() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
@@ -35,7 +35,7 @@ fn deleted() -> (Fixture, String) {
     (fixture, key)
 }
 
-/// The background scan finds the tombstone, and a round is due.
+/// Lets the background scan find the key's tombstone, so that a GC round is due.
 fn scan(fixture: &mut Fixture, key: &str) {
     let address = fixture.place(key);
     let record = fixture.stored(key).expect("it has a tombstone");
@@ -57,7 +57,7 @@ fn sent(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
     })
 }
 
-/// A member agrees to what it is asked.
+/// Makes a member answer the node's GC request with agreement.
 fn agree(fixture: &mut Fixture, (from, (id, question)): (NodeId, (RpcId, GcMessage))) {
     let readiness = GcReadiness::Good;
     let body = match question {
@@ -72,7 +72,7 @@ fn agree(fixture: &mut Fixture, (from, (id, question)): (NodeId, (RpcId, GcMessa
     fixture.answer(from, Message::Gc { id, body });
 }
 
-/// Another member asks; the answer, if there is one.
+/// Delivers another member's GC request to the node, and returns the node's answer, if any.
 fn ask(fixture: &mut Fixture, from: usize, body: GcMessage) -> Option<GcMessage> {
     let id = RpcId(1);
     fixture.hear(from, Message::Gc { id, body });
@@ -92,7 +92,7 @@ const fn fenced(readiness: GcReadiness) -> GcMessage {
     GcMessage::Fenced { readiness }
 }
 
-/// The order to delete the record of a key as it is now.
+/// Returns a GC commit message that deletes the key's current record.
 fn commit(fixture: &Fixture, key: &str) -> GcMessage {
     let record = fixture.stored(key).expect("it has a tombstone");
     let epoch = fixture.config().epoch;
@@ -108,7 +108,7 @@ fn commit(fixture: &Fixture, key: &str) -> GcMessage {
     }
 }
 
-/// Why the last rounds were given up.
+/// Returns the members that the node has reported as blocking GC.
 fn blocked(fixture: &Fixture) -> Vec<NodeId> {
     let events = fixture.events.iter();
     let blocked = events.filter_map(|event| match event {
@@ -187,7 +187,7 @@ fn a_round_without_answers_is_given_up_and_nothing_is_lost() {
     let (mut fixture, key) = deleted();
     scan(&mut fixture, &key);
     let first = sent(&mut fixture).remove(0).1.0;
-    // The round is given up, and the pause before the next one is up to 10 s.
+    // The node abandons the GC round, and pauses up to 10 s before the next one.
     fixture.pass(20_000);
     assert!(!blocked(&fixture).is_empty(), "an operator can see it");
     let last = sent(&mut fixture)
@@ -385,7 +385,7 @@ fn a_scrub_that_begins_again_counts_tombstones_anew() {
             .sync
             .scrub(&fixture.node.shared.cx(), begin)
     };
-    // A pass begins by itself after a start.
+    // After a restart, the node begins a background scan by itself.
     fixture.restart();
     let is_under_way = (0..5_000).any(|_| {
         fixture.pass(1);
@@ -396,6 +396,6 @@ fn a_scrub_that_begins_again_counts_tombstones_anew() {
     while scrub(&mut fixture, false).passes == passes {
         fixture.pass(1);
     }
-    // The last leaf of each page is read twice.
+    // The scan reads the last Merkle leaf of each page twice, so the count may be a little high.
     assert!((600..605).contains(&fixture.node.view().tombstones().0));
 }

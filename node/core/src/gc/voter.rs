@@ -1,6 +1,6 @@
 //! The member's side of garbage collection: votes, and deletes records when a round commits.
 //!
-//! Every answer is checked against the current ring. A repeated question is answered again.
+//! The member checks each GC request against its current ring, and answers a repeated request again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ use crate::{
     versions::{Container, digest},
 };
 
-/// Maximum number of votes and commits that wait for the local replica at once.
+/// Maximum number of GC vote and commit requests that wait for the local replica at once.
 const TASKS_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -32,9 +32,9 @@ enum VoterWork {
         slot: u8,
         asked: Vec<Candidate>,
         agreed: BTreeSet<RecordKey>,
-        /// The lower bound for the fence: the highest Paxos round or version among the strong keys
-        /// to collect. Once a record is deleted, new rounds and versions start from the write
-        /// generation.
+        /// The lower bound for the GC round's new write generation: the highest Paxos round or
+        /// version among the strong keys to collect. Once a key's record is deleted, its Paxos rounds
+        /// and versions restart from the write generation.
         floor: u64,
     },
     Commit {
@@ -51,17 +51,17 @@ struct Task {
     making: VoterWork,
 }
 
-/// Prepares this member's answers to votes and commits.
+/// Prepares this member's answers to the vote and commit requests of tombstone GC.
 #[derive(Debug, Default)]
 pub(crate) struct GcVoter {
     tasks: BTreeMap<u64, Task>,
     next: u64,
-    /// The last fence that this process has set for each slot: its initiator and generation.
+    /// For each key-space slot, the initiator and write generation of the last GC fence accepted here.
     fenced: BTreeMap<u8, (NodeId, u64)>,
 }
 
 impl GcVoter {
-    /// Returns the number of answers in preparation, and its maximum.
+    /// Returns the number of GC requests that this node is answering, and the limit on that number.
     pub(crate) fn load(&self) -> (usize, usize) {
         (self.tasks.len(), TASKS_MAX)
     }
@@ -107,7 +107,8 @@ impl GcVoter {
                 candidates,
                 ..
             } => {
-                // The commit needs the fence: without it, older state could still be merged here.
+                // Delete only if the slot's write generation was raised; otherwise older copies could
+                // be merged.
                 if !good || cx.replica.generations.of(slot) < generation {
                     let body = GcMessage::Committed { done: 0 };
                     return send(cx, from, id, body);
@@ -158,13 +159,13 @@ impl GcVoter {
         self.finish(cx, task);
     }
 
-    /// Handles the result of one replica job of a vote or commit.
+    /// Handles the local replica's result for one key of a GC vote or commit request.
     pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &RecordKey, done: Done) {
         let Some(open) = self.tasks.get_mut(&task) else {
             return;
         };
         match (&mut open.making, done) {
-            // The job counts as done when the change is on disk (`Stored`).
+            // The key counts as done only later, when `Done::Stored` reports that the change is on disk.
             (VoterWork::Commit { generation, .. }, Done::GcRequest(before)) => {
                 let container = &before.record.container;
                 return cx.out.event(Event::Collected {
@@ -224,8 +225,8 @@ impl GcVoter {
         send(cx, task.from, task.rpc, body);
     }
 
-    /// Returns true if the fence has to be stored, and false if it is in force already. `Err` says
-    /// why this node refuses the fence.
+    /// Checks a GC round's request to raise a slot's write generation (the fence). Returns true if the
+    /// generation has to be stored, false if it is in force already, and `Err` if this node refuses.
     pub(crate) fn may_fence(
         &self,
         cx: &Cx<'_>,
@@ -249,7 +250,7 @@ impl GcVoter {
         Ok(true)
     }
 
-    /// Records which initiator has fenced a slot, once the fence is on disk.
+    /// Records which GC initiator has raised a slot's write generation, once that is on disk.
     pub(crate) fn fenced(&mut self, from: NodeId, slot: u8, generation: u64) {
         self.fenced.insert(slot, (from, generation));
     }
@@ -265,7 +266,7 @@ fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
         Goal::Collect => container.is_all_tombstones() && is_old(cx, container.touched_at_ms()),
         Goal::Compact => true,
     };
-    // A promise above the tombstone belongs to a proposer that is about to replace it.
+    // A Paxos promise above the tombstone's round means that a proposer is about to replace it.
     let open = |vote: KeyVote| {
         container
             .ballot()
@@ -280,8 +281,8 @@ fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
         && digest(container) == candidate.digest
 }
 
-/// The highest round and version of a strong key; zero for other keys. The version counts from the
-/// bucket's floor, because the next version of the key is that floor plus the generation.
+/// The larger of a strong key's Paxos round and version; zero for other keys. The bucket's version
+/// floor is subtracted, because a recreated key starts at that floor plus the write generation.
 fn floor_of(cx: &Cx<'_>, address: &RecordKey, container: &Container) -> u64 {
     let floor = cx.cluster.catalogue.version_floor(address.bucket);
     let stamp = container

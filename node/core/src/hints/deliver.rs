@@ -1,9 +1,8 @@
 //! The delivery of one hint.
 //!
-//! Reads the hint, sends it to its receivers, and deletes it once each of them has proven that it
-//! has the data: its receipt says *synced*, and its clock covers the hint's clock. The hint is
-//! deleted only if it has not changed since it was sent, and neither has the ring. Otherwise it
-//! stays, and is delivered again later.
+//! Reads the hint, sends it to its receivers, and deletes it once each receiver's receipt proves that
+//! it has the data: the receipt says *durable*, and its clock covers the hint's clock. If the hint or
+//! the ring has changed since the hint was sent, the hint stays, and is delivered again later.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -30,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(4);
 #[derive(Debug)]
 enum DeliveryStep {
     Reading,
-    /// The hint, the receivers without a receipt, and the write generation it was read under.
+    /// Holds the hint, the receivers that have not confirmed it, and the write generation at its read.
     Sent(Arc<Stored>, BTreeSet<NodeId>, u64),
     Deleting(HintOutcome),
 }
@@ -39,7 +38,7 @@ enum DeliveryStep {
 pub(crate) struct DeliverOp {
     key: OpKey,
     owner: NodeId,
-    /// Where the hint is stored.
+    /// The key of the hinted record.
     address: RecordKey,
     step: DeliveryStep,
     resend: Resend,
@@ -124,7 +123,7 @@ impl Operation for DeliverOp {
                 self.wait()
             }
             (DeliveryStep::Reading, Done::Read(Held::Absent | Held::Unreadable)) => {
-                // The hint is damaged, or was deleted while the index was being filled.
+                // The hint is damaged, or was deleted while the node was indexing its hints.
                 self.step = DeliveryStep::Deleting(HintOutcome::Gone);
                 cx.submit(self.key, self.location(), Job::Drop(bytes::Bytes::new()));
                 self.wait()
@@ -164,9 +163,9 @@ impl Operation for DeliverOp {
             }
             Verdict::Durable => "its record does not cover the hint".to_owned(),
             Verdict::Stored => "the hint is not synced".to_owned(),
-            // Tombstone GC has fenced the key's slot since the hint was read. Normally the hint is
-            // read and sent again. If the fence was set while this node was out of the ring, no
-            // node will ever accept the hint.
+            // Tombstone GC has raised the write generation since this node read the hint. Normally a
+            // later delivery reads and sends the hint again. But if GC ran while this node was out of
+            // the ring, no node will ever accept the hint, so quarantine it.
             Verdict::Overloaded(Limit::WriteGeneration) => {
                 if !cx
                     .replica

@@ -1,4 +1,4 @@
-//! Tracks peers' requests for all hints of one key. `receive` answers them.
+//! Tracks peers' requests for all hints of one key. The `receive` module answers them.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use quorate_ring::NodeId;
 
 use crate::message::RpcId;
 
-/// Maximum number of questions in progress.
+/// Maximum number of peers' requests for hints that this node handles at once.
 pub(crate) const INQUIRIES_MAX: usize = 1_024;
 
 /// A peer's request for all hints of a key.
@@ -29,7 +29,7 @@ pub(crate) struct Inquiries {
 }
 
 impl Inquiries {
-    /// Returns the number of requests in progress, and its maximum.
+    /// Returns the number of requests for hints in progress, and the limit on that number.
     pub(crate) fn load(&self) -> (usize, usize) {
         (self.open.len(), INQUIRIES_MAX)
     }

@@ -1,10 +1,10 @@
 //! Hinted handoff: decides when which hint is delivered.
 //!
-//! When the node starts, it fills an index of its hints from the store. Every hint in the index is
-//! due, with or without traffic. Hints are delivered in batches, whose size the governor limits, to
-//! all replicas that are up. Delivery to a replica backs off when it is silent or refuses. Hints
-//! follow the ownership: if the intended replica no longer owns the key, the current owners receive
-//! the hint. `deliver` sends a single hint, waits for proof and deletes it.
+//! When the node starts, it fills an index of its hints from the store. It delivers every hint in the
+//! index, with or without client traffic, to all replicas that are up. Deliveries run in batches,
+//! whose size the governor of background work limits. Delivery to a replica backs off when the
+//! replica is silent or refuses. If the intended replica no longer owns the key, the current owners
+//! receive the hint. `deliver` sends a single hint, waits for the receipts and deletes the hint.
 //!
 //! Not decided here: when a hint is stored (`request::write::fallback`), and in which format
 //! (`storage::format`).
@@ -33,14 +33,14 @@ use crate::{
     storage::{Command, RecordKey, ScanResult, Table},
 };
 
-/// Maximum and minimum number of hints in one batch.
+/// Maximum and minimum number of hints in one batch of deliveries.
 const BATCH_MAX: u32 = 64;
 const BATCH_MIN: u32 = 8;
 /// Maximum and minimum number of hints that are examined to fill one batch.
 const LOOKED_AT_MAX: usize = 1_024;
 const LOOKED_AT_MIN: usize = 64;
 const TICK: Duration = Duration::from_millis(250);
-/// Pause while there are no hints.
+/// Pause between checks for due hints while this node keeps none.
 const NOTHING: Duration = Duration::from_hours(1);
 const BACK_OFF_MIN: Duration = Duration::from_millis(200);
 const BACK_OFF_MAX: Duration = Duration::from_secs(20);
@@ -52,10 +52,10 @@ const PAGE_BYTES: usize = 1 << 20;
 /// Hints to deliver: the intended replica, and the key.
 pub(crate) type DueHints = Vec<(NodeId, RecordKey)>;
 
-/// Progress of delivery to one replica.
+/// Progress of hint delivery to one replica.
 #[derive(Debug)]
 struct Lane {
-    /// The last key of the previous batch.
+    /// The last key examined for the previous batch; the next batch continues after it.
     after: Option<RecordKey>,
     resend: Resend,
     trouble: String,
@@ -90,9 +90,9 @@ impl Lane {
 /// Schedules the delivery of hints.
 #[derive(Debug)]
 pub(crate) struct Hints {
-    /// True while a page of the store is being read to fill the index.
+    /// True while the store reads a page of stored hints for the in-memory hint index.
     is_scanning: bool,
-    /// First store key of the next page.
+    /// The store key at which the next page of stored hints begins.
     next: Bytes,
     lanes: BTreeMap<NodeId, Lane>,
     batch: BTreeMap<OpKey, NodeId>,
@@ -103,7 +103,7 @@ pub(crate) struct Hints {
     inquiries: Inquiries,
 }
 
-/// The quota of one replica in a batch of deliveries.
+/// How many hints for one replica a batch may deliver, and how many it may examine.
 #[derive(Clone, Copy, Debug)]
 struct Share {
     keys: usize,
@@ -143,17 +143,17 @@ impl Hints {
         };
     }
 
-    /// Returns the number of peers' requests for hints in progress, and its maximum.
+    /// Returns the number of peers' requests for hints in progress, and the limit on that number.
     pub(crate) fn inquiries_load(&self) -> (usize, usize) {
         self.inquiries.load()
     }
 
-    /// When [`due`](Self::due) wants to be called.
+    /// The time at which the node must next call [`due`](Self::due).
     pub(crate) const fn poll_timeout(&self) -> Instant {
         self.next_tick
     }
 
-    /// Continues to fill the index, and returns the hints to deliver now.
+    /// Continues to index the stored hints after a start, and returns the hints to deliver now.
     pub(crate) fn due(&mut self, cx: &mut Cx<'_>) -> DueHints {
         let now = cx.now.mono;
         if now < self.next_tick {
@@ -191,12 +191,12 @@ impl Hints {
         self.next_tick = self.next_tick.min(now + TICK);
     }
 
-    /// Adds a delivery to the current batch.
+    /// Adds a started hint delivery to the current batch.
     pub(crate) fn began(&mut self, op: OpKey, owner: NodeId) {
         self.batch.insert(op, owner);
     }
 
-    /// Handles the end of a delivery. After the last one of a batch, schedules the next batch.
+    /// Handles the end of one hint's delivery. Once the whole batch has ended, schedules the next.
     pub(crate) fn delivered(&mut self, cx: &mut Cx<'_>, op: OpKey, outcome: HintOutcome) {
         let Some(owner) = self.batch.remove(&op) else {
             return;
@@ -258,7 +258,7 @@ impl Hints {
         cx.out.scan(Purpose::Hints, command);
     }
 
-    /// Requests the next page of stored hints, after the replica has indexed this one.
+    /// Asks the store for the next page of stored hints, now that the replica has indexed `items`.
     pub(crate) fn scanned(&mut self, cx: &mut Cx<'_>, items: ScanResult<'_>, more: bool) {
         self.is_scanning = false;
         let Ok(items) = items else {
@@ -303,7 +303,7 @@ impl Hints {
 }
 
 impl Lane {
-    /// Chooses the next hints whose receivers are all up.
+    /// Adds to `wanted` the next hints for `owner` whose receivers are all up.
     fn choose(&mut self, cx: &Cx<'_>, owner: NodeId, mut share: Share, wanted: &mut DueHints) {
         let index = cx.replica.hints();
         let mut last = self.after.take();
@@ -341,10 +341,9 @@ impl Lane {
     }
 }
 
-/// The nodes that must have a hint on disk before it may be deleted. This is the intended replica
-/// if it owns the key now and after the current ring change. Otherwise it is every current and
-/// future owner that was not declared dead. The list is empty if the bucket was dropped; None if
-/// the bucket is unknown.
+/// The nodes that must have a hint on disk before this node may delete it: the intended replica, if it owns
+/// the key both now and after the current ring change; otherwise every current and future owner that was not
+/// declared dead. Empty if the bucket was dropped; `None` if the bucket is unknown.
 pub(crate) fn targets(cx: &Cx<'_>, owner: NodeId, address: &RecordKey) -> Option<Vec<NodeId>> {
     if cx.cluster.catalogue.is_dropped(address.bucket) {
         return Some(Vec::new());

@@ -1,4 +1,5 @@
-//! Stores hints for other nodes, merges the hints that others kept for this one, and reports them.
+//! Handles hint messages: stores hints for other nodes, merges hints that are delivered to this node,
+//! and tells peers which hints this node keeps.
 
 use quorate_ring::NodeId;
 use quorate_wire::{Limit, frame::ANSWER_BYTES_MAX};
@@ -122,7 +123,7 @@ impl Hints {
         }
     }
 
-    /// Starts the deliveries that are due.
+    /// Starts the hint deliveries that are due.
     pub(crate) fn deliver_hints(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
         for (owner, address) in self.due(cx) {
             let key = cx.out.op_key();

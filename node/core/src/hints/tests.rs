@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// A node that keeps a hint for a replica of a key, and that replica.
+/// Returns a node that keeps a hint for `key`, and the replica that the hint is meant for.
 fn keeper(key: &str) -> (Fixture, NodeId) {
     let mut fixture = Fixture::new(5);
     let place = fixture.place(key);
@@ -41,7 +41,7 @@ fn keeper(key: &str) -> (Fixture, NodeId) {
     (fixture, owner)
 }
 
-/// Waits until the hint is delivered, and answers that the owner has seen so much of the key.
+/// Waits until the node sends the hint, answers with receipts for `clock`, and returns the receivers.
 fn deliver(fixture: &mut Fixture, clock: &Clock) -> Vec<NodeId> {
     let mut attempts = (0..1_000).map(|_| {
         fixture.pass(10);
@@ -55,7 +55,7 @@ fn deliver(fixture: &mut Fixture, clock: &Clock) -> Vec<NodeId> {
     delivered.into_iter().map(|(to, _)| to).collect()
 }
 
-/// Takes the deliveries that the node has sent.
+/// Takes the hint deliveries that the node has sent.
 fn deliveries(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take(|message| match message {
         Message::Hint {
@@ -66,7 +66,7 @@ fn deliveries(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     })
 }
 
-/// The receiver of a delivery has this much of the key on disk.
+/// Sends the node a receipt for a delivered hint, saying that the receiver has `clock` on disk.
 fn receipt(fixture: &mut Fixture, (from, id): (NodeId, RpcId), clock: Clock) {
     let verdict = Verdict::Durable;
     let body = HintMessage::Delivered { verdict, clock };

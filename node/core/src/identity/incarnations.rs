@@ -1,4 +1,5 @@
-//! Decides whether a directory continues from a known incarnation.
+//! Decides whether a data directory continues from a known checkpoint of its history (an *incarnation*),
+//! or was rolled back or copied.
 //!
 //! Each incarnation has a number, starting from one, and a random mark. Two copies of a directory
 //! share the marks from before the copy, and no later ones. So a member that knows one incarnation
@@ -8,19 +9,21 @@
 use bytes::{BufMut as _, BytesMut};
 use serde::{Deserialize, Serialize};
 
-/// How many incarnations a directory remembers.
+/// How many checkpoints of its history (incarnations) a data directory remembers.
 pub const INCARNATIONS_MAX: usize = 8;
 
-/// The last incarnations of a directory.
+/// The latest checkpoints of a data directory's history. Each has a number and a random *mark*, by which
+/// peers detect that the directory was rolled back or copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incarnations {
     number: u64,
-    /// Newest first. Only the first `number` marks are valid.
+    /// The random id of each incarnation, newest first. Only the first `number` entries are valid.
     marks: [u64; INCARNATIONS_MAX],
 }
 
 impl Incarnations {
-    /// Restores the incarnations up to `number`. None if there are too many or too few marks.
+    /// Makes the list from the newest incarnation's `number` and the random marks of the latest ones.
+    /// None if there are too many or too few marks.
     #[must_use]
     pub fn of(number: u64, newest_first: &[u64]) -> Option<Self> {
         let mut marks = [0; INCARNATIONS_MAX];
@@ -31,7 +34,7 @@ impl Incarnations {
         (incarnations.marks().len() == newest_first.len()).then_some(incarnations)
     }
 
-    /// Adds an incarnation with this mark.
+    /// Returns the list with one more incarnation, whose random id is `mark`.
     #[must_use]
     pub fn and(self, mark: u64) -> Self {
         let mut marks = [mark; INCARNATIONS_MAX];
@@ -42,21 +45,21 @@ impl Incarnations {
         }
     }
 
-    /// Number and mark of the newest incarnation; zeros if there was none.
+    /// Returns the number and random mark of the newest incarnation; zeros if there was none.
     #[must_use]
     pub const fn newest(&self) -> (u64, u64) {
         (self.number, self.marks[0])
     }
 
-    /// Marks of the remembered incarnations, newest first.
+    /// Returns the random ids (marks) of the remembered incarnations, newest first.
     #[must_use]
     pub fn marks(&self) -> &[u64] {
         let count = usize::try_from(self.number).unwrap_or(INCARNATIONS_MAX);
         &self.marks[..count.min(INCARNATIONS_MAX)]
     }
 
-    /// Returns whether the directory has been through this incarnation, or `None` if it no longer
-    /// remembers that number.
+    /// Returns whether the data directory's history includes the incarnation with this number and random
+    /// mark, or `None` if it no longer remembers that number.
     #[must_use]
     pub fn include(&self, number: u64, mark: u64) -> Option<bool> {
         let Some(ago) = self.number.checked_sub(number) else {
@@ -73,7 +76,7 @@ impl Incarnations {
         }
     }
 
-    /// The reverse of [`put`](Self::put); none if bytes are missing.
+    /// Decodes what [`put`](Self::put) wrote, from the front of `rest`. None if bytes are missing.
     pub(super) fn take(rest: &mut &[u8]) -> Option<Self> {
         let mut word = || {
             let (head, tail) = rest.split_first_chunk()?;

@@ -34,7 +34,7 @@ use crate::{
 
 pub use self::incarnations::{INCARNATIONS_MAX, Incarnations};
 
-/// Key of the identity in [`Table::Meta`].
+/// The key in [`Table::Meta`] that stores the data directory's identity.
 pub const META_IDENTITY_KEY: &[u8] = b"identity";
 
 const VERSION: u16 = 1;
@@ -43,48 +43,49 @@ const FORMAT: Format = Format {
     version: VERSION,
 };
 
-/// The identity of a data directory, and the key epochs that its process may use.
+/// The identity of a data directory, and the range of epochs that its process may use for new actors in
+/// version vectors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster this directory belongs to.
+    /// The cluster that this data directory belongs to.
     pub cluster: u128,
-    /// The member that the directory belongs to.
+    /// The cluster member that this data directory belongs to.
     pub node: NodeId,
-    /// Uuid of the directory. Dots are created under it.
+    /// UUID of the data directory. It names the node in dots and version vectors.
     pub uuid: NodeUuid,
-    /// How many times the directory has been opened.
+    /// How many times a process has started on this data directory.
     pub boot: u64,
-    /// First key epoch this process may use; everything below belongs to earlier processes.
+    /// The first actor epoch that this process may use. Lower ones belong to earlier processes.
     pub lease_start: u64,
-    /// First key epoch this process may not use.
+    /// The end of the reserved actor epochs: the first one that this process may not use.
     pub lease_end: u64,
-    /// True if the directory may lack writes that its node has acknowledged, until the cluster
-    /// configuration names it. Until then, its copies do not count towards read quorums.
+    /// True if the data directory may lack writes that its node has acknowledged. Its copies then do not
+    /// count towards read quorums, until the cluster configuration lists the directory's UUID.
     pub rebuilding: bool,
-    /// The last incarnations of the directory.
+    /// The latest checkpoints of the data directory's history, by which peers detect a rollback or a copy.
     pub incarnations: Incarnations,
 }
 
-/// Why a directory cannot be used.
+/// Why a node cannot start on a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// The directory was made by a node of another cluster.
+    /// The data directory was created by a node of another cluster.
     #[error("this data directory belongs to cluster {found:032x}, not to {expected:032x}")]
     ForeignCluster {
-        /// The cluster in the directory.
+        /// The cluster id stored in the data directory.
         found: u128,
-        /// The cluster of the certificates.
+        /// The cluster id in the node's certificates.
         expected: u128,
     },
-    /// The record is damaged.
+    /// The stored identity is damaged.
     #[error("the identity record of this data directory is damaged")]
     Damaged,
-    /// The record was written by a newer release.
+    /// A newer release wrote the stored identity, in this format version.
     #[error("this data directory has identity format {0}; this release knows {VERSION}")]
     NewerFormat(u16),
 }
 
-/// Starts a process on a directory.
+/// Returns the identity for a process that starts on a data directory, and the writes that store it.
 ///
 /// `stored` is the value under [`META_IDENTITY_KEY`], if any; `node` is the member that starts. A
 /// new directory gets `fresh_uuid`. So does a directory after `amnesia`, and one that was copied
@@ -138,8 +139,8 @@ pub fn start(
         writes.push(trees::unseal());
     }
     if amnesia {
-        // The new uuid makes it safe to mint dots again, so the store's marker can go. `rebuilding` now
-        // records that data is missing.
+        // The new UUID makes it safe to mint dots again, so delete the store's data-loss marker. The
+        // identity's `rebuilding` flag now records that data is missing.
         writes.push(Write::Delete {
             table: Table::Meta,
             key: Bytes::from_static(AMNESIA_KEY),
@@ -166,7 +167,7 @@ impl Identity {
         }
     }
 
-    /// Decodes the stored identity of a directory, as the last process left it.
+    /// Decodes the stored identity of a data directory, as the last process left it.
     ///
     /// # Errors
     ///
@@ -175,8 +176,8 @@ impl Identity {
         decode(bytes)
     }
 
-    /// Returns the identity of this directory under a new uuid, for a directory that must not continue
-    /// under its old one.
+    /// Returns this identity with a new UUID, for a data directory that must not continue under its old
+    /// one.
     #[must_use]
     pub fn renamed(&self, uuid: NodeUuid) -> Self {
         Self {

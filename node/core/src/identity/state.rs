@@ -1,4 +1,4 @@
-//! The state of this process. `lifecycle::registration` decides it.
+//! The lifecycle state of this node's process. `lifecycle::registration` decides it.
 
 /// Whether this process may act for its node.
 ///
@@ -14,12 +14,12 @@
 /// Draining and a failed store are no states, because they can come on top of each of these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifecycle {
-    /// Too few members have registered this process.
+    /// Too few members have yet confirmed that this process's data directory is no copy or rollback.
     Unregistered,
-    /// The directory is outdated: its records are being moved into quarantine, and no record is
-    /// read or merged.
+    /// The data directory is outdated: the node is moving its records into quarantine, and reads and
+    /// merges none.
     Quarantining,
-    /// Too few members answer. The node answers reads of one copy.
+    /// Too few members are reachable. The node serves only reads with R = 1, from its own copies.
     Isolated,
     /// The local copies may lack writes that this node has acknowledged.
     Rebuilding,

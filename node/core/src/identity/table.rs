@@ -20,67 +20,70 @@ use serde::{Deserialize, Serialize};
 use super::{Identity, Incarnations};
 use crate::storage::fact::Format;
 
-/// Key of the incarnation table in [`Table::Meta`](crate::storage::Table::Meta).
+/// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores the table of all members' known
+/// data directories.
 pub const META_INCARNATIONS_KEY: &[u8] = b"register";
-/// How many directories are remembered for one member. Once there were more, a member that was down
-/// may refuse a new directory, because it could be an old one that was forgotten.
+/// How many data directories the table remembers for one member. Once there were more, a member that was
+/// down may refuse a new directory, because it could be an old one that was forgotten.
 pub const DIRECTORIES_MAX: usize = 16;
 const FORMAT: Format = Format {
     magic: *b"QREG",
     version: 1,
 };
 
-/// A process's announcement of its data directory.
+/// What a process tells other members about its data directory, so that they can detect a rollback or a
+/// copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
     /// Uuid of the data directory.
     pub uuid: NodeUuid,
-    /// How many times the directory has been opened.
+    /// How many times a process has started on the data directory.
     pub boot: u64,
-    /// The last incarnations of the directory.
+    /// The latest checkpoints of the data directory's history, each with a random mark.
     pub incarnations: Incarnations,
 }
 
-/// The last known incarnation of a directory.
+/// The latest checkpoint (incarnation) that this node knows of a member's data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownIncarnation {
-    /// The member that the directory belongs to.
+    /// The member that the data directory belongs to.
     #[serde(rename = "n")]
     pub node: NodeId,
-    /// Uuid of the directory.
+    /// UUID of the data directory.
     #[serde(rename = "d")]
     pub uuid: NodeUuid,
-    /// Number of the incarnation.
+    /// The incarnation's position in the data directory's history, from one.
     #[serde(rename = "l")]
     pub number: u64,
-    /// Random mark of the incarnation.
+    /// The incarnation's random id. Copies of a data directory get different ones after they diverge.
     #[serde(rename = "m")]
     pub mark: u64,
-    /// True if two copies of the directory were used: no process may continue under this uuid.
+    /// True if two copies of the data directory were used: no process may continue under this UUID.
     #[serde(rename = "b")]
     pub cloned: bool,
 }
 
-/// The answer to an announcement.
+/// A member's answer to a process that announces its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Opinion {
-    /// The directory continues from the last known incarnation, or the member is new.
+    /// The data directory continues from its last known incarnation, or belongs to a new member.
     Welcome,
-    /// The directory is accepted, but the member has had another directory before.
+    /// The data directory is accepted, but the announcing member has had another one before.
     Another,
-    /// The process must not continue under the directory's uuid.
+    /// The process must not continue under its data directory's UUID.
     Refused,
 }
 
-/// The known directories of all members.
+/// The known data directories of all members, each with its last known incarnation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IncarnationTable {
-    /// The directories of each member. The one announced last is at the end.
+    /// The data directories of each member. The one announced last is at the end.
     known_incarnations: BTreeMap<NodeId, Vec<KnownIncarnation>>,
 }
 
 impl IncarnationTable {
-    /// Handles an announcement. The flag is true if the table has changed.
+    /// Judges and records the data directory that `node` announces. The flag is true if the table has
+    /// changed.
     pub(crate) fn hear(&mut self, node: NodeId, who: &Announcement) -> (Opinion, bool) {
         if self.is_of_another(node, who.uuid) || !self.has_room(node) {
             return (Opinion::Refused, false);
@@ -92,8 +95,8 @@ impl IncarnationTable {
             .position(|known| known.uuid == who.uuid)
         else {
             if known_incarnations.len() == DIRECTORIES_MAX {
-                // An old directory may have been forgotten here. Only a first boot proves that this
-                // one is new.
+                // The list is full, so this unknown data directory could be an old one that was dropped
+                // from it. Only a first boot proves that it is new.
                 if who.boot != 1 {
                     return (Opinion::Refused, false);
                 }
@@ -115,7 +118,8 @@ impl IncarnationTable {
             return (Opinion::Refused, false);
         }
         if who.incarnations.include(known.number, known.mark) == Some(false) {
-            // Two histories with the same incarnation number: the directory exists twice.
+            // If the directory has reached the known incarnation number by another history, it exists
+            // twice. Otherwise it was only rolled back.
             known.cloned = known.number <= number;
             return (Opinion::Refused, known.cloned);
         }
@@ -124,7 +128,7 @@ impl IncarnationTable {
         (welcome(known_incarnations), news)
     }
 
-    /// Merges what another member knows. True if the table has changed.
+    /// Merges an entry from another member's table into this table. True if this table has changed.
     pub(crate) fn take(&mut self, told: &KnownIncarnation) -> bool {
         if self.is_of_another(told.node, told.uuid) || !self.has_room(told.node) {
             return false;
@@ -144,7 +148,8 @@ impl IncarnationTable {
                 *known != before
             }
             None if known_incarnations.len() < DIRECTORIES_MAX => {
-                // A report may be old, so only announcements put a directory at the end.
+                // A second-hand report may be old, so insert at the front. The end is for the latest
+                // announcement.
                 known_incarnations.insert(0, *told);
                 true
             }
@@ -152,7 +157,7 @@ impl IncarnationTable {
         }
     }
 
-    /// Notes that two copies of a directory were used. True if the table has changed.
+    /// Notes that two copies of a data directory were used. True if the table has changed.
     pub(crate) fn mark_cloned(&mut self, node: NodeId, uuid: NodeUuid) -> bool {
         let known_incarnations = self.known_incarnations.get_mut(&node).into_iter().flatten();
         let mut found = known_incarnations.filter(|known| known.uuid == uuid && !known.cloned);
@@ -162,13 +167,13 @@ impl IncarnationTable {
         })
     }
 
-    /// The member's last known directory.
+    /// Returns the UUID of the member's latest known data directory.
     pub(crate) fn last(&self, node: NodeId) -> Option<NodeUuid> {
         let known_incarnations = self.known_incarnations.get(&node)?;
         known_incarnations.last().map(|known| known.uuid)
     }
 
-    /// The member's directory, if only one is known and that was never cloned.
+    /// Returns the UUID of the member's data directory, if only one is known and it was never cloned.
     pub(crate) fn only(&self, node: NodeId) -> Option<NodeUuid> {
         match self.known_incarnations.get(&node).map(Vec::as_slice) {
             Some([one]) if !one.cloned => Some(one.uuid),
@@ -176,7 +181,7 @@ impl IncarnationTable {
         }
     }
 
-    /// The last known incarnation of every directory.
+    /// Returns the last known incarnation of every data directory.
     pub(crate) fn known_incarnations(&self) -> impl Iterator<Item = &KnownIncarnation> {
         self.known_incarnations.values().flatten()
     }
@@ -209,8 +214,8 @@ impl IncarnationTable {
         })
     }
 
-    /// The reverse of [`to_bytes`](Self::to_bytes). Damaged bytes give an empty table, because the
-    /// other members know the same.
+    /// Decodes a table from [`to_bytes`](Self::to_bytes). Damaged bytes give an empty table, which the
+    /// other members fill again.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         let mut incarnation_table = Self::default();
         let body = FORMAT.decode(bytes).unwrap_or_default();
@@ -237,8 +242,8 @@ impl IncarnationTable {
     }
 }
 
-/// True if a stored incarnation table knows a later incarnation of a directory than the directory's
-/// stored identity. Then the directory is a copy, or was rolled back.
+/// True if the encoded table knows a later incarnation of a data directory than the directory's own
+/// encoded `identity` does. Then the directory is a copy, or was rolled back.
 #[must_use]
 pub fn knows_better(incarnation_table: &[u8], identity: &[u8]) -> bool {
     let incarnation_table = IncarnationTable::from_bytes(incarnation_table);
@@ -328,7 +333,7 @@ mod tests {
                 .0,
             Opinion::Refused
         );
-        // Now the original may not continue either.
+        // The copy was detected, so now the original data directory is refused too.
         assert_eq!(
             incarnation_table.hear(NODE, &who(UUID, 3, &[1, 2, 3, 4])).0,
             Opinion::Refused
@@ -371,7 +376,7 @@ mod tests {
         for uuid in 2..=many {
             assert_eq!(hear(&mut incarnation_table, uuid, 2), Opinion::Another);
         }
-        // From now on, a directory that was opened before may be a forgotten one.
+        // The list is full now, so an unknown data directory past its first boot may be a forgotten one.
         assert_eq!(hear(&mut incarnation_table, many + 1, 1), Opinion::Another);
         assert_eq!(hear(&mut incarnation_table, 1, 2), Opinion::Refused);
         assert_eq!(hear(&mut incarnation_table, many + 1, 2), Opinion::Another);

@@ -1,8 +1,8 @@
 //! The state of this node's data directory: its registration with the members, the quarantine of
 //! its records, and its rebuild.
 //!
-//! The files beside this one act on it: `registration`, `readiness`, `generations`, `quarantine` and
-//! `salvage`. The rebuild needs decisions of the members, so `rebalance::rebuilding` carries it out.
+//! The sibling modules `registration`, `readiness`, `generations`, `quarantine` and `salvage` act on
+//! this state. The rebuild needs decisions of the members, so `rebalance::rebuilding` carries it out.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,13 +19,13 @@ use crate::{
     storage::{Table, Ticket, Write, format, quarantine, quarantine::Quarantined},
 };
 
-/// Whether this node's data directory may be used, and its way back if it may not.
+/// Whether this node's data directory can be trusted, and the state of its recovery if it cannot.
 #[derive(Debug)]
 pub(crate) struct Directory {
     pub(super) registration: Registration,
     pub(super) quarantine: Quarantine,
     pub(super) salvage: Salvage,
-    /// All write generations rise with the configuration of this epoch, which is being stored.
+    /// The epoch of a cluster configuration that is being stored and will raise all write generations.
     pub(super) raising: Option<RingEpoch>,
     pub(crate) rebuild: Rebuild,
 }
@@ -46,7 +46,7 @@ impl Directory {
         self.registration.is_accepted()
     }
 
-    /// The uuid of the directory that a member last announced.
+    /// The uuid of the data directory that a member last announced.
     pub(crate) fn last_of(&self, node: NodeId) -> Option<NodeUuid> {
         self.registration.incarnation_table.last(node)
     }
@@ -57,12 +57,12 @@ impl Directory {
         self.registration.incarnation_table.only(node)
     }
 
-    /// The uuid of this directory as it is on disk.
+    /// The uuid of this node's data directory, as stored on disk.
     pub(crate) const fn uuid(&self) -> NodeUuid {
         self.registration.durable.uuid
     }
 
-    /// Quarantined records and their bytes, as of the last count.
+    /// The number and total bytes of quarantined records, as of the last count.
     pub(crate) const fn quarantined(&self) -> (u64, u64) {
         self.salvage.held()
     }
@@ -78,34 +78,34 @@ impl Directory {
     }
 }
 
-/// How often a registered process announces itself to one random member. A directory that is
-/// written to also begins a new incarnation this often.
+/// How often a registered process announces itself to one random member. Also how often a data
+/// directory that is written to begins a new incarnation, by which members detect rollbacks.
 pub(crate) const INCARNATION: Duration = Duration::from_secs(2);
 
-/// The state of this process's registration.
+/// How far this process is in registering its data directory with the members.
 #[derive(Debug)]
 pub(crate) struct Registration {
     pub(crate) incarnation_table: IncarnationTable,
-    /// Latest version of the incarnation table, and its latest version on disk.
+    /// Change counters of `incarnation_table`: that of the table in memory, and that of the table on disk.
     pub(crate) versions: (u64, u64),
-    /// The identity as it is on disk.
+    /// The data directory's identity (uuid, boot counter, incarnations) as stored on disk.
     pub(crate) durable: Identity,
     /// Members that have registered this process.
     pub(crate) heard: BTreeSet<NodeId>,
-    /// Members whose copies count towards read quorums, by their last answer.
+    /// Members whose last answer said that their copies count towards read quorums.
     pub(crate) counting: BTreeSet<NodeId>,
     /// True once enough members have registered this process.
     pub(crate) accepted: bool,
-    /// True once enough members have registered this process for it to create dots under the
-    /// directory's uuid.
+    /// True once enough members have registered this process for it to create dots under the data
+    /// directory's uuid, instead of a temporary uuid.
     pub(crate) mints: bool,
-    /// True while a new uuid is being written to disk.
+    /// True while a new uuid for the data directory is being written to disk.
     pub(crate) renaming: bool,
-    /// A new identity for which the disk had no room.
+    /// A new identity of the data directory that could not be stored because the disk was full.
     pub(crate) unstored: Option<Identity>,
     /// The newest ring epoch that a member has answered with.
     pub(crate) newest: RingEpoch,
-    /// The uuid that this process gave up after a refusal.
+    /// The data directory's previous uuid, which this process gave up when a member refused it.
     pub(crate) left: Option<NodeUuid>,
     pub(crate) began: Instant,
     pub(crate) next: Instant,
@@ -148,8 +148,8 @@ impl Registration {
         self.accepted && !self.renaming
     }
 
-    /// The smallest majority of the other members. A majority registered a directory's last
-    /// incarnation, so every later majority has a member that knows it.
+    /// Returns the size of a majority of the `others` members. A majority registered a data directory's last
+    /// incarnation, so every later majority has a member that knows that incarnation.
     pub(crate) const fn most_of(others: usize) -> usize {
         others / 2 + 1
     }
@@ -162,12 +162,12 @@ pub(crate) const NEVER: Duration = Duration::from_hours(24 * 365);
 pub(crate) enum QuarantineStep {
     /// The start of the quarantine is being written to disk.
     Beginning,
-    /// Earlier work on records has to end first.
+    /// The quarantine waits for the replica's jobs in progress to end.
     AwaitingJobs,
-    /// The next page is due, from this key of this table.
+    /// The next page of records to quarantine is due, from this key of this table.
     Due(Table, Bytes),
     Reading(Table, Bytes, Ticket),
-    /// A batch is being written. Contains where the next page begins; none after the last page.
+    /// A page of records is being moved. Contains where the next page begins; `None` after the last.
     Writing(Option<(Table, Bytes)>),
 }
 
@@ -188,7 +188,7 @@ impl Quarantine {
         }
     }
 
-    /// When the next page is due, if no other input triggers it.
+    /// When to retry a quarantine write that the full disk has refused; otherwise far in the future.
     pub(crate) const fn wakes(&self) -> Instant {
         self.next
     }
@@ -211,20 +211,20 @@ impl Quarantine {
 #[derive(Debug)]
 pub(crate) enum PageUse {
     Peer(NodeId, RpcId),
-    /// The page is counted. Contains the records and bytes so far.
+    /// To count the quarantined records. Contains the number and bytes counted so far.
     Count(u64, u64),
-    /// The page is compared with this node's replicas. The next replica is being read.
+    /// To compare the page with this node's live records; the next live record is being read.
     Compare(Box<Comparison>),
 }
 
-/// A page of quarantined records that is compared with this node's replicas.
+/// A page of quarantined records that is being compared with this node's live records of the same keys.
 #[derive(Debug)]
 pub(crate) struct Comparison {
-    /// The records that are left, in descending order.
+    /// The quarantined records that are not compared yet, in descending key order.
     pub(crate) records: Vec<(Bytes, Bytes)>,
-    /// Keys of records that can be dropped.
+    /// Store keys of quarantined records that the live record covers, so that they can be deleted.
     pub(crate) redundant: Vec<Bytes>,
-    /// Records and bytes that stay, including those of earlier pages.
+    /// Number and bytes of the records that stay in quarantine, including those of earlier pages.
     pub(crate) count: u64,
     pub(crate) bytes: u64,
     /// Where the next page begins; empty after the last one.
@@ -235,7 +235,7 @@ pub(crate) struct Comparison {
 #[derive(Debug, Default)]
 pub(crate) struct Salvage {
     pub(super) pages: Vec<(Ticket, PageUse)>,
-    /// Quarantined records and their bytes, as of the last count.
+    /// The number and total bytes of quarantined records, as of the last count.
     pub(super) held: (u64, u64),
     /// True if the quarantined records have to be counted again.
     pub(super) changed: bool,
@@ -252,19 +252,19 @@ impl Salvage {
         }
     }
 
-    /// Quarantined records and their bytes, as of the last count.
+    /// The number and total bytes of quarantined records, as of the last count.
     pub(crate) const fn held(&self) -> (u64, u64) {
         self.held
     }
 
-    /// Counts the quarantined records again.
+    /// Schedules a new count of the quarantined records.
     pub(crate) const fn count_again(&mut self) {
         self.changed = true;
     }
 }
 
 impl Comparison {
-    /// Compares the next record with its replica, if there is one.
+    /// Compares the next quarantined record with `replica`, this node's live record of the key, if any.
     pub(crate) fn take(&mut self, replica: Option<(Bytes, Bytes)>) {
         let Some((key, value)) = self.records.pop() else {
             return;
@@ -278,8 +278,8 @@ impl Comparison {
     }
 }
 
-/// True if the replica contains every version of the quarantined record, and its clock covers the
-/// record's clock.
+/// True if the live record `replica` contains every version of the quarantined record, and its clock
+/// covers the quarantined record's clock.
 pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes) -> bool {
     let decoded = Quarantined::parse(key).and_then(|Quarantined { key, .. }| {
         let (_, record) = quarantine::unwrap(value)?;

@@ -1,9 +1,9 @@
-//! Changes the write generations of this node, and notes whether it holds records from a previous
-//! membership. Both are stored in one record.
+//! Raises this node's write generations, by which tombstone GC rejects old copies of records, and notes
+//! whether the node holds records from a previous ring membership. One metadata record stores both.
 //!
-//! A generation rises because a GC round fences it, because another node refuses the records of
-//! this one as too old, or because a member is suspended. It is in force once it is durable. Then
-//! every operation that holds older states reads them again.
+//! A generation rises in the fence step of a GC round, when another node refuses this node's records
+//! as too old, or when a member is suspended for a rebuild. The new generation is in force once it is
+//! durable. Then every operation that holds records read earlier reads them again.
 
 use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
 use quorate_wire::QuarantineReason;
@@ -22,14 +22,14 @@ impl Directory {
     /// Handles the report of another node that refuses our records, because its write generation is
     /// higher.
     ///
-    /// This node may adopt that generation if it knows the configuration under which it was agreed
-    /// on, and if no tombstone was collected since it left the ring: then none was collected without its
-    /// vote. The same holds after it has lost or quarantined its directory. It voted in an earlier
-    /// incarnation, no tombstone is collected until it has been rebuilt, and it received its
-    /// present records since.
+    /// This node may adopt that generation if it knows the configuration under which the generation
+    /// was agreed on, and if no tombstone was collected since it left the ring: then none was
+    /// collected without its vote. A node that has lost or quarantined its data directory may adopt
+    /// the generation too: it voted in an earlier incarnation, GC pauses until it is rebuilt, and all
+    /// its present records arrived after the loss.
     pub(crate) fn catch_up(&self, cx: &mut Cx<'_>, slot: u8, generation: u64) {
         let known = generation >> 32 <= cx.cluster.config.epoch.get();
-        // A directory that may still turn out to be outdated must not adopt it.
+        // Do not adopt the generation while this data directory may still turn out to be outdated.
         if !self.is_accepted() || cx.replica.is_quarantining() {
             return;
         }
@@ -57,7 +57,7 @@ impl Directory {
     /// The suspended member no longer knows which write generations it has agreed to. So every
     /// member raises all its generations to the first one of this epoch, and refuses records that
     /// were read under earlier configurations. A member whose own records may be outdated does not
-    /// raise them. The suspended member quarantines what it has merged since.
+    /// raise them. The suspended member quarantines the records that it has merged since its data loss.
     pub(crate) fn given_up(&mut self, cx: &mut Cx<'_>, after: &ClusterConfig) -> Vec<Write> {
         let mut writes = Vec::new();
         let own = gives_up(&cx.cluster.config, after, Some(cx.cluster.me));
@@ -93,7 +93,7 @@ impl Directory {
     }
 }
 
-/// Stores a higher generation for a slot.
+/// Writes a higher write generation for a key-space slot to disk.
 pub(crate) fn store_generation(cx: &mut Cx<'_>, raise: Raise) {
     let generations = &mut cx.replica.generations;
     let record = generations.plan(raise.slot, raise.generation);
@@ -114,7 +114,7 @@ pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     let me = cx.cluster.me;
     // A configuration that is still being stored will be in force before this one.
     let before = cx.out.adopting().unwrap_or(&cx.cluster.config);
-    // This node has missed the end of a change, and was out of the ring when the next one began.
+    // This node has missed the end of a ring change, and was out of the ring when the next one began.
     let missed = after.phase == Phase::Moving
         && before.epoch < after.base
         && after
@@ -129,7 +129,7 @@ pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     })
 }
 
-/// Stores that this node holds no records from its previous membership any more.
+/// Records on disk that this node no longer holds records from its previous ring membership.
 pub(crate) fn come_back(cx: &mut Cx<'_>) {
     let generations = &mut cx.replica.generations;
     let left = generations.left_at();
@@ -147,8 +147,8 @@ pub(crate) fn not_come_back(cx: &mut Cx<'_>, left: RingEpoch) {
     }
 }
 
-/// True if a configuration suspends `node`, or any member if `node` is none. The member may have been
-/// suspended before, and rebuilt in a configuration that this node has missed.
+/// True if the configuration `after` newly suspends `node` for a rebuild (any member, if `None`). If
+/// this node has missed configurations, every suspension counts as new: a rebuild may lie in between.
 fn gives_up(before: &ClusterConfig, after: &ClusterConfig, node: Option<NodeId>) -> bool {
     let has_missed_some = before.epoch < after.base;
     let mut voters = after.voters.iter().map(|voter| voter.node);

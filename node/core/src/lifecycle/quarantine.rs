@@ -11,8 +11,8 @@
 //! Records without another owner stay in place: no other node can have collected their tombstones.
 //! Unreadable records stay too, because they cannot bring anything back.
 //!
-//! Not decided here: when a directory is refused (`registration`), and how the empty node is filled
-//! again (`rebalance::rebuilding`).
+//! Not decided here: when members refuse a data directory (`registration`), and how the empty node is
+//! filled again (`rebalance::rebuilding`).
 
 use std::time::Duration;
 
@@ -43,16 +43,15 @@ use crate::{
     sync::merkle::forest::{edge, successor},
 };
 
-/// Records that are moved in one write.
+/// Maximum number of records that one store write moves into the quarantine.
 const BATCH_ITEMS: usize = 256;
 const BATCH_BYTES: usize = 512 << 10;
-/// How long to wait before a write is repeated that failed for lack of space.
+/// How long to wait before retrying a quarantine write that failed because the disk was full.
 const NO_ROOM: Duration = Duration::from_secs(1);
 
 impl Directory {
-    /// Starts a quarantine: from now on, no record is read. Returns the write that must be durable
-    /// before any record is moved. None if this node is the only voter: then its records are all
-    /// there are.
+    /// Starts a quarantine: from now on, the node serves no stored record. Returns the write that must be
+    /// durable before any record is moved. `None` if this node is the only voter: no other copies exist.
     pub(super) fn begin_quarantine(
         &mut self,
         cx: &mut Cx<'_>,
@@ -72,8 +71,8 @@ impl Directory {
         self.quarantine.beginning()
     }
 
-    /// Continues the quarantine of an earlier process, or begins one that was found necessary at
-    /// the start.
+    /// At startup, resumes the quarantine that an earlier process began, or begins one that the
+    /// startup checks found necessary.
     pub(crate) fn resume_quarantine(&mut self, cx: &mut Cx<'_>, why: QuarantineReason) {
         if self.begin_quarantine(cx, why).is_some() {
             self.quarantine.is_written();
@@ -88,7 +87,7 @@ impl Directory {
         let comes = cx.cluster.config.phase == Phase::Moving
             && cx.cluster.config.ring.member(cx.cluster.me).is_some()
             && old.is_some_and(|old| old.member(cx.cluster.me).is_none());
-        // If this change is aborted, the node notes that it leaves before that is in force. Its
+        // A departure from the ring in a later epoch means that this join is being aborted. The
         // records are then of this membership, and may be the only copies of acknowledged writes.
         let generations = &cx.replica.generations;
         let was_away = generations.is_away() && generations.left_at() <= cx.cluster.config.epoch;
@@ -112,7 +111,7 @@ impl Directory {
         }
     }
 
-    /// Reads the first page once no work on records is left.
+    /// Reads the first page of records to quarantine, once the replica has no jobs in progress.
     pub(crate) fn continue_quarantine(&mut self, cx: &mut Cx<'_>) {
         if let Some((_, step @ QuarantineStep::AwaitingJobs)) = &mut self.quarantine.run
             && cx.replica.load() == (0, 0)
@@ -145,7 +144,7 @@ impl Directory {
         );
     }
 
-    /// Moves the records of a page into the quarantine.
+    /// Moves a page of records that the store has read into the quarantine.
     pub(crate) fn quarantine_scanned(
         &mut self,
         cx: &mut Cx<'_>,
@@ -175,7 +174,7 @@ impl Directory {
         }
         self.quarantine.records += writes.len() as u64 / 2;
         if then.is_none() {
-            // No record of an earlier membership is left.
+            // After this last page, no record from an earlier ring membership is left.
             let generations = &mut cx.replica.generations;
             generations.come_back();
             writes.push(Write::meta(META_GENERATIONS_KEY, generations.to_bytes()));
@@ -286,7 +285,7 @@ fn quarantine_writes(
     ]
 }
 
-/// Where to continue after a range that the store cannot read; none if nothing follows.
+/// The store key at which to continue after an unreadable range; `None` if nothing follows.
 fn past_the_unreadable(table: Table, start: &Bytes) -> Option<Bytes> {
     let token = RecordKey::parse(start).map_or(0, |key| key.token);
     let next = leaf_of(token) + 1;

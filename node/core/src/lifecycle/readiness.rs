@@ -1,8 +1,8 @@
 //! Decides when a node reports that it is ready after its start.
 //!
-//! A ready node knows the buckets, and reads of a quorum succeed: its own copies count, and so do
-//! those of a majority of the ring, whose clocks it has heard. The node does not wait for members
-//! that are down. If there is no majority after `ready_wait`, it serves what it can.
+//! A node is ready when it knows the buckets and quorum reads can succeed: its own copies count towards read
+//! quorums, so do those of a majority of the ring, and it has compared clocks with a majority. The node does
+//! not wait for members that are down. If there is no majority after `ready_wait`, it serves what it can.
 //!
 //! Not decided here: whether a process is registered (`registration`).
 
@@ -10,12 +10,12 @@ use quorate_ring::{NodeId, NodeUuid};
 
 use crate::{lifecycle::directory::Directory, runtime::context::Cx};
 
-/// If a majority is up but does not count yet, the node waits this many times `ready_wait`. Members
-/// that are being rebuilt may take much longer.
+/// If a majority is up but its copies do not count for reads yet, the node reports ready after this
+/// many times `ready_wait`. It cannot wait for rebuilds of members, which may take much longer.
 const PATIENCE: u32 = 5;
 
 impl Directory {
-    /// True if the node is ready, or if it has waited long enough.
+    /// True if the node may report that it is ready: quorum reads can succeed, or it has waited too long.
     pub(crate) fn has_waited_enough(&self, cx: &Cx<'_>) -> bool {
         let wait = cx.limits.ready_wait;
         let waited = |wait| self.registration.began + wait <= cx.now.mono;
@@ -27,12 +27,12 @@ impl Directory {
             known && cx.has_compared_clocks() && Self::is_majority(cx, counts, cx.replica.counts());
         let heard = |node: &NodeId| registration.heard.contains(node);
         let lacks_majority = waited(wait) && !Self::is_majority(cx, heard, true);
-        // The buckets are part of the configuration, and members answer with their epoch.
+        // The buckets are part of the cluster configuration, so ours must be as new as any member's.
         let knows_buckets = cx.cluster.config.epoch >= registration.newest;
         (knows_buckets && (has_quorum || lacks_majority)) || waited(wait * PATIENCE)
     }
 
-    /// True if the matching members are a majority of the ring. `one` is the answer for this node.
+    /// True if the members that satisfy `is_one` are a majority of the ring. This node counts if `one`.
     fn is_majority(cx: &Cx<'_>, is_one: impl Fn(&NodeId) -> bool, one: bool) -> bool {
         let members = cx.cluster.config.ring.members();
         let counted = members.iter().filter(|member| match member.id {

@@ -9,7 +9,7 @@ use quorate_ring::{ClusterConfig, NodeId, Partition, Placement, Token};
 
 use crate::{replica::OpKey, sync::pull::Range};
 
-/// The token space is divided into at least so many parts, and a transfer covers at most one.
+/// A rebuild divides the token space into at least this many parts; a transfer covers at most one.
 pub(crate) const PARTS_MIN: u32 = 16;
 
 /// The transfers of a rebuild, for one ring.
@@ -27,7 +27,7 @@ pub(crate) struct Rebuild {
 }
 
 impl Rebuild {
-    /// Handles the end of a transfer. False if it does not belong to the rebuild.
+    /// Marks a range transfer as complete. Returns false if the transfer is not part of the rebuild.
     pub(crate) fn pulled(&mut self, key: OpKey) -> bool {
         let found = self.running.remove(&key);
         self.done.extend(found);
@@ -40,8 +40,7 @@ impl Rebuild {
     }
 }
 
-/// The ranges to pull from each other member: all partitions where both it and `me` are among the
-/// owners.
+/// The token ranges that `me` pulls from each other member in a rebuild: all partitions that both own.
 pub(crate) fn tasks(config: &ClusterConfig, me: NodeId, placement: Placement) -> Vec<Range> {
     let ring = &config.ring;
     let count = ring.partitions().count();

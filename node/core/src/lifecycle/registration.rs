@@ -6,8 +6,8 @@
 //! count towards read quorums, it does not vote, and it creates dots under a temporary uuid that is
 //! never stored. An isolated process answers reads of one copy after `ready_wait`.
 //!
-//! One refusal is enough: the directory was restored, rolled back or copied. It gets a new uuid,
-//! which the cluster configuration does not name, and the node is rebuilt.
+//! If even one member refuses, the data directory was restored, rolled back or copied. The directory
+//! then gets a new uuid, which the cluster configuration does not name, and the node is rebuilt.
 //!
 //! Not decided here: which directories are refused (`incarnations`), and how a member is rebuilt
 //! (`rebalance::rebuilding`).
@@ -35,11 +35,11 @@ use crate::{
 
 /// How often the process announces itself to members that have not answered.
 const AGAIN: Duration = Duration::from_millis(150);
-/// How many known incarnations one announcement carries.
+/// Maximum number of other nodes' data directory incarnations that one announcement passes on.
 const KNOWN_MAX: usize = 64;
 
 impl Directory {
-    /// Restores the incarnation table that earlier processes stored.
+    /// Loads the table of the members' data directory incarnations that an earlier process stored.
     pub(crate) fn recall(&mut self, incarnation_table: &[u8]) {
         self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
     }
@@ -93,8 +93,8 @@ impl Directory {
         self.registration.next = self.registration.next.min(soon);
     }
 
-    /// Begins a new incarnation if the directory has been written to. So a copy of it that is only
-    /// a few seconds old is recognised.
+    /// Begins a new incarnation of the data directory if it has been written to, so that members
+    /// recognise even a copy that is only a few seconds old as outdated.
     fn next_incarnation(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let written = cx.replica.written();
@@ -155,7 +155,7 @@ impl Directory {
         cx.out.send(to, Class::Control, message);
     }
 
-    /// Handles an announcement. The answer leaves once the changed incarnation table is on disk.
+    /// Registers or refuses a peer's announced data directory. Answers once the incarnation table is on disk.
     pub(crate) fn announced(
         &mut self,
         cx: &mut Cx<'_>,
@@ -224,8 +224,8 @@ impl Directory {
         cx.out.send(to, Class::Control, answer);
     }
 
-    /// True if another member knows an incarnation of this directory that the directory itself does
-    /// not remember.
+    /// True if another member knows an incarnation of this node's data directory that the directory
+    /// does not remember: the directory was rolled back or copied.
     fn lost(&self, known: &KnownIncarnation) -> bool {
         let durable = &self.registration.durable;
         known.uuid == durable.uuid
@@ -265,8 +265,8 @@ impl Directory {
         }
         self.registration.newest = self.registration.newest.max(epoch);
         match opinion {
-            // The member refused an earlier incarnation because it already knew our newer one.
-            // Ignore that.
+            // Ignore the refusal of an earlier incarnation of our data directory: the member already
+            // knew our newer one.
             Opinion::Refused if (number, mark) != durable.incarnations.newest() => return,
             Opinion::Refused => {
                 return self.refused(
@@ -286,8 +286,8 @@ impl Directory {
         self.count_registrations(cx);
     }
 
-    /// Handles a member's report that this node has had another data directory. If the
-    /// configuration names none yet, this one may be an empty replacement, so it is rebuilt.
+    /// Handles a member's report that this node has had another data directory. If the configuration names no
+    /// directory for this node yet, the current one may be an empty replacement, so the node is rebuilt.
     fn was_another(&mut self, cx: &mut Cx<'_>) {
         let named = cx.cluster.config.directory(cx.cluster.me);
         if named == Some(NodeUuid::ANY) && !cx.replica.identity().rebuilding {
@@ -323,20 +323,20 @@ impl Directory {
         self.update_lifecycle(cx);
     }
 
-    /// Updates the lifecycle, and tells the replica whether its copies count.
+    /// Recomputes the node's `Lifecycle` state, and tells the replica whether its copies count for quorums.
     pub(crate) fn update_lifecycle(&mut self, cx: &mut Cx<'_>) {
         let quarantined = cx.replica.is_quarantining();
         let rebuilding = cx.must_rebuild() || self.registration.renaming || quarantined;
         let accepted = self.registration.is_accepted();
-        // A directory that the configuration does not name may replace a lost one, however often it
-        // was opened. It must not serve in isolation.
+        // A data directory that the configuration does not name may replace a lost one, however often
+        // it was opened. Such a node must not serve while it is cut off from the members.
         let uuid = cx.replica.identity().uuid;
         let is_named = cx.cluster.config.directory(cx.cluster.me) == Some(uuid);
         let waited = self.registration.began + cx.limits.ready_wait <= cx.now.mono;
         let lifecycle = if quarantined {
             Lifecycle::Quarantining
         } else if rebuilding && !accepted && !waited {
-            // Wait for the members: the local state may be outdated, and the rebuild complete.
+            // Wait for the members: our configuration may be outdated, and the rebuild already complete.
             Lifecycle::Unregistered
         } else if rebuilding {
             Lifecycle::Rebuilding
@@ -359,7 +359,7 @@ impl Directory {
         }
     }
 
-    /// Gives the directory a new uuid, because it must not continue under the old one.
+    /// Handles a member's refusal of this data directory: gives it a new uuid and quarantines its records.
     fn refused(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
         if self.registration.renaming {
             return;
@@ -391,7 +391,7 @@ impl Directory {
         cx.out.persist(writes, Then::Identity(identity));
     }
 
-    /// Puts a newly stored identity into force, and announces it to the members.
+    /// Starts using the data directory's identity that was just stored, and announces it to the members.
     pub(crate) fn identity_stored(&mut self, cx: &mut Cx<'_>, identity: Identity) {
         let renamed = identity.uuid != self.registration.durable.uuid;
         self.registration.durable = identity;
@@ -408,8 +408,8 @@ impl Directory {
         self.update_lifecycle(cx);
     }
 
-    /// Handles an identity that the full disk has refused. A new uuid is written again after a
-    /// pause; other changes can wait.
+    /// Handles a failed write of the data directory's identity (disk full). Retries after a pause if
+    /// the uuid has changed; other changes can wait.
     pub(crate) fn identity_not_stored(&mut self, cx: &Cx<'_>, identity: Identity) {
         if identity.uuid != self.registration.durable.uuid {
             self.registration.unstored = Some(identity);
@@ -419,8 +419,8 @@ impl Directory {
 
     pub(crate) fn set_rebuilding(&mut self, cx: &mut Cx<'_>, rebuilding: bool) {
         if self.registration.renaming {
-            // The new identity is on its way to the disk, and says that the node is being rebuilt.
-            // The old one must not replace it.
+            // The data directory's new identity, which says that the node is being rebuilt, is being
+            // stored. Do not overwrite it with the old identity.
             return;
         }
         let identity = cx.replica.set_rebuilding(rebuilding);
@@ -429,12 +429,12 @@ impl Directory {
         self.update_lifecycle(cx);
     }
 
-    /// Restarts the transfers after a change of the configuration. Merged records stay.
+    /// Restarts the rebuild's transfers after the cluster configuration has changed. Merged records stay.
     pub(crate) fn rebuild_anew(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
         self.rebuild.running.clear();
         self.rebuild.founders_since = None;
         if !before.suspends(cx.cluster.me) {
-            // Records that were merged before the suspension do not count, so pull everything.
+            // Records merged before the members suspended this node do not count, so pull everything.
             self.rebuild = Rebuild::default();
         }
         self.count_registrations(cx);

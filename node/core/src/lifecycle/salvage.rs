@@ -1,8 +1,8 @@
 //! Lists quarantined records for operators, drops them on request, and counts them.
 //!
-//! A quarantined record is dropped during the count if this node's own replica holds all its
-//! versions. That applies to most records of a lost directory that received data before the members
-//! had suspended it. Versions that were replaced, deleted or garbage-collected stay.
+//! While counting, the node deletes each quarantined record whose versions are all in its live record
+//! of the key. That covers most records that a node received after losing its data directory, but
+//! before the members suspended it. Versions that were replaced, deleted or garbage-collected stay.
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -25,12 +25,12 @@ use crate::{
     sync::merkle::forest::successor,
 };
 
-/// Maximum number of quarantine pages that are read for other nodes at once. Counting reads one
-/// more.
+/// Maximum number of quarantine pages that this node reads for other nodes at once. Its own count of
+/// the quarantined records may read one more page.
 const PAGES_MAX: usize = 8;
 
 impl Directory {
-    /// Handles a peer's request for a page.
+    /// Handles a peer's request for a page of this node's quarantined records.
     pub(crate) fn list_quarantine(
         &mut self,
         cx: &mut Cx<'_>,
@@ -41,7 +41,7 @@ impl Directory {
         self.read_page(cx, first, PageUse::Peer(from, id));
     }
 
-    /// Handles a peer's request to drop records.
+    /// Handles a peer's request to delete records from this node's quarantine.
     pub(crate) fn drop_quarantined(
         &mut self,
         cx: &mut Cx<'_>,
@@ -66,7 +66,7 @@ impl Directory {
         cx.out.persist(writes, Then::Discarded(from, id, count));
     }
 
-    /// Reports to a peer how many records were dropped.
+    /// Tells the requesting peer how many quarantined records this node has deleted.
     pub(crate) fn discarded(&mut self, cx: &mut Cx<'_>, to: NodeId, id: RpcId, count: u64) {
         self.salvage.changed = true;
         let body = MaintenanceMessage::Discarded { count };
@@ -138,7 +138,7 @@ impl Directory {
         );
     }
 
-    /// Handles a page that [`read_page`](Self::read_page) has requested.
+    /// Handles the store's result for a page of quarantined records, or for a live record to compare.
     pub(crate) fn salvage_scanned(
         &mut self,
         cx: &mut Cx<'_>,

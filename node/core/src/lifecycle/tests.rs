@@ -1,4 +1,4 @@
-//! How a process comes to act for its node.
+//! Tests of how a starting process registers its data directory with the members.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -31,7 +31,7 @@ fn uuid(fixture: &Fixture) -> NodeUuid {
     fixture.node.shared.replica.identity().uuid
 }
 
-/// A member has registered the node, and says whether its own copies count.
+/// Delivers a member's answer that registers the node, and says whether the member's copies count.
 fn register(fixture: &mut Fixture, from: usize, counts: bool) {
     let (number, mark) = newest(fixture);
     let registered = Message::Announced(AnnounceAnswer {
@@ -45,13 +45,13 @@ fn register(fixture: &mut Fixture, from: usize, counts: bool) {
     fixture.hear(from, registered);
 }
 
-/// Number and mark of the directory's newest incarnation.
+/// The number and random mark of the data directory's newest incarnation.
 fn newest(fixture: &Fixture) -> (u64, u64) {
     let identity = fixture.node.shared.replica.identity();
     identity.incarnations.newest()
 }
 
-/// The next configuration, which names this directory for the node.
+/// Returns the configuration after `config` that names `uuid` as the node's data directory.
 fn naming(config: &ClusterConfig, uuid: NodeUuid) -> ClusterConfig {
     let voter = Voter {
         node: node(1),

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::storage::RecordKey;
 
-/// Identifies a request of a node. The answer carries it back. Unique within a process.
+/// Identifies a request between nodes; the answer repeats this id. Unique within the sender's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RpcId(pub u64);
 
-/// Traffic classes. Each has its own lane, so that bulk transfers cannot delay control messages.
+/// Traffic classes. Each has its own send queue, so that bulk transfers cannot delay control messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
     /// SWIM probes. Unreliable; the oldest is dropped first.
@@ -46,11 +46,11 @@ pub struct Principal {
 /// A replica's state of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaState {
-    /// It has no record.
+    /// The replica has no record of the key.
     Absent,
-    /// Its record, in the format of `storage::format`.
+    /// The replica's record, in the format of `storage::format`.
     Present(Bytes),
-    /// Its record fails the checksum. That is neither present nor absent.
+    /// The replica's record fails its checksum, so the key counts as neither present nor absent.
     Unreadable,
 }
 
@@ -61,9 +61,9 @@ pub enum Verdict {
     Durable,
     /// Merged, but not fsynced: the replica's durability is `interval` or `memory`.
     Stored,
-    /// Refused because of this limit. Nothing was changed.
+    /// The replica refused the write because of this limit, and changed nothing.
     Overloaded(Limit),
-    /// Not stored, for this reason.
+    /// The replica failed to store the write, for this reason.
     Failed(String),
 }
 

@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::storage::RecordKey;
 
-/// What to do with a record.
+/// What garbage collection does with a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Goal {
-    /// Delete it: it has only tombstones.
+    /// Delete the record, which holds only tombstones.
     Collect,
-    /// Compact its clock: drop the entries of closed epochs.
+    /// Compact the record's clock: drop the entries of closed epochs.
     Compact,
 }
 
@@ -19,16 +19,16 @@ pub enum Goal {
 pub struct Candidate {
     /// The key.
     pub place: RecordKey,
-    /// Digest of its versions and clock.
+    /// Digest of the record's versions and clock.
     pub digest: u128,
     /// Whether to delete the record or to compact its clock.
     pub goal: Goal,
 }
 
-/// Whether a member allows garbage collection of a slot, or why not.
+/// Whether a member allows garbage collection in a slot (1/256 of the token space), or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum GcReadiness {
-    /// The member allows it.
+    /// The member allows garbage collection.
     Good = 1,
     /// The member has another ring, is moving data, or holds records that it does not own.
     Moving = 2,
@@ -54,7 +54,7 @@ impl GcReadiness {
         Self::Behind,
     ];
 
-    /// A description for people.
+    /// Describes this readiness in words, for operators.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -71,7 +71,7 @@ impl GcReadiness {
 /// Requests and answers of garbage collection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GcMessage {
-    /// Asks a member to vote: does it hold exactly these states, durably?
+    /// Asks a member whether it durably holds exactly the record states that the candidates name.
     Vote {
         /// The sender's epoch.
         epoch: RingEpoch,
@@ -82,14 +82,14 @@ pub enum GcMessage {
     },
     /// The answer to `Vote`.
     Voted {
-        /// Its write generation of the slot.
+        /// The voter's write generation for the slot.
         generation: u64,
         /// Whether the member allows garbage collection.
         readiness: GcReadiness,
         /// For each candidate, in order: whether the member holds exactly this state.
         agreed: Vec<bool>,
     },
-    /// Asks a member to raise its write generation, and to refuse older states from then on.
+    /// Asks a member to raise a slot's write generation, and to refuse records read under older ones.
     Fence {
         /// The sender's epoch.
         epoch: RingEpoch,
@@ -98,7 +98,7 @@ pub enum GcMessage {
         /// The new write generation.
         generation: u64,
     },
-    /// The answer to `Fence`. If the member agrees, its new generation is durable.
+    /// The answer to `Fence`. If the member agrees, it has stored the new write generation durably.
     Fenced {
         /// Whether the member allows garbage collection.
         readiness: GcReadiness,
@@ -109,7 +109,7 @@ pub enum GcMessage {
         epoch: RingEpoch,
         /// The slot.
         slot: u8,
-        /// The write generation of the fence.
+        /// The write generation that the preceding `Fence` message set.
         generation: u64,
         /// The candidates that the receiver owns.
         candidates: Vec<Candidate>,
@@ -119,8 +119,8 @@ pub enum GcMessage {
         /// Number of records that were deleted or compacted.
         done: u32,
     },
-    /// Reports that a record was refused because its write generation is too old. The receiver must
-    /// adopt this generation and read the record again.
+    /// Reports that the sender refused a record that was read under an outdated write generation. The
+    /// receiver must adopt the sender's write generation and read the record again.
     Behind {
         /// The slot.
         slot: u8,

@@ -16,13 +16,13 @@ use crate::{storage::RecordKey, versions::Clock};
 pub struct HintTotals {
     /// Number of hints.
     pub count: u64,
-    /// Bytes counted for them.
+    /// Bytes that these hints count towards the node's limit on hints.
     pub bytes: u64,
     /// Approximate age of the oldest hint in milliseconds.
     pub oldest_ms: u64,
     /// Hints delivered per minute at present.
     pub per_minute: u64,
-    /// Why no hints are delivered; empty if there is no obstacle.
+    /// Why the node cannot deliver these hints; empty if it can.
     pub trouble: String,
 }
 
@@ -38,7 +38,7 @@ pub enum HintMessage {
         key: RecordKey,
         /// The node that the hint is meant for.
         owner: NodeId,
-        /// In the format of `storage::format`.
+        /// The hinted record, in the format of `storage::format`.
         record: Bytes,
         /// The sender's write generation when it read or minted the record.
         generation: u64,
@@ -49,7 +49,7 @@ pub enum HintMessage {
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
-        /// In the format of `storage::format`.
+        /// The hinted record, in the format of `storage::format`.
         record: Bytes,
         /// The sender's write generation when it read the record.
         generation: u64,
@@ -61,7 +61,7 @@ pub enum HintMessage {
         /// The clock of the owner's durable record.
         clock: Clock,
     },
-    /// Asks for all hints of a key.
+    /// Asks a node for all hints that it keeps for a key.
     Ask {
         /// The record's key.
         key: RecordKey,
@@ -75,7 +75,7 @@ pub enum HintMessage {
         /// The write generation under which the hints were read.
         generation: u64,
     },
-    /// Asks for the totals of all hints.
+    /// Asks a node for the number and size of the hints that it keeps for each owner.
     Count,
     /// The answer to `Count`.
     Counted {

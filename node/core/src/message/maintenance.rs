@@ -22,11 +22,11 @@ pub const QUARANTINE_BYTES_MAX: usize = 512 << 10;
 /// The progress of a node's scrub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubProgress {
-    /// Number of passes requested since the node started.
+    /// Number of scrub passes that operators have requested since the node started.
     pub wished: u64,
-    /// The last of these requests that a complete pass has fulfilled.
+    /// The number of the latest scrub request that a complete pass has fulfilled.
     pub fulfilled: u64,
-    /// Passes completed since the node started.
+    /// Scrub passes completed since the node started.
     pub passes: u64,
     /// True if a pass is in progress.
     pub running: bool,
@@ -34,7 +34,7 @@ pub struct ScrubProgress {
     pub reached_millionths: u32,
     /// Records read by this pass, or by the last one if none is in progress.
     pub records: u64,
-    /// Their bytes.
+    /// Total size of the records read, in bytes.
     pub bytes: u64,
     /// Damaged records found.
     pub damaged: u64,
@@ -42,12 +42,12 @@ pub struct ScrubProgress {
     pub ended_ms_ago: Option<u64>,
 }
 
-/// A record as it is on a node's disk.
+/// A summary of one record on a node's disk, as an inspection reports it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {
     /// The key.
     pub place: RecordKey,
-    /// Hash of its versions and clock; zero if it has none. None if the record is unreadable.
+    /// Hash of the record's versions and clock; zero if it has none. None if the record is unreadable.
     pub hash: Option<u64>,
     /// True if the record does not count towards quorums until all other replicas have been asked.
     pub suspect: bool,
@@ -58,7 +58,7 @@ pub struct Seen {
 pub enum MaintenanceMessage {
     /// Asks for the progress of the scrub.
     Scrub {
-        /// True to request a pass now.
+        /// True to request a scrub pass now.
         begin: bool,
     },
     /// The answer to `Scrub`.
@@ -72,11 +72,11 @@ pub enum MaintenanceMessage {
         /// Identifies the inspection. Carried back in the answer.
         look: u32,
     },
-    /// One page of records.
+    /// The answer to `Inspect`: one page of record summaries.
     Inspected {
         /// From [`MaintenanceMessage::Inspect`].
         look: u32,
-        /// In the order of store keys.
+        /// The summaries of the page's records, in the order of store keys.
         records: Vec<Seen>,
         /// Bytes read.
         bytes: u64,
@@ -88,12 +88,12 @@ pub enum MaintenanceMessage {
     },
     /// Asks a node to stop or resume serving client requests.
     Drain {
-        /// True to stop.
+        /// True to stop serving client requests, false to resume.
         on: bool,
     },
     /// Confirms a `Drain`.
     Drained {
-        /// The requested state.
+        /// True if the request was to stop serving clients, false if it was to resume.
         on: bool,
     },
     /// Asks for one page of quarantined records.
@@ -110,7 +110,7 @@ pub enum MaintenanceMessage {
     },
     /// Asks a node to delete these quarantined records.
     Discard {
-        /// Their store keys.
+        /// The store keys of the records to delete.
         keys: Vec<Bytes>,
     },
     /// Confirms that the records are durably deleted.
@@ -120,7 +120,7 @@ pub enum MaintenanceMessage {
     },
     /// Asks for the progress of the compaction that an operator has requested.
     Compact {
-        /// True to request one now.
+        /// True to request a compaction now.
         begin: bool,
     },
     /// The answer to `Compact`.

@@ -56,7 +56,7 @@ pub enum Message {
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
-        /// In the format of `storage::format`.
+        /// The record to merge, in the format of `storage::format`.
         record: Bytes,
         /// The sender's write generation when it read or minted the record.
         generation: u64,
@@ -76,7 +76,7 @@ pub enum Message {
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
-        /// Bytes of values above which the replica may send a digest. None asks for a full read.
+        /// If the values exceed this many bytes, the replica may leave them out. None asks for a full read.
         full_max: Option<u32>,
     },
     /// The answer to a `Fetch`.
@@ -93,17 +93,17 @@ pub enum Message {
         digest: bool,
         /// The replica's write generation when it read the record.
         generation: u64,
-        /// For a strong key: true if this replica has accepted the state, in a round that is still
-        /// valid, or if it is certain that the replica has none.
+        /// For a strong key: true if this replica has accepted the state in a Paxos round that is still
+        /// valid, or if the replica certainly has no record of the key.
         accepted: bool,
     },
     /// Asks for one page of a bucket's keys whose tokens lie in `first..=last`.
     Scan(ScanRequest),
-    /// One page of keys.
+    /// The answer to a `Scan`: one page of keys.
     Scanned {
         /// From [`Message::Scan`].
         id: RpcId,
-        /// In the order of their keys.
+        /// The page's keys in order, each with a digest of its record.
         items: Vec<ScannedKey>,
         /// Where this page ends. None at the end of the range.
         end: Option<RecordKey>,
@@ -150,7 +150,7 @@ pub enum Message {
         /// The request or answer.
         body: GcMessage,
     },
-    /// Agrees on the states of strong keys.
+    /// A Paxos request or answer about a key of a strongly consistent bucket.
     Strong {
         /// Carried back in the answer.
         id: RpcId,
@@ -167,7 +167,7 @@ pub enum Message {
     /// Lists the pending members that the sender knows: nodes that have joined but are not in the
     /// ring.
     Members {
-        /// In the format of `cluster::pending::records_to_bytes`.
+        /// The pending members, encoded by `cluster::pending::records_to_bytes`.
         members: Bytes,
     },
     /// Announces the sender's process and data directory. It is the first message of a process, and
@@ -180,7 +180,7 @@ pub enum Message {
         /// The incarnations of other nodes that the sender knows.
         heard: Vec<KnownIncarnation>,
     },
-    /// Answers an announcement, once the receiver has stored it durably.
+    /// The answer to an `Announce`, sent once the answering node has stored the announcement durably.
     Announced(AnnounceAnswer),
     /// Asks for an answer, to find out whether the sender reaches the receiver.
     Heartbeat {
@@ -212,8 +212,8 @@ pub struct ForwardRequest {
     /// True if the receiver should coordinate as a fallback for a replica that is down or
     /// silent.
     pub is_fallback: bool,
-    /// The sender's write generation. If the receiver's is later, the write may already have
-    /// been applied, deleted and garbage-collected.
+    /// The sender's write generation. If the receiver's is higher, the write may already have been
+    /// applied, deleted and garbage-collected.
     pub generation: u64,
 }
 
@@ -238,16 +238,16 @@ pub struct ScanRequest {
     pub limit: u32,
 }
 
-/// A member's verdict on an announced process.
+/// A member's answer to an `Announce`: whether the announced process may use its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnnounceAnswer {
     /// The announced data directory.
     pub uuid: NodeUuid,
     /// Number of the announced incarnation.
     pub number: u64,
-    /// Random mark of that incarnation.
+    /// The random value that tells the announced incarnation from others with the same number.
     pub mark: u64,
-    /// Whether the process may continue under the directory's name.
+    /// Whether the process may continue under the data directory's UUID.
     pub opinion: Opinion,
     /// Epoch of the node that answers.
     pub epoch: RingEpoch,

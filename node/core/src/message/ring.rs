@@ -15,25 +15,25 @@ use crate::{
 /// A node's progress with the current ring change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// The epoch that it has adopted durably.
+    /// The ring epoch that the node has adopted durably.
     pub epoch: u64,
-    /// The UUID of its data directory.
+    /// The UUID of the node's data directory.
     pub uuid: u128,
-    /// Hash of the staged changes it knows.
+    /// Hash of the staged ring changes that the node knows.
     pub staged: u64,
     /// Transfers completed.
     pub done: u32,
     /// Transfers to make in total.
     pub total: u32,
-    /// Bytes received.
+    /// Bytes that the node has received in transfers.
     pub bytes: u64,
-    /// Bytes that its store uses on disk.
+    /// Bytes that the node's store uses on disk.
     pub disk_bytes: u64,
-    /// Free bytes on that disk; zero if unknown.
+    /// Free bytes on the store's disk; zero if unknown.
     pub disk_free: u64,
-    /// True if it holds no records that it does not own.
+    /// True if the node holds only records that it owns.
     pub clean: bool,
-    /// True while it is draining.
+    /// True while the node is draining.
     pub draining: bool,
 }
 
@@ -42,7 +42,7 @@ pub struct Progress {
 pub struct Item {
     /// The record's key.
     pub key: RecordKey,
-    /// In the format of `storage::format`.
+    /// The record, in the format of `storage::format`.
     pub record: Bytes,
     /// The sender's write generation when it began to read the record.
     pub generation: u64,
@@ -68,11 +68,11 @@ pub enum RingMessage {
         /// The cluster configuration.
         value: Bytes,
     },
-    /// A voter's answer to either phase, sent once it is durable.
+    /// A voter's answer to `Prepare` or `Propose`, sent once the vote is durable.
     Voted {
         /// The epoch.
         epoch: RingEpoch,
-        /// The ballot that it answers.
+        /// The ballot of the `Prepare` or `Propose` that this vote answers.
         ballot: Ballot,
         /// The vote.
         vote: Vote,
@@ -91,9 +91,9 @@ pub enum RingMessage {
     },
     /// The answer to `Confirm`.
     Confirmed,
-    /// Reports the sender's progress.
+    /// Reports the sender's progress with the current ring change.
     Beat(Progress),
-    /// Asks the receiver to merge these staged changes and to confirm.
+    /// Asks the receiver to merge these staged ring changes into its own, and to answer with `StagedIs`.
     Staged(Bytes),
     /// Confirms that staged changes are merged and durable, with the hash of the result.
     StagedIs(u64),
@@ -105,14 +105,14 @@ pub enum RingMessage {
         after: Bytes,
         /// Where this page ends; empty if it is the last one.
         next: Bytes,
-        /// In the order of store keys.
+        /// The page's records, in the order of store keys.
         items: Vec<Item>,
-        /// The reason, if there is no page.
+        /// Why the sender returns no page; `None` on success.
         error: Option<String>,
         /// The share of time that the sender grants to background work, in thousandths. The
         /// receiver paces its transfers accordingly.
         share: u32,
-        /// The sender's write generations in the range, by slot, unless they are zero.
+        /// The sender's nonzero write generations for the token range, as (slot, write generation).
         generations: Vec<(u8, u64)>,
     },
 }

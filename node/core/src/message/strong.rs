@@ -14,49 +14,49 @@ use crate::{
 /// Requests and answers about strong keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StrongMessage {
-    /// Asks an owner to promise that it will ignore lower rounds.
+    /// Paxos phase 1: asks an owner to promise that it will ignore lower rounds for the key.
     Prepare {
         /// The sender's epoch.
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
-        /// The round.
+        /// The Paxos round to promise.
         round: Round,
     },
-    /// The promise, which is on disk.
+    /// The answer to `Prepare`: the owner has promised the Paxos round, and stored the promise on disk.
     Promised {
         /// The state that the owner held when it promised.
         record: Bytes,
         /// The owner's write generation.
         generation: u64,
     },
-    /// Asks an owner to accept a state.
+    /// Paxos phase 2: asks an owner to accept a proposed state of the key.
     Accept {
         /// The sender's epoch.
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
-        /// The state.
+        /// The proposed state, as a record in the format of `storage::format`.
         record: Bytes,
         /// The sender's write generation when it made or read the state.
         generation: u64,
     },
-    /// The state, or a later one of the same round, is accepted and on disk.
+    /// The answer to `Accept`: the owner has durably accepted the state, or a later one of the same round.
     Accepted {
-        /// The round.
+        /// The Paxos round of the accepted proposal.
         round: Round,
         /// Number of the proposal in the round.
         n: u64,
     },
-    /// The owner has promised a higher round.
+    /// Refuses a `Prepare` or `Accept`, because the owner has promised a higher Paxos round.
     Refused {
-        /// That round.
+        /// The higher Paxos round that the owner has promised.
         promised: Round,
     },
 }
 
 impl StrongMessage {
-    /// Confirms a ballot.
+    /// Builds the `Accepted` answer for a ballot.
     pub(crate) const fn accepted(Ballot { round, n }: Ballot) -> Self {
         Self::Accepted { round, n }
     }

@@ -13,9 +13,9 @@ use crate::{
     versions::Clock,
 };
 
-/// Maximum number of prefixes in one request.
+/// Maximum number of Merkle subtrees in one `Ask` request.
 pub const ASK_MAX: usize = 64;
-/// Maximum number of leaves in one request.
+/// Maximum number of Merkle leaves in one request.
 pub const ASK_LEAVES_MAX: usize = 32;
 /// Maximum number of keys in one request or batch of records.
 pub const PARCEL_KEYS_MAX: usize = 64;
@@ -25,7 +25,7 @@ pub const PARCEL_BYTES_MAX: usize = 512 << 10;
 /// A subtree of the Merkle tree, with its hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Branch {
-    /// The prefix.
+    /// The token prefix that identifies the subtree.
     pub prefix: Prefix,
     /// The subtree's hash at the node that asks.
     pub sum: u64,
@@ -34,9 +34,9 @@ pub struct Branch {
 /// A subtree whose hashes differ, with the hashes of its children at the node that answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Differing {
-    /// The prefix.
+    /// The token prefix that identifies the subtree.
     pub prefix: Prefix,
-    /// In the order of [`Prefix::children`].
+    /// The children's hashes, in the order of [`Prefix::children`].
     pub sums: Vec<u64>,
 }
 
@@ -45,7 +45,7 @@ pub struct Differing {
 pub enum TreeReadiness {
     /// The trees can be compared.
     Ready,
-    /// The tree is still being built.
+    /// The answering node is still building its Merkle tree.
     Building,
     /// The nodes have different epochs.
     OtherRing,
@@ -65,35 +65,35 @@ pub enum Holds {
     Unreadable,
 }
 
-/// A key in a leaf.
+/// A key in a Merkle leaf, with a summary of its record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeafKey {
     /// The key.
     pub place: RecordKey,
-    /// The node's record of it.
+    /// A summary of the node's record of the key.
     pub holds: Holds,
 }
 
-/// The state of comparisons with a peer, for one placement.
+/// The state of anti-entropy with one peer, for the buckets of one placement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PairReport {
     /// The peer.
     pub peer: NodeId,
     /// The placement of the compared keys.
     pub placement: Placement,
-    /// This node's sum over all keys that both nodes own.
+    /// This node's Merkle root hash over all keys that both nodes own.
     pub root: u64,
     /// True if this node starts the comparisons with this peer.
     pub leads: bool,
-    /// The last request for a comparison that was fulfilled. Only meaningful if this node leads.
+    /// The number of the last fulfilled operator's request for a comparison. Only valid if `leads`.
     pub generation: u64,
-    /// Time since both were last known to agree, in milliseconds.
+    /// Time since the two nodes' records were last known to agree, in milliseconds.
     pub agreed_ms_ago: Option<u64>,
     /// Keys found to differ and not repaired yet.
     pub behind_keys: u64,
     /// Records transferred since the node started.
     pub moved_keys: u64,
-    /// Bytes sent and received for them.
+    /// Bytes sent and received for the transferred records.
     pub moved_bytes: u64,
     /// Why the last comparison failed; empty if it succeeded.
     pub trouble: String,
@@ -108,7 +108,7 @@ pub enum TreeMessage {
         epoch: RingEpoch,
         /// The placement of the compared keys.
         placement: Placement,
-        /// The prefixes to compare.
+        /// The subtrees to compare, each with the sender's hash.
         branches: Vec<Branch>,
         /// Leaves whose hashes differed although their keys agreed. The receiver recomputes these
         /// hashes from its store.
@@ -118,7 +118,7 @@ pub enum TreeMessage {
     Sums {
         /// Whether the receiver could compare.
         readiness: TreeReadiness,
-        /// In the order of the request.
+        /// The subtrees whose hashes differ, in the order of the request.
         differing: Vec<Differing>,
     },
     /// Asks for the keys of these leaves.
@@ -132,7 +132,7 @@ pub enum TreeMessage {
         /// Continue after this key.
         after: Option<RecordKey>,
     },
-    /// The answer to `AskLeaves`, in order.
+    /// The answer to `AskLeaves`: the keys in the requested Merkle leaves, in order.
     Leaves {
         /// The keys and their records' summaries.
         entries: Vec<LeafKey>,
@@ -141,9 +141,9 @@ pub enum TreeMessage {
         /// True if keys are missing, because a part of the store cannot be listed.
         blind: bool,
     },
-    /// Asks for these records.
+    /// Asks a peer for its records of these keys.
     Pull {
-        /// Their keys.
+        /// The keys of the wanted records.
         places: Vec<RecordKey>,
     },
     /// The answer to `Pull`. It may contain fewer records than requested.
@@ -151,19 +151,19 @@ pub enum TreeMessage {
         /// Key, record, and the sender's write generation when it read the record.
         records: Vec<(RecordKey, ReplicaState, u64)>,
     },
-    /// Sends records to be merged and stored.
+    /// Sends records for the receiver to merge and store.
     Push {
         /// Key, record, and the sender's write generation when it read the record.
         records: Vec<(RecordKey, Bytes, u64)>,
     },
-    /// Confirms that the records are merged and stored.
+    /// The answer to `Push`, sent once the receiver has merged and stored the records.
     Pushed {
-        /// Number of records that failed.
+        /// Number of pushed records that could not be merged and stored.
         failed: u32,
     },
     /// Asks a node for the state of its comparisons with all peers.
     AskRoots {
-        /// True to start a comparison with each of them now.
+        /// True to start a comparison with each peer now.
         compare: bool,
     },
     /// The answer to `AskRoots`.
@@ -172,7 +172,7 @@ pub enum TreeMessage {
         ready: bool,
         /// Number of hints kept for other nodes.
         hints: u64,
-        /// The latest request for a comparison.
+        /// The number of the latest operator's request for a comparison.
         generation: u64,
         /// One report for each peer and replication factor.
         pairs: Vec<PairReport>,

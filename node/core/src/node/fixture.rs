@@ -1,7 +1,7 @@
 //! One node for unit tests: the test plays its peers, its disk and its clock.
 //!
 //! The peers are up, register the node, and answer nothing else by themselves. The disk completes
-//! each write, unless the test holds it. [`shared`] is for a part that is tested without the node.
+//! each write, unless the test holds it back. [`shared`] serves to test one component without the node.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -55,7 +55,7 @@ use crate::{
     },
 };
 
-/// The node's data directory when it starts.
+/// The UUID of the tested node's data directory at its first start.
 pub(crate) const OWN: NodeUuid = NodeUuid::new(1);
 const START_MS: u64 = 1_750_000_000_000;
 const START: Moment = Moment {
@@ -63,7 +63,7 @@ const START: Moment = Moment {
     wall_ms: START_MS,
 };
 
-/// The node `n1` of a ring of several.
+/// The node under test, `n1`, with simulated peers, disk and clock.
 pub(crate) struct Fixture {
     pub(crate) node: Node,
     pub(crate) now: Moment,
@@ -73,11 +73,11 @@ pub(crate) struct Fixture {
     held: Option<VecDeque<Completion>>,
     /// True while the disk has no room for a write.
     pub(crate) is_disk_full: bool,
-    /// True if a disk that is held keeps reads back as well.
+    /// True if `hold_disk` withholds the completions of reads as well.
     pub(crate) holds_reads: bool,
     /// Peers that are down, and answer nothing.
     down: BTreeSet<NodeId>,
-    /// How often the peers have come back.
+    /// How often the test has restarted the stopped peers.
     returns: u64,
     pub(crate) events: Vec<Event>,
     /// Messages of the node that the test has not taken yet.
@@ -99,7 +99,7 @@ pub(crate) fn member(number: usize) -> Member {
     Member::new(&format!("n{number}"), &address, "a", 1).expect("it is well formed")
 }
 
-/// What the node `n1` of a ring of several needs to start for the first time.
+/// Returns the options for the first start of node `n1`, in a ring of `members` nodes.
 fn options(members: usize) -> Options {
     let partitions = Partitions::new(64).expect("a power of two");
     let members = (1..=members).map(member).collect();
@@ -128,7 +128,7 @@ fn options(members: usize) -> Options {
     }
 }
 
-/// What the parts of the node `n1` share, for a part that is tested without the others.
+/// Builds the shared state of node `n1`, to test one component without the others.
 pub(crate) fn shared(members: usize) -> Shared {
     Shared::new(&options(members), START).expect("there is no stored catalogue")
 }
@@ -140,12 +140,12 @@ pub(crate) fn address(cluster: &Cluster, key: &str) -> RecordKey {
     cluster.record_key(&bucket, &key)
 }
 
-/// The bytes of a key's record with these versions.
+/// Encodes a record that holds these versions of the key.
 pub(crate) fn record(key: &RecordKey, container: Container) -> Bytes {
     format::encode(key, &Record::of(container))
 }
 
-/// Takes the messages that a part has sent. Its other effects are dropped.
+/// Drains the outbox and returns the messages in it. Drops all other outputs.
 pub(crate) fn sent(out: &mut Outbox) -> Vec<(NodeId, Message)> {
     let outputs = std::iter::from_fn(|| out.poll_output());
     let messages = outputs.filter_map(|output| match output {
@@ -170,7 +170,7 @@ pub(crate) fn moving(config: &ClusterConfig, members: &[usize]) -> ClusterConfig
 }
 
 impl Fixture {
-    /// A node that its peers have registered.
+    /// Starts node `n1` in a ring of `members` nodes, and lets its peers register it.
     pub(crate) fn new(members: usize) -> Self {
         Self::with(members, Some(Opinion::Welcome))
     }
@@ -206,7 +206,7 @@ impl Fixture {
         fixture
     }
 
-    /// The members agree on their data directories, as they do soon after a cluster was founded.
+    /// Makes the node adopt a configuration that lists each member's data directory, as a new cluster does.
     pub(crate) fn name_directories(&mut self) {
         let voters = (1..=self.members).map(|number| Voter {
             node: node(number),
@@ -246,7 +246,7 @@ impl Fixture {
         self.settle();
     }
 
-    /// Lets time pass, and wakes the node whenever it wants.
+    /// Advances the clock by `ms` milliseconds, and runs the node's timeouts as they fall due.
     pub(crate) fn pass(&mut self, ms: u64) {
         let until = self.now.mono + Duration::from_millis(ms);
         while let Some(wake) = self.node.poll_timeout().filter(|wake| *wake <= until) {
@@ -265,12 +265,12 @@ impl Fixture {
         };
     }
 
-    /// From now on, the disk reports no write and no scan as complete.
+    /// Makes the simulated disk withhold the completions of writes and scans from now on.
     pub(crate) fn hold_disk(&mut self) {
         self.held = Some(VecDeque::new());
     }
 
-    /// Reports the oldest write or scan that was held as complete.
+    /// Delivers the oldest withheld disk completion to the node.
     pub(crate) fn release_one(&mut self) {
         let oldest = self.held.as_mut().and_then(VecDeque::pop_front);
         self.node
@@ -278,7 +278,7 @@ impl Fixture {
         self.settle();
     }
 
-    /// Reports what was held as complete, and the rest at once.
+    /// Delivers all withheld disk completions to the node, and stops withholding new ones.
     pub(crate) fn release_disk(&mut self) {
         for completion in self.held.take().into_iter().flatten() {
             self.node.handle_completion(self.now, completion);
@@ -286,12 +286,12 @@ impl Fixture {
         self.settle();
     }
 
-    /// Delivers a message of a peer.
+    /// Delivers a message to the node from the peer with this number.
     pub(crate) fn hear(&mut self, from: usize, message: Message) {
         self.answer(node(from), message);
     }
 
-    /// As [`hear`](Self::hear), for a peer that the node has asked.
+    /// Delivers a message to the node from the peer with this id; [`hear`](Self::hear) takes a number.
     pub(crate) fn answer(&mut self, from: NodeId, message: Message) {
         self.node.handle_message(self.now, from, message);
         self.settle();
@@ -339,7 +339,7 @@ impl Fixture {
         ClusterConfig::clone(self.node.view().config())
     }
 
-    /// The node hears that the members have agreed on this configuration.
+    /// Tells the node that the members have agreed on this configuration.
     pub(crate) fn adopt(&mut self, config: &ClusterConfig) {
         let message = RingMessage::ClusterConfig(config.to_bytes().into());
         let id = RpcId(0);
@@ -352,7 +352,7 @@ impl Fixture {
         self.node.shared.cluster.heartbeats.lose(peer);
         let witness = node(if peer == node(2) { 3 } else { 2 });
         let row = self.row(peer);
-        // A report about a member that was heard just now would only make it suspect.
+        // Raise the incarnation: otherwise gossip would only suspect a peer that it has just heard from.
         let down = Update {
             state: State::Down,
             incarnation: row.incarnation + 1,
@@ -366,7 +366,7 @@ impl Fixture {
         self.answer(witness, Message::Gossip(message));
     }
 
-    /// The peers that have stopped are up again.
+    /// Brings all stopped peers back up.
     pub(crate) fn start_all(&mut self) {
         self.returns += 1;
         for from in std::mem::take(&mut self.down) {
@@ -381,7 +381,7 @@ impl Fixture {
         }
     }
 
-    /// What a peer that is up says about itself.
+    /// Returns the gossip update in which a peer reports itself as up.
     fn row(&self, of: NodeId) -> Update {
         Update {
             node: of,
@@ -420,7 +420,7 @@ impl Fixture {
             }
             Message::Announce { who, .. } => {
                 let Some(opinion) = self.opinion else { return };
-                // A refused directory gets a new uuid. To the peers, that is another directory.
+                // A refused data directory gets a new UUID, so the peers see it as another data directory.
                 let opinion = match who.uuid {
                     OWN => opinion,
                     _ => Opinion::Another,
@@ -521,7 +521,7 @@ impl Fixture {
         self.node.handle_completion(self.now, completion);
     }
 
-    /// Changes the disk without the knowledge of the node.
+    /// Applies these writes directly to the simulated disk, bypassing the node.
     pub(crate) fn write(&mut self, writes: Vec<Write>) {
         for write in writes {
             match write {
@@ -549,7 +549,7 @@ impl Fixture {
         self.disk.get(&at).cloned()
     }
 
-    /// All that the disk has in a table.
+    /// Returns all keys and values in one table of the simulated disk.
     pub(crate) fn table(&self, table: Table) -> Vec<(Bytes, Bytes)> {
         let items = self.disk.iter().filter(|((at, _), _)| *at == table);
         let items = items.map(|((_, key), value)| (key.clone(), value.clone()));
@@ -586,7 +586,7 @@ impl Fixture {
         self.requests
     }
 
-    /// The client does not wait for its request any more.
+    /// Cancels a client's request, as if the client had stopped waiting.
     pub(crate) fn cancel(&mut self, request: u64) {
         let ids = BTreeSet::from([RequestId(request)]);
         self.node.handle_cancel(self.now, &ids);
@@ -667,7 +667,7 @@ impl Fixture {
         }
     }
 
-    /// Takes the messages to all peers that are of one kind.
+    /// Removes and returns the node's sent messages for which `kind` returns `Some`, with their receivers.
     pub(crate) fn take<T>(&mut self, kind: impl Fn(&Message) -> Option<T>) -> Vec<(NodeId, T)> {
         let mut found = Vec::new();
         self.sent.retain(|(to, message)| match kind(message) {
@@ -680,7 +680,7 @@ impl Fixture {
         found
     }
 
-    /// Takes the copies of records that the node has sent: to whom, and under which id.
+    /// Takes the `Replicate` messages that the node has sent, and returns the receiver and id of each.
     pub(crate) fn copies(&mut self) -> Vec<(NodeId, RpcId)> {
         self.take(|message| match message {
             Message::Replicate { id, .. } => Some(*id),
@@ -694,7 +694,7 @@ impl Fixture {
         self.answer(from, Message::Replicated { id, verdict });
     }
 
-    /// The record of a key that another replica has written once.
+    /// Builds the encoded record of a key as it would be after one write on another replica.
     pub(crate) fn record(&self, key: &str, value: &str) -> Bytes {
         let container = put(None, &mut minter(9), 9, &[], Some(value));
         record(&self.place(key), container)
@@ -710,7 +710,7 @@ impl Fixture {
         self.node.shared.cluster.trusts_copies(lifecycle)
     }
 
-    /// A key of which the node is a replica, or is not.
+    /// Returns a key of which the node is a replica if `owned`, and otherwise a key of which it is not.
     pub(crate) fn key(&self, owned: bool) -> String {
         self.key_with(|_, owners| owners.contains(&node(1)) == owned)
     }

@@ -47,7 +47,7 @@ pub use crate::{
     storage::ring::{META_CONFIG_KEY, StoredRing},
 };
 
-/// How often expired read repairs are dropped, and the lease of timestamps is checked.
+/// How often the node drops expired read repairs, and checks its stored bound on last-write-wins timestamps.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A node of the cluster.
@@ -129,7 +129,7 @@ impl Node {
         self.pump();
     }
 
-    /// Cancels requests. Each of them is still answered exactly once, now or later.
+    /// Cancels client requests. Each of them still gets exactly one reply, now or later.
     pub fn handle_cancel(&mut self, now: Moment, ids: &BTreeSet<RequestId>) {
         self.shared.cluster.now = now;
         self.parts.operations.cancel(&mut self.shared.cx(), ids);
@@ -145,7 +145,7 @@ impl Node {
         self.shared.cluster.addresses.reached(from);
         let Shared { cluster, out, .. } = &mut self.shared;
         cluster.heartbeats.hear(out, now.mono, from, &message);
-        // A node that receives nothing still sends heartbeats, and gossip has to call it down.
+        // Heartbeats do not prove health: a node that receives nothing still sends them, yet is down.
         if !matches!(message, Message::Gossip(_) | Message::Heartbeat { .. }) {
             cluster.gossip.note_alive(now.mono, from);
         }
@@ -292,7 +292,7 @@ impl Node {
         all.chain(self.parts.operations.wakes()).min()
     }
 
-    /// Takes the next output, in order.
+    /// Removes and returns the oldest queued output.
     pub fn poll_output(&mut self) -> Option<Output> {
         let output = self.shared.out.poll_output()?;
         // After a failure of the store, only events leave the node.
@@ -365,7 +365,7 @@ impl Node {
                 break;
             }
         }
-        // Only now is it known whether the replica has finished all its jobs.
+        // Only with all queues empty can the quarantine tell whether the replica has finished its jobs.
         self.parts
             .directory
             .continue_quarantine(&mut self.shared.cx());
@@ -388,16 +388,15 @@ impl Node {
         self.parts.note_gaps(&mut self.shared, gaps);
     }
 
-    /// Returns the number of the latest compaction request, once its scrub has ended and the store
-    /// may begin.
+    /// Returns the number of the latest compaction request, once the scrub that precedes the compaction
+    /// has ended and the store may begin to compact.
     #[must_use]
     pub fn compaction_due(&self) -> Option<u64> {
         let wished = self.parts.compaction_wished;
         self.parts.sync.has_scrubbed(wished).then_some(wished)
     }
 
-    /// Passes in this node's own address, and the nodes outside the ring that it knows at its
-    /// start.
+    /// Tells the node, at startup, its own address and the known nodes outside the ring.
     pub fn handle_known(&mut self, known: &KnownMembers) {
         let Shared { cluster, out, .. } = &mut self.shared;
         cluster.recall(out, known);
@@ -410,7 +409,7 @@ impl Node {
         self.pump();
     }
 
-    /// Handles the list of nodes that another member has answered with.
+    /// Merges a list of known nodes, received from another member, into this node's own list.
     pub fn handle_members(&mut self, now: Moment, members: &[u8]) {
         let Shared { cluster, out, .. } = &mut self.shared;
         cluster.now = now;
@@ -418,7 +417,7 @@ impl Node {
         self.pump();
     }
 
-    /// Admits a node of this cluster, and returns what it needs to start.
+    /// Admits a joining node to the cluster, and returns what that node needs to start.
     ///
     /// # Errors
     ///

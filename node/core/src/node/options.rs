@@ -14,8 +14,8 @@ use crate::{
 pub struct Options {
     /// This node's own id.
     pub me: NodeId,
-    /// The founding ring. If a cluster configuration is stored, only its number of replicas for the
-    /// first bucket is used.
+    /// The ring with which the cluster was founded. Once a cluster configuration is stored, the node
+    /// uses this ring only for the first bucket's number of replicas.
     pub ring: Arc<Ring>,
     /// The stored state of the ring.
     pub stored_ring: StoredRing,
@@ -23,7 +23,7 @@ pub struct Options {
     pub cluster: u128,
     /// Name of the cluster, for people.
     pub cluster_name: String,
-    /// Authenticates contexts; the same on every node.
+    /// The secret that authenticates clients' causal contexts; the same on every node.
     pub context_key: ContextKey,
     /// The identity from `identity::start`. It must be durable already.
     pub identity: Identity,
@@ -31,7 +31,7 @@ pub struct Options {
     pub durable_writes: bool,
     /// Maximum sizes and timeouts.
     pub limits: Limits,
-    /// How members are probed.
+    /// The settings of SWIM gossip, which probes the members.
     pub gossip: GossipConfig,
     /// Seed of all random numbers. Must differ in every process: the ids of messages start from it.
     pub seed: u64,

@@ -46,7 +46,7 @@ use crate::{
     sync::{anti_entropy::AntiEntropy, inspect::Inspections, pull::PullOp},
 };
 
-/// The state machines of a node. Each changes only itself.
+/// The components (parts) of a node: state machines that never change each other's state.
 #[derive(Debug)]
 pub(crate) struct Parts {
     pub(crate) operations: Operations,
@@ -61,14 +61,14 @@ pub(crate) struct Parts {
     pub(crate) damage_totals: DamageTotals,
     /// The number of the scrub request that the latest compaction waits for; zero if there is none.
     pub(crate) compaction_wished: u64,
-    /// When expired read repairs are dropped next, and the lease of timestamps is checked.
+    /// When the node next drops expired read repairs, and checks its bound on last-write-wins timestamps.
     pub(crate) next_upkeep: Instant,
     /// True once the store has failed.
     pub(crate) failed: bool,
 }
 
 impl Parts {
-    /// Starts a client's request in the part that serves it.
+    /// Routes a client's request to the component that serves it.
     pub(crate) fn begin(
         &mut self,
         shared: &mut Shared,
@@ -115,8 +115,8 @@ impl Parts {
         Ok(())
     }
 
-    /// Routes a message to its part. Drops it if it would read the store during a quarantine, and
-    /// refuses or postpones it if it belongs to another epoch.
+    /// Routes a peer's message to the component that handles it. Drops the message if it would read the
+    /// store during a quarantine, and refuses or postpones it if it belongs to another ring epoch.
     pub(crate) fn receive(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
         let reads = !shared.replica.is_quarantining() || !reads_the_store(&message);
         if reads && self.rebalance.admits(&mut shared.cx(), from, &message) {
@@ -149,7 +149,8 @@ impl Parts {
                 ..
             } => serve::store(cx, from, id, &key, record, generation),
             Message::Replicated { id, verdict } => {
-                // Read repairs are not operations, so they are asked first.
+                // Read repairs are not operations, so offer the answer to them before looking for an
+                // operation.
                 if !shared.repairs.answered(&mut shared.out, from, id, &verdict) {
                     operations.answer(id, |op| op.on_replicated(&mut shared.cx(), from, verdict));
                 }
@@ -227,7 +228,7 @@ impl Parts {
         }
     }
 
-    /// Answers an operator's request about this node's store, or passes on the answer to one.
+    /// Answers a maintenance request about this node, or routes a maintenance answer to its operation.
     fn maintain(&mut self, shared: &mut Shared, from: NodeId, id: RpcId, body: MaintenanceMessage) {
         let cx = &mut shared.cx();
         let answer = match body {
@@ -294,7 +295,8 @@ impl Parts {
         for gap in gaps {
             if !shared.cluster.gaps.contains(&gap) {
                 shared.cluster.gaps.push(gap);
-                // A lost record that is still cached would look stored, and not be fetched.
+                // Clear the cache: a lost record that is still cached would look stored, and never be
+                // refetched.
                 shared.replica.forget_cached();
                 self.sync.lost(gap);
                 self.damage_totals.found += 1;
@@ -345,7 +347,7 @@ impl Parts {
         }
     }
 
-    /// Passes a page of the store to the part that has asked for it.
+    /// Passes a scanned page of the store to the component that requested the scan.
     pub(crate) fn scanned(
         &mut self,
         shared: &mut Shared,
@@ -390,8 +392,8 @@ impl Parts {
         let before = shared.cluster.adopt(config);
         shared.cx().expect_clocks();
         shared.cx().lease_stamps();
-        // Fence the peers' writes in progress before any new write is submitted, and plan the
-        // transfers of the new epoch.
+        // Mark the peers' writes in progress as begun under the old ring, before any new write is
+        // submitted. Also plan the transfers of the new epoch.
         self.rebalance.adopted(&mut shared.cx(), &before);
         // If a member was suspended, the write generations rise. That precedes all replanning, so
         // that operations resend records under the new generations.
@@ -401,8 +403,8 @@ impl Parts {
         // The configuration may name another data directory for this node. Update the lifecycle
         // before any operation counts this node's copies.
         directory.rebuild_anew(&mut shared.cx(), &before);
-        // This follows `adopted`, whose plan assumes an intact directory. A directory that must be
-        // rebuilt may lack pulled records, and hold records of other owners.
+        // This must follow `adopted`, whose plan assumes an intact data directory. A data directory
+        // that must be rebuilt may lack pulled records, and hold records of other owners.
         if shared.cx().must_rebuild() {
             self.rebalance.begin_anew();
         }
@@ -414,7 +416,7 @@ impl Parts {
         self.rebalance.decided(&mut shared.cx(), config);
         self.rebalance
             .buckets_decided(&mut shared.cx(), operations, directory, config);
-        // Replan before the refused requests are repeated, so that those go to the new owners.
+        // Replan before repeating the refused requests, so that the repeats go to the new owners.
         self.gc.replan(&mut shared.cx());
         operations.replan(&mut shared.cx());
         for (from, id) in self.rebalance.take_refused() {
@@ -504,7 +506,7 @@ impl Parts {
         }
     }
 
-    /// Passes the result of a job of the replica to its caller.
+    /// Passes the result of a local replica job to the component that submitted the job.
     pub(crate) fn deliver(
         &mut self,
         shared: &mut Shared,

@@ -92,7 +92,7 @@ impl<'a> View<'a> {
         self.directory.is_accepted() && named.is_none_or(|named| named == uuid)
     }
 
-    /// Client requests without an answer, including those that other nodes forwarded.
+    /// The number of unanswered client requests, including those that other nodes forwarded.
     #[must_use]
     pub fn in_flight(self) -> usize {
         self.shared.load.requests + self.operations.forwarded()
@@ -139,7 +139,7 @@ impl<'a> View<'a> {
         self.rebalance.received_bytes
     }
 
-    /// Returns the placement whose owners include those of every bucket.
+    /// Returns the widest placement in use: a key's owners under it include its owners in every bucket.
     #[must_use]
     pub fn widest_placement(self) -> Placement {
         self.shared.cluster.widest_placement()
@@ -220,7 +220,7 @@ impl<'a> View<'a> {
         )
     }
 
-    /// True if this node's tree covers everything it stores.
+    /// True if this node's Merkle tree covers all its stored records.
     #[must_use]
     pub fn is_tree_ready(self) -> bool {
         self.sync.is_ready()
@@ -248,14 +248,14 @@ impl<'a> View<'a> {
         AntiEntropy::audit_stored(cluster, objects, trees)
     }
 
-    /// Number of hints kept for others, and the bytes they count as. None while that is unknown.
+    /// The number of hints kept for other nodes, and their accounted bytes. None while these are unknown.
     #[must_use]
     pub fn hints_held(self) -> Option<(usize, usize)> {
         let index = self.shared.replica.hints();
         index.is_complete().then(|| (index.count(), index.load().0))
     }
 
-    /// The hints kept for each node, and the maximum of bytes that all hints may count as.
+    /// The hint totals for each owner, and the limit on the bytes of all hints.
     #[must_use]
     pub fn hints_by_owner(self) -> (Vec<(NodeId, HintTotals)>, usize) {
         let most = self.shared.replica.hints().load().1;
@@ -272,15 +272,15 @@ impl<'a> View<'a> {
         self.shared.replica.holds_hint_of(place)
     }
 
-    /// Whether this node stores, or is about to store, any hint in a partition of the ring that
-    /// reads ask. Also true while that is unknown.
+    /// Whether this node stores, or is about to store, any hint in this partition of the ring that
+    /// serves reads. Also true while that is unknown.
     #[must_use]
     pub fn holds_hint_in(self, partition: Partition) -> bool {
         let tokens = self.shared.cluster.ring.partitions().tokens(partition);
         self.shared.replica.holds_hint_in(&tokens)
     }
 
-    /// Quarantined records and their bytes, as of the last count.
+    /// The number and total bytes of the quarantined records, as of the last count.
     #[must_use]
     pub fn quarantine(self) -> (u64, u64) {
         self.directory.quarantined()
@@ -333,7 +333,7 @@ impl<'a> View<'a> {
                 keys,
                 self.shared.cluster.limits.replica_keys_max,
             ),
-            // A write that begins just below the limit may exceed it.
+            // The maximum has slack, because a write admitted just below the limit may exceed the limit.
             (
                 "store_queue_bytes",
                 store_bytes,
@@ -352,7 +352,7 @@ impl<'a> View<'a> {
             ),
             ("inspections", self.inspections.len(), INSPECTIONS_MAX),
             ("ring_stash", stash.0, stash.1),
-            // A write that begins just below the limit may exceed it.
+            // The maximum has slack, because a hint admitted just below the limit may exceed the limit.
             (
                 "hint_bytes",
                 hints.0,

@@ -1,7 +1,7 @@
 //! Decides when a change of the buckets is proposed.
 //!
-//! Changes are proposed one at a time, in a stable ring, on top of everything agreed on before. If
-//! another configuration is chosen instead, the change is proposed again.
+//! A node proposes bucket changes one at a time, in a stable ring, on top of the latest agreed cluster
+//! configuration. If Paxos chooses another configuration instead, the node proposes the change again.
 //!
 //! Not decided here: when a change is complete (`define`), and how a node that was away learns of
 //! it (`progress`, like any other configuration).
@@ -88,7 +88,7 @@ impl RingChange {
         Ok((config, info))
     }
 
-    /// Notifies operations whose change of buckets may be decided by this configuration.
+    /// Tells the pending bucket changes that `config` was adopted, then proposes the next waiting change.
     pub(crate) fn buckets_decided(
         &mut self,
         cx: &mut Cx<'_>,
@@ -100,7 +100,7 @@ impl RingChange {
             if let Some(op) = operations.get::<CatalogueOp>(key)
                 && op.decided(cx, config)
             {
-                // A configuration is adopted once it is on disk, and its buckets with it.
+                // This node stores a configuration before adopting it, so it has the new buckets on disk.
                 let flow = op.stored_here(cx);
                 operations.settle(key, flow);
             }

@@ -1,15 +1,15 @@
 //! What one node keeps about changes of the cluster configuration: votes, staged changes,
 //! transfers, and the reports of the other members.
 //!
-//! The files beside this one act on it:
+//! The sibling modules act on this state:
 //!
 //! - `staging` answers operators: stage, plan, commit, abort.
 //! - `buckets` proposes changes of the buckets.
-//! - `voting` gets a configuration chosen.
-//! - `configuration` stores and adopts it.
-//! - `progress` proposes the next step.
+//! - `voting` runs Paxos to choose the next cluster configuration.
+//! - `configuration` stores and adopts the chosen configuration.
+//! - `progress` proposes the next step of a ring change.
 //! - `pulling` transfers records to their new owners, and `cleanup` removes the old copies.
-//! - `rebuilding` refills a node that has lost its directory, and `refill` one that has lost a block.
+//! - `rebuilding` restores a node that lost its data directory; `refill` one that lost a disk block.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -28,13 +28,13 @@ use crate::{
     storage::ring::StoredRing,
 };
 
-/// Messages kept until the ring they were planned under is known here.
+/// Maximum number of messages that wait until this node has their sender's newer configuration.
 pub(super) const STASH_MAX: usize = 4_096;
 
 /// Everything that a node keeps about changes of the configuration.
 #[derive(Debug)]
 pub(crate) struct RingChange {
-    /// None if the stored state is damaged: then this node does not vote on the next epoch.
+    /// `None` if the stored Paxos state is damaged: then this node does not vote on the next epoch.
     pub(super) acceptor: Option<Acceptor>,
     pub(super) accepted_since: Option<Instant>,
     pub(super) proposing: Option<Proposing>,
@@ -43,16 +43,17 @@ pub(crate) struct RingChange {
     pub(super) round: u64,
     pub(super) staged: Staged,
     pub(super) reports: BTreeMap<NodeId, Progress>,
-    /// Nodes outside the ring that have reported that they are empty.
+    /// Nodes outside the ring that have reported that they hold no records or hints.
     pub(super) empty_outside: BTreeSet<NodeId>,
     pub(super) stash: VecDeque<(NodeId, Message)>,
-    /// Writes of peers that were in progress when a configuration was adopted: they may not be
-    /// acknowledged. The number counts copies of the message, because each copy is answered.
+    /// Peers' writes that were in progress here when this node adopted a configuration. It must not
+    /// acknowledge them if their key moves. The value counts duplicates of the message, since each is
+    /// answered.
     pub(super) fenced: BTreeMap<(NodeId, RpcId), u32>,
-    /// Messages of this node that were refused under a newer configuration than ours.
+    /// This node's messages that peers refused because they have a newer cluster configuration.
     pub(super) refused: Vec<(NodeId, RpcId)>,
     pub(super) rebalance: Rebalance,
-    /// The bytes that transfers have received since the start. `rebalance` counts one step only.
+    /// Bytes that range transfers have received since this process started, over all ring changes.
     pub(crate) received_bytes: u64,
     pub(super) refill: Refill,
     pub(super) next_beat: Instant,
@@ -102,8 +103,8 @@ impl RingChange {
         }
     }
 
-    /// True if a peer's write was in progress when the configuration was adopted. To be called once
-    /// for each answer.
+    /// True if a peer's write was in progress when this node adopted the current configuration. Call
+    /// it once per answer to the write: it consumes an entry of `fenced`.
     pub(super) fn was_waiting(&mut self, node: NodeId, id: RpcId) -> bool {
         let Some(count) = self.fenced.get_mut(&(node, id)) else {
             return false;
@@ -120,12 +121,12 @@ impl RingChange {
         self.rebalance.is_clean()
     }
 
-    /// Forgets all completed transfers: pulled records may be lost.
+    /// Marks all range transfers as incomplete again, because the pulled records may have been lost.
     pub(crate) fn begin_anew(&mut self) {
         self.rebalance.begin_anew();
     }
 
-    /// Stops all transfers and the cleanup.
+    /// Stops all range transfers, and the cleanup of records that this node no longer owns.
     pub(crate) fn stop_transfers(&mut self) {
         self.rebalance.stop_transfers();
     }
@@ -140,7 +141,7 @@ impl RingChange {
         self.next_beat = now;
     }
 
-    /// Returns the number of messages that wait for a newer configuration, and its maximum.
+    /// Returns the number of messages that wait for a newer configuration, and the limit on that number.
     pub(crate) fn stashed(&self) -> (usize, usize) {
         (self.stash.len(), STASH_MAX)
     }

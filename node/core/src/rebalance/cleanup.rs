@@ -1,6 +1,6 @@
 //! Removes the records that this node does not own, once the ring is stable again.
 //!
-//! Each record is delivered to its owners, and deleted once every owner has it on disk.
+//! The node sends each such record to its owners, and deletes it once every owner has it on disk.
 //!
 //! Not decided here: how one record is delivered (`sync::push`).
 
@@ -26,7 +26,7 @@ use crate::{
     sync::{merkle::forest::successor, pull::scan_objects, push::PushOp},
 };
 
-/// Maximum number of records that are delivered at once.
+/// Maximum number of records that the cleanup sends to their owners at once.
 const PUSHES_MAX: usize = 64;
 
 impl RingChange {
@@ -71,8 +71,8 @@ impl RingChange {
         cleanup.next = Some(Bytes::from_static(&[0]));
         cleanup.found = 0;
         cleanup.again = now + REST;
-        // An operation from before the change may still store a record here. The next pass finds
-        // it.
+        // An operation from before the ring change may still store a record here. If so, scan the
+        // store once more.
         let overtook = std::mem::take(&mut cleanup.overtook);
         if found == 0 && !overtook {
             self.rebalance.clean = true;
@@ -84,7 +84,7 @@ impl RingChange {
         }
     }
 
-    /// Delivers the records of a page that this node does not own.
+    /// Handles a page of the cleanup scan: sends each record that this node does not own to its owners.
     pub(crate) fn cleaned(
         &mut self,
         cx: &mut Cx<'_>,
@@ -101,7 +101,7 @@ impl RingChange {
         cleanup.ticket = None;
         let generations = cleanup.generations.clone();
         let Ok(page) = page else {
-            // The store cannot read this range. Its records stay, and the node is not clean.
+            // The store cannot read this range, so the node cannot claim to be free of other owners' records.
             cleanup.found += 1;
             cleanup.again = now + REST;
             return;

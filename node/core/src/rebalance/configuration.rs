@@ -1,10 +1,10 @@
 //! Decides which cluster configuration is in force on this node: learns new ones, stores them, and
 //! adopts them.
 //!
-//! A configuration is adopted once it is on disk. Then all operations in progress are planned
-//! again. Where the change moves data, messages that were planned under an older epoch are refused,
-//! and earlier writes that are not acknowledged yet do not count. Messages that were planned under
-//! a newer epoch wait until this node has fetched that configuration.
+//! A node adopts a configuration once it is on disk, and then plans all operations in progress again.
+//! For keys that the change moves, the node refuses messages sent under an older epoch, and earlier
+//! writes that are not acknowledged yet do not count. Messages sent under a newer epoch wait until
+//! this node has fetched that configuration.
 //!
 //! Not decided here: how a configuration is chosen (`voting`), and when the next one may follow
 //! (`progress`).
@@ -64,7 +64,7 @@ impl RingChange {
             } => self.voted(cx, directory, from, epoch, ballot, vote),
             RingMessage::ClusterConfig(bytes) => Self::learn_bytes(cx, directory, &bytes),
             RingMessage::Stale(bytes) => self.stale(cx, operations, directory, from, id, &bytes),
-            // `admits` has postponed the request until that epoch was in force.
+            // `admits` postpones this request until this node has adopted the epoch to be confirmed.
             RingMessage::Confirm { .. } => cx.send_ring(from, id, RingMessage::Confirmed),
             RingMessage::Want => cx.send_config(from),
             RingMessage::Beat(progress) => self.beaten(cx, operations, directory, from, progress),
@@ -76,8 +76,8 @@ impl RingChange {
         }
     }
 
-    /// True if a message may be handled under the configuration in force. Otherwise, it is kept
-    /// until its configuration is known, or refused.
+    /// True if this node may handle a peer's message under its current configuration. Otherwise
+    /// postpones the message if its epoch is newer, and refuses it if it is older.
     pub(crate) fn admits(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) -> bool {
         let (id, epoch, token) = match message {
             Message::Replicate { id, epoch, key, .. }
@@ -161,7 +161,7 @@ impl RingChange {
         good
     }
 
-    /// Keeps a message until its configuration is known, and asks the sender for that.
+    /// Keeps a message until this node has the sender's newer configuration, and asks the sender for it.
     fn postpone(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) {
         if self.stash.len().is_multiple_of(64) {
             cx.send_ring(from, RpcId(0), RingMessage::Want);
@@ -205,7 +205,7 @@ impl RingChange {
         }
     }
 
-    /// Learns a configuration that was chosen, and adopts it once it is on disk.
+    /// Writes a configuration that Paxos has chosen to disk. The node adopts it once the write is durable.
     pub(crate) fn learn(cx: &mut Cx<'_>, directory: &mut Directory, config: Arc<ClusterConfig>) {
         let ours = &cx.cluster.config;
         let known = cx.out.adopting().unwrap_or(ours);
@@ -227,7 +227,7 @@ impl RingChange {
             cx.out.event(Event::RingFork { epoch });
             return;
         }
-        // One batch: a crash must not separate the configuration from what follows from it.
+        // One batch: a crash must not separate the configuration from the state changes that it causes.
         let mut writes = vec![
             cx.cluster.members_after(&config),
             Write::meta(META_CONFIG_KEY, config.to_bytes().into()),
@@ -248,7 +248,7 @@ impl RingChange {
             hash: config.hash(),
         });
         self.fenced.clear();
-        // These writes began under the old ring, and may not be acknowledged where data moves.
+        // These peers' writes began under the old ring: do not acknowledge those whose key moves.
         for waiting in cx.replica.peers_waiting() {
             *self.fenced.entry(waiting).or_default() += 1;
         }
@@ -271,8 +271,8 @@ impl RingChange {
         }
         if self.staged.base() < config.epoch {
             let staged = std::mem::replace(&mut self.staged, Staged::new(config.epoch));
-            // Staged changes stay valid if only directories or buckets have changed. Nodes that
-            // were given up during a change stay so after its end.
+            // Staged changes stay valid if only data directory uuids or buckets have changed.
+            // Removals that were staged during a ring change stay staged after its end.
             let stays = match before.phase {
                 Phase::Stable => before.ring == config.ring,
                 Phase::Moving | Phase::Switched => {

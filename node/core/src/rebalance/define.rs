@@ -3,9 +3,9 @@
 //! The buckets are part of the cluster configuration, so the members agree on them as on the ring.
 //! Of two concurrent changes, one is chosen first, and the other is checked against its result.
 //!
-//! The client is answered once a majority of the ring and every live node, also one outside the
-//! ring, have adopted the configuration. So the next command through any live node sees the change.
-//! A node that was down fetches the configuration before it reports that it is ready.
+//! The node answers the client once a majority of the ring and every live node, even outside the
+//! ring, have adopted the configuration. So the client's next request sees the change through any
+//! live node. A node that was down fetches the configuration before it reports that it is ready.
 //!
 //! Not decided here: which buckets result from a change (`cluster::buckets`), and when it is
 //! proposed (`buckets`).
@@ -29,15 +29,15 @@ use crate::{
 enum ChangeState {
     /// Not proposed yet, or another configuration was chosen instead.
     Waiting,
-    /// Proposed in this configuration.
+    /// This node has proposed `config`, which contains the bucket change.
     Proposed {
         config: Box<ClusterConfig>,
         info: BucketInfo,
     },
-    /// Chosen. `stored` lists the nodes that have confirmed it.
+    /// Paxos has chosen the change. `stored` lists the nodes that have confirmed adopting it.
     Spreading {
         info: BucketInfo,
-        /// The configuration that the nodes have to confirm.
+        /// The epoch of the configuration that the nodes have to confirm.
         epoch: RingEpoch,
         stored: BTreeSet<NodeId>,
         again: Instant,
@@ -81,7 +81,7 @@ impl CatalogueOp {
         }
     }
 
-    /// Notes that this configuration is proposed for the request.
+    /// Notes that this node has proposed `config` to carry out this bucket change.
     pub(crate) fn proposed(&mut self, config: ClusterConfig, info: BucketInfo) {
         let config = Box::new(config);
         self.state = ChangeState::Proposed { config, info };
@@ -121,7 +121,7 @@ impl CatalogueOp {
         false
     }
 
-    /// Asks the nodes that have not confirmed the chosen configuration.
+    /// Asks each node that has not yet done so to confirm that it has adopted the chosen configuration.
     fn send(&mut self, cx: &mut Cx<'_>) {
         let ChangeState::Spreading {
             epoch,
@@ -238,7 +238,7 @@ impl Operation for CatalogueOp {
         if let ChangeState::Spreading { again, stored, .. } = &self.state
             && *again <= cx.now.mono
         {
-            // Send the configuration again. It may have been lost, or the peer's request for it.
+            // Resend the configuration: it, or the peer's request for it, may have been lost.
             for node in unconfirmed(cx, stored) {
                 cx.send_config(node);
             }

@@ -29,7 +29,7 @@ use crate::{
 
 /// How often members report their progress to each other during a change.
 const BEAT: Duration = Duration::from_millis(200);
-/// How often one random member gets a report at other times.
+/// How often one peer, in turn, gets this node's progress report while no ring change runs.
 pub(super) const REST: Duration = Duration::from_secs(1);
 
 impl RingChange {
@@ -141,7 +141,7 @@ impl RingChange {
         cx.cluster.tell_members(cx.out, &peers);
     }
 
-    /// Reports this node's progress to a peer that may not know it.
+    /// Sends this node's ring change progress to a peer that may not have it yet.
     pub(crate) fn tell(&mut self, cx: &mut Cx<'_>, node: NodeId) {
         let progress = self.progress(cx.cluster, &cx.replica, cx.out);
         cx.send_ring(node, RpcId(0), RingMessage::Beat(progress));
@@ -180,15 +180,15 @@ impl RingChange {
         if cx.cluster.knows(from) {
             self.note_pending(cx, from, progress.clean);
             if self.reports.insert(from, progress).is_none() {
-                // The peer adopted this configuration after our last report, so send it another
-                // one.
+                // The peer may have adopted this configuration only after our last progress report,
+                // so report again.
                 self.tell(cx, from);
             }
         }
         self.carry_on(cx, operations, directory);
     }
 
-    /// Proposes the next step once every member has done its part.
+    /// Proposes the next phase of the ring change once every member has completed the current one.
     fn advance(&mut self, cx: &mut Cx<'_>, directory: &mut Directory) {
         let config = std::sync::Arc::clone(&cx.cluster.config);
         if config.phase == Phase::Stable || self.proposing.is_some() {
@@ -218,11 +218,11 @@ impl RingChange {
         self.propose_alone(cx, &next);
     }
 
-    /// The joining members that report another directory than the one that is named for them.
+    /// The joining members that report a different data directory than the configuration names for them.
     ///
-    /// The lost directory may have voted for a state that the old owners got only after the new one
-    /// had pulled from them. So the new one is named in an epoch of its own: that ends all rounds,
-    /// and the transfers begin again.
+    /// The member's lost directory may have voted for a strong key's state that the old owners got
+    /// only after the new directory had pulled from them. So a separate epoch names the new
+    /// directory: that ends all Paxos rounds, and the transfers begin again.
     fn replaced_directories(&self, cx: &Cx<'_>, config: &ClusterConfig) -> Vec<Voter> {
         let all = config.joining_or_leaving.iter();
         let joining = all.filter(|named| {
@@ -251,8 +251,8 @@ impl RingChange {
         })
     }
 
-    /// Notes that this node is empty: it is outside the ring, has delivered all records and hints,
-    /// and merges nothing. From then on, it need not be distinguished from a new node.
+    /// If this node has left the ring and delivered all its records and hints, stores that it is
+    /// empty. It merges nothing outside the ring, so it can later rejoin like a new node.
     pub(crate) fn come_back(&mut self, cx: &mut Cx<'_>) {
         let outside = !takes_part(&cx.cluster.config, cx.cluster.me);
         let holds = !self.rebalance.is_clean() || keeps_hints_outside(cx);
@@ -261,12 +261,12 @@ impl RingChange {
         }
     }
 
-    /// True if the node is outside the ring, and has reported that it is empty.
+    /// True if `node` is outside the ring, and has reported that it holds no records or hints.
     pub(crate) fn has_left_empty(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         !takes_part(&cx.cluster.config, node) && self.empty_outside.contains(&node)
     }
 
-    /// Returns a node outside the ring that has not reported that it is empty, if there is one.
+    /// Returns any node outside the ring that has not yet reported that it holds no records or hints.
     pub(crate) fn unclean_pending(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let config = &cx.cluster.config;
         let outside = cx.cluster.pending_members.keys().copied();

@@ -35,7 +35,7 @@ use crate::{
     },
 };
 
-/// How many completed transfers are stored in one write.
+/// The node saves its list of completed range transfers to disk after this many more have completed.
 const SAVE_EVERY: usize = 16;
 
 impl RingChange {
@@ -100,7 +100,7 @@ impl RingChange {
         self.start_pulls(cx, operations);
     }
 
-    /// Reads a page of a range for its new owner.
+    /// Handles a new owner's pull request: starts reading the next page of the range from the store.
     pub(crate) fn serve_pull(
         &mut self,
         cx: &mut Cx<'_>,
@@ -140,7 +140,7 @@ impl RingChange {
         self.rebalance.serving.insert(ticket, serving);
     }
 
-    /// Sends a page that was read for a new owner.
+    /// Sends a page of records that the store has read to the new owner that is pulling it.
     pub(crate) fn scanned(
         &mut self,
         cx: &mut Cx<'_>,
@@ -200,8 +200,8 @@ fn send_page(
     cx.out.send(to, crate::message::Class::Bulk, message);
 }
 
-/// Returns the record for a page, or `None` if it is damaged. A damaged record is recovered from
-/// the other replicas, from which the new owner pulls as well.
+/// Returns a stored record as an item to send to the new owner. If it is damaged, returns `None` and
+/// starts its recovery; the new owner gets the record from the other replicas.
 fn readable(
     cx: &mut Cx<'_>,
     store_key: &Bytes,

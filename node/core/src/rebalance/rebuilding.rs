@@ -6,9 +6,10 @@
 //! data. Then the node pulls its partitions, range by range, from every other owner. When that is
 //! complete, it proposes the configuration that names its directory.
 //!
-//! If no directory has been named yet, the first member that is up proposes the ones it knows.
+//! In a new cluster, whose configuration names no data directories yet, the first member that is up
+//! proposes the directory uuids that it knows.
 //!
-//! Not decided here: when a directory is refused (`lifecycle::registration`), and how a
+//! Not decided here: when members refuse a data directory (`lifecycle::registration`), and how a
 //! configuration is agreed on (`voting`).
 
 use std::{collections::BTreeSet, time::Duration};
@@ -25,7 +26,7 @@ use crate::{
     sync::pull::{PullOp, pulls_max},
 };
 
-/// How long to wait for missing founders before the others are named without them.
+/// How long to wait for silent founding members before proposing only the others' data directory uuids.
 const FOUNDERS_WAIT: Duration = Duration::from_secs(3);
 
 impl RingChange {
@@ -66,7 +67,8 @@ impl RingChange {
         }
     }
 
-    /// Names the directory of the only voter. No other node has copies to rebuild from.
+    /// Proposes a configuration that names this node's data directory, without a rebuild: this node
+    /// is the only voter, so no other copies exist.
     fn claim_directory(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
         let (node, uuid) = (cx.cluster.me, cx.replica.identity().uuid);
         if self.proposing.is_none() {
@@ -115,7 +117,8 @@ impl RingChange {
         }
     }
 
-    /// Pulls the records of the other owners, then proposes to name this node's directory.
+    /// Pulls this node's ranges from the other owners, then proposes a configuration that names its
+    /// data directory.
     fn refill(
         &mut self,
         cx: &mut Cx<'_>,

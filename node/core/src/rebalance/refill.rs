@@ -1,8 +1,8 @@
-//! Fetches what the store has lost with damaged blocks, and decides when its gaps are closed.
+//! Fetches from other replicas the records lost in damaged disk blocks. A lost token range is a *gap*.
 //!
-//! The node pulls the tokens of each gap from every other owner. An absent key in a gap is unreadable,
-//! so each lost record is recovered like any damaged one. After the last transfer, a key that is still
-//! absent is on no other replica either, and the gaps are closed.
+//! The node pulls the tokens of each gap from every other owner. A key that is absent within a gap
+//! counts as unreadable, so each lost record is recovered like any damaged one. After the last
+//! transfer, a key that is still absent is on no other replica either, and the node closes the gaps.
 //!
 //! Transfers start only in a stable ring. Ring changes and rebuilds do not wait for a gap: they pull
 //! from every owner too, and this node sends what it has.
@@ -25,20 +25,20 @@ use crate::{
     sync::pull::{PullOp, Range},
 };
 
-/// The transfers that fill the gaps of the store. One runs at a time.
+/// The transfers that refetch the token ranges lost with damaged disk blocks (gaps). One runs at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Refill {
-    /// The configuration and the gaps for which the transfers were planned.
+    /// The ring epoch and the lost token ranges for which the transfers were planned.
     of: Option<(RingEpoch, Vec<Gap>)>,
     /// The transfers that are not complete.
     tasks: Vec<Range>,
     running: Option<(OpKey, Range)>,
-    /// The owner that was last reported as missing.
+    /// The unreachable owner that the last `RefillWaits` event named.
     waits_for: Option<NodeId>,
 }
 
 impl Refill {
-    /// Starts the next transfer for a gap, or closes the gaps after the last transfer.
+    /// Starts the next transfer of a lost token range (gap), or closes the gaps after the last transfer.
     pub(crate) fn drive(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
         if cx.cluster.gaps.is_empty() {
             *self = Self::default();
@@ -61,7 +61,7 @@ impl Refill {
             if cx.cluster.reaches(range.source) {
                 return;
             }
-            // The other owners need not wait for this one. Its transfer is repeated later.
+            // This source is unreachable: cancel its transfer, pull from other owners, and retry it later.
             operations.settle(key, Flow::Over);
         }
         let Some(first) = self.tasks.first() else {
@@ -80,7 +80,7 @@ impl Refill {
         }
     }
 
-    /// Handles the end of a transfer. False if it fills no gap.
+    /// Marks a range transfer as complete. Returns false if the transfer is not part of this refill.
     pub(crate) fn pulled(&mut self, key: OpKey) -> bool {
         let Some((_, range)) = self.running.take_if(|(running, _)| *running == key) else {
             return false;

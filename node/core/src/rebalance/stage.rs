@@ -1,8 +1,8 @@
-//! Decides when staged changes are complete: once every live member and a majority of all members
-//! have them on disk. If a majority is down, the live members suffice. Otherwise an operator could
-//! not stage the removal of the dead ones.
+//! Decides when an operator's request to stage ring changes is complete: once every live member and a
+//! majority of all members have the changes on disk. If a majority is down, the live members suffice;
+//! otherwise an operator could not stage the removal of the dead members.
 //!
-//! The next command through any live member then sees the staged changes.
+//! The operator's next request then sees the staged changes through any live member.
 
 use std::collections::BTreeSet;
 

@@ -3,8 +3,9 @@
 //! A commit proposes the configuration of the plan with the given digest, if that is still the
 //! plan. Only a forced commit changes the ring without a decision of the members.
 //!
-//! A change waits for all its nodes, so a node that is lost for good can be given up during one. The
-//! commit then ends that change first: it is aborted while data moves, and completed after that.
+//! A ring change waits for all its nodes, so an operator may remove a permanently lost node during a
+//! change. The commit then ends the running change first: it aborts the change if data is still
+//! moving, and completes it otherwise.
 
 use super::warnings::replica_bytes;
 use std::sync::Arc;
@@ -49,7 +50,7 @@ fn under_way(cx: &Cx<'_>) -> ErrorBody {
     ))
 }
 
-/// Plans these changes for the ring that reads ask.
+/// Plans the staged changes, starting from the ring that currently serves reads.
 fn plan(cx: &Cx<'_>, staged: &Staged) -> Result<Plan, PlanError> {
     if staged.base() != cx.cluster.config.epoch {
         return Err(PlanError::Nothing);
@@ -110,7 +111,7 @@ impl RingChange {
         Ok(())
     }
 
-    /// Adds a change to the staged ones. After an error, nothing of it is staged.
+    /// Adds an operator's change to the staged ring changes. On an error, stages no part of it.
     fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
         let changes = resolve(cx, change)?;
         if cx.cluster.config.phase != Phase::Stable
@@ -235,8 +236,8 @@ impl RingChange {
         Ok(())
     }
 
-    /// Refuses to complete a change while a node may still read from the old owners: writes would
-    /// no longer reach them.
+    /// Refuses to complete the running ring change while a node may still read from the old owners:
+    /// writes would no longer reach those owners.
     fn all_switched(&self, cx: &Cx<'_>, plan: &Plan) -> Result<(), ErrorBody> {
         let reports = self.progresses(cx);
         let mut behind = cx.cluster.config.concerned();
@@ -460,7 +461,7 @@ fn may_force(cx: &Cx<'_>, cluster: &str, VotersUp { up, all }: VotersUp) -> Resu
     Ok(())
 }
 
-/// Returns the ring's changes for an operator's change, with the address, zone and weight of new nodes.
+/// Converts an operator's staged change into ring changes, filling in new nodes' address, zone and weight.
 fn resolve(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody> {
     let record = |name: &str, zone: Option<&str>, weight: Option<u32>| {
         let id = NodeId::of_name(name);

@@ -21,7 +21,7 @@ use crate::{
     rebalance::paxos::{Ballot, Vote},
 };
 
-/// Takes the messages about the ring, without the regular reports of progress.
+/// Takes the ring messages that the node has sent, except for its periodic progress reports.
 fn said(fixture: &mut Fixture) -> Vec<(NodeId, RingMessage)> {
     fixture.take(|message| match message {
         Message::Ring { message, .. } if !matches!(message, RingMessage::Beat(_)) => {
@@ -36,7 +36,7 @@ fn tell(fixture: &mut Fixture, from: usize, message: RingMessage) {
     fixture.hear(from, Message::Ring { id, message });
 }
 
-/// Takes the staged changes that other members are asked to store.
+/// Takes the node's requests to other members to store the staged changes.
 fn shared(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take(|message| match message {
         Message::Ring {
@@ -47,7 +47,7 @@ fn shared(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     })
 }
 
-/// A member has the staged changes on disk.
+/// Delivers a member's confirmation that it has the staged changes on disk.
 fn confirm(fixture: &mut Fixture, (from, id): (NodeId, RpcId)) {
     let message = RingMessage::StagedIs(1);
     fixture.answer(from, Message::Ring { id, message });
@@ -85,7 +85,7 @@ fn next(fixture: &Fixture) -> RingEpoch {
     RingEpoch::new(fixture.config().epoch.get() + 1)
 }
 
-/// A member reports its progress.
+/// Delivers a member's progress report, as modified by `change`, to the node.
 fn report(fixture: &mut Fixture, from: usize, change: impl FnOnce(&mut Progress)) {
     let mut progress = Progress {
         epoch: fixture.config().epoch.get(),
@@ -112,7 +112,7 @@ fn commit(fixture: &mut Fixture, digest: &str) -> u64 {
     })
 }
 
-/// The last ballot that the node has asked others to take part in.
+/// The last Paxos ballot that the node has sent in a `Prepare` message.
 fn prepared(fixture: &mut Fixture) -> Ballot {
     let said = said(fixture);
     let ballots = said.iter().filter_map(|(_, message)| match message {
@@ -292,7 +292,7 @@ fn a_node_that_still_hands_over_its_records_cannot_come_back() {
     let mut fixture = Fixture::new(4);
     let without = settled(&fixture.config(), &[1, 2, 3]);
     fixture.adopt(&without);
-    // A new process does not know who has left.
+    // After a restart, the node no longer knows which nodes have left the ring.
     fixture.restart();
     stage_one(&mut fixture, join(&["n4"]));
     let digest = plan(&mut fixture);
@@ -339,7 +339,7 @@ fn a_second_rebuild_counts_although_the_end_of_the_first_was_missed() {
     };
     let second = lost(&first.naming(&[rebuilt], "rebuilt".to_owned()));
     fixture.adopt(&second);
-    // What was read before may have been collected since, and the member has forgotten that.
+    // Records read earlier may have been garbage-collected since, which the member has forgotten.
     let generation = fixture.node.shared.replica.generations.of(0);
     assert_eq!(generation >> 32, second.epoch.get());
 }

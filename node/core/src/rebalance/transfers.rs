@@ -34,20 +34,20 @@ pub(crate) struct Serving {
     pub(crate) slots: RangeInclusive<u8>,
     /// Hashes of records that the new owner already holds.
     pub(crate) held: BTreeSet<u64>,
-    /// The write generations at the time of the request.
+    /// This node's write generations when the new owner requested the page.
     pub(crate) generations: Generations,
 }
 
 #[derive(Debug)]
 pub(crate) struct Cleanup {
-    /// The page that is being read.
+    /// The ticket of the store scan that is reading the cleanup's current page.
     pub(crate) ticket: Option<Ticket>,
-    /// The write generations at the time of the request.
+    /// This node's write generations when the cleanup requested the page from the store.
     pub(crate) generations: Generations,
     /// Where the next page begins; none after the last one.
     pub(crate) next: Option<Bytes>,
     pub(crate) found: usize,
-    /// True if a record of another owner could still be written here when a page was requested.
+    /// True if, during this scan, an operation in progress could still store another owner's record here.
     pub(crate) overtook: bool,
     pub(crate) pushes: BTreeSet<OpKey>,
     pub(crate) again: Instant,
@@ -64,7 +64,7 @@ pub(crate) struct Rebalance {
     pub(crate) bytes: u64,
     pub(crate) serving: BTreeMap<Ticket, Serving>,
     pub(crate) clean: bool,
-    /// The last reported value of `clean`, which also covers hints for others.
+    /// Whether this node last reported that it holds no records of other owners, and no hints to deliver.
     pub(crate) said_clean: bool,
     /// When `said_clean` last changed.
     pub(crate) said_since: Option<Instant>,
@@ -86,7 +86,7 @@ impl Rebalance {
         let done = pulled.unwrap_or_default();
         let clean = stored.and_then(|(stored, _)| stored.clean.as_ref());
         let named = clean.is_some_and(|bytes| bytes[..] == epoch.to_le_bytes());
-        // A directory that has to be rebuilt may hold records of other owners.
+        // A data directory that has to be rebuilt may hold records of other owners.
         let strange = stored.is_some_and(|(_, identity)| identity.rebuilding);
         let clean = !strange && (named || config.old.is_none());
         Self {
@@ -121,7 +121,7 @@ impl Rebalance {
         out.freeze()
     }
 
-    /// Stops all transfers and the cleanup, and forgets what was complete.
+    /// Stops all range transfers and the cleanup, and marks both as incomplete.
     pub(crate) fn stop_transfers(&mut self) {
         self.serving.clear();
         self.running.clear();
@@ -154,7 +154,7 @@ impl Rebalance {
     }
 }
 
-/// The transfers that this directory has completed in this epoch.
+/// Decodes the stored indexes of completed transfers; empty if of another epoch or data directory.
 pub(crate) fn read_pulled(bytes: &Bytes, epoch: u64, uuid: NodeUuid) -> BTreeSet<usize> {
     let head = bytes.split_first_chunk::<8>();
     let Some((head, Some((directory, tail)))) =

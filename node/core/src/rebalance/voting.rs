@@ -1,10 +1,10 @@
 //! Decides how this node votes on the next cluster configuration, and gets one chosen as a
 //! proposer.
 //!
-//! A vote leaves the node once the acceptor's state is on disk. A proposal is repeated to voters
-//! that have not answered, and starts a new ballot when it is beaten. It ends when its
-//! configuration or another one is adopted, or at its deadline. A voter that has accepted a
-//! configuration, and does not learn that it was chosen, proposes it itself.
+//! The node sends a vote only once the acceptor's state is on disk. A proposer repeats its message to voters
+//! that have not answered, and starts a new ballot when a higher one preempts it. A proposal ends when the
+//! node adopts any configuration for its epoch, or at its deadline. A voter that has accepted a
+//! configuration, and does not learn that it was chosen, proposes that configuration itself.
 //!
 //! Not decided here: what is proposed, and when.
 
@@ -30,11 +30,11 @@ use crate::{
     storage::{Write, ring::META_ACCEPTOR_KEY},
 };
 
-/// How long a proposer waits before it repeats a message. A random part keeps rivals apart.
+/// How long a proposer waits before it repeats a message. Added jitter separates rival proposers.
 const AGAIN: Duration = Duration::from_millis(200);
-/// How long a configuration may stay accepted and not chosen before its voter proposes it.
+/// How long a voter waits for its accepted configuration to be chosen before proposing it itself.
 const ORPHANED: Duration = Duration::from_secs(3);
-/// How long a proposal without a client lasts.
+/// The timeout of a configuration proposal for which no client waits.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// How many voters of a configuration are up and may vote, and how many there are.
@@ -45,7 +45,7 @@ pub(crate) struct VotersUp {
 }
 
 impl RingChange {
-    /// Proposes a configuration. `origin` is answered when one is adopted, or after `until`.
+    /// Proposes a configuration. Answers the client `origin` when the epoch is decided, or at `until`.
     pub(crate) fn propose(
         &mut self,
         cx: &mut Cx<'_>,
@@ -58,7 +58,7 @@ impl RingChange {
         let own = Ballot {
             round: self.round,
             uuid: identity.uuid.get(),
-            // A restored directory may repeat its boot counter, but not this mark.
+            // A restored data directory may repeat its boot counter, but not its incarnation's random mark.
             boot: identity.incarnations.newest().1,
         };
         let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
@@ -78,7 +78,7 @@ impl RingChange {
         self.begin_ballot(cx);
     }
 
-    /// As [`propose`](Self::propose), without a client.
+    /// Proposes a configuration for which no client waits.
     pub(crate) fn propose_alone(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
         let until = cx.now.mono + PATIENCE;
         self.propose(cx, config, None, until);
@@ -96,7 +96,7 @@ impl RingChange {
         self.say_again(cx);
     }
 
-    /// Repeats the current message to the voters that have not answered it.
+    /// Sends the ballot's current Paxos message to the voters that have not answered it.
     fn say_again(&mut self, cx: &mut Cx<'_>) {
         let Some(proposing) = &self.proposing else {
             return;
@@ -226,8 +226,8 @@ impl RingChange {
         cx.reply(origin, response);
     }
 
-    /// Repeats or ends the proposal. Proposes a configuration that was accepted and not chosen in
-    /// time.
+    /// Resends this node's configuration proposal, or ends it at its deadline. Without a proposal,
+    /// proposes any configuration that this node accepted and that was not chosen in time.
     pub(crate) fn voting_timeout(
         &mut self,
         cx: &mut Cx<'_>,
@@ -280,7 +280,7 @@ impl RingChange {
         proposing.map(|proposing| proposing.again.min(proposing.deadline))
     }
 
-    /// The uuid of the directory that a member last reported or announced; zero if it is unknown.
+    /// The uuid of the data directory that a member last reported or announced; zero if unknown.
     pub(crate) fn uuid_of(&self, cx: &Cx<'_>, directory: &Directory, node: NodeId) -> NodeUuid {
         if node == cx.cluster.me {
             return cx.replica.identity().uuid;
@@ -373,7 +373,7 @@ fn may_vote(cx: &Cx<'_>, directory: &Directory, epoch: RingEpoch) -> bool {
         && (alone || config.may_vote(cx.cluster.me, identity.uuid))
 }
 
-/// Sends the decision to a node that proposes for an epoch that is decided.
+/// Returns true if `epoch` is already decided, and then sends the proposer the current configuration.
 fn is_decided(cx: &mut Cx<'_>, from: NodeId, epoch: RingEpoch) -> bool {
     let decided = epoch <= cx.cluster.config.epoch;
     if decided {

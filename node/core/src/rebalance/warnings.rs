@@ -55,7 +55,7 @@ impl PlanWarnings<'_> {
         warnings
     }
 
-    /// Warns about buckets whose only replicas of some keys are on members that are given up.
+    /// Warns about buckets in which some keys have all their replicas on members that the plan declares dead.
     fn lost(&self) -> Vec<String> {
         let all = self.old.partitions().count();
         let is_lost = |at: &u32, placement: Placement| {
@@ -89,7 +89,7 @@ impl PlanWarnings<'_> {
             *gets.entry(step.to).or_default() += replica_bytes(self.plan, self.reports, step.from);
         }
         let free = |node: &NodeId| self.reports.get(node).map_or(0, |report| report.disk_free);
-        // Old copies are deleted only after the change, and the engine needs some space to work.
+        // Old copies are deleted only after the ring change, and the storage engine needs spare space.
         let tight = gets
             .into_iter()
             .filter(|(node, bytes)| free(node) != 0 && free(node) < bytes + bytes / 4);

@@ -1,4 +1,4 @@
-//! Decides whether a write may be minted on the merged state of its key.
+//! Decides whether a coordinator may create a version for a write, given the merged state of the key.
 //!
 //! Checks preconditions, the limits on siblings, and free disk space. An operation that was already
 //! applied always passes, because its answer is the version it wrote. This module does not merge,
@@ -25,7 +25,7 @@ pub(super) fn check(local: Option<&Container>, intent: &Intent) -> Result<(), Re
             Precondition::None | Precondition::Absent => Ok(()),
         };
     };
-    // A write with a stamp replaces the only version, so it creates no sibling.
+    // A write with a last-write-wins timestamp replaces the only version, so it creates no sibling.
     if intent.write.stamp.is_none()
         && let Some(value) = &intent.write.value
     {

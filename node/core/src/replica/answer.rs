@@ -15,9 +15,10 @@ use crate::{
 };
 
 impl Replica {
-    /// Builds the answer to a peer's read. The answer is a digest if the values have more than `full_max`
-    /// bytes. A suspect record is always sent whole: it does not count towards the quorum, but the reader
-    /// needs its values. `accepted` tells the reader of a strong key whether this copy proves its state.
+    /// Builds the answer to a peer's read. The answer omits the values (a digest) if they exceed
+    /// `full_max` bytes. A suspect record, which may lack writes, is always sent whole: it does not
+    /// count towards the quorum, but the reader needs its values. `accepted` says whether this replica
+    /// has accepted a strong key's state in Paxos.
     pub(crate) fn fetched(
         &self,
         id: RpcId,

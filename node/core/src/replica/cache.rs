@@ -19,11 +19,11 @@ use crate::storage::RecordKey;
 
 /// Approximate memory of a cached record, in addition to its encoded bytes.
 const RECORD_BYTES: usize = 1_200;
-/// A record larger than this fraction of the cache is not cached.
+/// A record is not cached if it is larger than the cache's capacity divided by this number.
 const SHARE: usize = 16;
 
-/// The key of the hash map: a token, and the owner of a hint. It is shorter than a location, and needs
-/// no allocation. If two locations share it, the later record replaces the earlier one.
+/// The key of the cache's hash map: the record's token and, for a hint, the replica it is meant for.
+/// Unlike a `Location`, it needs no allocation. On a collision, the later record replaces the earlier.
 type CacheKey = (u64, Option<NodeId>);
 
 fn cache_key(location: &Location) -> CacheKey {
@@ -32,9 +32,9 @@ fn cache_key(location: &Location) -> CacheKey {
 
 #[derive(Debug)]
 struct CachedRecord {
-    /// A copy with its own buffer: the key of a location may be a slice of a large frame.
+    /// The record's key, in a buffer of its own: a `Location`'s key may keep a large network frame alive.
     key: RecordKey,
-    /// None if the record was forgotten. Its entry stays until the clock hand reaches it.
+    /// None if the record was removed from the cache. The entry stays until CLOCK eviction reaches it.
     stored: Option<Arc<Stored>>,
     used: bool,
 }
@@ -65,7 +65,7 @@ pub(super) struct RecordCache {
     bytes_max: usize,
     bytes: usize,
     records: Records,
-    /// The order in which the clock hand visits the records. Contains each record once.
+    /// The order in which CLOCK eviction visits the records. Contains each record once.
     hand: VecDeque<CacheKey>,
 }
 
@@ -141,8 +141,7 @@ impl RecordCache {
         }
     }
 
-    /// Moves the clock hand by one record: a used record stays for another round, any other is
-    /// evicted.
+    /// One step of CLOCK eviction: evicts the next record, unless it was used since the last visit.
     fn pass(&mut self) {
         let cache_key = self.hand.pop_front().expect("bytes are those of records");
         let kept = self.records.get_mut(&cache_key).expect("each record once");

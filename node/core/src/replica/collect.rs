@@ -16,7 +16,8 @@ use crate::{
 };
 
 impl Replica {
-    /// Deletes or compacts a record if it is durable, not suspect, and still in the agreed state.
+    /// Deletes a tombstone or drops old clock entries, if the record is durable, is not suspected of
+    /// lacking writes, and is still in the state that all owners agreed on.
     pub(super) fn collect(
         &mut self,
         tickets: &mut u64,
@@ -39,7 +40,7 @@ impl Replica {
         if stored.record.vote.is_some_and(open) {
             return self.not_collected(location, caller);
         }
-        // A write since the vote is not covered by the agreement, and would be lost.
+        // The record has changed since the owners voted to collect it. Collecting it would lose that write.
         if digest(container) != agreed.digest {
             return self.not_collected(location, caller);
         }

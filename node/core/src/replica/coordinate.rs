@@ -1,4 +1,5 @@
-//! Coordinates a write on this replica: merge the state of other replicas, check, mint.
+//! Coordinates a write on this replica: merges the state of other replicas, checks preconditions and
+//! limits, and creates the new version.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -43,7 +44,8 @@ impl Replica {
             (Held::Unreadable, None) => return Err(Refusal::Unreadable),
             (latest, Some(base)) => {
                 let received = receive(latest.container(), base.clone(), &mut self.minter)?;
-                // Merging an empty base into an absent key leaves it absent.
+                // If the key is absent here and the other replicas' state is empty too, the key stays
+                // absent.
                 let nothing = received.container.clock().is_empty();
                 (!nothing).then_some((Cow::Owned(received.container), received.changed))
             }

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 use super::location::Location;
 
-/// Identifies one damage of one record.
+/// Identifies one occurrence of damage to a record, so that a recovery cannot clear a later occurrence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DamageId(u64);
 
@@ -27,8 +27,8 @@ pub(crate) struct DamageId(u64);
 pub(crate) enum Damage {
     /// The record is unreadable.
     Unreadable(Location),
-    /// The record was written over an unreadable one, and not all other replicas have been asked
-    /// yet.
+    /// The record was written over an unreadable one, and this node has not yet merged the copies of all
+    /// other replicas.
     Suspect(Location),
 }
 
@@ -46,7 +46,7 @@ struct TrackedDamage {
     written: bool,
 }
 
-/// All known damages that are not repaired.
+/// The damaged records that this node has found and not yet repaired.
 #[derive(Debug)]
 pub(super) struct Damages {
     max: usize,
@@ -99,7 +99,7 @@ impl Damages {
             .insert(location.clone(), TrackedDamage { id, written });
     }
 
-    /// Notes that a record is being written, but is still suspect.
+    /// Notes that a damaged record is being overwritten, but may still lack writes (it stays suspect).
     pub(super) fn written(&mut self, location: &Location) {
         if let Some(known) = self.known.get_mut(location) {
             known.written = true;

@@ -19,8 +19,8 @@ use crate::{
 pub(crate) struct Stored {
     pub(crate) record: Record,
     pub(crate) bytes: Bytes,
-    /// The record's contribution to the sum of its Merkle leaf, computed on first use. It is needed
-    /// when the record is written, and again when it is replaced.
+    /// The record's hash, which is added to the sum of its Merkle leaf. Computed on first use and
+    /// cached: it is needed when the record is written, and again when it is replaced.
     pub(crate) sum: OnceLock<u64>,
 }
 
@@ -32,7 +32,7 @@ impl Stored {
 
     /// True if the record was decoded from the same bytes.
     pub(crate) fn has_bytes(&self, bytes: &[u8]) -> bool {
-        // For `==` on slices, the C library of the static binary compares one byte at a time.
+        // Compare in chunks: `==` on slices calls `memcmp`, which is bytewise in the static binary's libc.
         let ((ours, our_rest), (theirs, their_rest)) =
             (self.bytes.as_chunks::<16>(), bytes.as_chunks::<16>());
         ours.iter().eq(theirs) && our_rest == their_rest
@@ -77,7 +77,7 @@ pub(crate) fn hold(key: &RecordKey, container: Container, suspect: bool) -> Held
     hold_vote(key, container, suspect, None)
 }
 
-/// Like [`hold`], but also stores this replica's vote on a strong key.
+/// Encodes a container as the record of `key`, like [`hold`], together with this replica's Paxos vote.
 pub(crate) fn hold_vote(
     key: &RecordKey,
     container: Container,

@@ -15,7 +15,8 @@ impl Replica {
         &self.hints
     }
 
-    /// Adds a page of stored hints to the index. The last page completes the index.
+    /// Adds one page of a scan of the stored hints to the in-memory index. The last page completes the
+    /// index.
     pub(crate) fn index_hints(&mut self, items: ScanResult<'_>, more: bool) {
         let Ok(items) = items else {
             return;
@@ -67,8 +68,8 @@ impl Replica {
                 .any(Location::is_hint)
     }
 
-    /// Makes a `MergeSynced` job wait for a synced write. If the record already contains the merged
-    /// state, it is written again, since it may never have been synced.
+    /// Makes a `MergeSynced` job wait for a write with fsync. Forces a write even if the merge changed
+    /// nothing, since the stored record may never have been synced.
     pub(super) fn insist(&self, waits: Waits, present: bool, sync: &mut bool) -> Waits {
         if self.durable_writes || !present {
             return waits;

@@ -28,7 +28,7 @@ const RECEIPT_KEY: &[u8] = b"hint-receipt";
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IndexedHint {
     bytes: usize,
-    /// When the newest version was written at the time the hint was created, in unix milliseconds.
+    /// The write time of the record's newest version when the hint was created, in unix milliseconds.
     since_ms: u64,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Owed {
 pub(crate) struct HintIndex {
     pub(super) owners: BTreeMap<NodeId, Owed>,
     bytes: usize,
-    /// Bytes of hints on their way to the store.
+    /// Total bytes of the hint writes that the store has not completed.
     in_flight: usize,
     bytes_max: usize,
     pub(super) complete: bool,
@@ -109,7 +109,7 @@ impl HintIndex {
             owner: *owner,
             count: owed.keys.len(),
             bytes: owed.bytes,
-            // Keys are not ordered by time. The oldest of a sample is a good enough estimate.
+            // The hints are ordered by key, not by age. So estimate the oldest from the first thousand.
             oldest_ms: owed.keys.values().take(1_000).map(|k| k.since_ms).min(),
         })
     }
@@ -199,7 +199,7 @@ impl HintIndex {
         }
     }
 
-    /// Returns the limit that forbids this job on a hint, if there is one.
+    /// Returns the resource limit for which the node must refuse this job on a hint, if any.
     pub(super) const fn refuses(&self, job: &Job) -> Option<Limit> {
         match job {
             Job::Merge(_) | Job::Coordinate(_) if !self.complete => Some(Limit::HintIndex),

@@ -19,15 +19,16 @@ use crate::{
     versions::{Container, Dot, ReceiveError, Rule, VersionWrite, strong::Round},
 };
 
-/// Identifies an operation of this node. Its requests to peers carry it in their [`RpcId`].
+/// Identifies an operation that this node coordinates. Its requests to peers carry it in their [`RpcId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct OpKey(pub(crate) u64);
 
-/// Number of bits of an [`RpcId`] that identify the operation. The other bits are its round.
+/// Number of bits of an [`RpcId`] that identify the operation. The other bits number the operation's
+/// rounds of requests to peers.
 pub(crate) const OP_BITS: u32 = 56;
 
 impl OpKey {
-    /// Splits the id of a request into its operation and round.
+    /// Splits the id of a request to a peer into the operation, and the number of its round of requests.
     pub(crate) const fn of(id: RpcId) -> (Self, u8) {
         (Self(id.0 & ((1 << OP_BITS) - 1)), (id.0 >> OP_BITS) as u8)
     }
@@ -51,17 +52,17 @@ pub(crate) struct RecordChange {
 pub(crate) enum Caller {
     Op(OpKey),
     Peer(NodeId, RpcId),
-    /// A peer that reads, with the `full_max` of its request.
+    /// A peer's read, with the size above which the answer omits the values (`full_max`).
     Reader(NodeId, RpcId, Option<u32>),
-    /// A comparison of Merkle trees, or the answer to one.
+    /// An anti-entropy task: a comparison of Merkle trees, started by this node or by a peer.
     Tree(u64),
-    /// A peer that delivers a hint. The hint is being merged.
+    /// A peer that hands off a hint to this node, which merges the hint.
     Holder(NodeId, RpcId),
-    /// A peer that delivers a hint. The hint is stored, and the record is read for the receipt.
+    /// A peer whose hint this node has stored. The job reads the record back, for the acknowledgement.
     Receipt(NodeId, RpcId),
-    /// An inquiry for all hints of a key.
+    /// A request for all hints that this node keeps of one key.
     Inquiry(u64),
-    /// A vote or commit of garbage collection.
+    /// Tombstone garbage collection, which reads a record to vote on it, or collects it.
     Gc(u64),
     /// A peer that proposes a state of a strong key.
     Proposer(NodeId, RpcId),
@@ -94,7 +95,7 @@ pub(crate) struct Intent {
     pub(crate) write: VersionWrite,
     /// The merged state of a quorum of replicas, if the caller has read it.
     pub(crate) base: Option<Container>,
-    /// The write generation under which the quorum was read.
+    /// The write generation (the fence against garbage-collected data) under which `base` was read.
     pub(crate) generation: u64,
     /// If the key has this many live versions, a write must replace at least one of them.
     pub(crate) siblings_max: usize,
@@ -103,7 +104,7 @@ pub(crate) struct Intent {
 
     /// True if disk space runs out. New values are refused, deletes are accepted.
     pub(crate) disk_low: bool,
-    /// Checked on the merged state just before the version is minted.
+    /// Checked on the merged state just before the new version is created.
     pub(crate) precondition: Precondition,
 }
 
@@ -127,8 +128,8 @@ pub(crate) enum Job {
     /// Reads the latest state, including changes that are not durable yet.
     ReadLatest,
     Merge(Merge),
-    /// Like `Merge`, but synced whatever the node's durability, because the sender deletes its hint
-    /// afterwards.
+    /// Merges a handed-off hint, and syncs the write whatever the node's durability setting, because the
+    /// sender deletes its hint afterwards.
     MergeSynced(Merge),
     Coordinate(Box<Intent>),
     /// Removes the values that expired before or at this time, and leaves tombstones.
@@ -147,14 +148,15 @@ pub(crate) enum Job {
     /// Carries out garbage collection, if the record is still in the state that the owners agreed
     /// on.
     Gc(GcRequest),
-    /// Promises a round of a strong key.
+    /// Paxos phase 1 on a strong key: promises to ignore rounds below this one.
     Promise(Round),
-    /// Accepts a state of a strong key, which was made under this write generation.
+    /// Paxos phase 2 on a strong key: accepts a proposed state. The number is the write generation under
+    /// which the proposer made the state.
     Accept(Container, u64),
     /// Applies operations to a strong key.
     Propose(Box<Proposal>),
-    /// Recovers the damaged record of a strong key. All other owners have promised the round, and this
-    /// is their newest state.
+    /// Recovers the damaged record of a strong key. All other owners have promised the Paxos round, and
+    /// the container is the newest state among them.
     Recover(DamageId, Round, Container),
 }
 
@@ -167,18 +169,19 @@ pub(crate) struct Merge {
     /// The damage that this merge repairs. Set if `incoming` contains the state of every other
     /// replica, read after the damage was found.
     pub(crate) recovers: Option<DamageId>,
-    /// The write generation of the node that read or minted the state, at that time.
+    /// The sender's write generation when it read or created the state. This replica refuses a
+    /// generation from before a garbage collection.
     pub(crate) generation: u64,
-    /// For strong keys: true if this node may vote on the state.
+    /// For strong keys: true if this node may count the state as accepted in Paxos, not merely copy it.
     pub(crate) may_vote: bool,
 }
 
 impl Merge {
-    /// Makes the merge of a record that another node has sent.
+    /// Makes the `Merge` for a record that another node has sent. `bytes` is the record's encoding.
     pub(crate) fn of(record: Record, bytes: Bytes, generation: u64) -> Self {
         Self {
             incoming: record.container,
-            // The bytes are stored as they are, and `suspect` is about the sender's copy.
+            // A suspect record's bytes cannot be stored as they are: that flag describes the sender's copy.
             bytes: (!record.suspect).then_some(bytes),
             recovers: None,
             generation,
@@ -193,7 +196,7 @@ pub(crate) enum Refusal {
     /// The local record is unreadable. Retry with a `base` from the other replicas.
     Unreadable,
     OpIdReused,
-    /// The operation may have been applied, superseded and forgotten.
+    /// The write is so old that the key may have applied it, and forgotten its operation id since.
     TooOld,
     TooManySiblings(usize),
     /// A value of `bytes` would be added to live versions that already have `held` bytes.
@@ -204,7 +207,7 @@ pub(crate) enum Refusal {
     },
     PreconditionFailed,
     EqualDotsDiffer,
-    /// The state to merge was read before a garbage collection of its slot. Read it again.
+    /// The state to merge was read before tombstones in its token range were collected. Read it again.
     OldGeneration,
     Limit(Limit),
 }
@@ -232,8 +235,8 @@ impl Refusal {
 #[derive(Debug)]
 pub(crate) enum Done {
     Read(Held),
-    /// A version was minted, or `dot` is none because the operation was already applied. The result
-    /// is not durable yet; [`Done::Stored`] follows.
+    /// The write has created the version `dot`; `dot` is none if the operation was already applied. The
+    /// result is not durable yet; [`Done::Stored`] follows.
     Coordinated {
         dot: Option<Dot>,
         rule: Option<Rule>,
@@ -244,7 +247,7 @@ pub(crate) enum Done {
     },
     /// Garbage collection of this record has begun. [`Done::Stored`] follows.
     GcRequest(Arc<Stored>),
-    /// A job on a strong key.
+    /// The result of a Paxos job on a strong key.
     Strong(Agreed),
     Refused(Refusal),
 }
@@ -254,7 +257,7 @@ pub(crate) enum Done {
 pub(crate) struct WriteInFlight {
     pub(crate) ticket: Ticket,
     pub(crate) state: Held,
-    /// The callers that wait for this write. A caller with a vote gets that instead of
+    /// The callers that wait for this write. Each gets its Paxos vote if it has one here, and otherwise
     /// [`Done::Stored`].
     pub(crate) callers: SmallVec<[(Caller, Option<Voted>); 1]>,
 }
@@ -273,7 +276,7 @@ pub(crate) struct ActiveKey {
 }
 
 impl ActiveKey {
-    /// Activates a key whose record is in the cache.
+    /// Makes the `ActiveKey` for a key whose record is cached, so that jobs can run at once.
     pub(crate) fn cached(held: Held) -> Self {
         Self {
             loading: false,
@@ -285,7 +288,7 @@ impl ActiveKey {
         }
     }
 
-    /// Activates a key whose record has to be read before its first job.
+    /// Makes the `ActiveKey` for a key whose record must be read from the store, and queues its first job.
     pub(crate) fn loading(caller: Caller, job: Job) -> Self {
         Self {
             loading: true,
@@ -314,14 +317,14 @@ impl ActiveKey {
     }
 }
 
-/// What a command for the store was sent for: a record, or the lease of epochs.
+/// What a store command is for: a key's record, or reserving more actor epochs on disk.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
 pub(crate) enum StoreWork {
     Key,
     Lease { uuid: NodeUuid, end: u64 },
 }
 
-/// What the jobs of one turn ask of the write that follows them.
+/// What a run of jobs on one key requires of the single store write that follows them.
 #[derive(Debug, Default)]
 pub(crate) struct NextWrite {
     /// True if the state in memory is newer than the last write.
@@ -338,7 +341,7 @@ pub(crate) enum Waits {
     ForNextWrite,
     /// The job changed nothing, and waits until the present state is durable.
     ForWhatIsThere,
-    /// The caller gets this vote once it is on disk. The flag is true if the vote changes the record.
+    /// The caller gets this Paxos vote once the vote is on disk. The flag is true if it changes the record.
     ForVote(Voted, bool),
 }
 
@@ -347,8 +350,8 @@ pub(crate) fn next_ticket(tickets: &mut u64) -> Ticket {
     Ticket(*tickets)
 }
 
-/// A garbage collection that all owners have agreed on: the digest of the state, and what to do with
-/// it.
+/// A garbage collection of one record that all owners have agreed on: the digest of the agreed state,
+/// and whether to delete the record or compact its clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GcRequest {
     pub(crate) digest: u128,

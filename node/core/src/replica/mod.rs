@@ -77,23 +77,24 @@ pub(crate) use self::{
 pub(crate) struct Replica {
     identity: Identity,
     minter: Minter,
-    /// The oldest write generation of a record that may be merged here.
+    /// For each token range, the lowest write generation that an incoming record may have. Older records
+    /// could bring back deleted data.
     pub(crate) generations: Generations,
     lifecycle: Lifecycle,
-    /// How many records were moved into the quarantine since the start.
+    /// How many records this process has moved into quarantine.
     quarantined: u64,
     /// True if this node's data counts towards read quorums.
     counts: bool,
     /// Number of writes sent to the store so far.
     written: u64,
-    /// True while an extension of the epoch lease is being written.
+    /// True while the store writes a reservation of more actor epochs.
     extending: bool,
     /// True if completed writes survive a power cut (`durability = sync`).
     durable_writes: bool,
     entries: BTreeMap<Location, Box<ActiveKey>>,
     cache: RecordCache,
     hints: HintIndex,
-    /// The commands that the store has not completed, each with its size in bytes.
+    /// The store commands in progress, by command id: their purpose, record, and size in bytes.
     #[expect(clippy::disallowed_types, reason = "it is never iterated")]
     tickets: std::collections::HashMap<Ticket, (StoreWork, Location, usize), FxBuildHasher>,
     store_bytes: usize,
@@ -147,12 +148,12 @@ impl Replica {
         self.lifecycle
     }
 
-    /// True during a quarantine: no record is read or merged.
+    /// True while the node moves all its outdated records into quarantine. It reads and merges none then.
     pub(crate) const fn is_quarantining(&self) -> bool {
         matches!(self.lifecycle, Lifecycle::Quarantining)
     }
 
-    /// How many records were moved into the quarantine since the start.
+    /// How many records this process has moved into quarantine.
     pub(crate) const fn quarantined(&self) -> u64 {
         self.quarantined
     }
@@ -185,13 +186,13 @@ impl Replica {
         self.damages.len()
     }
 
-    /// Takes the next completed change of a record.
+    /// Takes the next notification that the store has completed a write of a record.
     pub(crate) fn poll_change(&mut self) -> Option<RecordChange> {
         self.changes.pop_front()
     }
 
-    /// Returns the durable state of each active key whose token lies in the range. Skips hints, and
-    /// keys that are still being read.
+    /// Returns the durable state of each key in the token range that has jobs or writes in progress.
+    /// Skips hints, and keys that are still being read.
     pub(crate) fn durable(
         &self,
         tokens: RangeInclusive<u64>,
@@ -204,8 +205,8 @@ impl Replica {
             .map(|(location, entry)| (&location.key, &entry.durable))
     }
 
-    /// Returns the Merkle leaf of the record that a write changes. Returns `None` for hints, and for
-    /// the node's own state.
+    /// Returns the Merkle leaf of the record that the store command `ticket` writes. Returns `None` for
+    /// hints, and for the node's own metadata.
     pub(crate) fn leaf_of_write(&self, ticket: Ticket) -> Option<u32> {
         let (pending, location, _) = self.tickets.get(&ticket)?;
         let is_record = *pending == StoreWork::Key && !location.is_hint();
@@ -242,7 +243,7 @@ impl Replica {
         self.durable_writes
     }
 
-    /// Returns the number of active keys, and the bytes of writes that the store has not completed.
+    /// Returns the number of keys with work in progress, and the bytes of uncompleted store writes.
     pub(crate) fn load(&self) -> (usize, usize) {
         (self.entries.len(), self.store_bytes)
     }
@@ -277,7 +278,7 @@ impl Replica {
         }
         let remembered = self.cache.find(&location).map(Held::Present);
         match remembered {
-            // A read of a cached record is answered at once, so the key does not become active.
+            // Answer a read of a cached record at once, without creating an `ActiveKey`.
             Some(held) if matches!(job, Job::Read) => {
                 self.extend_lease(tickets);
                 self.done.push_back((caller, location, Done::Read(held)));
@@ -321,7 +322,8 @@ impl Replica {
         self.cache.clear();
     }
 
-    /// Handles a completed read. Returns false if the ticket belongs to another part of the node.
+    /// Handles a read that the store has completed. Returns false if the replica did not issue the store
+    /// command `ticket`.
     pub(crate) fn handle_read(
         &mut self,
         tickets: &mut u64,
@@ -368,7 +370,8 @@ impl Replica {
         true
     }
 
-    /// Handles a completed write. Returns false if the ticket belongs to another part of the node.
+    /// Handles a write that the store has completed. Returns false if the replica did not issue the
+    /// store command `ticket`.
     pub(crate) fn handle_written(&mut self, ticket: Ticket, durable: bool) -> bool {
         let Some((pending, location, bytes)) = self.tickets.remove(&ticket) else {
             return false;
@@ -381,7 +384,8 @@ impl Replica {
                 let Some(mut entry) = self.entries.remove(&location) else {
                     return true;
                 };
-                // Each write stores the whole record, so this one also completes all earlier ones.
+                // Each write stores the whole record, so this write also completes all earlier writes of
+                // the key.
                 let at = entry.writes.iter().position(|w| w.ticket == ticket);
                 let count = at.map_or(entry.writes.len(), |at| at + 1);
                 for write in entry.writes.drain(..count) {
@@ -406,7 +410,7 @@ impl Replica {
     }
 
     /// Handles a write that the store refused because the disk is full; nothing of it was applied.
-    /// False if the ticket belongs to another component.
+    /// Returns false if the replica did not issue the store command `ticket`.
     ///
     /// The state in memory is discarded, but a dot minted there may already have been sent to other
     /// replicas. So every key must continue under a new epoch.
@@ -436,8 +440,8 @@ impl Replica {
         true
     }
 
-    /// Keeps a key active while it has jobs or writes in progress. Otherwise moves its record to the
-    /// cache, unless the record is suspect.
+    /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
+    /// moves its record to the cache, unless the record may lack writes (is suspect).
     fn put_back(&mut self, location: Location, entry: Box<ActiveKey>) {
         if entry.loading || !entry.queue.is_empty() || !entry.writes.is_empty() {
             self.entries.insert(location, entry);
@@ -530,7 +534,7 @@ impl Replica {
     ) -> Waits {
         let is_idle = !next.changed && entry.writes.is_empty();
         match job {
-            // These jobs compare with the durable record, so they would miss a change that is in progress.
+            // These jobs compare with the durable record, so they would miss a pending change. Refuse them.
             Job::Drop(_) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
                 self.refuse_for(caller, location.clone(), Refusal::PreconditionFailed);
                 Waits::No
@@ -595,14 +599,16 @@ impl Replica {
         }
     }
 
-    /// Starts the write of a record. With `sync`, the store syncs it whatever the node's durability.
+    /// Sends the write of a record to the store. With `sync`, the store syncs it whatever the node's
+    /// durability setting.
     fn put(&mut self, tickets: &mut u64, location: &Location, bytes: &Bytes, sync: bool) -> Ticket {
         let write = Write::Put {
             table: location.table(),
             key: location.store_key(),
             value: bytes.clone(),
         };
-        // `sync` adds the new sum of the record's Merkle leaf to this batch.
+        // Leave room for the new sum of the record's Merkle leaf, which the `sync` module adds to this
+        // batch.
         let mut writes = Vec::with_capacity(2);
         writes.push(write);
         if sync {
@@ -642,8 +648,8 @@ impl Replica {
                 return Waits::No;
             }
         };
-        // A merge over a damaged record stays suspect, unless it contains the state of all other
-        // replicas.
+        // After a merge over a damaged record, the record stays suspect (it may lack writes), unless the
+        // merge brings the state of all other replicas.
         let recovers = merge.recovers.is_some() && merge.recovers == self.damages.id(location);
         let suspect = entry.latest.is_suspect() && !recovers;
         if !received.changed && suspect == entry.latest.is_suspect() {

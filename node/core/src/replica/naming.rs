@@ -22,7 +22,8 @@ use crate::{
     versions::{EPOCH_LEASE, Minter},
 };
 
-/// End of the lease for a UUID that lives only as long as its process. It needs no lease on disk.
+/// The end of the actor epochs for a temporary UUID. No other process uses that UUID, so its epochs need
+/// no reservation on disk.
 const APART_END: u64 = u64::MAX / 2;
 
 impl Replica {
@@ -35,7 +36,7 @@ impl Replica {
         self.minter = Minter::new(uuid, 1, APART_END);
     }
 
-    /// Mints dots under the data directory's UUID, which this process has not used yet.
+    /// Switches to minting dots under the data directory's UUID. This process must not have used it yet.
     pub(crate) fn mint_as_directory(&mut self) {
         let Identity {
             uuid,
@@ -53,7 +54,8 @@ impl Replica {
         self.counts = counts;
     }
 
-    /// Starts a new incarnation of the data directory. The caller must store the returned identity.
+    /// Starts a new incarnation of the data directory: a checkpoint with the random `mark`, by which
+    /// peers detect a rollback or a copy. The caller must store the returned identity.
     pub(crate) fn next_incarnation(&mut self, mark: u64) -> Identity {
         self.identity.incarnations = self.identity.incarnations.and(mark);
         self.to_store()
@@ -66,7 +68,7 @@ impl Replica {
         self.to_store()
     }
 
-    /// Adopts a new identity of the data directory, which must be durable.
+    /// Switches to a new identity (UUID) of the data directory. The caller must have stored it durably.
     pub(crate) fn rename(&mut self, identity: Identity) {
         self.identity = identity;
     }
@@ -84,8 +86,8 @@ impl Replica {
         self.written
     }
 
-    /// Returns the identity to store. It includes an extension of the lease that is being written, so
-    /// that it cannot undo that extension.
+    /// Returns the data directory's identity for writing to disk. It includes a reservation of actor
+    /// epochs that is still being written, so that storing it cannot undo that reservation.
     fn to_store(&self) -> Identity {
         let ahead = if self.extending { EPOCH_LEASE } else { 0 };
         Identity {
@@ -94,7 +96,7 @@ impl Replica {
         }
     }
 
-    /// Extends the lease of epochs before it is used up.
+    /// Reserves more actor epochs on disk, before the reserved ones are used up.
     pub(super) fn extend_lease(&mut self, tickets: &mut u64) {
         if self.extending {
             return;
@@ -128,8 +130,8 @@ impl Replica {
         }
     }
 
-    /// Starts a new boot epoch, as a restart does. The next write of every key then gets a new actor
-    /// ([`Rule::Restart`](crate::versions::Rule::Restart)).
+    /// Retires all actor epochs used so far, as a restart does. The next write of every key then gets a
+    /// new actor ([`Rule::Restart`](crate::versions::Rule::Restart)).
     pub(super) fn renew_epochs(&mut self) {
         let end = self.minter.lease_end();
         let start = self.minter.take().map_or(end, |used| used + 1);

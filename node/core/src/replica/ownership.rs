@@ -29,7 +29,7 @@ impl Replica {
         self.entries.keys()
     }
 
-    /// Returns the peers whose writes were accepted but not yet acknowledged.
+    /// Returns the peers' write requests that this replica has accepted but not yet acknowledged.
     pub(crate) fn peers_waiting(&self) -> Vec<(NodeId, RpcId)> {
         let mut peers = Vec::new();
         for entry in self.entries.values() {
@@ -111,7 +111,7 @@ impl Replica {
         });
     }
 
-    /// Applies `writes`, which remove the record, if its durable state is still `record`.
+    /// Sends `writes`, which remove the record, to the store if the durable state is still `record`.
     fn take_out(
         &mut self,
         tickets: &mut u64,

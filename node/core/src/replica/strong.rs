@@ -36,8 +36,8 @@ impl Done {
     }
 }
 
-/// A strong record that is neither damaged nor suspect, with the lowest round that the replica may
-/// still vote in.
+/// A strong key's record on which this replica may vote, because it is undamaged and lacks no writes.
+/// `bound` is the lowest Paxos round in which the replica may still vote.
 struct Votable {
     container: Container,
     vote: Option<KeyVote>,
@@ -45,8 +45,8 @@ struct Votable {
 }
 
 impl Replica {
-    /// Returns a new round for this node's proposals. It is higher than `above`, and belongs to ring
-    /// epoch `epoch` or a later one.
+    /// Returns a new Paxos round for this node's proposals. It is higher than `above`, and belongs to
+    /// ring epoch `epoch` or a later one.
     pub(crate) fn next_round(
         &mut self,
         above: Round,
@@ -80,8 +80,8 @@ impl Replica {
             Held::Present(stored) => (stored.record.container.clone(), stored.record.vote),
             Held::Absent => (Container::new(), None),
         };
-        // An absent record may have been collected together with its promise. The write generation is
-        // above every such promise, so it serves as the lower bound.
+        // Garbage collection may have deleted the record together with its Paxos promise. The write
+        // generation is above every such promise, so it serves as the lowest round to vote in.
         let generation = self.generations.of(slot_of(location.key.token));
         let held = container.ballot().map(|ballot| ballot.round);
         let held = held.unwrap_or_else(|| Round::first(generation));
@@ -109,7 +109,7 @@ impl Replica {
         }
     }
 
-    /// Promises to ignore lower rounds.
+    /// Paxos phase 1: promises to ignore rounds below `round`, unless a higher round was promised.
     pub(super) fn promise(
         &self,
         entry: &mut ActiveKey,
@@ -135,7 +135,7 @@ impl Replica {
         Ok((Voted::Promised(Arc::clone(stored)), changed))
     }
 
-    /// Accepts a proposed state.
+    /// Paxos phase 2: accepts a proposed state, unless a higher round was promised.
     pub(super) fn accept(
         &self,
         entry: &mut ActiveKey,
@@ -165,7 +165,8 @@ impl Replica {
         Ok((Voted::Accepted(later.unwrap_or(proposed)), changed))
     }
 
-    /// Applies operations, and accepts the result as the first replica.
+    /// Applies a proposal's operations to a strong key, and accepts the new state locally, before the
+    /// other owners do.
     pub(super) fn propose(
         &self,
         entry: &mut ActiveKey,
@@ -177,8 +178,8 @@ impl Replica {
         let is_prepared = proposal.prepared.is_some();
         let known = apply::marks(&held.container);
         let (round, base, n) = match proposal.prepared {
-            // The prepared round is valid only while it is still the round that this replica has
-            // promised.
+            // The proposer may use the round that a majority has promised only if this replica has not
+            // promised another since.
             Some((round, base, _)) if promised == Some(round) => (round, base, 0),
             None if self.may_continue(&held, proposal.epoch_min, proposal.above) => {
                 let ballot = held.container.ballot();
@@ -190,7 +191,8 @@ impl Replica {
                 return Ok((Done::Strong(Agreed::Unprepared { above, known }), Waits::No));
             }
         };
-        // The time decides whether the value has expired, and whether a forgotten operation is old.
+        // The proposal needs a trustworthy wall clock if the value can expire, or if the key has
+        // forgotten operations.
         let has_forgotten = base.strong().is_some_and(|strong| strong.forgot_ms > 0);
         let is_repeated = proposal.commands.iter().any(|command| command.is_elsewhere);
         if !proposal.is_time_confirmed && (base.can_expire() || has_forgotten && is_repeated) {
@@ -207,7 +209,8 @@ impl Replica {
         let next = next
             .or_else(|| is_prepared.then(|| apply::renewed(&base, ballot, floor, proposal.now_ms)));
         let changed = next.is_some();
-        // If the operations changed nothing, the other owners are asked to accept the present state.
+        // If the operations changed nothing, the proposer asks the other owners to accept the present
+        // state.
         if let Some(next) = next {
             let vote = KeyVote {
                 promised: round,
@@ -228,8 +231,8 @@ impl Replica {
         Ok((done, Waits::ForVote(Voted::Accepted(ballot), changed)))
     }
 
-    /// True if this process has proposed and accepted the state that it holds, and no replica is
-    /// known to have promised a higher round.
+    /// True if the proposer may skip Paxos phase 1: this process has proposed and accepted the state
+    /// that it holds, and no replica is known to have promised a higher round.
     fn may_continue(&self, held: &Votable, epoch_min: RingEpoch, above: Option<Round>) -> bool {
         let Some(ballot) = held.container.ballot() else {
             return false;
@@ -275,8 +278,8 @@ impl Replica {
         Waits::ForNextWrite
     }
 
-    /// Replaces a damaged record with the newest state of the other owners. They have all promised
-    /// this round, and so does this replica now: the damaged record may have held a promise that
+    /// Replaces a strong key's damaged record with the newest state of the other owners. They have all
+    /// promised `round`, and so does this replica now: the damaged record may have held a promise that
     /// nobody else knows.
     pub(super) fn recover(
         &self,
@@ -306,8 +309,8 @@ fn ballot_of(entry: &ActiveKey) -> Option<Ballot> {
     entry.latest.container().and_then(Container::ballot)
 }
 
-/// Stores a copied state over a damaged record. The record stays suspect, so the replica does not vote
-/// before it is recovered.
+/// Stores a state from repair or transfer over a damaged record. The record stays suspect, so the
+/// replica does not vote on the key until the record is recovered from all other owners.
 fn copy_over_damage(entry: &mut ActiveKey, location: &Location, incoming: Container) -> Waits {
     if matches!(entry.latest, Held::Present(_)) && incoming.ballot() <= ballot_of(entry) {
         return Waits::ForWhatIsThere;

@@ -17,17 +17,19 @@ use crate::versions::{
 #[derive(Debug)]
 pub(crate) struct Proposal {
     pub(crate) commands: Vec<StrongCommand>,
-    /// The round that a majority has promised, the newest state among them, and the write generation
-    /// under which it was read. Without it, the node continues a round of its own, if it may.
+    /// The result of Paxos phase 1: the round that a majority has promised, their newest state, and the
+    /// write generation under which it was read. If `None`, the node tries to continue its previous
+    /// round.
     pub(crate) prepared: Option<(Round, Container, u64)>,
-    /// Rounds of earlier ring epochs are over for this key.
+    /// The proposer must not use a Paxos round that began in a ring epoch below this one.
     pub(crate) epoch_min: RingEpoch,
     /// The highest round that another replica has promised, as far as known.
     pub(crate) above: Option<Round>,
     /// The bucket's lower bound for version numbers. It is set when a bucket is restored.
     pub(crate) version_floor: u64,
     pub(crate) now_ms: u64,
-    /// False if `now_ms` is only a guess. A proposal that depends on it is refused.
+    /// False if the node cannot trust its wall clock. The replica then refuses proposals that need
+    /// `now_ms`.
     pub(crate) is_time_confirmed: bool,
 }
 
@@ -36,9 +38,9 @@ pub(crate) struct Proposal {
 pub(crate) enum Voted {
     /// The replica has promised the round. This was its record at that time.
     Promised(Arc<Stored>),
-    /// The state is accepted, or a later one of the same round.
+    /// The replica has accepted the state with this ballot: the proposed one, or a later one of its round.
     Accepted(Ballot),
-    /// The replica has promised this round, which is higher.
+    /// The replica refuses, because it has promised this higher round.
     Refused(Round),
 }
 
@@ -47,8 +49,8 @@ pub(crate) enum Voted {
 pub(crate) enum Agreed {
     /// This replica's vote. A promise or an accepted state is on disk.
     Voted(Voted),
-    /// The operations were applied, with these answers. This replica's vote on the new state follows.
-    /// `known` identifies the operations that the record listed before.
+    /// The replica has applied the operations, with these answers; its vote on the new state follows.
+    /// `known` has the ballot hashes of the operations that the record remembered before.
     Proposed {
         stored: Arc<Stored>,
         answers: Vec<OpAnswer>,

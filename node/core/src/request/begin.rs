@@ -63,7 +63,8 @@ pub(crate) fn refusal(limit: Limit, request: &Request) -> ErrorBody {
     ErrorBody::overloaded(limit, message)
 }
 
-/// Returns the bytes that a request adds to the load, and the end of the message if it is refused.
+/// Returns the bytes that a request adds to the node's load, and the suffix of its error message in
+/// case a limit refuses the request.
 fn size(request: &Request) -> (usize, &'static str) {
     match request {
         Request::Put(write) | Request::Delete(write) => (
@@ -80,7 +81,7 @@ fn size(request: &Request) -> (usize, &'static str) {
     }
 }
 
-/// True for requests that a client can send to any other node instead.
+/// True for gets, puts, deletes and key listings, which a client can send to any other node instead.
 const fn is_data(request: &Request) -> bool {
     matches!(
         request,
@@ -273,7 +274,8 @@ fn begin_write(
     let role = match (coordinator_role(cx, &write, arrival), origin) {
         (Some(role), _) => role,
         (None, Origin::Peer { node, rpc }) => {
-            // The two nodes have different rings. The refusal makes the older one learn the newer.
+            // The two nodes have different rings. The refusal makes the node with the older ring
+            // learn the newer ring.
             cx.refuse_stale(node, rpc);
             return Ok(());
         }
@@ -305,7 +307,7 @@ fn coordinator_role(
     };
     match arrival {
         Arrival::Put | Arrival::Delete => {
-            // Another node may have room on its disk, or know the time.
+            // If this node lacks disk space or the cluster's time, prefer another coordinator.
             let lacks_room = cluster.surroundings.disk_low && write.value.is_some();
             let is_other = |node: &NodeId| *node != me && cluster.reaches(*node);
             let hands_on = (lacks_room || write.timing.lacks_time)
@@ -314,7 +316,8 @@ fn coordinator_role(
         }
         Arrival::Forwarded { .. } if owners.contains(&me) => Some(CoordinatorRole::Owner),
         Arrival::Forwarded { is_fallback } if is_fallback && fallbacks().contains(&me) => {
-            // If all owners seem to be up, the first one has not answered the forwarding node.
+            // Stand in for an owner that is out of reach. If there is none, stand in for the first
+            // owner, which has not answered the forwarding node.
             let down = owners.iter().find(|node| !cluster.reaches(**node));
             down.or_else(|| owners.first())
                 .copied()

@@ -32,13 +32,14 @@ use crate::{
 const AFTER_STALE: Duration = Duration::from_millis(5);
 /// A coordinator gets at most `1 / TURNS` of the remaining time before another one is asked.
 const TURNS: u32 = 5;
-/// How many forwarded writes a node remembers. A duplicate that arrives later counts as new.
+/// How many forwarded writes a node remembers to detect duplicates. The duplicate of an older write
+/// counts as new.
 const FORWARDS_MAX: usize = 4_096;
 
 /// The sender, the id and the remaining time of a forwarded write.
 type ForwardId = (NodeId, RpcId, Duration);
 
-/// A write as its client has sent it, and that client.
+/// A write request as its client has sent it, with that client's identity.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientWrite {
     pub(crate) principal: Principal,
@@ -75,7 +76,7 @@ impl Coordinators {
         }
     }
 
-    /// Removes one owner.
+    /// Removes an owner from the possible coordinators.
     pub(crate) fn without(mut self, node: NodeId) -> Self {
         self.owners.retain(|owner| *owner != node);
         self
@@ -90,8 +91,8 @@ pub(crate) struct ForwardOp {
     principal: Principal,
     write: WriteRequest,
     coordinators: Coordinators,
-    /// The number of the next attempt. Each attempt has its own, because the refusal of one attempt
-    /// says nothing about other attempts at the same node.
+    /// The number of the next attempt. Attempts are numbered, because a node's refusal of one
+    /// attempt says nothing about other attempts at the same node.
     round: u8,
     /// The attempts that may have applied the write, each with its number and its node.
     tried: Vec<(u8, NodeId)>,
@@ -138,15 +139,15 @@ impl ForwardOp {
         Err(cx.cluster.unavailable("w", 1, &self.coordinators.owners))
     }
 
-    /// If this node is the best coordinator, counts it as asked, and returns the origin to which it must
-    /// reply. The caller then executes the write itself; no request is sent.
+    /// If this node is the best coordinator, records an attempt here, and returns the origin to which the
+    /// attempt's result must be sent. The caller then executes the write itself; no message is sent.
     pub(crate) fn attempt_here(&mut self, cx: &Cx<'_>) -> Option<Origin> {
         let node = self.choose(cx).filter(|node| *node == cx.cluster.me)?;
         let rpc = self.note_attempt(cx, node);
         Some(Origin::Peer { node, rpc })
     }
 
-    /// Records an attempt at `node`, and returns the id of its answer.
+    /// Records an attempt at `node`, and returns the RPC id that the node's answer will carry.
     fn note_attempt(&mut self, cx: &Cx<'_>, node: NodeId) -> RpcId {
         self.write.retry |= !self.tried.is_empty();
         let round = self.round;
@@ -202,8 +203,8 @@ impl ForwardOp {
     }
 
     /// Returns the sort key that orders the owners of a strong key. Concurrent proposers make each
-    /// other lose rounds. So the last known proposer comes first, then this node, and then the
-    /// preference list.
+    /// other lose Paxos rounds. So the last known proposer comes first, then this node, and then
+    /// the preference list.
     fn rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, Option<usize>) {
         let last = cx.replica.last_proposer(&self.coordinators.address);
         let named = last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
@@ -230,9 +231,8 @@ impl ForwardOp {
         let mut patience = cx.patience(node) * 4 + Duration::from_millis(50);
         let share = self.deadline.since(cx.now.mono) / TURNS;
         if self.coordinators.is_strong {
-            // A proposer may have to wait for other proposers. The minimum also exceeds `LATE_MS`:
-            // if the first request is delayed until a second one is sent, its receiver treats it as
-            // a retry.
+            // A proposer may have to wait for other proposers. The minimum also exceeds `LATE_MS`,
+            // so that a first request that arrives after the second was sent counts as a retry.
             let least = Duration::from_millis(LATE_MS) * 2;
             patience = (patience * 2).min(share).max(least);
         }
@@ -285,7 +285,7 @@ impl Operation for ForwardOp {
         Flow::Until(self.again.min(self.deadline))
     }
 
-    /// Every coordinator that was asked may still answer.
+    /// Accepts answers to all attempts, since every coordinator that was asked may still answer.
     fn expects(&self, _: u8) -> bool {
         true
     }
@@ -314,8 +314,8 @@ impl Operation for ForwardOp {
         if self.coordinators.is_strong
             && matches!(&response, Response::Error(error) if error.code == ErrorCode::Conflict)
         {
-            // A strong key records the failed condition of a retry. So the refusal of the last
-            // attempt is final, while that of an earlier attempt may not be.
+            // The owners of a strong key record that a retry's condition has failed. So a conflict
+            // from the last attempt is final, while a conflict from an earlier attempt may not be.
             if self.tried.last() != Some(&question) {
                 return self.wait();
             }
@@ -342,7 +342,7 @@ impl Operation for ForwardOp {
             && cx.now.mono < self.deadline
         {
             // The proposer has stopped voting on the key. Another owner can find the write by its
-            // id.
+            // operation id.
             self.refused.push(from);
             if self.next(cx) {
                 return self.wait();
@@ -362,7 +362,8 @@ impl Operation for ForwardOp {
             let tried: BTreeSet<NodeId> = self.tried.iter().map(|(_, node)| *node).collect();
             let names = cx.cluster.names(tried).join(", ");
             let key = show_key(&self.write.key);
-            // The coordinator has the same deadline, so its own error would come too late.
+            // The coordinator has the same deadline, so its error would come too late. Mention a
+            // full local disk as a possible cause.
             let full = if cx.cluster.surroundings.disk_low {
                 format!(" ({}: disk_full)", cx.cluster.name(cx.cluster.me))
             } else {

@@ -34,7 +34,7 @@ impl LocalScans {
         self.running.len()
     }
 
-    /// Starts the scan that a message asks for.
+    /// Starts to list local keys for a coordinator's scan request, unless this replica must refuse it.
     pub(crate) fn start(&mut self, cx: &mut Cx<'_>, from: NodeId, request: ScanRequest) {
         let id = request.id;
         let is_same = |scan: &LocalScan| (scan.caller, scan.rpc) == (from, id);
@@ -44,7 +44,7 @@ impl LocalScans {
             return;
         }
         let refusal = if !cx.replica.counts() {
-            // A key that is missing here would look as if it had never been written.
+            // Refuse, because a key that this replica lacks would look as if it had never been written.
             Some("this replica may lack records")
         } else if self.running.len() >= cx.limits.scans_max {
             Some("limit scans is reached")
@@ -91,21 +91,23 @@ struct LocalScan {
     bucket: BucketId,
     prefix: Bytes,
     limit: usize,
-    /// The first and the last token of the range.
+    /// The first and the last token of the range to scan.
     tokens: (u64, u64),
     end: Bytes,
     items: Vec<ScannedKey>,
     bytes: usize,
-    /// The number of records that this answer may still read.
+    /// How many more records the scan may read before it must answer.
     records: usize,
-    /// The bytes of records that this answer may still read. The last page may exceed them.
+    /// How many more bytes of records the scan may read before it must answer. The last page from
+    /// the store may exceed this budget.
     record_bytes: usize,
-    /// The key in the store of the last record that was read.
+    /// The store key of the last record that the scan has read.
     reached: Bytes,
 }
 
 impl LocalScan {
-    /// Starts the scan that the message asks for. The caller must pass the command to the store.
+    /// Returns a new scan for `request`, and the store command that reads its first page. The
+    /// caller must submit that command.
     fn start(
         caller: NodeId,
         ticket: Ticket,
@@ -147,8 +149,8 @@ impl LocalScan {
         (scan, command)
     }
 
-    /// Adds a page from the store to the answer. Returns the next command, or None once the answer
-    /// is sent.
+    /// Adds a page from the store to the answer. Returns the next store command, or None once the
+    /// answer is sent.
     fn handle(
         &mut self,
         cx: &mut Cx<'_>,
@@ -187,7 +189,7 @@ impl LocalScan {
         None
     }
 
-    /// Returns the command that reads the next page from `start`.
+    /// Returns the store command that reads the next page from `start`.
     fn step(&self, ticket: Ticket, start: Bytes) -> Command {
         Command::Scan {
             ticket,
@@ -211,7 +213,8 @@ impl LocalScan {
         }
     }
 
-    /// Adds a record to the answer. An unreadable one is sent empty, so that it does not look absent.
+    /// Adds a record to the answer. An unreadable record is sent with empty bytes, so that its key
+    /// does not look absent.
     fn take(&mut self, store_key: &Bytes, value: &Bytes) {
         let Some(key) = RecordKey::parse(store_key) else {
             return;

@@ -96,7 +96,8 @@ enum FetchState {
         sent: Instant,
         /// True if large values were asked for as well.
         full: bool,
-        /// When the read is hedged if this node is still silent. None if it must not be hedged.
+        /// When to ask another replica as well (a hedge), if this node is still silent. None to
+        /// never hedge.
         hedge: Option<Instant>,
     },
     Answered {
@@ -135,12 +136,12 @@ pub(crate) struct ReadOp {
     address: RecordKey,
     rules: ReadRules,
     quorum: Quorum,
-    /// The fallbacks that were asked for their hints. Also replicas whose answers count only as a
-    /// fallback's (see `take_as_fallback`).
+    /// The fallbacks that the read has asked for their hints, and the replicas whose answers count
+    /// only like a fallback's (see `take_as_fallback`).
     fallbacks: Vec<NodeId>,
     asked: BTreeMap<NodeId, FetchState>,
     phase: ReadPhase,
-    /// When another node is asked, regardless of the budget for hedging.
+    /// When the read asks one more node if answers are still lacking, regardless of the hedging budget.
     late: Instant,
     /// The next time to check for silent nodes; answers do not postpone it.
     wake: Instant,
@@ -148,12 +149,14 @@ pub(crate) struct ReadOp {
     overdue: Instant,
     deadline: Instant,
     own_suspect: bool,
-    /// Damage of the local record that was known before the other replicas were asked.
+    /// Identifies the damage of the local record, if that damage was known before the read asked
+    /// the other replicas.
     damage: Option<DamageId>,
     /// The local write generation when the first replica was asked.
     generation: u64,
-    /// Repairs of the local record that are not stored yet. A refused one stays counted, because a
-    /// refusal does not say which job it belongs to. Too high a count only costs further repairs.
+    /// The number of this read's repairs of the local record that are not stored yet. A refused
+    /// repair stays counted, because the refusal does not say which repair it concerns. Too high a
+    /// count only costs further repairs.
     own_repairs: u32,
     /// How many of `own_repairs` began before the read was restarted, and so carry an older result.
     outdated_repairs: u32,
@@ -312,7 +315,7 @@ impl ReadOp {
         }
     }
 
-    /// Records that a node has no usable record.
+    /// Records that a node has no usable copy of the key.
     fn failed(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         self.asked.insert(node, FetchState::Failed);
         match self.phase {
@@ -324,7 +327,7 @@ impl ReadOp {
         }
     }
 
-    /// True if `node` has sent an answer that counts.
+    /// True if `node` has sent an answer that counts towards the quorum.
     fn counts(&self, node: NodeId) -> bool {
         matches!(
             self.asked.get(&node),
@@ -332,17 +335,17 @@ impl ReadOp {
         )
     }
 
-    /// True if the answer of `node` counts as a replica's, and not only as a fallback's.
+    /// True if the answer of `node` counts towards the quorum as an owner's, and not only as a fallback's.
     fn counts_as_replica(&self, node: NodeId) -> bool {
         self.counts(node) && !self.fallbacks.contains(&node)
     }
 
-    /// Returns the number of answers that count.
+    /// Returns the number of answers that count towards the quorum.
     fn counted(&self) -> usize {
         self.asked.keys().filter(|node| self.counts(**node)).count()
     }
 
-    /// Returns the number of answers from fallbacks that count.
+    /// Returns the number of answers from fallbacks that count towards the quorum.
     fn fallbacks_answered(&self) -> usize {
         self.fallbacks
             .iter()
@@ -350,7 +353,7 @@ impl ReadOp {
             .count()
     }
 
-    /// Returns the number of answers from replicas that count.
+    /// Returns the number of answers from replicas that count towards the quorum.
     fn replicas_answered(&self) -> usize {
         self.counted() - self.fallbacks_answered()
     }
@@ -453,10 +456,10 @@ impl ReadOp {
         matches!(self.asked.get(&node), Some(FetchState::Answered { .. }))
     }
 
-    /// Discards all answers, and asks again.
+    /// Discards all answers, and starts the read again.
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.generation = cx.replica.generation(self.address.token);
-        // Repairs that are under way carry the old result, so they must not count for the new one.
+        // Repairs that are under way carry the old result, so they must not count for the restarted read.
         cx.repairs.stop_waiting(self.key);
         self.outdated_repairs = self.own_repairs;
         self.asked.clear();
@@ -568,8 +571,8 @@ impl Operation for ReadOp {
 
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
         match notice {
-            // This data directory is not trusted yet. It may hold a value whose tombstone the
-            // others have collected.
+            // The members have not accepted this node's data directory yet. It may hold a value
+            // whose tombstone the other replicas have collected.
             Notice::Local(Done::Read(_)) if !cx.may_acknowledge() => self.failed(cx, cx.cluster.me),
             Notice::Local(Done::Read(held)) => {
                 let me = cx.cluster.me;
@@ -628,7 +631,7 @@ impl Operation for ReadOp {
         self.restart(cx)
     }
 
-    /// Restarts the read after a tombstone collection in the key's slot.
+    /// Restarts the read if tombstones were collected in `slot`, and the key's token belongs to that slot.
     fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
         if slot_of(self.address.token) == slot {
             self.restart(cx)

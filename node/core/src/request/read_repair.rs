@@ -45,8 +45,8 @@ struct PendingRepair {
     generation: u64,
     rpc: RpcId,
     waiting: Vec<OpKey>,
-    /// From this instant, the next operation that needs the repair resends it: the message may be
-    /// lost.
+    /// After this instant the repair message may be lost, so the next read that needs this repair
+    /// resends it.
     again: Instant,
     until: Instant,
 }
@@ -64,7 +64,7 @@ impl Repairs {
     }
 
     /// Brings one replica up to date. Operations that need the same repair share one message. The
-    /// waiter is notified of the outcome.
+    /// waiting operation, if any, is notified of the outcome.
     pub(crate) fn start(
         &mut self,
         cluster: &Cluster,
@@ -107,7 +107,7 @@ impl Repairs {
         if let Some(old) = self.running.remove(&slot) {
             self.rpcs.remove(&(replica, old.rpc));
             // The reads that wait for the replaced repair need its data too, so merge it into the
-            // new one.
+            // new repair.
             if container.sync(&old.container).is_ok() {
                 generation = generation.min(old.generation);
                 waiting.extend(old.waiting);
@@ -140,7 +140,7 @@ impl Repairs {
         out.send(replica, Class::Data, message);
     }
 
-    /// Handles a replica's verdict on a repair. False if the message was not a repair.
+    /// Handles a replica's verdict on a repair. False if `id` belongs to no repair in progress.
     pub(crate) fn answered(
         &mut self,
         out: &mut Outbox,
@@ -163,11 +163,11 @@ impl Repairs {
         true
     }
 
-    /// Resends a repair that got no answer or was refused under an older ring. False if the message
-    /// was not a repair.
+    /// Resends a repair that got no answer or was refused under an older ring. False if `id`
+    /// belongs to no repair in progress.
     ///
-    /// If the node no longer owns the key, the repair fails: after its cleanup, nothing would move
-    /// the record from there to an owner.
+    /// If the node no longer owns the key, the repair fails: once the node has deleted the keys
+    /// that it lost, nothing would move the record from there to an owner.
     pub(crate) fn resend(
         &mut self,
         cluster: &Cluster,
@@ -216,8 +216,8 @@ impl Repairs {
         }
     }
 
-    /// Drops the repairs of a slot after a tombstone collection, because they may carry deleted
-    /// values.
+    /// Drops the repairs of keys in `slot` after tombstones were collected there, because these
+    /// repairs may carry deleted values.
     pub(crate) fn forget(&mut self, slot: u8) {
         let old = |(address, _): &(RecordKey, NodeId), _: &mut PendingRepair| {
             slot_of(address.token) == slot

@@ -12,14 +12,14 @@ use crate::{
     strong::recover::RecoveryOp,
 };
 
-/// How long all other replicas have to answer.
+/// How long a recovery waits for the answers of all other replicas.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Counts damaged records since the start.
+/// Counts the damaged records since this process started.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DamageTotals {
     pub(crate) found: u64,
-    /// Unreadable records that were written anew.
+    /// Unreadable records that were replaced by a readable record.
     pub(crate) mended: u64,
 }
 

@@ -28,7 +28,7 @@ use crate::{
     versions::{Container, listed_digest},
 };
 
-/// Maximum number of nodes that one step asks. A small cluster lists a page in a single step.
+/// Maximum number of nodes that a key listing asks at once. A small cluster lists a page in one step.
 const ASKED_MAX: usize = 8;
 
 #[derive(Debug)]
@@ -41,7 +41,7 @@ struct ScanAnswer {
 #[derive(Debug, Default)]
 struct MergedKey {
     container: Container,
-    /// The replicas whose copy is unreadable or suspect.
+    /// The replicas whose copy is unreadable or suspect (may lack versions).
     damaged: Vec<NodeId>,
 }
 
@@ -86,7 +86,7 @@ pub(crate) fn cursor(position: &RecordKey) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`cursor`].
+/// Decodes a position that [`cursor`] has encoded.
 pub(crate) fn parse_cursor(bucket: BucketId, mut bytes: Bytes) -> Option<RecordKey> {
     (bytes.len() >= 8).then(|| RecordKey::new(bytes.get_u64(), bucket, bytes))
 }
@@ -187,8 +187,8 @@ impl ScanOp {
         self.again = cx.now.mono + cx.limits.replica_limit_max;
     }
 
-    /// Starts the next step under a new operation key, so that a late answer to the previous step
-    /// does not count. Such an answer would look as if its replica had no keys in the new range.
+    /// Starts the next step under a new `OpKey`, so that a late answer to the previous step does
+    /// not count. Such an answer would look as if its replica had no keys in the new range.
     fn ask_anew(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.key = cx.out.op_key();
         self.ask(cx);
@@ -215,7 +215,8 @@ impl ScanOp {
                 let merged = merged.entry(position).or_default();
                 match format::decode(&item.key, &item.record) {
                     Ok(record) => {
-                        // Values are left out, so equal dots cannot differ.
+                        // Merging fails only if equal dots have different values, and these records
+                        // carry no values.
                         let _ = merged.container.sync(&record.container);
                         merged.damaged.extend(record.suspect.then_some(*node));
                     }

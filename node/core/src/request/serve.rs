@@ -12,7 +12,7 @@ use crate::{
     storage::{RecordKey, format},
 };
 
-/// Reads this node's copy for another node.
+/// Starts to read this node's record of a key for a coordinator on another node.
 pub(crate) fn fetch(
     cx: &mut Cx<'_>,
     from: NodeId,
@@ -47,11 +47,11 @@ pub(crate) fn store(
     }
 }
 
-/// Answers a peer whose record was merged or refused.
+/// Tells a peer whether the local replica has stored or refused the record that the peer sent.
 pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, address: &RecordKey, done: Done) {
     let message = match done {
-        // The members have not accepted this data directory yet, so its copies must not count. A
-        // refusal makes the coordinator retry.
+        // The members have not accepted this node's data directory yet, so its copies must not
+        // count. A refusal makes the coordinator retry.
         Done::Stored { .. } if !cx.may_acknowledge() => {
             replicated(id, Verdict::Overloaded(Limit::Unregistered))
         }

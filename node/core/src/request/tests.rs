@@ -23,8 +23,8 @@ use crate::{
     versions::tests::sample::{minter, put},
 };
 
-/// Takes the questions for a record that the node has sent, without those that only measure the
-/// latency of a replica.
+/// Takes the `Fetch` requests that the node has sent, except those that only measure the latency of
+/// a replica.
 fn fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take(|message| match message {
         Message::Fetch { id, full_max, .. } if *full_max != Some(0) => Some(*id),
@@ -51,7 +51,7 @@ fn hints(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, NodeId))> {
     })
 }
 
-/// A node in a ring of three, with a bucket that has the name of its mode.
+/// Returns a node in a ring of three, with a bucket of this mode that is also named `mode`.
 fn with_bucket(mode: &str) -> Fixture {
     let mut fixture = Fixture::new(3);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
@@ -65,7 +65,7 @@ fn with_bucket(mode: &str) -> Fixture {
     fixture
 }
 
-/// The node learns that the slot of a key was collected, or the one that is so many `further`.
+/// Tells the node that tombstones were collected in the slot of `key`, or `further` slots after it.
 fn fence(fixture: &mut Fixture, key: &str, further: u8) {
     let body = GcMessage::Behind {
         slot: slot_of(fixture.place(key).token).wrapping_add(further),

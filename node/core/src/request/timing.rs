@@ -18,10 +18,11 @@ const AHEAD_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
 /// How far the time in the operation id of a strong write may be ahead of this node's.
 const ID_AHEAD_MAX_MS: u64 = 20_000;
 
-/// The times of a write.
+/// When a write was first sent, whether it is a retry, and when its value expires.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
-    /// When the write was first sent, in unix milliseconds. Zero if a strong write does not say.
+    /// When the write was first sent, in unix milliseconds. Zero for a strong write whose request
+    /// gives no time.
     pub(crate) issued_ms: u64,
     /// True if the write may have been applied before.
     pub(crate) retry: bool,
@@ -36,10 +37,10 @@ impl Timing {
         let time_ms = cx.guessed_time_ms();
         let in_id = time_in_id(op_id);
         let issued_ms = match write.issued_ms {
-            // The id of a manual retry contains the time of the first attempt. Trust only a recent
-            // time, because the id may be a hash.
+            // The operation id of a manual retry contains the time of the first attempt. Trust only
+            // a recent time, because the id may be a hash.
             0 if (time_ms.saturating_sub(RECENT_WINDOW_MS)..=time_ms).contains(&in_id) => in_id,
-            // Ignore a time that no clock can have shown.
+            // Use the present if the request gives no time, or a time impossibly far ahead.
             issued_ms if issued_ms == 0 || issued_ms > time_ms + AHEAD_MAX_MS => time_ms,
             issued_ms => issued_ms,
         };

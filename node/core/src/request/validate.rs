@@ -150,14 +150,16 @@ fn eventual(
     check_quorum("w", w, 1, info.n)?;
     check_quorum("pw", pw, 0, info.n)?;
     let timing = Timing::of(cx, &parts.bucket, request, parts.op.id);
-    // A node that only guesses the time leaves the times to the next coordinator.
+    // Fix the times in the request only if this node knows the cluster's time. Otherwise the next
+    // coordinator sets them.
     if cx.cluster_time_ms().is_some() {
         request.issued_ms = timing.issued_ms;
         request.expires_at_ms = timing.expires_at_ms;
         request.retry = timing.retry;
     }
     Ok(EventualWrite {
-        // The condition is only advisory here, so a retry may drop or add it.
+        // In these buckets a condition is only advisory, so a retry may drop or add it and still
+        // hash the same.
         request_hash: request_hash(request, Condition::None),
         value: request.value.clone(),
         precondition: match request.condition {
@@ -211,7 +213,7 @@ fn strong(
         update,
         condition,
         expires_at_ms: timing.expires_at_ms,
-        // The size of an append's result is known only when the command is applied.
+        // The size of an append's result is known only when the proposer applies the append.
         value_bytes_max: parts.bucket.info.value_bytes_max as usize,
         is_elsewhere: timing.retry,
         anchor: if timing.retry {
@@ -288,7 +290,7 @@ pub(crate) fn locate(
     Ok((bucket, address))
 }
 
-/// Opens the contexts that a get brings, and returns the clock of all that its session has seen.
+/// Verifies the sealed contexts of a get, and returns the clock of all versions that its session has seen.
 pub(crate) fn seen(cx: &Cx<'_>, address: &RecordKey, get: &GetRequest) -> Result<Clock, ErrorBody> {
     if get.seen.len() > SEEN_MAX {
         let count = get.seen.len();
@@ -303,7 +305,7 @@ pub(crate) fn seen(cx: &Cx<'_>, address: &RecordKey, get: &GetRequest) -> Result
     Ok(seen)
 }
 
-/// Opens a sealed context. Fails unless this cluster has sealed it for this key.
+/// Verifies and decodes a client's causal context. Fails unless this cluster has sealed it for this key.
 fn open(cx: &Cx<'_>, address: &RecordKey, sealed: &[u8]) -> Result<Context, ErrorBody> {
     let cluster = cx.cluster;
     let opened = cluster.context_key.open(cluster.id, address, sealed);

@@ -60,11 +60,11 @@ pub(crate) enum CoordinatorRole {
 
 /// Minimum time for which a retry waits for a quorum before it goes on without one.
 const ASKING_MIN: Duration = Duration::from_millis(50);
-/// Maximum age of a quorum's answer. An older answer proves nothing: the process may have been
-/// suspended since it asked, and another coordinator may have applied the write meanwhile.
+/// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
+/// may have been suspended since, and another coordinator may have applied the write meanwhile.
 const FRESH: Duration = Duration::from_secs(1);
-/// The base of the pause before a refused copy is sent again. The pause doubles with each refusal,
-/// up to `AFTER_REFUSAL_MAX`.
+/// The first pause before the coordinator resends a record that a replica has refused. The pause
+/// doubles with each refusal, up to `AFTER_REFUSAL_MAX`.
 const AFTER_REFUSAL: Duration = Duration::from_millis(25);
 const AFTER_REFUSAL_MAX: Duration = Duration::from_millis(1_600);
 
@@ -88,11 +88,11 @@ enum WritePhase {
 struct PendingCopy {
     sent: Instant,
     resend: Resend,
-    /// When a fallback is asked in place of this node, if the node is still silent.
+    /// When the coordinator asks a fallback instead, if the copy's recipient is still silent.
     given_up: Option<Instant>,
-    /// The pause after a refusal, which is shorter than the pause after silence.
+    /// The pause before the copy is resent after a refusal; shorter than the pause after silence.
     after_refusal: Resend,
-    /// The limit that the node named in its last refusal. None if it has not refused the copy.
+    /// The limit that the recipient named in its last refusal. None if it has not refused the copy.
     limit: Option<Limit>,
 }
 
@@ -114,8 +114,8 @@ pub(crate) struct WriteOp {
     fallbacks: BTreeMap<NodeId, NodeId>,
     /// The fallbacks that have the hint on disk.
     hinted: BTreeSet<NodeId>,
-    /// Part of every message id. It rises when the ring changes or a fallback is reused, so that
-    /// older acknowledgements do not count.
+    /// A counter in the id of every message of this write. It rises when the ring changes or a
+    /// fallback is reused, so that older acknowledgements do not count.
     round: u8,
     /// The client's request, in case that another replica has to coordinate it.
     request: Option<Box<ClientWrite>>,
@@ -158,7 +158,8 @@ impl WriteOp {
 
     /// Creates the new version, or returns the read that must come first.
     pub(crate) fn start(&mut self, cx: &mut Cx<'_>, request: ClientWrite) -> Spawned {
-        // A node that has forwarded the write asks the next coordinator itself.
+        // Keep only a client's own request. For a forwarded write, the forwarding node chooses the
+        // next coordinator.
         if let Origin::Client { .. } = self.origin {
             self.request = Some(Box::new(request));
         }
@@ -207,7 +208,7 @@ impl WriteOp {
         Some((read, Box::new(op.ok()?)))
     }
 
-    /// True if the version may be created even when no quorum has answered the first read.
+    /// True if the write may create its version even when the preceding quorum read has failed.
     fn may_go_on(&self) -> bool {
         let write = &self.write;
         // With strict majorities, the last write wins even if clocks differ: each write first reads the
@@ -218,8 +219,8 @@ impl WriteOp {
         write.precondition == Precondition::None && !learns_stamp
     }
 
-    /// Asks the local replica to create the new version. `base` is the result of the first read, if
-    /// there was one, and `generation` is the write generation of that read.
+    /// Asks the local replica to create the new version. `base` is the result of the preceding
+    /// quorum read, if there was one, and `generation` is the write generation of that read.
     fn mint(&mut self, cx: &mut Cx<'_>, base: Option<Container>, generation: u64) {
         self.phase = WritePhase::Minting;
         let lww = self.write.bucket.is_lww();
@@ -235,7 +236,7 @@ impl WriteOp {
         };
         let stamp = match stamp {
             // Cap the timestamp at the time of the first attempt. Every coordinator of a retried
-            // write then picks the same one, so a later write replaces all its duplicates.
+            // write then picks the same timestamp, so a later write replaces all its duplicates.
             Ok(stamp) => stamp.map(|stamp| stamp.min(Stamp::at_ms(self.write.timing.issued_ms))),
             Err(limit) => {
                 let refused = Done::Refused(Refusal::Limit(limit));
@@ -305,8 +306,8 @@ impl WriteOp {
         self.wait()
     }
 
-    /// Sends this node's current state to the silent replicas, if it still includes the write.
-    /// Otherwise the record was collected or quarantined, and there is nothing new to send.
+    /// Resends the freshly read local record to the silent replicas, if it still includes the write. If it
+    /// does not, garbage collection or quarantine has removed the write, and there is nothing new to send.
     fn refreshed(&mut self, cx: &mut Cx<'_>, held: &Held) -> Flow {
         let generation = cx.replica.generation(self.write.address.token);
         if let (WritePhase::Replicating { dot, stored, sent }, Held::Present(latest)) =
@@ -332,7 +333,7 @@ impl WriteOp {
         self.wait()
     }
 
-    /// Reports a key that has many siblings.
+    /// Emits a warning event if the key has many siblings.
     fn warn(&self, cx: &mut Cx<'_>, container: &Container) {
         let count = container.live_values(cx.guessed_time_ms()).count();
         let level = self.write.bucket.info.siblings_warn as usize;
@@ -577,7 +578,7 @@ impl Operation for WriteOp {
             }
             Verdict::Overloaded(limit) => {
                 if let Some(copy) = self.waiting.get_mut(&from) {
-                    // The replica has answered, so it gets no fallback. It may be starting up.
+                    // The replica is alive, so no fallback replaces it. It may be starting up.
                     copy.given_up = None;
                     copy.limit = Some(limit);
                     copy.resend
@@ -678,7 +679,7 @@ impl Operation for WriteOp {
         self.wait()
     }
 
-    /// Stops counting the copy on a node that has quarantined it.
+    /// Stops counting `node`'s acknowledgement, because that node has quarantined its copy.
     fn forget_copy(&mut self, node: NodeId) {
         self.stored.remove(&node);
         self.durable.remove(&node);
@@ -694,7 +695,7 @@ impl Operation for WriteOp {
     }
 }
 
-/// The errors of a write.
+/// Builds the errors that a failed write returns to its client.
 impl WriteOp {
     /// Returns the error for a deadline that passed after the version was created.
     fn late(&self, cx: &Cx<'_>) -> ErrorBody {

@@ -34,7 +34,7 @@ pub enum Output {
     Send {
         /// The receiver.
         to: NodeId,
-        /// The traffic class, which selects the lane.
+        /// The traffic class, which selects the send queue.
         class: Class,
         /// The message.
         message: Message,
@@ -43,7 +43,7 @@ pub enum Output {
     Reply {
         /// The request.
         id: RequestId,
-        /// Its answer.
+        /// The response for the client.
         response: Response,
     },
     /// Connect to this node. If it has moved, replace the connection to its old address.
@@ -52,7 +52,7 @@ pub enum Output {
     Part(NodeId),
     /// Work for the store. Exactly one completion follows, unless the process dies.
     Store(Command),
-    /// Something that happened, for logs, metrics and oracles; never for logic.
+    /// An event for logs, metrics and the simulator's checks. No logic may depend on it.
     Event(Event),
 }
 
@@ -71,13 +71,13 @@ pub struct Surroundings {
     pub disk_low: bool,
     /// Names of nodes that this one cannot connect to, and why.
     pub unreachable: Vec<(String, String)>,
-    /// When the first of its certificates expires, in Unix seconds; zero if unknown.
+    /// When the first of this node's certificates expires, in Unix seconds; zero if unknown.
     pub certificate_expires: u64,
     /// How far the store is with the compaction that an operator has requested.
     pub compaction: Compaction,
 }
 
-/// The progress of a store with the requests of
+/// The store's progress with the compactions requested through
 /// [`Node::compaction_due`](crate::node::Node::compaction_due).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Compaction {
@@ -106,6 +106,6 @@ pub struct KnownMembers {
     pub stored: Option<Bytes>,
     /// The incarnation table that an earlier process stored.
     pub incarnations: Option<Bytes>,
-    /// This node, at its address. The node announces it to members that know another one.
+    /// This node with its current address, which it announces to members that know another address.
     pub own: Member,
 }

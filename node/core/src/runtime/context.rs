@@ -1,4 +1,4 @@
-//! What every part of a node is handed: the facts, the local copies, and the outbox.
+//! The context that each component of a node receives: cluster state, the local replica, and the outbox.
 //!
 //! [`Shared`] owns this state. [`Cx`] borrows it for one call into one part.
 
@@ -53,13 +53,13 @@ pub(crate) struct Cx<'a> {
     pub(crate) now: Moment,
     pub(crate) limits: &'a Limits,
     pub(crate) cluster: &'a Cluster,
-    /// This node's copies. Submit jobs with [`Cx::submit`], which checks them first.
+    /// This node's stored records. Submit jobs with [`Cx::submit`], which checks each job first.
     pub(crate) replica: &'a mut Replica,
     /// The read repairs in progress.
     pub(crate) repairs: &'a mut Repairs,
     /// How long peers take to answer.
     pub(crate) peers: &'a mut Peers,
-    /// Decides what has expired, and creates the stamps of last-write-wins buckets.
+    /// Decides which values have expired, and creates last-write-wins timestamps.
     clock: &'a mut HybridClock,
     /// Paces background work.
     pub(crate) governor: &'a mut Governor,
@@ -69,7 +69,7 @@ pub(crate) struct Cx<'a> {
     pub(crate) out: &'a mut Outbox,
 }
 
-/// The state that all parts of a node use. [`cx`](Self::cx) lends it to one of them.
+/// The state that all components of a node share. [`cx`](Self::cx) lends it to one component at a time.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) cluster: Cluster,
@@ -134,7 +134,7 @@ pub(crate) struct OpenRequests {
 }
 
 impl OpenRequests {
-    /// Counts a new client request, and returns the address for its reply.
+    /// Counts a new client request as in progress, and returns the `Origin` to reply to.
     pub(crate) const fn begin(
         &mut self,
         id: RequestId,
@@ -232,8 +232,8 @@ impl Cx<'_> {
         self.cluster.trusts_copies(self.replica.lifecycle())
     }
 
-    /// Whether this node may promise and accept states of a strong key: the members know it by
-    /// this data directory, and the directory is complete.
+    /// Whether this node may promise and accept states of a strong key: the cluster configuration names
+    /// this node's current data directory, and that data directory is complete.
     pub(crate) fn may_vote(&self, address: &RecordKey) -> bool {
         let named = self.cluster.config.strong_directory(self.cluster.me);
         self.replica.lifecycle() == Lifecycle::Serving
@@ -241,7 +241,7 @@ impl Cx<'_> {
             && self.cluster.belongs_here(address)
     }
 
-    /// True if no ring change has ended this round for the key.
+    /// True if this Paxos round is still valid for the key: no ring change has ended it.
     pub(crate) fn is_current(&self, address: &RecordKey, round: Round) -> bool {
         let token = Token::new(address.token);
         self.cluster.config.admits(round.epoch(), token)
@@ -274,7 +274,7 @@ impl Cx<'_> {
         Job::Quarantine(record, self.now.wall_ms)
     }
 
-    /// Tells a node that its record was read under an old write generation.
+    /// Tells a peer that it read its record under an outdated write generation, and sends the current one.
     pub(crate) fn tell_behind(&mut self, to: NodeId, token: u64) {
         let slot = slot_of(token);
         let generation = self.replica.generations.of(slot);
@@ -312,7 +312,7 @@ impl Cx<'_> {
     }
 
     /// The cluster's time in unix milliseconds. None until a majority of the clocks has confirmed
-    /// it. Only this time may set or end the life of a value.
+    /// it. Only this time may be used to set a value's expiry time, or to expire a value.
     pub(crate) fn cluster_time_ms(&self) -> Option<u64> {
         self.clock.confirmed_ms(self.now)
     }
@@ -329,7 +329,8 @@ impl Cx<'_> {
         self.clock.guess_ms(self.now)
     }
 
-    /// A time that is certainly past by every trusted clock. None if the cluster's time is unknown.
+    /// A unix time in milliseconds that every trusted clock has passed. None if the cluster's time is
+    /// unknown.
     pub(crate) fn past_ms(&self) -> Option<u64> {
         self.clock.certainly_past_ms(self.now)
     }

@@ -12,17 +12,17 @@ use crate::{
 /// Something that happened in a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A dot was minted here.
+    /// This node coordinated a write, and created the dot of its new version.
     Minted {
         /// The record's key.
         key: RecordKey,
         /// The dot of the new version.
         dot: Dot,
-        /// The operation that wrote it.
+        /// The id of the write operation that created the version.
         op: OpId,
         /// The version's timestamp, in last-write-wins buckets.
         stamp: Option<Stamp>,
-        /// The rule that required a new epoch, if there was one.
+        /// Why the write had to start a new epoch in the key's clock, if it had to.
         rule: Option<Rule>,
     },
     /// A stored record failed its checksum, or the engine could not read it.
@@ -37,7 +37,7 @@ pub enum Event {
         /// The node whose record was refused.
         from: NodeId,
     },
-    /// A peer sent a record that failed its checksum. It was dropped.
+    /// A peer sent a record that failed its checksum, and this node dropped the record.
     DamagedMessage {
         /// The sender.
         from: NodeId,
@@ -56,22 +56,22 @@ pub enum Event {
         /// Number of siblings.
         count: usize,
     },
-    /// A request was refused because a limit was met.
+    /// This node refused a request because it had reached a limit.
     Refused {
         /// Name of the limit.
         limit: Limit,
     },
     /// Most clocks of the cluster were ahead, and are correct again. Keys written meanwhile have
-    /// stamps in the future.
+    /// last-write-wins timestamps in the future.
     ClocksCorrected {
-        /// How far this node's stamps were ahead, in milliseconds.
+        /// How far this node's last-write-wins timestamps were ahead, in milliseconds.
         ahead_ms: u64,
     },
-    /// A record was merged whose stamp is in the future.
+    /// This node merged a record whose last-write-wins timestamp is in the future.
     StampAhead {
         /// The record's key.
         key: RecordKey,
-        /// The stamp.
+        /// The record's last-write-wins timestamp.
         stamp: Stamp,
     },
     /// Paxos for a strong key has taken a step.
@@ -79,14 +79,14 @@ pub enum Event {
         /// What happened.
         step: AgreementStep,
     },
-    /// A hint was delivered and deleted.
+    /// This node delivered a hint to its owner, and deleted the hint.
     HintDelivered {
-        /// The replica it was meant for.
+        /// The replica that the hint was meant for.
         owner: NodeId,
     },
     /// A hint became unreadable. Its owner has to be repaired by other replicas.
     HintLost {
-        /// The replica it was meant for.
+        /// The replica that the hint was meant for.
         owner: NodeId,
     },
     /// A fallback stored a hint for a replica that is down or silent.
@@ -123,19 +123,19 @@ pub enum Event {
     Collected {
         /// The record's key.
         key: RecordKey,
-        /// The new write generation of the key's slot. States from earlier generations are refused.
+        /// The new write generation of the key's slot. Replicas refuse records read under earlier ones.
         generation: u64,
         /// True if the record is deleted, false if only its clock is compacted.
         gone: bool,
         /// The record's versions and clock before the collection.
         state: Box<Container>,
     },
-    /// The records of a damaged block cannot be fetched from all other replicas yet.
+    /// This node cannot refill a damaged block of its store yet, because another replica is down.
     RefillWaits {
         /// A replica that is down.
         node: NodeId,
     },
-    /// All other replicas have sent their records of a damaged block.
+    /// This node has refilled a damaged block of its store with the records of all other replicas.
     Refilled,
     /// A cleanup pass removed records of dropped buckets.
     DroppedRemoved {
@@ -158,34 +158,34 @@ pub enum Event {
     Scrubbed {
         /// Records read.
         records: u64,
-        /// Their bytes.
+        /// Total size of the records read, in bytes.
         bytes: u64,
         /// Number of damaged records.
         damaged: u64,
     },
     /// A member has a new address.
     MemberMoved {
-        /// Its name.
+        /// The member's name.
         name: String,
-        /// Its new address.
+        /// The member's new address.
         address: String,
     },
-    /// A pending member was forgotten.
+    /// This node forgot a pending member: a node that had joined but was not in the ring.
     MemberForgotten {
-        /// Its name.
+        /// The forgotten member's name.
         name: String,
     },
-    /// A new cluster configuration was adopted.
+    /// This node adopted a new cluster configuration.
     RingChanged {
-        /// Its epoch.
+        /// The new configuration's epoch.
         epoch: RingEpoch,
-        /// The step of the change.
+        /// The phase of the ring change that the new configuration is in.
         phase: Phase,
         /// Hash of this configuration and all before it.
         hash: u128,
     },
-    /// Two configurations claim the same epoch: a change was forced although the other one was not
-    /// lost. An operator must resolve it.
+    /// Two configurations claim the same epoch: an operator forced a change although a competing
+    /// configuration had survived. An operator must resolve the conflict.
     RingFork {
         /// The epoch.
         epoch: RingEpoch,
@@ -229,8 +229,8 @@ pub enum Event {
     Reached(Mark),
 }
 
-/// A rare path that no other event reveals. A scenario asserts the mark, and so fails if it no longer
-/// reaches the path that it was written for.
+/// A rare code path that no other event reveals. A test scenario asserts that the mark was reported, so
+/// the scenario fails if it no longer reaches the path that it was written for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
     /// A request from a later configuration waits until this node has adopted that configuration.
@@ -248,7 +248,7 @@ pub enum AgreementStep {
     Prepared,
     /// A quorum has accepted a state.
     Agreed,
-    /// A proposal was lost to one of another node, and begins again.
+    /// Another node's Paxos proposal pre-empted this node's, which starts again.
     Lost,
     /// A read found no majority for one state, and wrote the newest state back.
     ReadUnsettled,

@@ -7,8 +7,9 @@
 //! stay within the share (the rule of Garage's tranquilizer). The share never falls to zero, so no
 //! job starves.
 //!
-//! In every 16 windows, all background jobs pause for two, so that the governor can measure latency
-//! without them. It never learns the usual latency while a job works, however long that takes.
+//! Time is divided into measurement windows. In every 16 windows, all background jobs pause for two, so
+//! that the governor can measure latency without them. It never learns the usual latency while a job
+//! works, however long that takes.
 //!
 //! Distance is not load. A request may take a few round trips to the farthest member without being
 //! slow, and the time that a step of a job spends on the network is rest, not work.
@@ -31,12 +32,12 @@ const SHARE_LEAST: u32 = 20;
 /// to half of the time in 30 s.
 const SHARE_STEP: u32 = 3;
 const WINDOW: Duration = Duration::from_millis(200);
-/// All jobs pause in the first `SILENT` of every `ROUND` windows.
+/// All background jobs pause in the first `SILENT` of every `ROUND` measurement windows.
 const ROUND: u32 = 16;
 const SILENT: u32 = 2;
-/// A step can still slow down requests for this many windows after it.
+/// A background job's step can still slow down requests for this many measurement windows afterwards.
 const AFTERMATH: u32 = 1;
-/// The node is idle after this many windows in which no request was answered.
+/// The node is idle after this many measurement windows in which it answered no request.
 const IDLE: u32 = 25;
 const REST_MAX: Duration = Duration::from_secs(2);
 /// The most network round trips that a request needs without contention: forwarding, Paxos phase 1,
@@ -92,7 +93,7 @@ pub(crate) enum Work {
 /// Names of the jobs, indexed by `Work`.
 pub(crate) const WORKS: [&str; 4] = ["compare", "scrub", "expiry", "transfer"];
 
-/// Observes requests, and limits background work.
+/// Measures the latency of client requests, and limits background work accordingly.
 #[derive(Debug)]
 pub(crate) struct Governor {
     share: u32,
@@ -100,13 +101,13 @@ pub(crate) struct Governor {
     distance: Duration,
     asked: [RequestLatency; 4],
     ends: Option<Instant>,
-    /// Number of windows so far; decides which of them are pauses.
+    /// Number of measurement windows so far; decides in which windows all background jobs pause.
     windows: u32,
-    /// True if a job has worked in this window.
+    /// True if a background job has worked in the current measurement window.
     worked: bool,
-    /// Windows since a job has worked.
+    /// Measurement windows since a background job last worked.
     rested: u32,
-    /// Windows since a request was answered.
+    /// Measurement windows since the node last answered a request.
     idle: u32,
     /// Total time of the steps of each job, in microseconds.
     spent_us: [u64; WORKS.len()],
@@ -168,7 +169,8 @@ impl Governor {
         self.windows = self.windows.wrapping_add(1);
     }
 
-    /// How long all jobs have to pause from now on; zero if no common pause is due.
+    /// How long all background jobs must pause from now on, so that latency can be measured; zero if no
+    /// such pause is due.
     fn silence(&self) -> Duration {
         let window = self.windows % ROUND;
         let left = match window {
@@ -185,9 +187,9 @@ impl Governor {
         self.share
     }
 
-    /// The size of the next step, for a job whose largest step is `most`. It shrinks with the
-    /// share, but never below `least`. Small steps matter because a request waits behind a whole
-    /// step, however long the job rests afterwards.
+    /// The size of the next step, for a background job whose largest step is `most`. It shrinks with
+    /// the background share of time, but never below `least`. Small steps matter because a request
+    /// waits behind a whole step, however long the job rests afterwards.
     pub(crate) fn portion(&self, most: u32, least: u32) -> usize {
         let part = u64::from(most) * u64::from(self.share) / u64::from(SHARE_ALL);
         usize::try_from(part).map_or(usize::MAX, |part| part.max(least as usize))
@@ -209,8 +211,8 @@ impl Governor {
         self.rest_with(work, step, SHARE_ALL)
     }
 
-    /// As [`rest_of`](Self::rest_of), for a job that also loads another node. That node has granted
-    /// the share `lent`.
+    /// Returns the pause after a step, like [`rest_of`](Self::rest_of), for a background job that also
+    /// loads another node. `lent` is the share of time that the other node grants, in thousandths.
     pub(crate) fn rest_with(&mut self, work: Work, step: Duration, lent: u32) -> Duration {
         let us = u64::try_from(step.as_micros()).unwrap_or(u64::MAX);
         let spent = &mut self.spent_us[work as usize];
@@ -372,7 +374,7 @@ mod tests {
                 for _ in 0..50 {
                     governor.observe(RequestKind::Put, Duration::from_millis(ms));
                 }
-                // The job rests for longer than a window when it has the least share.
+                // At the minimum share of time, the job rests for longer than a measurement window.
                 if window % 10 == 0 || governor.share() > SHARE_LEAST {
                     governor.rest(Duration::from_millis(30));
                 }

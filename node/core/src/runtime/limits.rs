@@ -25,7 +25,7 @@ pub struct Limits {
     pub recent_bytes_max: usize,
     /// Jobs that may wait for one key (`key_queue`), so that a hot key cannot occupy all memory.
     pub key_queue_max: usize,
-    /// Read repairs in progress (`repairs`). Further ones are left to the next read.
+    /// Read repairs in progress (`repairs`). Beyond that, the repair is left to the key's next read.
     pub repairs_max: usize,
     /// Bytes of hints kept for other replicas (`hint_bytes`), counting 256 extra for each. Beyond
     /// that, another node has to act as the fallback. The index of hints needs about as much memory
@@ -38,14 +38,14 @@ pub struct Limits {
     pub damages_max: usize,
     /// Local scans in progress for peers and clients (`scans`).
     pub scans_max: usize,
-    /// Records that a replica reads for one answer to a listing. More would take longer than others
-    /// wait for the answer.
+    /// Records that a replica reads for one page of a key listing. Reading more would outlast the
+    /// coordinator's timeout.
     pub listing_records_max: usize,
     /// Bytes that a replica reads for one answer to a listing. A few large values take as long as
     /// many small ones.
     pub listing_bytes_max: usize,
-    /// Bytes of values above which a replica may answer a digest read without them. A read of
-    /// several replicas sends one full read, and digest reads to the others.
+    /// If a record's values exceed this many bytes, a replica may leave them out of its answer to a
+    /// digest read. A read of several replicas sends one full read, and digest reads to the others.
     pub full_max: u32,
     /// Total bytes of a key's live versions. A write that would add a sibling beyond that is
     /// refused. A bucket may allow more: see [`siblings_bytes`](Self::siblings_bytes).
@@ -70,7 +70,7 @@ pub struct Limits {
     /// The approximate time between two comparisons of the same replicas. A difference, or a replica
     /// that comes back, brings the next one forward.
     pub anti_entropy_interval: Duration,
-    /// Pause between two passes of the scrub, which also audits the tree.
+    /// Pause between two passes of the scrub, which also checks the Merkle tree against the records.
     pub audit_pause: Duration,
     /// Maximum bytes per second that the scrub reads, unless an operator requested the pass.
     pub scrub_bytes_per_second: u64,
@@ -78,14 +78,14 @@ pub struct Limits {
     /// Operation ids of a deleted key are remembered that long. If it is too short, a late retry
     /// may be applied twice, but no value is lost.
     pub tombstone_age: Duration,
-    /// Number of closed epochs in a clock from which the clock is compacted.
+    /// Garbage collection compacts a record's clock once the clock has this many closed epochs.
     pub closed_epochs_min: usize,
 }
 
 impl Limits {
-    /// The total bytes of a key's live versions in a bucket with this `siblings_max`. Above 100
-    /// siblings they grow in proportion. Concurrent writes can pass both limits, and an operator
-    /// must be able to make room for such a key, to restore it.
+    /// Returns the limit on the total bytes of a key's live versions, in a bucket with this
+    /// `siblings_max`. Above 100 siblings the limit grows in proportion. Concurrent writes can exceed
+    /// both limits, and an operator must be able to make room for such a key, to restore it.
     #[must_use]
     pub fn siblings_bytes(&self, siblings_max: u32) -> usize {
         self.siblings_bytes_max * siblings_max.max(100) as usize / 100

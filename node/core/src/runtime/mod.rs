@@ -1,5 +1,5 @@
-//! What every part of a node runs on: inputs and outputs, the context that a part is handed, operations,
-//! limits, and the pacing of background work.
+//! The infrastructure that all components of a node use: inputs and outputs, shared context,
+//! operations, limits, and the pacing of background work.
 
 pub mod api;
 pub(crate) mod context;

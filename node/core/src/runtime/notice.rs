@@ -39,14 +39,14 @@ pub(crate) struct Repaired {
     pub(crate) refusal: Option<String>,
 }
 
-/// A report from one part of the node, on which other parts must act.
+/// An internal event that one component of the node reports, and on which other components must act.
 #[derive(Debug)]
 pub(crate) enum News {
     /// A page of a transfer has been merged; its size in bytes.
     Received(u64),
     /// A transfer is complete.
     Pulled(OpKey),
-    /// A record was delivered and deleted, or kept because it changed meanwhile.
+    /// A push of a record to its owners has ended, whether or not this node could delete its copy.
     Pushed(OpKey),
     /// The delivery of a hint has ended.
     Hint(OpKey, HintOutcome),
@@ -67,14 +67,14 @@ pub(crate) enum News {
 /// The outcome of delivering one hint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HintOutcome {
-    /// The hint is deleted: every recipient has the record on disk.
+    /// Every recipient has the record on disk, and this node has deleted the hint.
     Delivered,
-    /// The hint or the ring has changed meanwhile.
+    /// The hint or the ring changed during the delivery.
     Changed,
     /// There was no readable hint.
     Gone,
-    /// This node did not answer.
+    /// The named recipient did not answer.
     Silent(NodeId),
-    /// This node refused the record for now, for this reason.
+    /// The named recipient refused the record for now, for the given reason.
     Refused(NodeId, String),
 }

@@ -36,7 +36,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
     Until(Instant),
-    /// As `Until`, under a new key: late answers to earlier questions no longer find the operation.
+    /// Continue until this instant under a new `OpKey`, so that late answers to earlier requests are ignored.
     Renamed(OpKey, Instant),
     Over,
 }
@@ -78,7 +78,7 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
         self.wait()
     }
 
-    /// Handles a peer's refusal of a request that was planned under another ring.
+    /// Handles a peer's refusal of a request that this operation sent under another ring epoch.
     fn on_stale(&mut self, _: &mut Cx<'_>, _from: NodeId, _: RpcId) -> Flow {
         self.wait()
     }
@@ -124,7 +124,7 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
         self.wait()
     }
 
-    /// Runs when the instant has come that the operation asked for.
+    /// Handles the operation's timeout, at the instant that its last `Flow` named.
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow;
 
     /// Handles the result of work that another part of this node did for the operation.
@@ -153,7 +153,7 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
         self.wait()
     }
 
-    /// The strong key for which the operation proposes all writes of this node.
+    /// Returns the strong key for which this operation is the node's Paxos proposer, if any.
     fn proposes(&self) -> Option<&RecordKey> {
         None
     }
@@ -174,10 +174,10 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
         false
     }
 
-    /// Stops counting the copy on node `me`, because it is quarantined.
+    /// Stops counting this node's (`me`) copy towards the write quorum, because the copy is quarantined.
     fn forget_copy(&mut self, _me: NodeId) {}
 
-    /// True if the operation may still store a record here that `me` does not own.
+    /// True if the operation may still store a record on this node (`me`) although the node does not own it.
     fn strays(&self, _me: NodeId) -> bool {
         false
     }
@@ -236,12 +236,12 @@ impl Operations {
         }
     }
 
-    /// When the next operation wants to be woken.
+    /// Returns the earliest timeout of all operations.
     pub(crate) fn wakes(&self) -> Option<Instant> {
         self.timers.first().map(|(wake, _)| *wake)
     }
 
-    /// Wakes all operations that are due.
+    /// Runs the timeout handler of every operation that is due.
     pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>) {
         while let Some((wake, key)) = self.timers.first().copied()
             && wake <= cx.now.mono
@@ -275,12 +275,12 @@ impl Operations {
         }
     }
 
-    /// Ends an operation, or sets when it is woken.
+    /// Applies the `Flow` that an operation returned: removes the operation, or sets its next timeout.
     pub(crate) fn settle(&mut self, key: OpKey, flow: Flow) {
         self.settle_at(key, flow, None);
     }
 
-    /// As [`settle`](Self::settle). After a timeout, the operation is not woken before `earliest`.
+    /// Applies a `Flow` like [`settle`](Self::settle), but sets no timeout before `earliest`.
     fn settle_at(&mut self, key: OpKey, flow: Flow, earliest: Option<Instant>) {
         let Some(running) = self.running.get_mut(&key) else {
             return;
@@ -313,11 +313,11 @@ impl Operations {
         }
     }
 
-    /// Cancels requests. Each of them is still answered exactly once, now or later.
+    /// Cancels client requests. Each of them still gets exactly one reply, now or later.
     ///
-    /// A read ends at once. A write that has not created a version yet ends too, and is certainly
-    /// not applied. A later write continues to its replicas, as if the client had died. Forwarded
-    /// writes and operations on many keys run until their own deadlines.
+    /// A read ends at once. A write that has not created a version yet ends too, and is certainly not
+    /// applied. A write that has created its version continues to its replicas, as if the client had
+    /// died. Forwarded writes and operations on many keys run until their own deadlines.
     pub(crate) fn cancel(&mut self, cx: &mut Cx<'_>, ids: &BTreeSet<RequestId>) {
         let cancelled = |operation: &dyn Operation| match operation.origin() {
             Some(Origin::Client { id, .. }) => ids.contains(&id),
@@ -388,14 +388,14 @@ impl Operations {
         running.is_some_and(|running| running.operation.counts_copies())
     }
 
-    /// Makes all operations stop counting the copies on node `me`.
+    /// Makes all operations stop counting this node's (`me`) copies towards their write quorums.
     pub(crate) fn forget_copies(&mut self, me: NodeId) {
         for running in self.running.values_mut() {
             running.operation.forget_copy(me);
         }
     }
 
-    /// True if an operation may still store a record here that `me` does not own.
+    /// True if an operation may still store a record on this node (`me`) although the node does not own it.
     pub(crate) fn strays(&self, me: NodeId) -> bool {
         let mut running = self.running.values();
         running.any(|running| running.operation.strays(me))

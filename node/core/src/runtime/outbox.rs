@@ -1,8 +1,8 @@
 //! The queues of a node's effects: messages, replies, store commands, and notices between its
 //! parts.
 //!
-//! The parts of a node never call each other back. They leave notices here, which the node delivers
-//! in order. Work for the store names the part that it belongs to, so its completion goes there.
+//! The components (parts) of a node never call each other back. They leave notices here, which the node
+//! delivers in order. Each store command is recorded with its purpose, which routes its completion.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -46,34 +46,35 @@ pub(crate) enum Purpose {
     Salvage,
 }
 
-/// What follows when a write of the node's own state is durable.
+/// The action that the node takes once a write of its own state is durable.
 #[derive(Debug)]
 pub(crate) enum Then {
-    /// The message is sent. It relies on the stored state, as a Paxos vote does.
+    /// Send this message, which relies on the stored state, as a Paxos vote does.
     Send(NodeId, Box<Message>),
-    /// The configuration comes into force.
+    /// Put this cluster configuration into force.
     Adopt(Arc<ClusterConfig>),
     Staged(StagedWaiter),
     Identity(Identity),
-    /// This version of the incarnation table is durable, so the answer to an announcement is sent.
+    /// Note that this version of the incarnation table is durable, and send the answer to an announcement.
     IncarnationTable(u64, NodeId, Box<Message>),
     Raised(Raise),
-    /// This node is empty, and has been out of the ring since this epoch.
+    /// Report to the members soon: this node has stored that it is empty, and out of the ring since
+    /// this epoch.
     CameBack(RingEpoch),
-    /// The quarantine has begun, has moved a batch, or has ended.
+    /// Continue the quarantine, now that its start, a batch of moved records, or its end is on disk.
     Quarantine,
-    /// The gap in the store counts as refilled.
+    /// Mark this gap (a token range that the store lost to damage) as refilled.
     Refilled(Gap),
-    /// A peer's request has dropped this number of quarantined records.
+    /// Confirm to the peer that its request has deleted this number of quarantined records.
     Discarded(NodeId, RpcId, u64),
-    /// The hybrid clock may issue timestamps up to the stored bound.
+    /// Let the hybrid clock issue last-write-wins timestamps up to the bound that was just stored.
     Stamps,
-    /// The Merkle leaf hashes count as stored.
+    /// Tell anti-entropy that its batch of Merkle leaf hashes is on disk.
     Saved,
     Nothing,
 }
 
-/// What waits for staged changes to become durable here.
+/// Who waits for staged ring changes to become durable on this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StagedWaiter {
     Op(OpKey),
@@ -81,17 +82,17 @@ pub(crate) enum StagedWaiter {
     Nobody,
 }
 
-/// A write generation that is being stored.
+/// A slot's raised write generation, while the node writes it to disk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Raise {
     pub(crate) slot: u8,
     pub(crate) generation: u64,
-    /// The node that asked for a fence, its message, and the epoch. None if this node raises the
-    /// generation on its own.
+    /// The sender, id and ring epoch of the GC `Fence` request that asked for the raise. None if this
+    /// node raises the write generation on its own.
     pub(crate) fence: Option<(NodeId, RpcId, RingEpoch)>,
 }
 
-/// The effects of the current input, in order.
+/// Queues the outputs and internal notices that the node produces while it handles an input.
 #[derive(Debug)]
 pub(crate) struct Outbox {
     me: NodeId,
@@ -127,7 +128,7 @@ impl Outbox {
         }
     }
 
-    /// The key of a new operation.
+    /// Allocates the `OpKey` that identifies a new operation.
     pub(crate) fn op_key(&mut self) -> OpKey {
         self.next_op += 1;
         OpKey(self.next_op)
@@ -150,17 +151,17 @@ impl Outbox {
         self.outputs.push_back(output);
     }
 
-    /// Notifies an operation.
+    /// Queues a notice, the result of local work, for an operation.
     pub(crate) fn notify(&mut self, op: OpKey, notice: Notice) {
         self.notices.push_back((op, notice));
     }
 
-    /// Queues news for the node to pass to the parts concerned.
+    /// Queues an internal event, which the node passes to the components that must act on it.
     pub(crate) fn tell(&mut self, news: News) {
         self.news.push_back(news);
     }
 
-    /// As [`tell`](Self::tell), but the news is handled before all other queued work.
+    /// Queues an internal event like [`tell`](Self::tell), but ahead of all other queued work.
     pub(crate) fn tell_first(&mut self, news: News) {
         self.first.push_back(news);
     }
@@ -185,12 +186,12 @@ impl Outbox {
         }
     }
 
-    /// The counter from which all tickets for the store are taken.
+    /// The counter from which store commands get their tickets, the ids that their completions repeat.
     pub(crate) const fn tickets(&mut self) -> &mut u64 {
         &mut self.tickets
     }
 
-    /// The ticket that the next command gets.
+    /// Returns the ticket (id) that the next store command will get, without allocating it.
     pub(crate) const fn next_ticket(&self) -> Ticket {
         Ticket(self.tickets + 1)
     }
@@ -200,7 +201,7 @@ impl Outbox {
         Ticket(self.tickets)
     }
 
-    /// Reads a page of the store. The command must be a scan.
+    /// Queues a store command that scans one page, and remembers its purpose. `command` must be a scan.
     pub(crate) fn scan(&mut self, purpose: Purpose, command: Command) {
         if let Command::Scan { ticket, .. } = &command {
             self.reads.insert(*ticket, purpose);
@@ -208,25 +209,25 @@ impl Outbox {
         self.push(Output::Store(command));
     }
 
-    /// Writes state of the node itself, in one batch.
+    /// Writes the node's own state to the store in one batch. `then` runs once the batch is durable.
     pub(crate) fn persist(&mut self, writes: Vec<Write>, then: Then) {
         let ticket = self.ticket();
         self.push(Output::Store(Command::Write { ticket, writes }));
         self.writes.insert(ticket, then);
     }
 
-    /// Takes the purpose of a completed scan.
+    /// Removes and returns the purpose of the completed store scan with this ticket.
     pub(crate) fn was_read(&mut self, ticket: Ticket) -> Option<Purpose> {
         self.reads.remove(&ticket)
     }
 
-    /// Takes the action that waits for a completed write. `None` if the write belongs to the
-    /// replica.
+    /// Removes and returns the action that waits for the completed store write with this ticket. `None`
+    /// if the local replica issued the write.
     pub(crate) fn was_written(&mut self, ticket: Ticket) -> Option<Then> {
         self.writes.remove(&ticket)
     }
 
-    /// True if a write of this kind is on its way to the disk.
+    /// True if a store write is in progress whose follow-up action matches `kind`.
     pub(crate) fn is_writing(&self, kind: impl Fn(&Then) -> bool) -> bool {
         self.writes.values().any(kind)
     }
@@ -246,7 +247,7 @@ impl Outbox {
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         let output = self.outputs.pop_front();
         if output.is_none() {
-            // Begin at the start of the ring buffer again, which is in the processor's cache.
+            // Clearing the empty `VecDeque` rewinds it to its first slots, which are in the CPU cache.
             self.outputs.clear();
         }
         output

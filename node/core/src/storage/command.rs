@@ -13,12 +13,12 @@ pub const AMNESIA_KEY: &[u8] = b"\0amnesia";
 /// Maximum length of a key in bytes. The limits of the engines are higher.
 pub const KEY_BYTES_MAX: usize = 32 * 1024;
 
-/// Identifies a command. Its completion carries it back.
+/// The id of a store command. The store returns it in the command's completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// The key in [`Table::Trees`] of the seal, which declares that the stored sums match the records.
-/// Without the seal, the table is ignored.
+/// The key in [`Table::Trees`] of the *seal*: an entry which declares that the stored Merkle leaf sums
+/// match the records. Without the seal, a starting node ignores the table.
 pub const SEAL_KEY: &[u8] = &[0];
 
 /// An ordered map with its own keys. A batch can write to several tables atomically.
@@ -31,7 +31,7 @@ pub enum Table {
     Meta = 2,
     /// Records kept for other replicas. Writes are always synced.
     Hints = 3,
-    /// The sums of the leaves of the Merkle trees, in step with the records.
+    /// The hash sums of the Merkle trees' leaves, written in the same batches as the records.
     Trees = 4,
 }
 
@@ -62,7 +62,7 @@ pub enum Write {
 }
 
 impl Write {
-    /// A write of a small record about the node itself.
+    /// Returns a put into the `Meta` table, which holds the node's own state.
     pub(crate) const fn meta(key: &'static [u8], value: Bytes) -> Self {
         Self::Put {
             table: Table::Meta,
@@ -99,7 +99,7 @@ impl Write {
 pub enum Command {
     /// Reads one key.
     Read {
-        /// Identifies the command.
+        /// The id of this read, which the store returns in the completion.
         ticket: Ticket,
         /// The table.
         table: Table,
@@ -108,14 +108,14 @@ pub enum Command {
     },
     /// Applies all writes or none of them.
     Write {
-        /// Identifies the command.
+        /// The id of this batch, which the store returns in the completion.
         ticket: Ticket,
         /// Applied in order: the last write to a key wins.
         writes: Vec<Write>,
     },
     /// Reads a range of keys in ascending order.
     Scan {
-        /// Identifies the command.
+        /// The id of this scan, which the store returns in the completion.
         ticket: Ticket,
         /// The table.
         table: Table,
@@ -132,7 +132,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Identifies the command.
+    /// Returns the command's id, which the store returns in the completion.
     pub fn ticket(&self) -> Ticket {
         match self {
             Self::Read { ticket, .. } | Self::Write { ticket, .. } | Self::Scan { ticket, .. } => {
@@ -156,14 +156,14 @@ impl Command {
 pub enum Completion {
     /// The result of a read.
     Read {
-        /// The command.
+        /// The id of the read command.
         ticket: Ticket,
         /// The value; `None` if the key is absent.
         value: Result<Option<Bytes>, Unreadable>,
     },
     /// The batch was applied.
     Written {
-        /// The command.
+        /// The id of the write command.
         ticket: Ticket,
         /// True if the batch survives a power cut. False only if the configured durability allows
         /// it.
@@ -171,7 +171,7 @@ pub enum Completion {
     },
     /// The result of a scan.
     Scanned {
-        /// The command.
+        /// The id of the scan command.
         ticket: Ticket,
         /// The items in ascending order. If a later item is damaged, the scan ends before it, and a
         /// scan that starts there returns the error.
@@ -181,21 +181,21 @@ pub enum Completion {
     },
     /// The batch was refused because the disk is full, and was not applied. The store still works.
     Full {
-        /// The command.
+        /// The id of the refused write command.
         ticket: Ticket,
     },
     /// The store has failed and acknowledges nothing more. A write in progress may or may not
     /// survive.
     Failed {
-        /// The command.
+        /// The id of the failed command.
         ticket: Ticket,
-        /// The first error.
+        /// The error with which the store first failed.
         reason: String,
     },
 }
 
 impl Completion {
-    /// Identifies the command.
+    /// Returns the id of the command that has completed.
     pub fn ticket(&self) -> Ticket {
         match self {
             Self::Read { ticket, .. }

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-/// The magic and version of one kind of fact.
+/// The magic bytes and format version of one kind of metadata record (*fact*) that a node stores.
 #[derive(Debug)]
 pub(crate) struct Format {
     pub(crate) magic: [u8; 4],
@@ -10,16 +10,16 @@ pub(crate) struct Format {
     pub(crate) version: u16,
 }
 
-/// Why a fact cannot be read.
+/// Why a stored metadata record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadFact {
     Damaged,
-    /// A later release wrote it, in this version.
+    /// A later release wrote the record, in this format version.
     Newer(u16),
 }
 
 impl Format {
-    /// Frames the body that `write` appends.
+    /// Encodes a metadata record: magic, version, the body that `write` appends, and a checksum.
     pub(crate) fn encode(&self, write: impl FnOnce(&mut BytesMut)) -> Bytes {
         let mut out = BytesMut::from(&self.magic[..]);
         out.put_u16_le(self.version);
@@ -27,13 +27,13 @@ impl Format {
         with_checksum(out)
     }
 
-    /// Checks the frame, and returns the body.
+    /// Checks the magic, version and checksum of a metadata record, and returns its body.
     pub(crate) fn decode<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8], BadFact> {
         let split = |bytes: &'a [u8]| {
             let (version, body) = bytes.strip_prefix(&self.magic)?.split_first_chunk()?;
             Some((u16::from_le_bytes(*version), body))
         };
-        // The version comes first: a later release may use another checksum.
+        // Check the version before the checksum: a later release may use another checksum.
         match split(bytes) {
             Some((version, _)) if version > self.version => Err(BadFact::Newer(version)),
             _ => match checked(bytes).and_then(split) {
@@ -50,7 +50,7 @@ pub(crate) fn with_checksum(mut out: BytesMut) -> Bytes {
     out.freeze()
 }
 
-/// The bytes before their checksum. None if it is wrong.
+/// Verifies the trailing CRC-32C, and returns the bytes before it. None if the checksum is wrong.
 pub(crate) fn checked(bytes: &[u8]) -> Option<&[u8]> {
     let (body, crc) = bytes.split_last_chunk()?;
     (crc32c::crc32c(body).to_le_bytes() == *crc).then_some(body)

@@ -31,11 +31,11 @@ pub const RECORD_VERSION: u8 = 1;
 const MAGIC: u8 = b'Q';
 const HEADER_BYTES: usize = 7;
 const FLAG_SUSPECT: u8 = 1;
-/// Operation ids were forgotten. The body has the time up to which they were.
+/// Set if the key has forgotten operation ids. The body then has the time up to which it forgot them.
 const FLAG_FORGOTTEN: u8 = 2;
 /// The body ends with the replica's [`KeyVote`].
 const FLAG_VOTE: u8 = 4;
-/// The upper half of the flags is the mode.
+/// The upper four bits of the flags byte hold the record's mode: siblings, last write wins, or strong.
 const MODE_MASK: u8 = 0xf0;
 const MODE_SIBLINGS: u8 = 0x00;
 const MODE_LATEST: u8 = 0x10;
@@ -65,7 +65,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// The record of a complete state, for other replicas.
+    /// Wraps a container in a record that is not suspect and has no Paxos vote, to send to other replicas.
     #[must_use]
     pub const fn of(container: Container) -> Self {
         Self {
@@ -105,8 +105,8 @@ pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
     encode_with(key, record, |_| {})
 }
 
-/// As [`encode`]. Afterwards the values of the record are slices of the result, as after [`decode`].
-/// Otherwise each value would keep the request or the older record in memory that it came with.
+/// Encodes a record like [`encode`], and replaces its values by slices of the result. Otherwise each
+/// value would keep alive the buffer of the request or older record that it came from.
 pub(crate) fn encode_and_share(key: &RecordKey, record: &mut Record) -> Bytes {
     let mut ends = SmallVec::<[usize; 4]>::new();
     let bytes = encode_with(key, record, |end| ends.push(end));
@@ -133,7 +133,7 @@ fn encode_with(key: &RecordKey, record: &Record, mut ended: impl FnMut(usize)) -
     };
 
     let vote = if record.vote.is_some() { FLAG_VOTE } else { 0 };
-    // The flags and the checksum are known only at the end.
+    // Placeholders: the flags and the checksum are known only after the body is encoded.
     out.put_u8(0);
     out.put_u32_le(0);
     codec::put_clock(&mut out, container.clock());
@@ -156,8 +156,8 @@ fn encode_with(key: &RecordKey, record: &Record, mut ended: impl FnMut(usize)) -
     out.freeze()
 }
 
-/// The approximate size of the encoded record. Unused capacity would stay allocated as long as the
-/// bytes live.
+/// Estimates the size of the encoded record, to allocate its buffer. Excess capacity would stay
+/// allocated as long as the bytes live.
 fn bytes_likely(container: &Container) -> usize {
     let values: usize = container
         .siblings()
@@ -169,7 +169,7 @@ fn bytes_likely(container: &Container) -> usize {
     HEADER_BYTES + codec::clock_bytes(container.clock()) + 2 + values + recent + mode
 }
 
-/// Appends the state that only this mode has, and returns the mode's code.
+/// Appends the state specific to the record's mode, and returns the mode's bits for the flags byte.
 fn put_mode(out: &mut BytesMut, mode: &ModeState) -> u8 {
     match mode {
         ModeState::Siblings => MODE_SIBLINGS,
@@ -245,7 +245,7 @@ fn put_recent(out: &mut BytesMut, recent: &[RecentOp]) {
     }
 }
 
-/// The checksum over everything but itself.
+/// Computes a record's checksum: over its bucket, its key, and all its bytes except the checksum field.
 fn checksum(key: &RecordKey, bytes: &[u8]) -> u32 {
     let mut crc = 0;
     key.bind(|part| crc = crc32c::crc32c_append(crc, part));

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::{Table, Unreadable, Write};
 
-/// Prefix of the keys of gaps in [`Table::Meta`].
+/// Key prefix in [`Table::Meta`] of the entries that record gaps: token ranges with lost records.
 pub const GAP_PREFIX: &[u8] = b"gap/";
 
 /// A range of tokens in which the store may have lost records.
@@ -34,7 +34,7 @@ impl Gap {
         })
     }
 
-    /// Returns the write that stores the gap.
+    /// Returns the write that records this range of lost records in the `Meta` table.
     #[must_use]
     pub fn open(self) -> Write {
         Write::Put {
@@ -53,7 +53,7 @@ impl Gap {
         }
     }
 
-    /// Checks that a key which the `Objects` table lacks is really absent.
+    /// Checks that a key which the `Objects` table lacks is really absent, and not possibly lost.
     ///
     /// # Errors
     ///
@@ -67,7 +67,7 @@ impl Gap {
         Ok(())
     }
 
-    /// True if the gap has a token from `first` to `last`, both included.
+    /// True if this gap overlaps the token range `first..=last`.
     #[must_use]
     pub const fn overlaps(self, first: u64, last: u64) -> bool {
         first <= self.last && self.first <= last
@@ -79,7 +79,7 @@ impl Gap {
     }
 }
 
-/// The token of a key or a bound in the `Objects` table.
+/// Returns the token with which a key or scan bound of the `Objects` table begins.
 #[must_use]
 pub fn token_of(object_key: &[u8]) -> u64 {
     let mut token = [0; 8];

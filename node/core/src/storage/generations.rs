@@ -19,7 +19,7 @@ use quorate_ring::{BadRing, RingEpoch};
 
 use crate::storage::fact::{BadFact, Format};
 
-/// Key of the record in [`Table::Meta`](crate::storage::Table::Meta).
+/// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores all write generations.
 pub(crate) const META_GENERATIONS_KEY: &[u8] = b"generations";
 
 const SLOTS: usize = 256;
@@ -28,10 +28,10 @@ const FORMAT: Format = Format {
     version: 1,
 };
 
-/// Set in a generation that was agreed on to collect tombstones.
+/// This bit is set in a write generation that was raised to collect tombstones, not for a suspension.
 const COLLECTED: u64 = 1 << 31;
 
-/// Returns the last ring epoch in which tombstones of the slot were collected.
+/// Decodes from a write generation the last ring epoch in which its slot's tombstones were collected.
 const fn collected_in(generation: u64) -> u64 {
     if generation & COLLECTED == 0 {
         generation & (COLLECTED - 1)
@@ -40,20 +40,21 @@ const fn collected_in(generation: u64) -> u64 {
     }
 }
 
-/// The slot of a token.
+/// Returns the token's slot: one of 256 equal token ranges, each with its own write generation.
 #[must_use]
 pub const fn slot_of(token: u64) -> u8 {
     token.to_be_bytes()[0]
 }
 
-/// The write generation of each slot.
+/// The write generation of each of the 256 token ranges (*slots*). A node refuses records that were read
+/// under a lower generation, because they could bring back deleted data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Generations {
     /// The generations in force; all are durable.
     values: Vec<u64>,
     /// The generations that come into force when the pending writes are durable.
     planned: Vec<u64>,
-    /// The first epoch without this node, while the node may still hold data from its previous
+    /// The first ring epoch without this node, while the node may still hold data from its previous
     /// membership. Zero if there is no such data.
     away: u64,
     /// The slots in which tombstones were collected since this node left the ring, each with the
@@ -89,8 +90,8 @@ impl Generations {
         }
     }
 
-    /// Returns the first epoch without this node. Returns epoch 0 if the node is in the ring, or has no
-    /// old data.
+    /// Returns the first ring epoch after this node left the ring. Returns epoch 0 if the node is in the
+    /// ring, or has no old data.
     pub(crate) const fn left_at(&self) -> RingEpoch {
         RingEpoch::new(self.away)
     }
@@ -107,41 +108,42 @@ impl Generations {
         *told = generation.max(*told);
     }
 
-    /// Returns the generation for a client's request that this node forwards. A request carries none of
-    /// the node's own records, so a node that has left the ring may use the generation that others
-    /// reported.
+    /// Returns the write generation for a client's request that this node forwards. A request carries
+    /// none of the node's own records, so a node that has left the ring may use the generation that
+    /// others reported.
     pub(crate) fn of_requests(&self, slot: u8) -> u64 {
         let told = self.refused.get(&slot).copied().unwrap_or_default();
         self.of(slot).max(told)
     }
 
-    /// True if the other nodes refuse what this node held in the slot when it left the ring.
+    /// True if other nodes refuse this node's old records in the token range `slot`, because they have
+    /// collected tombstones there since this node left the ring.
     pub(crate) fn is_refused(&self, slot: u8) -> bool {
         self.refused.contains_key(&slot)
     }
 
-    /// Returns true if this node may adopt the generation: it has not left the ring, or no tombstones
-    /// were collected since it left.
+    /// Returns true if this node may adopt the write generation: the node has not left the ring, or no
+    /// tombstones were collected since it left.
     pub(crate) const fn concerns(&self, generation: u64) -> bool {
         self.away == 0 || collected_in(generation) < self.away
     }
 
-    /// Returns a slot's generation for the next round of garbage collection. It is above `most`, and
-    /// above all generations of earlier epochs.
+    /// Returns the write generation for a slot's next tombstone collection. It is above `most`, and
+    /// above all generations of earlier ring epochs.
     pub(crate) fn next(most: u64, epoch: RingEpoch) -> u64 {
         (most + 1).max(epoch.get() << 32) | COLLECTED
     }
 
-    /// Plans a new generation for a slot. Returns the record that must be durable before
-    /// `raise`.
+    /// Prepares to raise the write generation of a slot. Returns the encoded generations, which the
+    /// caller must store durably before it calls `raise`.
     pub(crate) fn plan(&mut self, slot: u8, generation: u64) -> Bytes {
         let planned = &mut self.planned[usize::from(slot)];
         *planned = generation.max(*planned);
         self.to_bytes()
     }
 
-    /// Plans the generations of all slots after a member was suspended in this epoch. Returns the
-    /// record that must be durable before `raise_all`.
+    /// Prepares to raise the write generations of all slots, because a member was suspended in this ring
+    /// epoch. Returns the encoded generations, which the caller must store durably before `raise_all`.
     pub(crate) fn plan_all(&mut self, epoch: RingEpoch) -> Bytes {
         for planned in &mut self.planned {
             *planned = (epoch.get() << 32 | collected_in(*planned)).max(*planned);
@@ -160,7 +162,7 @@ impl Generations {
         slots
     }
 
-    /// Puts a generation into force once its record is durable. True if it is higher than before.
+    /// Puts a slot's new write generation into force, once it is durable. True if it is higher than before.
     pub(crate) fn raise(&mut self, slot: u8, generation: u64) -> bool {
         let value = &mut self.values[usize::from(slot)];
         let higher = *value < generation;
@@ -255,7 +257,7 @@ mod tests {
         generations.leave(RingEpoch::new(3));
         generations.leave(RingEpoch::new(9));
         assert!(generations.concerns(before) && !generations.concerns(since));
-        // A suspension collects nothing, and does not hide what was collected before.
+        // Suspending a member collects no tombstones, and keeps the epoch of the last collection.
         let suspended = |before: u64| {
             let mut generations = Generations::default();
             generations.raise(7, before);

@@ -91,8 +91,8 @@ impl RecordKey {
         Self::new(self.token, self.bucket, Bytes::copy_from_slice(&self.key))
     }
 
-    /// Feeds a checksum or hash with bytes that no other record has. The token is left out, because it
-    /// follows from the other parts.
+    /// Passes the bucket id and key to `feed`, to bind a checksum or hash to this record. The token is
+    /// left out, because it follows from the other parts.
     pub(crate) fn bind(&self, mut feed: impl FnMut(&[u8])) {
         let mut head = [0; 16];
         head[..8].copy_from_slice(&self.bucket.0.to_le_bytes());

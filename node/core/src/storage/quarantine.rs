@@ -16,10 +16,11 @@ use super::{Table, Write, key::RecordKey};
 
 /// Prefix of the keys of quarantined records in [`Table::Meta`].
 pub const QUARANTINE_PREFIX: &[u8] = b"aside/";
-/// The first key after all quarantined records.
+/// The exclusive end of the key range of quarantined records in the `Meta` table.
 pub const QUARANTINE_END: &[u8] = b"aside0";
 
-/// Key that exists while all records are being moved into quarantine. Its value is the reason.
+/// A key in the `Meta` table that exists while the node is moving all its records into quarantine. Its
+/// value is the reason.
 pub const META_QUARANTINE_KEY: &[u8] = b"aside-run";
 
 const FORMAT: u8 = 1;
@@ -50,8 +51,7 @@ impl Quarantined {
         out.freeze()
     }
 
-    /// The reverse of [`store_key`](Self::store_key). None if the key belongs to no quarantined
-    /// record.
+    /// Parses a key that [`store_key`](Self::store_key) made. None if it belongs to no quarantined record.
     #[must_use]
     pub fn parse(store_key: &Bytes) -> Option<Self> {
         let rest = store_key.strip_prefix(QUARANTINE_PREFIX)?;
@@ -66,8 +66,8 @@ impl Quarantined {
     }
 }
 
-/// The write that begins the quarantine of all records. After a restart, the node continues until
-/// `end` is written.
+/// Returns the write which notes that the node is moving all its records into quarantine. After a
+/// restart, the node continues the move until it has stored the write from `end`.
 #[must_use]
 pub fn begin(why: QuarantineReason) -> Write {
     Write::Put {
@@ -86,7 +86,7 @@ pub const fn end() -> Write {
     }
 }
 
-/// The stored value of a quarantined record, or of [`begin`].
+/// Encodes the reason and the record's bytes as the value to store in quarantine. Also used by [`begin`].
 #[must_use]
 pub fn wrap(why: QuarantineReason, record: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(2 + record.len());
@@ -96,8 +96,8 @@ pub fn wrap(why: QuarantineReason, record: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`wrap`]. None if the value is damaged or has a newer format. The record itself
-/// has its own checksum.
+/// Decodes a value from [`wrap`] into the reason and the record's bytes. None if the value is damaged or
+/// has a newer format. The record itself has its own checksum.
 #[must_use]
 pub fn unwrap(value: &Bytes) -> Option<(QuarantineReason, Bytes)> {
     match value[..] {

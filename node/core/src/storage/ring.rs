@@ -23,7 +23,7 @@ pub(crate) const META_PULLED_KEY: &[u8] = b"decree-pulled-by";
 
 pub(crate) const META_CLEAN_KEY: &[u8] = b"decree-clean";
 
-/// What a directory stores about the cluster configuration.
+/// What a data directory stores about the cluster configuration.
 #[derive(Clone, Debug, Default)]
 pub struct StoredRing {
     pub(crate) config: Option<ClusterConfig>,
@@ -67,23 +67,23 @@ impl StoredRing {
         })
     }
 
-    /// The oldest write generation of a record that may be merged.
+    /// Returns, for each token range, the lowest write generation that an incoming record may have.
     pub(crate) fn generations(&self) -> Generations {
         self.generations.clone()
     }
 
-    /// Why a quarantine is in progress; none if there is none.
+    /// Why the node is moving all its records into quarantine; `None` if it is not.
     pub(crate) const fn quarantine(&self) -> Option<QuarantineReason> {
         self.quarantine
     }
 
-    /// The configuration in force. Without a stored one, that of the founding ring.
+    /// Returns the stored cluster configuration, or else the one that follows from the `founding` ring.
     pub(crate) fn in_force(&self, founding: &Ring) -> Arc<ClusterConfig> {
         let stored = self.config.clone();
         Arc::new(stored.unwrap_or_else(|| ClusterConfig::founding(founding.clone())))
     }
 
-    /// The stored configuration; none if the cluster has had no other since it was founded.
+    /// The stored cluster configuration; `None` if it has not changed since the cluster was founded.
     #[must_use]
     pub const fn config(&self) -> Option<&ClusterConfig> {
         self.config.as_ref()

@@ -17,17 +17,18 @@ use super::{SEAL_KEY, Table, Write};
 const VERSION: u8 = 1;
 const SUM_BYTES: usize = 9;
 
-/// An item of the table.
+/// A decoded entry of the `Trees` table, which stores the leaves of the Merkle trees.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TreeItem {
-    /// The check value, and the ids of the buckets.
+    /// Declares the stored leaves valid. Has a hash that identifies the process which wrote this entry,
+    /// and the ids of the buckets that the leaves include.
     Seal(u64, Vec<u64>),
-    /// A leaf, and its sum for each placement. No sums if they are unknown.
+    /// A Merkle leaf's number, and its hash sum for each replica placement. Empty if the sums are unknown.
     Leaf(u32, Vec<(Placement, u64)>),
 }
 
-/// Returns the write that stores the sums of a leaf, one for each placement. `None` marks the
-/// sums as unknown.
+/// Returns the write that stores a Merkle leaf's hash sums, one for each replica placement. `None` marks
+/// the sums as unknown.
 pub(crate) fn leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)>>) -> Write {
     let (table, key) = (Table::Trees, Bytes::copy_from_slice(&leaf.to_be_bytes()));
     let is_known = sums.is_some();
@@ -43,8 +44,8 @@ pub(crate) fn leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)
     Write::Put { table, key, value }
 }
 
-/// Returns the write of the seal, which declares that every entry is either correct or marked as
-/// unknown.
+/// Returns the write that stores the *seal*: the entry which declares that every stored Merkle leaf is
+/// either correct or marked as unknown.
 pub(crate) fn seal(check: u64, buckets: impl Iterator<Item = u64>) -> Write {
     let mut value = BytesMut::new();
     value.put_u8(VERSION);
@@ -57,8 +58,8 @@ pub(crate) fn seal(check: u64, buckets: impl Iterator<Item = u64>) -> Write {
     }
 }
 
-/// Returns the write that deletes the seal, so that the next start builds the trees from the records.
-/// Every batch that changes records without their leaves must include it.
+/// Returns the write that invalidates the stored Merkle trees, so that the next start rebuilds them from
+/// the records. Every batch that changes records without their leaves must include this write.
 pub(crate) fn unseal() -> Write {
     Write::Delete {
         table: Table::Trees,
@@ -66,7 +67,7 @@ pub(crate) fn unseal() -> Write {
     }
 }
 
-/// Decodes an item. None if it is a seal of another version, or no item.
+/// Decodes an entry of the `Trees` table. None if it is a seal of another format version, or malformed.
 pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeItem> {
     if key == SEAL_KEY {
         let is_ours = value.len() % 8 == 1 && value.get_u8() == VERSION;

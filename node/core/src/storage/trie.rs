@@ -21,7 +21,7 @@ const BLOCK_BITS: u32 = 8;
 const BLOCK_LEAVES: u32 = 1 << BLOCK_BITS;
 const BLOCKS: usize = 1 << (LEAF_BITS - BLOCK_BITS);
 
-/// The leaf of a token.
+/// Returns the number of the Merkle leaf that covers a token.
 #[must_use]
 pub const fn leaf_of(token: u64) -> u32 {
     (token >> (64 - LEAF_BITS)) as u32
@@ -156,7 +156,7 @@ impl Block {
     }
 }
 
-/// The sums of all prefixes.
+/// A sparse Merkle tree that holds the sum of record hashes for every token prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trie {
     blocks: Vec<Option<Box<Block>>>,
@@ -278,7 +278,7 @@ mod tests {
         end: LEAVES,
     };
 
-    /// A token that often shares a leaf or block with another, and its record's hash.
+    /// Generates a (token, record hash) pair. Tokens often fall into the same leaf or block of leaves.
     fn record() -> impl Strategy<Value = (u64, u64)> {
         let token = (0_u64..64, 0_u64..8).prop_map(|(high, low)| high << 58 | low << 44 | low);
         (token, 1..u64::MAX)

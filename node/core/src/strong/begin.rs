@@ -1,9 +1,9 @@
 //! Starts reads and writes of strong keys, and decides whether this node proposes a write.
 //!
 //! Any owner of a key may propose. The owner that proposed last is preferred, because it can
-//! continue its round and needs only one round trip. A client's write always gets a [`ForwardOp`],
-//! which asks another owner if the first one refuses or is slow. If that first owner is this node,
-//! the validated write goes straight to the local proposer.
+//! continue its Paxos round and needs only one round trip. A client's write always gets a
+//! [`ForwardOp`], which asks another owner if the first one refuses or is slow. If that first owner
+//! is this node, the validated write goes straight to the local proposer.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use crate::{
     versions::strong::apply,
 };
 
-/// The time limit of a proposal that no client has asked for.
+/// The time limit of a Paxos proposal that this node starts without a client's request.
 const SETTLING: Duration = Duration::from_secs(5);
 
 /// Starts a client's read.
@@ -49,7 +49,8 @@ pub(crate) fn read(
     Ok(())
 }
 
-/// Starts a write that has passed validation. `original` is kept for other owners.
+/// Starts a validated write to a strong key. `original` is the client's request, in case another
+/// owner must propose it.
 pub(crate) fn write(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
@@ -61,11 +62,12 @@ pub(crate) fn write(
     if let Origin::Peer { node, rpc } = origin
         && !cx.cluster.owners(&write.address).contains(&cx.cluster.me)
     {
-        // The two nodes have different rings. The refusal makes the older one learn the newer.
+        // The two nodes have different rings. The refusal makes the node with the older ring learn
+        // the newer ring.
         cx.refuse_stale(node, rpc);
         return Ok(());
     }
-    // In a partial cut, a forwarding node reacts to this error by asking another owner.
+    // If this node reaches too few owners, the error makes a forwarding node ask another owner.
     check_reach(cx, &write.address)?;
     if let Origin::Peer { .. } = origin {
         return propose(cx, operations, origin, write, deadline);
@@ -123,15 +125,15 @@ fn propose(
     Ok(())
 }
 
-/// Makes an owner propose the state of a key again, without a client. That deletes an expired value,
-/// and completes a round that its proposer has abandoned.
+/// Makes an owner propose the state of a key again, without a client. That deletes an expired
+/// value, and completes a Paxos round that its proposer has abandoned.
 pub(crate) fn settle(cx: &mut Cx<'_>, operations: &mut Operations, address: &RecordKey) {
     let Some(bucket) = cx.cluster.catalogue.strong(address.bucket) else {
         return;
     };
     let mut write = internal_write(&bucket, address, Update::Read, None);
     write.request.issued_ms = cx.cluster_time_ms().unwrap_or(0);
-    // No operation has the id 0, so the answer is dropped.
+    // The reply goes to RPC id 0, which no operation has, so it is dropped.
     let origin = Origin::Peer {
         node: cx.cluster.me,
         rpc: RpcId(0),

@@ -75,7 +75,8 @@ fn check_reach(cx: &Cx<'_>, address: &RecordKey) -> Result<(), ErrorBody> {
     Err(ErrorBody::new(ErrorCode::Unavailable, message))
 }
 
-/// Returns a write of the cluster itself, which makes an owner propose the state of a key again.
+/// Returns an internal write request, without a client, that makes an owner propose the state of a
+/// key again.
 fn internal_write(
     bucket: &Bucket,
     address: &RecordKey,

@@ -4,9 +4,10 @@
 //! arrive meanwhile are applied one after the other and proposed together. If this node made the last
 //! proposal, and no other owner has promised a higher round since, the next one needs no promises.
 //!
-//! A write is answered when a quorum has accepted its result, or a later state of the same round. If
-//! another owner proposes as well, the lower round is lost. Its writes are applied again, after a random
-//! pause that doubles. They are then known by their ids if the lost proposal has won after all.
+//! A write is answered when a quorum has accepted its result, or a later state of the same round.
+//! If another owner proposes as well, the lower round is lost. Its writes are applied again, after
+//! a random pause that doubles. If the lost proposal has won after all, their operation ids keep
+//! them from taking effect twice.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -39,13 +40,14 @@ use crate::{
     },
 };
 
-/// The pause after a lost round is random, up to this time. It doubles with each loss.
+/// After losing a Paxos round, the proposer pauses for a random time up to this limit, which
+/// doubles with each loss.
 const PAUSE: Duration = Duration::from_millis(4);
 const PAUSE_MAX: Duration = Duration::from_millis(512);
 /// The pause before a request is resent to an owner that has refused it because the rings differed.
 const AFTER_STALE: Duration = Duration::from_millis(5);
 
-/// A write that waits for its answer.
+/// A client's write to a strong key that the proposer has not answered yet.
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     origin: Origin,
@@ -66,8 +68,8 @@ impl PendingWrite {
         }
     }
 
-    /// Notes which operations the key remembered when this write arrived. While one of them is
-    /// still remembered, the key cannot have applied and forgotten this write.
+    /// Notes the operation ids that the key's state remembered when this write arrived. While the
+    /// state still remembers one of them, it cannot have applied this write and forgotten its id.
     fn arrived_after(&mut self, known: &Arc<[u64]>) {
         if self.command.anchor == Anchor::Now {
             self.command.anchor = Anchor::After(Arc::clone(known));
@@ -92,7 +94,7 @@ enum ProposalPhase {
         stored: Arc<Stored>,
         accepted: BTreeSet<NodeId>,
     },
-    /// The proposer pauses after a lost round.
+    /// The proposer pauses after losing a Paxos round.
     Resting,
 }
 
@@ -101,21 +103,22 @@ enum ProposalPhase {
 pub(crate) struct ProposeOp {
     key: OpKey,
     address: RecordKey,
-    /// The quorum that must accept a state. Promises are needed in its first ring only.
+    /// The quorum that must accept a state. During a ring change, only the ring that serves reads
+    /// must give promises.
     quorum: Quorum,
     waiting: Vec<PendingWrite>,
     phase: ProposalPhase,
-    /// Owners that have promised a higher round than the current one.
+    /// Owners that have promised a higher Paxos round than the current one.
     refused: BTreeSet<NodeId>,
-    /// The short hashes of the operations that the key remembered at the last proposal.
+    /// The short hashes of the operation ids that the key's state remembered at the last proposal.
     known: Option<Arc<[u64]>>,
     above: Option<Round>,
-    /// The pause after a lost round.
+    /// The growing pause after a lost Paxos round.
     after_loss: Resend,
     /// The write generation under which the current state was read.
     generation: u64,
-    /// Part of every message id. It rises with each phase, so that answers to earlier phases do not
-    /// count.
+    /// A counter in the id of every message; not the Paxos round. It rises with each phase, so that
+    /// answers to earlier phases do not count.
     round: u8,
     resend: Resend,
 }
@@ -153,9 +156,8 @@ impl ProposeOp {
         self.waiting.push(write);
     }
 
-    /// Asks the local replica to apply all waiting writes. After phase 1, `prepared` has the newest
-    /// state among the promises, which is their base. Otherwise the base is the replica's own
-    /// state.
+    /// Asks the local replica to apply all waiting writes. After phase 1, they apply to the newest state
+    /// among the promises, given in `prepared`. Otherwise they apply to the replica's own state.
     fn apply(&mut self, cx: &mut Cx<'_>, prepared: Option<(Round, Container, u64)>) {
         let writes = std::mem::take(&mut self.waiting);
         let proposal = Proposal {
@@ -173,7 +175,7 @@ impl ProposeOp {
         cx.submit(self.key, &self.address, Job::Propose(Box::new(proposal)));
     }
 
-    /// Asks all owners to promise a new round.
+    /// Starts phase 1: asks all owners to promise a Paxos round higher than `above`.
     fn prepare(&mut self, cx: &mut Cx<'_>, above: Round) -> Flow {
         let Ok(round) = cx.replica.next_round(above, cx.cluster.ring.epoch()) else {
             return self.rest(cx);
@@ -204,7 +206,7 @@ impl ProposeOp {
         self.resend.start(cx.now.mono);
     }
 
-    /// Asks the owners that have not answered.
+    /// Sends the current phase's `Prepare` or `Accept` to the owners that have not answered.
     fn send(&self, cx: &mut Cx<'_>) {
         let (answered, is_promise) = match &self.phase {
             ProposalPhase::Preparing { promised, .. } => (promised, true),
@@ -276,7 +278,7 @@ impl ProposeOp {
         self.check(cx)
     }
 
-    /// Moves on if the current phase has its quorum, and gives the round up if it cannot get one.
+    /// Moves on if the current phase has its quorum, and gives up the Paxos round if no quorum is possible.
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let me = cx.cluster.me;
         // Once an owner has refused, do not wait for owners that are out of reach. A higher round
@@ -344,7 +346,7 @@ impl ProposeOp {
         self.wait()
     }
 
-    /// Gives up the current round. Its writes are proposed again after a random pause.
+    /// Gives up the current Paxos round. Its writes are proposed again after a random pause.
     fn rest(&mut self, cx: &mut Cx<'_>) -> Flow {
         note(cx, AgreementStep::Lost);
         self.take_back();
@@ -633,7 +635,7 @@ impl Operation for ProposeOp {
         self.wait()
     }
 
-    /// Starts over with the new owners, because a ring change may have ended the round.
+    /// Starts over with the new owners, because a ring change may have ended the Paxos round.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.quorum = majorities(cx, &self.address);
         self.restart(cx)
@@ -660,7 +662,7 @@ impl ProposeOp {
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         if matches!(self.phase, ProposalPhase::Applying(_)) {
             // The local replica is applying the writes. Wait for its result, which acceptors refuse
-            // if the round has ended.
+            // if the Paxos round has ended.
             return self.wait();
         }
         self.take_back();

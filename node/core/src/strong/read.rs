@@ -1,8 +1,8 @@
 //! Reads of strong keys.
 //!
 //! The answer is a state that a quorum of the owners has accepted under one ballot. A majority is asked
-//! first, and only one owner sends a large value. If the owners differ, because a write is under way or
-//! was given up, the reader sends the newest state to those who lack it, and they accept it. If one of
+//! first, and only one owner sends a large value. If the owners differ, because a write is under way or was
+//! given up, the reader sends the newest state to the owners that lack it, and they accept it. If one of
 //! them has promised a higher round, or the value has expired, an owner proposes the state again.
 
 use std::{
@@ -36,7 +36,7 @@ use crate::{
 /// The answer of one owner.
 #[derive(Debug)]
 struct OwnerState {
-    /// None if the owner has no state.
+    /// The ballot of the owner's state. None if the owner has no state for the key.
     ballot: Option<Ballot>,
     /// True if the owner has accepted the state.
     accepted: bool,
@@ -179,7 +179,7 @@ impl StrongReadOp {
         self.wait()
     }
 
-    /// Returns the state of this ballot with its value, if an owner has sent that.
+    /// Returns the full record with this ballot, if an owner has sent it.
     fn newest(&self, ballot: Option<Ballot>) -> Option<&Arc<Stored>> {
         let mut known = self.known.values().filter(|known| known.ballot == ballot);
         known.find(|known| !known.digest)?.stored.as_ref()
@@ -254,7 +254,7 @@ impl StrongReadOp {
     fn propose(&mut self, cx: &mut Cx<'_>, update: Update, version: Option<u64>) -> Flow {
         let write = internal_write(&self.bucket, &self.address, update, version);
         let owners = Coordinators::strong(cx, self.address.clone());
-        // The forwarder shares the key of this operation, so its answers arrive here.
+        // The `ForwardOp` shares this read's `OpKey`, so the answers to it arrive at this read.
         match ForwardOp::new(self.key, self.origin, write, owners, self.deadline).start(cx) {
             Ok(forward) => self.forward.insert(forward).wait(),
             Err(error) => {
@@ -265,7 +265,8 @@ impl StrongReadOp {
     }
 
     fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: OwnerState) -> Flow {
-        // Ignore a local read that was submitted before a restart, if this node is no longer asked.
+        // Ignore a local read that was submitted before this operation started over, if this node
+        // is no longer asked.
         if self.asked.contains(&node) {
             self.known.insert(node, known);
         }
@@ -396,7 +397,7 @@ impl Operation for StrongReadOp {
         if self.resend.is_due(cx.now.mono) {
             self.resend.back_off(cx.now.mono);
             if self.repairing.is_some() {
-                // An owner has not accepted the state in time, so a new round is needed.
+                // An owner has not accepted the state in time, so a new Paxos round is needed.
                 return self.propose(cx, Update::Read, None);
             }
             if !self.ask_all(cx) {
@@ -443,7 +444,7 @@ impl Operation for StrongReadOp {
 
 impl StrongReadOp {
     /// Handles an owner's answer to the repair: it has accepted this state or a later one, or it
-    /// has promised a higher round.
+    /// has promised a higher Paxos round.
     fn repaired(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: &StrongMessage) -> Flow {
         let Some((stored, accepted)) = &mut self.repairing else {
             return self.wait();

@@ -46,14 +46,14 @@ pub(crate) fn message(
         return;
     };
     if !cx.is_current(&address, round) {
-        // A change of the ring has ended the round.
+        // A ring change has ended the proposer's Paxos round.
         let first = Round::first(cx.cluster.ring.epoch().get() << 32);
         return answer(cx, from, id, Voted::Refused(first), &address);
     }
     cx.submit_for(Caller::Proposer(from, id), &address, job);
 }
 
-/// Sends this replica's vote, which is on disk.
+/// Sends this replica's vote to the proposer, once the vote is on disk.
 pub(crate) fn voted(cx: &mut Cx<'_>, to: NodeId, id: RpcId, address: &RecordKey, done: Done) {
     match done {
         Done::Strong(Agreed::Voted(voted)) if cx.may_vote(address) => {

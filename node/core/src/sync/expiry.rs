@@ -24,9 +24,9 @@ use crate::{
     versions::Container,
 };
 
-/// Maximum number of records in one step.
+/// Maximum number of records whose expired values are removed in one batch.
 const STEP_MAX: usize = 32;
-/// The duration of one batch of removals that is reported to the governor. It is an estimate.
+/// The estimated duration of one batch of removals, from which the governor computes the next pause.
 const STEP: Duration = Duration::from_millis(5);
 
 /// Records with expired values that wait for removal.
@@ -96,7 +96,7 @@ impl Expiry {
         }
     }
 
-    /// When the next step is due; None if no records wait.
+    /// When the next batch of expired values is due for removal; None if no records wait.
     pub(crate) fn wakes(&self, now: Instant) -> Option<Instant> {
         (!self.due.is_empty()).then(|| self.rests.unwrap_or(now))
     }

@@ -38,13 +38,13 @@ struct Inspection {
     look: u32,
     start: Bytes,
     end: Bytes,
-    /// Number of leaves to skip if this page cannot be listed either.
+    /// Number of Merkle leaves to skip if the store cannot list this page either.
     leap: u32,
     /// True if the scan has skipped an unreadable range to reach `start`.
     blind: bool,
 }
 
-/// The pages that this node is reading.
+/// The page scans that this node is running for `Inspect` requests.
 #[derive(Debug, Default)]
 pub(crate) struct Inspections {
     running: BTreeMap<Ticket, Inspection>,
@@ -147,8 +147,9 @@ impl Inspections {
     }
 }
 
-/// Sends a page. If the scan has skipped an unreadable range, the answer says where that range
-/// ends. A range that runs to the end of the table ends at a key greater than all others.
+/// Sends a page of record summaries to the node that asked. If the scan has skipped an unreadable
+/// range, the answer says where that range ends. A range that runs to the end of the table ends at a
+/// key greater than all others.
 fn answer(
     cx: &mut Cx<'_>,
     page: &Inspection,

@@ -37,7 +37,7 @@ use crate::{
     sync::merkle::hash::Hasher,
 };
 
-/// Caps the duration of a page from which the pause after the page is computed.
+/// The pause after a page is computed from the time that the page took, capped at this duration.
 const REST_MAX: Duration = Duration::from_millis(100);
 /// Maximum number of records that are merged at once.
 const MERGES_MAX: usize = 8;
@@ -77,17 +77,17 @@ pub(crate) struct Range {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PullStep {
-    /// This node reads its own records of the page.
+    /// This node reads its own records in the next page's range, to tell the source which ones to leave out.
     Comparing,
-    /// A page has been requested.
+    /// This node waits for the page that it has requested from the source.
     Asking,
     /// A page is being merged. Contains the start of the next page.
     Merging(Bytes),
-    /// The next page is requested after a pause.
+    /// This node pauses before it requests the next page.
     Resting,
-    /// All pages are merged. The transfer ends after a pause, which delays the next one.
+    /// All pages are merged. The transfer ends after a pause, which delays the next transfer.
     Ending,
-    /// The write generations of the source are being stored.
+    /// This node is storing the source's write generations as its own.
     Adopting,
 }
 
@@ -97,7 +97,7 @@ pub(crate) struct PullOp {
     range: Range,
     after: Bytes,
     step: PullStep,
-    /// Hashes of this node's own records of the page.
+    /// Hashes of the records that this node already holds in the page's range.
     held: Vec<u64>,
     /// Records of the page that are not being merged yet.
     items: VecDeque<Item>,
@@ -263,8 +263,8 @@ impl PullOp {
 }
 
 impl Operation for PullOp {
-    /// Ends the transfer, which is valid for one ring epoch only. The node starts another one if it
-    /// is still needed.
+    /// Ends the transfer, which is valid for one ring epoch only. The node starts a new transfer if it
+    /// still needs the range.
     fn replan(&mut self, _: &mut Cx<'_>) -> Flow {
         Flow::Over
     }
@@ -378,7 +378,7 @@ pub(crate) fn scan(
     scan_objects(cx, purpose, start, end)
 }
 
-/// Reads a page of this node's records.
+/// Starts a store scan for one page of this node's records between two store keys.
 pub(crate) fn scan_objects(cx: &mut Cx<'_>, purpose: Purpose, start: Bytes, end: Bytes) -> Ticket {
     let ticket = cx.out.ticket();
     let command = Command::Scan {
@@ -393,9 +393,9 @@ pub(crate) fn scan_objects(cx: &mut Cx<'_>, purpose: Purpose, start: Bytes, end:
     ticket
 }
 
-/// True if this node becomes an owner of the token, for a bucket with this placement, or stays one
-/// of fewer owners than before. Previous ownership does not matter if the data has to be
-/// transferred `again`.
+/// True if the ring change makes this node an owner of the token under this placement, or keeps it as
+/// an owner while the number of owners shrinks. With `again` (the node lost its data), true for any
+/// owner.
 fn gains(cx: &Cx<'_>, token: u64, placement: Placement, again: bool) -> bool {
     let (token, me) = (Token::new(token), cx.cluster.me);
     let config = &cx.cluster.config;

@@ -23,7 +23,7 @@ use crate::{
     storage::RecordKey,
 };
 
-/// How long one cleanup tries to deliver a record.
+/// How long the cleanup after a ring change tries to deliver one record to its owners.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -110,7 +110,7 @@ impl Operation for PushOp {
         }
         if self.silent.is_empty() && !self.dropping {
             self.dropping = true;
-            // This deletes the record only if it is still the one that was sent.
+            // The replica deletes its record only if it still equals the record that the owners received.
             let job = Job::Drop(self.record.clone());
             cx.submit(self.key, &self.address, job);
         }
@@ -131,7 +131,8 @@ impl Operation for PushOp {
     /// Ends the delivery, because the new ring may give the record other owners.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.dropping {
-            // The replica already has the job, and every owner of the old ring has the record.
+            // Too late to stop: the local deletion is submitted, and every owner of the old ring has
+            // the record.
             return self.wait();
         }
         self.end(cx)

@@ -25,9 +25,9 @@ use crate::{
 pub(crate) const LOOK_TASK: u64 = 0;
 /// Minimum pause after a page, unless an operator requested the pass.
 const PAGE_STEP: Duration = Duration::from_millis(50);
-/// The pause between two passes if values have expired. Their space comes back only after a pass.
+/// The pause between two scrub passes if values have expired, since only a pass frees their space.
 const EXPIRY_PAUSE: Duration = Duration::from_mins(1);
-/// Maximum number of damaged records that are being read again.
+/// Maximum number of damaged records that the scrub rereads at once.
 const LOOKS_MAX: usize = 16;
 /// Pause before the next damaged records are read, while recoveries run.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
@@ -108,7 +108,7 @@ impl Scrub {
         self.pass.as_ref().is_some_and(hurried)
     }
 
-    /// True if the audit may read the next page.
+    /// True if the scrub may read its next page from the store.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
         self.is_idle() && (self.is_reading() || self.from <= now)
     }
@@ -121,7 +121,7 @@ impl Scrub {
         self.pass.as_ref().is_some_and(|pass| !pass.read)
     }
 
-    /// When the next step is due; None while damaged records are being read.
+    /// When the scrub's next step is due; None while it rereads damaged records.
     pub(crate) fn wakes(&self) -> Option<Instant> {
         if !self.due.is_empty() {
             return Some(self.rests);

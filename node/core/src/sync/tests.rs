@@ -29,7 +29,7 @@ fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
     })
 }
 
-/// `n2` answers the node's questions until the node asks to move records. `n2` has only this key.
+/// Plays peer `n2`, which holds only the key `has`, until the node sends a `Pull` or `Push`; returns that.
 fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
     let leaf = has.map(|entry| leaf_of(entry.place.token));
     let sum = |prefix: Prefix| {

@@ -70,7 +70,7 @@ impl Clock {
         dot.n <= self.get(dot.actor)
     }
 
-    /// The highest (epoch, counter) among the actors of a data directory; (0, 0) if it has none.
+    /// Returns the highest (epoch, counter) that this clock has for the node `uuid`; (0, 0) if it has none.
     #[must_use]
     pub fn highest(&self, uuid: NodeUuid) -> (u64, u64) {
         let end = self
@@ -121,7 +121,7 @@ impl Clock {
         true
     }
 
-    /// Covers the dot and all earlier dots of its actor.
+    /// Raises the actor's counter, so that the clock covers `dot` and all earlier dots of that actor.
     pub(crate) fn insert(&mut self, dot: Dot) {
         match self.position(dot.actor) {
             Ok(index) => {
@@ -132,13 +132,13 @@ impl Clock {
         }
     }
 
-    /// Actors of closed epochs: those whose data directory has a newer epoch in this clock.
+    /// Returns the actors that mint no more dots: this clock has a newer epoch with the same node UUID.
     pub(crate) fn closed(&self) -> impl Iterator<Item = Actor> + '_ {
         let pairs = self.entries.windows(2);
         pairs.filter_map(|pair| (pair[0].0.uuid == pair[1].0.uuid).then_some(pair[0].0))
     }
 
-    /// A copy without the entries of these actors, which must ascend.
+    /// Returns a copy of the clock without the entries of `actors`, which must be sorted.
     pub(crate) fn without(&self, actors: &[Actor]) -> Self {
         let kept = |(actor, _): &&(Actor, u64)| actors.binary_search(actor).is_err();
         Self {
@@ -146,7 +146,7 @@ impl Clock {
         }
     }
 
-    /// Index of an actor's entry.
+    /// Binary search for the actor's entry: `Ok` with its index, or `Err` with the place to insert it.
     pub(crate) fn position(&self, actor: Actor) -> Result<usize, usize> {
         self.entries.binary_search_by(|(held, _)| held.cmp(&actor))
     }

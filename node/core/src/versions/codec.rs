@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 use super::{clock::Clock, dot::Actor};
 
-/// The bytes were not produced by this encoder.
+/// Decoding error: the bytes are not a valid encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Malformed;
 
@@ -33,8 +33,8 @@ pub(crate) fn put_count(out: &mut BytesMut, count: usize) {
     put_varint(out, u64::try_from(count).expect("counts fit 64 bits"));
 }
 
-/// Appends a clock: for each data directory its UUID, then its epochs as differences, each with its
-/// counter.
+/// Appends a clock to `out`, grouped by node UUID: the UUID, then its delta-encoded epochs, each with
+/// its counter.
 pub(crate) fn put_clock(out: &mut BytesMut, clock: &Clock) {
     let groups = || clock.entries().chunk_by(|a, b| a.0.uuid == b.0.uuid);
     put_count(out, groups().count());
@@ -50,7 +50,7 @@ pub(crate) fn put_clock(out: &mut BytesMut, clock: &Clock) {
     }
 }
 
-/// In messages, a clock is a string of bytes.
+/// Serializes a clock for messages between nodes, as a byte string in the compact encoding.
 impl Serialize for Clock {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut out = BytesMut::with_capacity(clock_bytes(self));
@@ -102,7 +102,8 @@ impl<'a> Reader<'a> {
 
     #[inline]
     pub(crate) fn varint(&mut self) -> Result<u64, Malformed> {
-        // Nearly all varints have one byte; the ages of a busy key's operations have two.
+        // Fast paths: nearly all varints have one byte, and the ages of a busy key's operation ids have
+        // two.
         let (value, rest) = match *self.rest {
             [low @ 0..0x80, ref rest @ ..] => (u64::from(low), rest),
             [low, high @ 1..0x80, ref rest @ ..] => {
@@ -131,8 +132,8 @@ impl<'a> Reader<'a> {
         Err(Malformed)
     }
 
-    /// Reads a count of items that take at least `each` bytes. Refuses more than the input can
-    /// hold.
+    /// Reads the length of a list whose items take at least `each` bytes. Fails if the remaining input
+    /// is too short for that many items.
     pub(crate) fn count(&mut self, each: usize) -> Result<usize, Malformed> {
         let count = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
         let fits = count <= self.rest.len() / each;
@@ -158,8 +159,8 @@ impl<'a> Reader<'a> {
                 entries.push((Actor { uuid, epoch }, self.varint()?));
             }
         }
-        // The same UUID in two groups is refused: either its actors are out of order, or there are
-        // fewer distinct UUIDs than groups.
+        // Refuse a clock that lists one node UUID in two groups: then either its actors are out of
+        // order, or there are fewer distinct UUIDs than groups.
         let split = entries
             .windows(2)
             .filter(|pair| pair[0].0.uuid != pair[1].0.uuid)

@@ -38,7 +38,7 @@ pub struct Sibling {
     pub value: Option<Bytes>,
     /// The request that wrote the version.
     pub op: OpId,
-    /// Hash of that request, to distinguish a retry from a reused id.
+    /// Hash of the request that wrote the version, to distinguish a retry from a reused operation id.
     pub request_hash: u64,
     /// When the client first sent the write, in unix milliseconds. Never used to order versions.
     pub written_at_ms: u64,
@@ -80,12 +80,12 @@ impl Sibling {
 /// The operations of the versions that a merge discards. Usually there is one.
 type Superseded = SmallVec<[RecentOp; 2]>;
 
-/// One dot names two different versions: it was minted twice, or a version was corrupted without
-/// notice. The merge is refused, because either choice could lose a value.
+/// Merge error: one dot names two different versions, because a node minted it twice or a version was
+/// silently corrupted. The merge fails, because keeping either version could lose a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("two different versions bear the dot {dot}")]
 pub struct EqualDotsDiffer {
-    /// The dot.
+    /// The dot that names two versions.
     pub dot: Dot,
 }
 
@@ -96,7 +96,7 @@ pub(crate) struct ExpiredLimits {
     pub(crate) bytes: usize,
 }
 
-/// The mode of a record, with the state that only this mode has.
+/// How a record resolves concurrent writes (its bucket's mode), with the state that only this mode has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ModeState {
     /// Concurrent versions are kept side by side. An empty container has this mode in every bucket.
@@ -104,13 +104,14 @@ pub enum ModeState {
     Siblings,
     /// The last write wins. There is exactly one version.
     Latest {
-        /// The stamp of that version.
+        /// The last-write-wins timestamp of the only version.
         stamp: Stamp,
     },
-    /// A strong key. There is exactly one version, and the clock covers nothing else. Operation ids are
-    /// kept in `state`, so there are no recent ones.
+    /// A strongly consistent (Paxos) key. There is exactly one version, and the clock covers only its
+    /// dot. Operation ids are kept in `state`, so the container's `recent` list is empty.
     Strong {
-        /// The stamp of the round that proposed this state. With the version's dot, it is the ballot.
+        /// The number of the Paxos round that proposed this state. It forms the ballot together with the
+        /// version's dot.
         round: Stamp,
         /// The version number and the outcomes of operations.
         state: Box<Strong>,
@@ -123,7 +124,7 @@ pub struct Container {
     /// Strictly ascending by dot. The clock covers every dot.
     siblings: Vec<(Dot, Sibling)>,
     clock: Clock,
-    /// None of these operations has a live version.
+    /// Operations whose versions were superseded recently. None of them has a live version.
     recent: RecentOps,
     mode: ModeState,
 }
@@ -166,7 +167,8 @@ impl Container {
         (sorted && covered && fits_mode).then_some(container)
     }
 
-    /// Returns a copy with capacity for the ids that a write adds, to avoid a second allocation.
+    /// Clones the container with spare capacity for the operation ids that a write adds, to avoid a
+    /// second allocation.
     pub(super) fn copy_to_write(&self, seen: usize) -> Self {
         let mut ops = Vec::with_capacity(self.recent.ops.len() + self.siblings.len() + seen);
         ops.extend_from_slice(&self.recent.ops);
@@ -178,7 +180,7 @@ impl Container {
         }
     }
 
-    /// The mode, and the state that only this mode has.
+    /// Returns how this record resolves concurrent writes, with the state that only this mode has.
     #[must_use]
     pub const fn mode(&self) -> &ModeState {
         &self.mode
@@ -196,7 +198,7 @@ impl Container {
         siblings.map(|(_, sibling)| sibling.value.as_mut())
     }
 
-    /// The versions whose values a reader sees at that time.
+    /// Returns the versions whose values a reader sees at `now_ms`: neither deleted nor expired.
     pub fn live_values(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Sibling)> + Clone {
         self.siblings()
             .filter(move |(_, sibling)| sibling.is_live_value(now_ms))
@@ -227,8 +229,8 @@ impl Container {
         &self.recent.ops
     }
 
-    /// Operations sent up to this time, in unix milliseconds, may have been applied, superseded and
-    /// forgotten. Zero if no operation was forgotten.
+    /// Returns the send time, in unix milliseconds, up to which this key may have forgotten the ids of
+    /// applied operations. Zero if it has forgotten none.
     #[must_use]
     pub const fn forgotten_ms(&self) -> u64 {
         self.recent.forgotten_ms
@@ -271,8 +273,8 @@ impl Container {
         Context::new(self.clock.clone(), seen.collect()).with_stamp(self.stamp())
     }
 
-    /// Returns the stamp that orders this state among the key's other states: the time of the last write,
-    /// or the round of a strong key. Returns `None` if the key keeps siblings.
+    /// Returns the `Stamp` that orders this state among the key's other states: the last-write-wins
+    /// timestamp, or a strong key's Paxos round. Returns `None` if the key keeps siblings.
     #[must_use]
     pub const fn stamp(&self) -> Option<Stamp> {
         match self.mode {
@@ -314,8 +316,8 @@ impl Container {
         }
         let mut merged = self.clone();
         merged.sync(&other)?;
-        // If the last write wins, stamps decide which version is kept, so the check above does not
-        // suffice.
+        // In last-write-wins mode, timestamps decide which version stays. So also check that we hold
+        // every value of the merged state.
         let has = |dot: &Dot| self.siblings.iter().any(|(held, _)| held == dot);
         let whole = |(dot, sibling): &(Dot, Sibling)| sibling.value.is_none() || has(dot);
         Ok(merged.siblings.iter().all(whole).then_some(merged))
@@ -327,7 +329,7 @@ impl Container {
     ///
     /// If one dot names two different versions. Then nothing has changed.
     pub fn sync(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
-        // The mode of a bucket is fixed. So the modes differ only if one container is empty.
+        // A bucket's mode never changes, so the two modes differ only if one container is empty.
         let mode = if self.mode == ModeState::Siblings {
             &other.mode
         } else {
@@ -349,7 +351,8 @@ impl Container {
         if let Some(dot) = self.conflict(other) {
             return Err(EqualDotsDiffer { dot });
         }
-        // The versions come first: whether one stays depends on each side's own clock and ids.
+        // Merge versions before clocks and ids: whether a version stays depends on each side's unmerged
+        // clock and operation ids.
         let mut gone = Superseded::new();
         let mut changed = sync_versions(self, other, &mut gone);
         changed |= self.clock.join(&other.clock);
@@ -416,7 +419,7 @@ impl Container {
         !self.siblings.is_empty() && self.siblings.iter().all(gone)
     }
 
-    /// Removes the values that expired before or at that time. True if there were any.
+    /// Removes the values that expired at or before `before_ms`. Returns true if there were any.
     ///
     /// The version keeps its dot and loses only its value, so no dot is minted and the clock does
     /// not change. Each replica does this independently, and all reach the same state: if one
@@ -484,7 +487,7 @@ impl Container {
     }
 }
 
-/// Returns what a key remembers of a discarded version.
+/// Returns the entry for the list of recent operations that stands for a discarded version.
 fn superseded(sibling: &Sibling, at_ms: u64) -> RecentOp {
     RecentOp {
         op: sibling.op.hash(),

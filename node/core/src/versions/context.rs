@@ -1,5 +1,5 @@
-//! Contexts: what a client has read of a key, sealed so that the client can only return it
-//! unchanged.
+//! Causal contexts: what a client has read of a key, authenticated with a MAC ("sealed") so that the
+//! client can only return it unchanged.
 //!
 //! A forged context could delete versions that its author never saw. So a context carries a keyed
 //! BLAKE3 hash over the cluster, the bucket, the key and its content. It is opaque but not secret:
@@ -35,19 +35,19 @@ const OP_BYTES: usize = 24;
 pub struct Context {
     /// Covers every version that the writer was shown.
     pub clock: Clock,
-    /// The operations that wrote these versions, strictly ascending.
+    /// The ids of the operations that wrote the versions the writer was shown, strictly ascending.
     pub seen: Vec<OpId>,
-    /// In buckets where the last write wins: the highest stamp that the writer was shown.
+    /// In last-write-wins buckets: the highest timestamp that the writer was shown.
     pub stamp: Option<Stamp>,
 }
 
-/// Why a context was refused.
+/// Why a node refused the causal context that a client sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadContext {
     /// The context was issued for another key.
     #[error("the context belongs to another key")]
     OtherKey,
-    /// This release does not know the format.
+    /// This release does not know the context's format version.
     #[error("the context has format {0}; this release knows {FORMAT}")]
     UnknownFormat(u8),
     /// This cluster did not issue the context for this bucket and key, or it was changed since.
@@ -56,7 +56,7 @@ pub enum BadContext {
 }
 
 impl Context {
-    /// Sorts the operations, and keeps at most [`SEEN_MAX`] of them.
+    /// Makes a context. Sorts the operation ids in `seen`, and keeps at most [`SEEN_MAX`] of them.
     #[must_use]
     pub fn new(clock: Clock, mut seen: Vec<OpId>) -> Self {
         seen.sort_unstable();
@@ -66,7 +66,7 @@ impl Context {
         Self { clock, seen, stamp }
     }
 
-    /// Sets the stamp.
+    /// Sets the highest last-write-wins timestamp that the writer was shown.
     #[must_use]
     pub fn with_stamp(self, stamp: Option<Stamp>) -> Self {
         Self { stamp, ..self }
@@ -79,7 +79,7 @@ impl Context {
     }
 }
 
-/// The cluster's secret key for sealing contexts.
+/// The cluster's secret key for the MAC that protects causal contexts from forgery.
 #[derive(Clone)]
 pub struct ContextKey([u8; 32]);
 
@@ -99,13 +99,13 @@ impl ContextKey {
     /// Derives a secret for another purpose. Each purpose must have its own name.
     pub(crate) fn derive(&self, purpose: &str, out: &mut [u8]) {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
-        // This cannot equal the MAC of a context: its input begins with 32 bytes, more than any
-        // purpose has.
+        // The derived secret cannot equal a context's MAC: the input of a MAC begins with 32 bytes, and
+        // every `purpose` is shorter.
         hasher.update(purpose.as_bytes());
         hasher.finalize_xof().fill(out);
     }
 
-    /// Seals a context into the opaque bytes that a client receives.
+    /// Encodes a context and adds its MAC. The result is the opaque bytes that a client receives.
     #[must_use]
     pub fn seal(&self, cluster: u128, key: &RecordKey, context: &Context) -> Bytes {
         let clock_bytes = codec::clock_bytes(&context.clock);
@@ -148,8 +148,8 @@ impl ContextKey {
             Err(Malformed) => return Err(BadContext::NotOurs),
         }
         if !same(&self.mac(cluster, key, body), mac) {
-            // The context is refused in any case. The unauthenticated hash of the key only selects
-            // a more helpful error.
+            // The MAC is wrong, so the context is refused in any case. The unauthenticated hash of the
+            // key only selects the more helpful error.
             let hash = reader.array().map(u64::from_le_bytes);
             return match hash {
                 Ok(hash) if hash != xxh3_64(&key.key) => Err(BadContext::OtherKey),
@@ -185,7 +185,7 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
             id: u128::from_le_bytes(reader.array()?),
         });
     }
-    // The stamp is the last field, and is present if any bytes are left.
+    // The last-write-wins timestamp is an optional last field: it is present if any bytes are left.
     let stamp = if reader.end().is_err() {
         Some(Stamp::new(u64::from_le_bytes(reader.array()?)))
     } else {

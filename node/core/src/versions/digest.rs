@@ -22,8 +22,8 @@ pub(crate) fn digest(container: &Container) -> u128 {
     xxh3_128(&out)
 }
 
-/// The digest of a key in a listing, from the dots of its live values as clients see them, in any
-/// order. A client can compute it from the answer to a read.
+/// Returns a key's digest for a key listing: a hash of the dots of its live values, in the form that
+/// clients see and in any order. A client can compute the same digest from the answer to a read.
 pub fn listed_digest(dots: impl Iterator<Item: AsRef<[u8]>>) -> u64 {
     dots.fold(0, |sum, dot| sum.wrapping_add(xxh3_64(dot.as_ref())))
 }

@@ -9,26 +9,26 @@ use quorate_ring::NodeUuid;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// One unbroken history of a key at a node. If the node can no longer prove that its history is
-/// unbroken, it starts a new epoch, which is a new actor.
+/// The id under which a node counts its writes to a key, in version vectors and dots. If the node can no
+/// longer prove that it knows all those writes, it starts a new epoch, which is a new actor.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
-    /// The data directory that mints the dots.
+    /// The UUID of the data directory (node) that mints the dots.
     pub uuid: NodeUuid,
-    /// Taken from a durable lease of the data directory; above zero.
+    /// Distinguishes the actors of one UUID. Above zero, and taken from a range reserved on disk.
     pub epoch: u64,
 }
 
 /// The unique name of one write to one key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// The actor that minted it.
+    /// The actor that coordinated the write.
     pub actor: Actor,
     /// Counts the actor's writes to this key, from one.
     pub n: u64,
 }
 
-/// The unique name of a write request. Retries keep it, at whichever node they arrive.
+/// The unique id of a client's write request. Retries have the same id, at whichever node they arrive.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId {
     /// Hash of the name in the client's certificate, so that ids of different clients cannot
@@ -38,8 +38,8 @@ pub struct OpId {
     pub id: u128,
 }
 
-/// A hash of an operation's id. A key remembers its superseded operations by it, because a key that is
-/// often written remembers many.
+/// A 64-bit hash of an operation id. A key stores these instead of the full ids of its superseded
+/// operations, to save space: a hot key remembers many.
 ///
 /// A new write whose hash equals a remembered one would be taken for a retry. With 1,024 remembered
 /// operations, that happens to one write in 10^16. An attacker gains nothing by it: whoever can write
@@ -72,7 +72,7 @@ impl OpId {
     }
 }
 
-/// Returns the 32 bits of a request hash that a key remembers. They are never zero.
+/// Shortens a request hash to the 32 bits that a key's record stores. The result is never zero.
 #[must_use]
 pub(super) fn short_hash(request_hash: u64) -> u32 {
     let lower = u32::try_from(request_hash & u64::from(u32::MAX)).expect("half of 64 bits");

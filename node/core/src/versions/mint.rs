@@ -1,10 +1,10 @@
 //! Changes a container on a replica, in the only two ways there are: by a write that the replica
 //! coordinates, and by a state that it receives.
 //!
-//! Both start a new epoch when [`rules`] require it. The epoch comes from a lease that is already
-//! durable. The functions themselves store nothing. The caller may send the returned container to
-//! other replicas at once, but must acknowledge only after it is on disk. Rule 0 covers a crash in
-//! between.
+//! Both start a new epoch (a new actor) when [`rules`] require it. The epoch comes from a *lease*: a
+//! range of numbers already reserved on disk. The functions themselves store nothing. The caller may
+//! send the returned container to other replicas at once, but must acknowledge only after it is on disk.
+//! `Rule::Restart` covers a crash in between.
 
 use bytes::Bytes;
 use quorate_ring::NodeUuid;
@@ -18,13 +18,13 @@ use super::{
     stamp::Stamp,
 };
 
-/// Number of epochs leased at once. One durable write is enough for that many new keys.
+/// How many actor epochs a node reserves on disk at once. One durable write serves that many new keys.
 pub const EPOCH_LEASE: u64 = 10_000;
 
-/// The lease is extended when fewer epochs than this are left.
+/// The node reserves more actor epochs when fewer than this are left.
 const EPOCHS_LOW: u64 = EPOCH_LEASE / 5;
 
-/// Hands out key epochs from a durable lease, each one once.
+/// Hands out actor epochs, each only once, from a *lease*: a range of numbers reserved on disk.
 #[derive(Debug)]
 pub struct Minter {
     uuid: NodeUuid,
@@ -33,7 +33,7 @@ pub struct Minter {
     lease_end: u64,
 }
 
-/// All leased epochs are used, and the extension is not durable yet.
+/// Error: all actor epochs reserved on disk are used, and the next reservation is not durable yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("all leased key epochs are used and the next lease is not durable yet")]
 pub struct LeaseExhausted;
@@ -56,25 +56,25 @@ impl Minter {
         }
     }
 
-    /// The data directory that the epochs belong to.
+    /// The UUID of the data directory for which this minter hands out actor epochs.
     #[must_use]
     pub const fn uuid(&self) -> NodeUuid {
         self.uuid
     }
 
-    /// The first epoch of this process. Lower epochs belong to earlier processes.
+    /// The first actor epoch of this process. Lower epochs belong to earlier processes.
     #[must_use]
     pub const fn boot_epoch(&self) -> u64 {
         self.boot_epoch
     }
 
-    /// The end of the lease: the first epoch that must not be used.
+    /// The end of the reserved range of actor epochs: the first epoch that must not be used.
     #[must_use]
     pub const fn lease_end(&self) -> u64 {
         self.lease_end
     }
 
-    /// Returns an epoch that was never used before.
+    /// Returns an actor epoch that this data directory has never used.
     ///
     /// # Errors
     ///
@@ -88,8 +88,8 @@ impl Minter {
         Ok(epoch)
     }
 
-    /// Returns the end of a longer lease once four fifths of the current one are used. The caller makes
-    /// it durable, and then passes it to [`extended`](Self::extended).
+    /// Returns a new end for the reserved range of epochs, once four fifths of the range are used. The
+    /// caller stores the new end durably, and then passes it to [`extended`](Self::extended).
     #[must_use]
     pub const fn wants_extension(&self) -> Option<u64> {
         if self.lease_end - self.next <= EPOCHS_LOW {
@@ -99,11 +99,11 @@ impl Minter {
         }
     }
 
-    /// Starts using a longer lease, which must be durable.
+    /// Extends the reserved range of epochs to `lease_end`, which must already be durable.
     ///
     /// # Panics
     ///
-    /// If it is shorter than the one in use.
+    /// If `lease_end` is below the current end.
     pub fn extended(&mut self, lease_end: u64) {
         assert!(self.lease_end <= lease_end, "a lease never shrinks");
         self.lease_end = lease_end;
@@ -119,7 +119,7 @@ impl Minter {
     }
 }
 
-/// A write to be coordinated.
+/// A client's put or delete, from which the coordinating replica creates a new version.
 #[derive(Clone, Debug)]
 pub struct VersionWrite {
     /// The id of the request.
@@ -134,8 +134,8 @@ pub struct VersionWrite {
     pub written_at_ms: u64,
     /// When the value expires, in unix milliseconds.
     pub expires_at_ms: Option<u64>,
-    /// The write's stamp, in buckets where the last write wins. A first attempt may get a higher one,
-    /// above the versions that it replaces.
+    /// The write's timestamp, in last-write-wins buckets. On a first attempt, the coordinator may raise
+    /// it above the versions that the write replaces.
     pub stamp: Option<Stamp>,
     /// True if an earlier attempt may have been applied.
     pub repeated: bool,
@@ -152,7 +152,7 @@ pub enum Coordinated {
         dot: Dot,
         /// The new state of the key, to be stored and replicated as a whole.
         container: Container,
-        /// The rule that required a new epoch, if there was one.
+        /// The rule that made the node start a new actor epoch for this write, if any.
         rule: Option<Rule>,
     },
     /// The same request was applied before. Its version may have been superseded since.
@@ -161,7 +161,7 @@ pub enum Coordinated {
     OpIdReused,
     /// The request is so old that it may have been applied, superseded and forgotten.
     TooOld,
-    /// A new epoch is required, and the lease is exhausted. Nothing changed.
+    /// The write needs a new actor epoch, but all reserved epochs are used. Nothing changed.
     LeaseExhausted,
 }
 
@@ -178,8 +178,8 @@ pub fn coordinate(
     coordinate_under(rule, local, minter, write)
 }
 
-/// Like [`coordinate`], but with the outcome of the rules given: starts a new epoch if there is a
-/// `rule`.
+/// Applies a write to this node's state of the key, like [`coordinate`], but the caller decides about
+/// the actor: a new epoch starts if `rule` is `Some`.
 #[must_use]
 pub fn coordinate_under(
     rule: Option<Rule>,
@@ -195,7 +195,7 @@ pub fn coordinate_under(
         };
     }
     if write.context.seen.contains(&write.op) {
-        // The writer has read the version that this id wrote, so this is not a retry.
+        // The writer has read a version with this operation id, so the id is reused, and this is no retry.
         return Coordinated::OpIdReused;
     }
     let forgotten_ms = local.map_or(0, Container::forgotten_ms);
@@ -208,9 +208,9 @@ pub fn coordinate_under(
     };
     let seen = write.context.seen.len();
     let mut container = local.map_or_else(Container::new, |local| local.copy_to_write(seen));
-    // The new stamp must be above everything that the writer has read. A first attempt must also be
-    // above all local versions. A retry keeps its stamp: a higher one could replace a version that
-    // superseded the first attempt.
+    // The last-write-wins timestamp must be above everything that the writer has read. A first attempt
+    // must also be above all local versions. A retry keeps its timestamp: a higher one could replace a
+    // version that superseded the first attempt.
     let before = if write.repeated {
         write.context.stamp
     } else {
@@ -254,21 +254,22 @@ fn next(clock: &Clock, uuid: NodeUuid) -> Dot {
 pub struct Received {
     /// The merged state of the key.
     pub container: Container,
-    /// True if it differs from the previous local state and must be stored.
+    /// True if the merged state differs from the previous local state, and must be stored.
     pub changed: bool,
-    /// True if it is identical to the received state.
+    /// True if the merged state is identical to the received state.
     pub as_sent: bool,
-    /// True if rule 3 applied: the received state had a later dot of this node.
+    /// True if the received state had a dot of this node that the local state lacked (`Rule::Received`),
+    /// so that a new actor epoch was started.
     pub rule3: bool,
 }
 
-/// Why a state was not merged. Nothing has changed.
+/// Why a received state was not merged. The local state is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiveError {
     /// Two replicas hold different versions under one dot.
     #[error(transparent)]
     EqualDotsDiffer(#[from] EqualDotsDiffer),
-    /// A new epoch is required, and the lease is exhausted. Retry when it has been extended.
+    /// The merge needs a new actor epoch, but all reserved epochs are used. Retry after more are reserved.
     #[error(transparent)]
     LeaseExhausted(#[from] LeaseExhausted),
 }
@@ -290,19 +291,19 @@ pub fn receive(
     receive_under(rule, local, incoming, minter)
 }
 
-/// Like [`receive`], but with the outcome of rule 3 given.
+/// Merges a received state into this node's state, like [`receive`], but the caller decides whether a
+/// new actor epoch starts (`Rule::Received`).
 ///
 /// # Errors
 ///
-/// As [`receive`].
+/// If one dot names two different versions, or if a new epoch is required and the lease is exhausted.
 pub fn receive_under(
     rule: Option<Rule>,
     local: Option<&Container>,
     incoming: Container,
     minter: &mut Minter,
 ) -> Result<Received, ReceiveError> {
-    // Merge the local state into the received one: that is usually the newer, and then nothing
-    // changes.
+    // Merge the local state into the received one, which is usually newer and then needs no change.
     let mut container = incoming;
     let as_sent = match local {
         Some(local) => !container.sync(local)?,
@@ -313,8 +314,8 @@ pub fn receive_under(
         None => !container.clock().is_empty(),
     };
     if rule.is_some() {
-        // Start the new epoch now, by a dot without a version. The next write here continues that
-        // epoch.
+        // Start the new actor epoch now: add its first dot to the clock, without a version. This node's
+        // next write to the key continues that epoch.
         container.cover(minter.fresh()?);
         changed = true;
     }

@@ -1,4 +1,4 @@
-//! Decides when a node must start a new epoch for a key.
+//! Decides when a node must start a new epoch for a key: a new actor in the key's version vector.
 //!
 //! A dot must never be minted twice. So a node may continue to count under an actor only while it
 //! can prove that its state contains everything it ever minted under that actor. Each rule names
@@ -13,7 +13,7 @@ use quorate_ring::NodeUuid;
 
 use super::clock::Clock;
 
-/// The rule that required a new epoch.
+/// Why a node had to start a new epoch (a new actor in the version vector) for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rule {
     /// The current epoch was started by an earlier process. A power cut may have undone a write
@@ -28,19 +28,20 @@ pub enum Rule {
     Received = 3,
 }
 
-/// Rule 0: this node's newest epoch for the key is older than its process.
+/// Rule 0: true if an earlier process started this node's newest actor epoch for the key.
 #[must_use]
 pub fn restart(local: (u64, u64), boot_epoch: u64) -> bool {
     local.0 > 0 && local.0 < boot_epoch
 }
 
-/// Rule 1: there is no readable state of the key.
+/// Rule 1: true if this node has no readable state of the key, and so needs a new actor epoch.
 #[must_use]
 pub fn absent(local: Option<&Clock>) -> bool {
     local.is_none()
 }
 
-/// Rule 2: the local state has no epoch of this node, or the writer's context has a later dot.
+/// Rule 2: true if the local clock has no actor of this node, or if the writer's context has a later dot
+/// of this node. Both arguments are (epoch, counter).
 #[must_use]
 pub fn amnesia(local: (u64, u64), context: (u64, u64)) -> bool {
     local.0 == 0 || local < context
@@ -52,7 +53,7 @@ pub fn received(local: Option<(u64, u64)>, incoming: (u64, u64)) -> bool {
     local.unwrap_or((0, 0)) < incoming
 }
 
-/// Returns the rule among 0, 1 and 2 that requires a new epoch for a write coordinated by `uuid`.
+/// Returns the `Rule`, if any, that makes node `uuid` start a new actor epoch to coordinate a write.
 #[must_use]
 pub fn coordinating(
     uuid: NodeUuid,
@@ -73,7 +74,7 @@ pub fn coordinating(
     }
 }
 
-/// Returns rule 3 if it requires a new epoch for `uuid` when `incoming` is merged into `local`.
+/// Returns `Rule::Received` if node `uuid` must start a new actor epoch to merge `incoming` into `local`.
 #[must_use]
 pub fn receiving(uuid: NodeUuid, local: Option<&Clock>, incoming: &Clock) -> Option<Rule> {
     let ours = local.map(|clock| clock.highest(uuid));

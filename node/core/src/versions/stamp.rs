@@ -1,4 +1,4 @@
-//! Stamps: hybrid logical time, for buckets in which the last write wins.
+//! Stamps: hybrid logical timestamps, for buckets in which the last write wins.
 //!
 //! The upper 48 bits are unix milliseconds, the lower 16 bits a counter. The counter keeps the
 //! stamps of a node distinct, and allows a stamp directly above any other. `cluster::hybrid_clock`
@@ -8,15 +8,15 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Bits of the counter.
+/// How many low bits of a timestamp hold the logical counter.
 const COUNTER_BITS: u32 = 16;
 
-/// The time of a write, which decides which of two writes is the last. Never taken from clients.
+/// A hybrid logical timestamp, which decides which of two writes is the last. Never taken from clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp(u64);
 
 impl Stamp {
-    /// The first stamp of a unix millisecond.
+    /// Returns the lowest timestamp within the unix millisecond `ms`.
     #[must_use]
     pub const fn at_ms(ms: u64) -> Self {
         let most = u64::MAX >> COUNTER_BITS;
@@ -41,7 +41,7 @@ impl Stamp {
         self.0 >> COUNTER_BITS
     }
 
-    /// The next stamp. After the last counter of a millisecond, this is the next millisecond.
+    /// Returns the next higher timestamp. If the logical counter overflows, it is in the next millisecond.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))

@@ -20,14 +20,14 @@ use super::{
     stamp::Stamp,
 };
 
-/// A key remembers the outcomes of this many operations.
+/// A strong key remembers the outcomes of its latest operations, this many, to answer retries.
 pub const OPS_MAX: usize = 64;
 
 /// A Paxos round: a series of proposals by one proposer for one key. A replica that has promised a
 /// round refuses lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Round {
-    /// The ring epoch in the upper 32 bits, and a counter. It is not a time.
+    /// The round's number: the ring epoch in the upper 32 bits, and a counter. Despite its type, no time.
     pub stamp: Stamp,
     /// Identifies the proposer. Each round has a new actor, so no two rounds are equal.
     pub actor: Actor,
@@ -46,7 +46,7 @@ impl Round {
         self.stamp.get() & u32::MAX as u64
     }
 
-    /// Returns a lower bound of all rounds with this stamp.
+    /// Returns a lower bound of all Paxos rounds whose `stamp` field has this value.
     #[must_use]
     pub const fn first(stamp: u64) -> Self {
         Self {
@@ -69,7 +69,7 @@ pub struct Ballot {
 }
 
 impl Ballot {
-    /// Returns a 64-bit hash of the ballot, called its *mark*.
+    /// Returns a 64-bit hash of the ballot, called its *mark*. Remembered operations store it.
     fn mark(self) -> u64 {
         let mut out = BytesMut::with_capacity(40);
         out.put_u64_le(self.round.stamp.get());
@@ -87,26 +87,25 @@ pub struct Strong {
     pub version: u64,
     /// The latest operations, in order.
     pub ops: Vec<KnownOp>,
-    /// When the latest forgotten operation was first sent. Zero if none was forgotten.
+    /// When the client first sent the latest operation that has dropped out of `ops`. Zero if none has.
     pub forgot_ms: u64,
-    /// When the state last changed, in unix milliseconds. Only decides when a tombstone may go.
+    /// When the state last changed, in unix milliseconds. Only decides when a tombstone may be collected.
     pub touched_ms: u64,
 }
 
-/// An operation and its outcome.
+/// An operation that a strong key remembers, with its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnownOp {
-    /// The operation.
+    /// Hash of the operation's id.
     pub op: OpHash,
     /// 32 bits of the hash of its request, to distinguish a retry from a reused id.
     pub request_hash: u32,
     /// The operation's outcome, which a retry gets as its answer.
     pub outcome: OpOutcome,
-    /// The mark of the ballot under which the operation was applied. The id alone is ambiguous, because
-    /// a lost proposal may have applied the operation too.
+    /// Hash of the ballot under which the operation was applied. The operation id alone is ambiguous,
+    /// because a proposal that was never chosen may have applied the operation too.
     pub mark: u64,
-    /// When the client first sent the operation, in unix milliseconds. The time of the proposal if that
-    /// is unknown.
+    /// When the client first sent the operation, in unix milliseconds; if unknown, when it was proposed.
     pub sent_ms: u64,
 }
 
@@ -130,15 +129,15 @@ pub enum OpOutcome {
 pub enum OpRefusal {
     /// The operation's condition does not hold.
     Condition = 1,
-    /// The value is no integer.
+    /// The operation is an increment, but the stored value is not an integer.
     NoNumber = 2,
-    /// The sum does not fit 64 bits.
+    /// The result of an increment does not fit 64 bits.
     Range = 3,
-    /// The result exceeds the bucket's maximum.
+    /// The new value would exceed the bucket's maximum value size.
     TooLarge = 4,
 }
 
 impl OpRefusal {
-    /// All reasons.
+    /// All reasons for refusing an operation.
     pub const ALL: [Self; 4] = [Self::Condition, Self::NoNumber, Self::Range, Self::TooLarge];
 }

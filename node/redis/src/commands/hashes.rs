@@ -27,7 +27,7 @@ fn set(entry: &mut KeyState, pairs: Rest<'_>, name: &str) -> Result<usize, Reply
     if !pairs.len().is_multiple_of(2) {
         return Err(Reply::wrong_number(name));
     }
-    // The fields are moved out and back, because a copy would take as long as the hash is large.
+    // Move the fields out and back: a copy would cost time in proportion to the size of the hash.
     let mut fields = match entry.value.take() {
         None => Fields::new(),
         Some(Value::Hash(fields)) => fields,

@@ -19,12 +19,12 @@ impl ExpiryOption {
         self.0.is_some()
     }
 
-    /// In unix milliseconds.
+    /// The expiry time in Unix milliseconds, if the options set one.
     pub(crate) const fn at_ms(self) -> Option<u64> {
         self.0
     }
 
-    /// Reads one option and its value. False if it is another option.
+    /// Parses one expiry option and its value. Returns false if the option is not about expiry.
     pub(crate) fn take(
         &mut self,
         option: &Bytes,
@@ -141,7 +141,7 @@ pub(crate) fn pexpireat(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> 
     expire_at(entry, rest, env, "pexpireat", 1, false)
 }
 
-/// -2 if there is no such key, and -1 if it does not expire.
+/// Replies with `time` of the key's expiry; -2 if there is no such key, and -1 if it does not expire.
 fn time_of(entry: &KeyState, time: impl Fn(u64) -> u64) -> Replied {
     let number = match (&entry.value, entry.expires_at_ms) {
         (None, _) => -2,

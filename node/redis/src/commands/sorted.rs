@@ -41,7 +41,7 @@ fn score(text: &[u8]) -> Result<f64, Reply> {
     parse_float(text).ok_or_else(|| Reply::error("value is not a valid float"))
 }
 
-/// Members, with their scores if wanted.
+/// Returns the reply that lists these members, with their scores if `with_scores`.
 fn shown(members: Ordered, with_scores: bool) -> Reply {
     let members = members.into_iter();
     if !with_scores {
@@ -244,7 +244,7 @@ fn range(all: &Ordered, by: By, min: &Bytes, max: &Bytes) -> Result<Range<usize>
         }
         By::Bytes => {
             let invalid = || Reply::error("min or max not valid string range item");
-            // Less than the bound, or equal to it if `included`.
+            // Counts the members below the bound, and those equal to it if `included`.
             let under = |bound: &Bytes, included: bool| {
                 let point = match &bound[..] {
                     b"-" => 0,

@@ -39,7 +39,7 @@ pub(crate) fn get(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::maybe(string(entry)?))
 }
 
-/// As `GET`, but a collection counts as missing.
+/// Reads a string for `MGET`: unlike in `GET`, a key that holds a collection counts as missing.
 pub(crate) fn get_any(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
     Ok(string(entry).map_or(Reply::Nil, Reply::maybe))
 }

@@ -1,4 +1,4 @@
-//! Queues of two nodes, and one strong key between them.
+//! Tests of the Redis command queues of two nodes that share one key of a strong bucket.
 
 use bytes::BytesMut;
 use proptest::prelude::*;
@@ -12,7 +12,7 @@ use crate::{
 
 const VALUE_BYTES_MAX: usize = 10_000;
 
-/// A strong key as the cluster keeps it.
+/// A model of one key of a strong bucket, which stands in for the cluster.
 #[derive(Default)]
 struct Register {
     value: Option<Bytes>,
@@ -113,7 +113,7 @@ fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
     replies
 }
 
-/// Runs commands that all wait at once. Returns their answers, and the number of requests.
+/// Queues all commands at once and runs them. Returns their replies, and the number of node requests.
 fn together(register: &mut Register, commands: &[&str]) -> (Vec<Replies>, usize) {
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), true);
     for command in commands {
@@ -231,7 +231,7 @@ fn shown(reply: &Reply) -> String {
     Encoder::new(reply.clone(), 2).fill(&mut out, usize::MAX);
     let text = String::from_utf8_lossy(&out).into_owned();
     let lines = text.split_terminator("\r\n");
-    // Lengths say nothing new.
+    // Omit the RESP length lines, except for those that mean nil.
     let lines = lines.filter(|line| !line.starts_with(['$', '*']) || line.ends_with("-1"));
     lines.collect::<Vec<_>>().join(" ")
 }

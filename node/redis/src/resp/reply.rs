@@ -11,21 +11,21 @@ pub enum Reply {
     Error(String),
     /// An integer.
     Integer(i64),
-    /// A number with a fraction. Clients of version 2 get a string.
+    /// A floating-point number. RESP2 clients get a string.
     Double(f64),
     /// A string.
     Bulk(Bytes),
-    /// Nothing, where a string was asked for.
+    /// A null reply in place of a string.
     Nil,
-    /// Nothing, where an array was asked for.
+    /// A null reply in place of an array.
     NilArray,
     /// An array.
     Array(Vec<Self>),
-    /// Distinct elements. Clients of version 2 get an array.
+    /// Distinct elements. RESP2 clients get an array.
     Set(Vec<Self>),
-    /// Pairs. Clients of version 2 get an array of keys and values.
+    /// Key-value pairs. RESP2 clients get an array of keys and values.
     Map(Vec<(Self, Self)>),
-    /// Ordered pairs. Clients of version 2 get one flat array.
+    /// Ordered pairs. RESP2 clients get one flat array.
     Pairs(Vec<(Self, Self)>),
 }
 
@@ -51,7 +51,7 @@ impl Reply {
         matches!(self, Self::Error(error) if error.starts_with("UNKNOWN"))
     }
 
-    /// A string.
+    /// Returns a bulk string reply.
     #[must_use]
     pub fn text(text: impl Into<String>) -> Self {
         Self::Bulk(text.into().into())
@@ -69,7 +69,7 @@ impl Reply {
         Self::Integer(i64::from(yes))
     }
 
-    /// A string that may be missing.
+    /// Returns a bulk string reply, or nil for `None`.
     #[must_use]
     pub fn maybe(value: Option<&Bytes>) -> Self {
         value.map_or(Self::Nil, |value| Self::Bulk(value.clone()))
@@ -101,7 +101,7 @@ impl Encoder {
         }
     }
 
-    /// Appends parts until `out` has at least `bytes`. True if the answer is complete.
+    /// Encodes more of the reply into `out`, until `out` has at least `bytes`. True if the reply is complete.
     pub fn fill(&mut self, out: &mut BytesMut, bytes: usize) -> bool {
         while out.len() < bytes
             && let Some(part) = self.left.pop()
@@ -151,7 +151,7 @@ fn bulk(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(b"\r\n");
 }
 
-/// The shortest text that means this number.
+/// Formats a float as the shortest text that parses back to the same number.
 pub(crate) fn double(number: f64) -> String {
     if number.is_infinite() {
         return if number < 0.0 { "-inf" } else { "inf" }.to_owned();

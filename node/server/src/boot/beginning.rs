@@ -4,8 +4,8 @@
 //! configuration lists the founders, the operator lets the node found a cluster alone, or another
 //! member answers.
 //!
-//! A node that was a member before (`record`) gets the ring from another member, and never founds a
-//! second cluster.
+//! A node that was a member before (see module `record`) gets the ring from another member, and never
+//! founds a second cluster.
 
 use bytes::Bytes;
 use quorate_core::{
@@ -76,7 +76,7 @@ pub(super) fn find(
     }
     if let Some(ring) = stored {
         if ring.seed() != seed(cluster) {
-            // `identity::start` will refuse the directory and name its cluster. Nothing is written
+            // `identity::start` will refuse the data directory and name its cluster. Nothing is written
             // before that.
             tracing::warn!("the data directory is of another cluster");
         }
@@ -208,7 +208,7 @@ fn stored_ring(config: &NodeConfig, engine: &FjallEngine) -> Result<Option<Ring>
     ring.map_err(|error| ServeError::store(&config.data_dir, &error))
 }
 
-/// Uses the members of the configuration. The stored ring must have the same founders.
+/// Builds the founding ring from `members` in the configuration. A stored ring must have the same founders.
 fn listed(
     config: &NodeConfig,
     engine: &FjallEngine,
@@ -226,7 +226,7 @@ fn listed(
         return Ok(beginning(founding, changed));
     };
     if ring.seed() != founding.seed() {
-        // The directory belongs to another cluster, and `identity::start` will refuse it.
+        // The data directory belongs to another cluster, and `identity::start` will refuse it.
         return Ok(beginning(founding, true));
     }
     let mut differences = Vec::new();
@@ -237,7 +237,7 @@ fn listed(
         differences.push("cluster.replicas_max".to_owned());
     }
     for member in founding.members() {
-        // Addresses may change.
+        // Compare only zone and weight, because a member's address may change.
         let same = |known: &Member| (&known.zone, known.weight) == (&member.zone, member.weight);
         if !ring.member(member.id).is_some_and(same) {
             differences.push(format!("member {}", member.name));

@@ -19,7 +19,7 @@ pub(crate) struct MembershipFile {
 }
 
 impl MembershipFile {
-    /// Reads the file. A file that names another cluster is treated as absent.
+    /// Reads the membership file. A file that names another cluster is treated as absent.
     pub(super) fn read(config: &NodeConfig, cluster: u128) -> Self {
         let path = config.file.as_ref();
         let path = path.map(|file| file.with_extension("joined"));
@@ -48,8 +48,9 @@ impl MembershipFile {
         addresses.map(str::to_owned)
     }
 
-    /// Writes the file if its content has changed. Call this only once the data directory says that the
-    /// node is a member: if a start fails earlier, the next one has to count as the first.
+    /// Writes the membership file if its content has changed. Call this only once the data directory
+    /// records the membership: if a first start fails before that, the next start must again count as
+    /// the first.
     pub(crate) fn note(&mut self, others: &[String]) {
         let Some(path) = &self.path else {
             return;

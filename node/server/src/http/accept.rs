@@ -1,6 +1,6 @@
 //! Decides the form of an answer from the `Accept` headers.
 //!
-//! A value is sent unchanged unless the client clearly prefers JSON. Many clients list
+//! The server sends a value as raw bytes unless the client clearly prefers JSON. Many clients list
 //! `application/json` first although they accept anything else equally well (`application/json,
 //! text/plain, */*`).
 
@@ -9,11 +9,11 @@ use axum::http::{HeaderMap, header};
 /// The form of the answer to a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResponseFormat {
-    /// One value unchanged, several as JSON.
+    /// A single value as raw bytes, siblings as JSON.
     Value,
     /// Always JSON.
     Json,
-    /// One value unchanged, several as `multipart/mixed`.
+    /// A single value as raw bytes, siblings as `multipart/mixed`.
     Multipart,
 }
 
@@ -32,7 +32,7 @@ impl ResponseFormat {
     }
 }
 
-/// The client's weight for this type, from 0 to 1. The most specific matching range decides.
+/// The client's `q` weight for this media type, from 0 to 1. The most specific matching range decides.
 fn quality(headers: &HeaderMap, kind: &str) -> f32 {
     let (class, _) = kind.split_once('/').unwrap_or((kind, ""));
     let lines = headers.get_all(header::ACCEPT).iter();

@@ -11,7 +11,7 @@ use quorate_core::message::Principal;
 use super::{refusal::HttpError, web::Web};
 
 impl Web {
-    /// The principal of the token in a request. The node checks its role.
+    /// Returns the user and role of a request's bearer token. The node checks the role later.
     pub(super) fn principal(&self, headers: &HeaderMap) -> Result<Principal, HttpError> {
         let refuse = |message: &str| {
             let refusal = HttpError::new(StatusCode::UNAUTHORIZED, "denied", message);

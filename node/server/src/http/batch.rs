@@ -37,11 +37,11 @@ use crate::{
     },
 };
 
-/// The maximum number of operations in a request (`batch_operations`).
+/// The maximum number of operations in a request (limit `batch_operations`).
 const OPERATIONS_MAX: usize = 1_000;
 /// The maximum number of operations in progress at a time.
 const UNDER_WAY_MAX: usize = 32;
-/// The maximum number of bytes of all values in one answer (`batch_answer_bytes`).
+/// The maximum number of bytes of all values in one answer (limit `batch_answer_bytes`).
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Deserialize)]
@@ -89,7 +89,7 @@ struct BatchOperation {
     ttl: Option<String>,
 }
 
-/// An operation in progress, or one that was refused at once.
+/// An operation of a batch that is in progress, or was refused at once.
 struct Begun {
     bucket: String,
     key: Bytes,
@@ -189,8 +189,8 @@ impl Results {
         };
         json["status"] = json!(status.as_u16());
         if let Some(op_id) = begun.op_id {
-            // Included even if the outcome is unknown, so that the client can repeat the same
-            // operation.
+            // Return the operation id even if the outcome is unknown, so that the client can repeat the
+            // same operation.
             json["op_id"] = json!(hex(&op_id));
         }
         self.all.push(json);

@@ -57,8 +57,7 @@ pub(super) async fn status(State(web): WebState, headers: HeaderMap) -> JsonResu
     })))
 }
 
-/// `/v1/repair`: whether replicas agree, as at the end of `repair --wait`. Does not start a
-/// repair.
+/// `/v1/repair`: reports whether the replicas agree, in the JSON of `repair --wait`. Does not start a repair.
 pub(super) async fn sync(State(web): WebState, headers: HeaderMap) -> JsonResult {
     let request = MaintenanceRequest::Repair {
         bucket: None,
@@ -90,7 +89,7 @@ pub(super) async fn ring(State(web): WebState, headers: HeaderMap) -> JsonResult
     };
     let ring = Ring::from_bytes(&reply.ring);
     let ring = ring.map_err(|error| HttpError::bad(error.to_string()))?;
-    // Preference lists are longer than the number of replicas of any bucket.
+    // Report the largest n of any bucket, because the ring's preference lists may be longer than that.
     let buckets = list(&web, &headers).await?;
     let n = buckets.iter().map(|bucket| bucket.n).max().unwrap_or(1);
     Ok(Json(view::json(Shown {

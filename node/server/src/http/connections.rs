@@ -1,7 +1,7 @@
 //! Decides which HTTP connections stay open when there are too many.
 //!
-//! A new connection replaces the one that has been idle longest. If none is idle, a few more are
-//! accepted that may request only health and metrics, so that monitoring always works.
+//! A new connection replaces the one that has been idle longest. If none is idle, the server accepts a
+//! few more connections that may request only health and metrics, so that monitoring always works.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use std::{
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The maximum number of connections for all requests (`http_connections`).
+/// The maximum number of connections that may send any kind of request (limit `http_connections`).
 pub(super) const CONNECTIONS_MAX: usize = 256;
 /// The number of additional connections for health and metrics.
 const RESERVED: usize = 16;
@@ -32,7 +32,7 @@ struct ConnectionTable {
 /// The activity of one connection.
 #[derive(Debug)]
 pub(super) struct Activity {
-    /// The number of requests and answers in progress, and when it last changed.
+    /// The number of requests and answers in progress, and when that number last changed.
     work: Mutex<(usize, Instant)>,
     evicted: CancellationToken,
     /// Whether the connection may request only health and metrics.
@@ -56,8 +56,8 @@ impl Connections {
         self.0.lock().expect("a panic ends the process")
     }
 
-    /// Returns a slot for a new connection, or `None` if every connection is busy and the reserve is in
-    /// use.
+    /// Returns a slot for a new connection, or `None` if every connection is busy and the slots
+    /// reserved for health and metrics are taken.
     pub(super) fn admit(&self) -> Option<ConnectionSlot> {
         let mut table = self.table();
         if table.open.len() >= CONNECTIONS_MAX {
@@ -165,7 +165,7 @@ mod tests {
             .filter(|at| evicted(&places[*at]))
             .collect();
         assert_eq!(gone, [3]);
-        // Dropping the place of a closed connection must not free a second one.
+        // Dropping the slot of an evicted connection must not free a second slot.
         places.remove(3);
         assert_eq!(connections.table().open.len(), CONNECTIONS_MAX);
     }

@@ -1,8 +1,8 @@
 //! Reads keys and lists them: `/kv/BUCKET/KEY`.
 //!
-//! A single value is sent unchanged; siblings are sent together, with status 300. Either answer has
-//! the context for the next write of the key. Quorums are parameters with the same names as on the
-//! command line.
+//! A single value is sent as raw bytes; siblings are sent together, with status 300. Either answer has
+//! the causal context for the next write of the key. Quorums are query parameters with the same names
+//! as on the command line.
 
 use axum::{
     extract::Request,
@@ -84,7 +84,7 @@ pub(super) async fn get(
     Ok(response)
 }
 
-/// Returns the contexts in the request's headers. The read must return nothing older than any of them.
+/// Returns the causal contexts in the request's headers. The read must be at least as new as each.
 fn brought(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
     let parse = |text: &HeaderValue| {
         let context = text
@@ -122,7 +122,7 @@ async fn read(
     Ok(reply)
 }
 
-/// Reads what a delete without a context would delete.
+/// Reads a key before a delete that has no causal context, to find the versions to delete.
 pub(super) async fn seen(
     web: &Web,
     principal: &Principal,
@@ -154,7 +154,7 @@ fn multipart(versions: &[Version]) -> Response {
     for version in versions {
         hash.update(version.value.as_deref().unwrap_or_default());
     }
-    // The boundary is a hash of the values, so no value can contain it.
+    // The multipart boundary is a hash of the values, so no value can contain it.
     let boundary = format!("quorate-{}", &hash.finalize().to_hex()[..32]);
     let mut body = Vec::new();
     for version in versions {

@@ -27,7 +27,7 @@ use crate::recent_events::RecentEvents;
 
 /// The number of entries that may wait for a reader.
 const QUEUE: usize = 16;
-/// The interval of comments that show both sides that the connection is alive.
+/// The interval between keep-alive comments in the event stream.
 const BEAT: Duration = Duration::from_secs(5);
 /// The pause between two reads of the recent events.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -80,7 +80,7 @@ pub(super) async fn stream(
     Ok((kind, Body::new(body)).into_response())
 }
 
-/// Sends entries until the reader is gone.
+/// Sends the node's events to one HTTP client until it disconnects.
 async fn tell(
     mut sender: Sender<Bytes, Infallible>,
     recent_events: &RecentEvents,

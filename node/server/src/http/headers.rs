@@ -16,7 +16,7 @@ pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     }
 }
 
-/// Sets the context as a header, and also as the entity tag.
+/// Sets the causal context in its own header, and also as the `ETag`.
 pub(super) fn set_context(headers: &mut HeaderMap, context: &Context) {
     let text = context.to_text();
     set(headers, CONTEXT, &text);
@@ -29,7 +29,7 @@ pub(super) fn set_siblings(headers: &mut HeaderMap, versions: &[Version]) {
     set(headers, SIBLINGS, &values.count().to_string());
 }
 
-/// Sets the version of a strong key.
+/// Sets the header with the version number of a key in a strong bucket.
 pub(super) fn set_version(headers: &mut HeaderMap, version: Option<u64>) {
     if let Some(version) = version {
         set(headers, VERSION, &version.to_string());

@@ -5,8 +5,8 @@
 //! dashboard, are refused if their `Host` is a name that is not allowed. Otherwise a malicious page
 //! could point its own name at this node, and read from it through somebody's browser.
 //!
-//! This module limits the requests and their size. The node decides what they mean, and treats them
-//! like those of any other client. HTTP is not encrypted: keep it on loopback, or behind a proxy.
+//! This module limits the number and size of requests. The node decides what they mean, and treats them
+//! like any other client's requests. HTTP is not encrypted: keep it on loopback, or behind a proxy.
 
 mod accept;
 mod access;
@@ -81,7 +81,7 @@ fn router(web: Arc<Web>) -> Router {
         .with_state(web)
 }
 
-/// Handles every method on a key or a bucket.
+/// Handles every HTTP method on a key or a bucket under `/kv`.
 async fn kv(State(web): WebState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
     let target = KeyPath::of(request.uri(), "/kv/")?;

@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn nothing_comes_from_elsewhere_and_no_text_becomes_markup() {
         for (path, _, text) in FILES {
-            // These would also be blocked by the content security policy.
+            // The content security policy would also block these constructs.
             for refused in [
                 "https://",
                 "innerHTML",

@@ -30,24 +30,24 @@ impl HttpError {
         }
     }
 
-    /// A request that is invalid, and would fail again.
+    /// Returns the error for an invalid request, which would fail again if repeated.
     pub(super) fn bad(message: impl Into<String>) -> Self {
         Self::from(ErrorBody::new(ErrorCode::InvalidArgument, message))
     }
 
-    /// A limit of the HTTP interface, by name.
+    /// Returns the error for a request that exceeds `limit` of the HTTP interface.
     pub(super) fn overloaded(limit: Limit) -> Self {
         let message = format!("limit {limit} is reached on this node; nothing was applied");
         Self::from(ErrorBody::overloaded(limit, message))
     }
 
-    /// The node stopped before it answered.
+    /// Returns the error for a request that the node did not answer before it stopped.
     pub(super) fn stopping() -> Self {
         let message = "the node stopped before it knew the outcome";
         Self::from(ErrorBody::new(ErrorCode::UnknownOutcome, message))
     }
 
-    /// The node sent an answer of the wrong kind, which is a bug.
+    /// Returns the error for an answer of the wrong kind from the node, which is a bug.
     pub(super) fn odd() -> Self {
         let message = "the node sent an answer of the wrong kind";
         Self::from(ErrorBody::new(ErrorCode::Internal, message))
@@ -60,7 +60,7 @@ impl HttpError {
         self
     }
 
-    /// Uses the status that HTTP defines for a failed condition in the headers.
+    /// Turns a 409 conflict into 412, the status that HTTP defines for a failed condition in the headers.
     pub(super) fn conditional(mut self) -> Self {
         if self.status == StatusCode::CONFLICT && self.json["error"]["code"] == "conflict" {
             self.status = StatusCode::PRECONDITION_FAILED;

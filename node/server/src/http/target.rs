@@ -40,7 +40,7 @@ impl KeyPath {
         })
     }
 
-    /// The key. An error if there is none.
+    /// Returns the key, or an error if the path names only a bucket.
     pub(super) fn key(&self) -> Result<Bytes, HttpError> {
         let key = self.key.clone();
         key.ok_or_else(|| HttpError::bad("this needs a key: /kv/BUCKET/KEY"))

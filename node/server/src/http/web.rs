@@ -19,7 +19,7 @@ const STREAMS_MAX: usize = 32;
 pub(crate) struct Web {
     pub(super) host: Arc<Host>,
     pub(super) tokens: Tokens,
-    /// The names that are allowed as `Host`.
+    /// The host names that requests may use in their `Host` header.
     pub(super) names: Vec<String>,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
@@ -48,7 +48,7 @@ impl Web {
         }
     }
 
-    /// Sends a request to the node, as any client may.
+    /// Sends a request to the node on behalf of an HTTP client, and waits for the answer.
     pub(super) async fn ask(
         &self,
         request: quorate_wire::Request,

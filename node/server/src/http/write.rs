@@ -1,8 +1,8 @@
 //! Translates HTTP puts and deletes into requests to the node.
 //!
-//! The context comes in its own header, or as the entity tag in `If-Match`; then it is also a
-//! condition. A client may set the id of its operation, and can then safely repeat it. Otherwise
-//! the answer contains the id that was assigned, even if the outcome is unknown.
+//! The causal context comes in its own header, or as the entity tag in `If-Match`, which also makes the
+//! write conditional. A client may set the id of its operation, and can then safely repeat it.
+//! Otherwise the answer contains the id that the server assigned, even if the outcome is unknown.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ use crate::{
     view::data::WriteView,
 };
 
-/// The maximum size of a body, which is that of a value.
+/// The maximum size of a request body, which equals the maximum size of a value.
 const BODY_BYTES_MAX: usize = frame::VALUE_BYTES_MAX;
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,7 +51,7 @@ struct WriteQuery {
     #[serde(default)]
     blind: bool,
     op: Option<UpdateName>,
-    /// What an increment adds.
+    /// The amount that an increment adds.
     by: Option<i64>,
     if_version: Option<u64>,
 }
@@ -113,7 +113,7 @@ pub(super) async fn delete(
         && write.if_version.is_none()
     {
         let seen = seen(web, principal, &target).await?;
-        // In a strong bucket, a delete deletes whatever is there.
+        // Only a key outside strong buckets needs a context: a strong delete removes the current value.
         if seen.version.is_none() {
             if write.retry {
                 return Err(HttpError::bad(
@@ -161,8 +161,8 @@ fn prepare(
     })
 }
 
-/// Returns a new operation id. It contains the cluster's time, from which a busy strong key can tell
-/// that the operation is new.
+/// Returns a new operation id. The id contains the cluster's time, from which the replicas of a busy
+/// key in a strong bucket can tell that the operation is not a retry.
 pub(super) fn new_op_id(time_ms: Option<u64>) -> Result<OpId, ServeError> {
     Ok(OpId::from_parts(time_ms.unwrap_or(0), random()?))
 }

@@ -11,7 +11,7 @@ use quorate_wire::Response;
 
 use super::family::single;
 
-/// The series about answers.
+/// The metrics of the answers to reads and writes.
 #[derive(Debug)]
 pub(super) struct AnswerMetrics {
     siblings: Histogram,
@@ -21,7 +21,7 @@ pub(super) struct AnswerMetrics {
 
 impl AnswerMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
-        // 1 to 64 and 16 to 8,192, doubling.
+        // Histogram buckets double: from 1 to 64 siblings, and from 16 to 8,192 bytes of context.
         let siblings = Histogram::new(exponential_buckets(1.0, 2.0, 7));
         let context_bytes = Histogram::new(exponential_buckets(16.0, 2.0, 10));
         let help = "Values in the answers of reads that found any";

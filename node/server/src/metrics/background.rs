@@ -9,7 +9,7 @@ use prometheus_client::{
 
 use super::family::{Label, family, single};
 
-/// The series about background work.
+/// The metrics of background work.
 #[derive(Debug)]
 pub(crate) struct Background {
     compared: [Counter; 2],
@@ -112,7 +112,7 @@ impl Background {
         self.mended.set(i64::try_from(records).unwrap_or(i64::MAX));
     }
 
-    /// Updates the time that each job has used since the start.
+    /// Updates the time that each background job has used since the node started.
     pub(super) fn show_spent(&self, jobs: &[(&'static str, Duration)]) {
         for (job, spent) in jobs {
             let series = self.spent.get_or_create(&[("job", *job)]);
@@ -121,7 +121,7 @@ impl Background {
         }
     }
 
-    /// Counts a garbage collection: of a whole tombstone if `gone`, else of parts of a clock.
+    /// Counts one garbage collection: a removed tombstone if `gone`, else a compacted version vector.
     pub(crate) fn collected(&self, gone: bool) {
         if gone {
             self.tombstones[2].inc();

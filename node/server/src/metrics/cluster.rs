@@ -20,7 +20,7 @@ use super::family::{Label, family, single};
 
 type PeerLabel = [(&'static str, String); 1];
 
-/// The series about the node's place in its cluster.
+/// The metrics of the node's place in its cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterMetrics {
     owned: Family<Label, Gauge>,
@@ -37,14 +37,14 @@ pub(crate) struct ClusterMetrics {
     counted: Mutex<(u64, Placement)>,
 }
 
-/// The values for these series.
+/// A snapshot of the node's place in its cluster, from which the gauges are updated.
 pub(crate) struct ClusterState<'a> {
     pub(crate) config: &'a ClusterConfig,
     pub(crate) me: NodeId,
-    /// The placement whose owners include those of every bucket.
+    /// The replica placement that is wide enough to include the owners of every bucket.
     pub(crate) placement: Placement,
     pub(crate) progress: Progress,
-    /// The bytes of all transfers since the start.
+    /// The bytes that this node has received in partition transfers since it started.
     pub(crate) received_bytes: u64,
     /// Whether this node is being rebuilt, and how many transfers are left.
     pub(crate) rebuilding: (bool, usize),
@@ -195,8 +195,8 @@ impl ClusterMetrics {
     }
 }
 
-/// Counts the partitions that a node keeps, receives and gives up. While the number of partitions
-/// changes, those of the finer ring are counted.
+/// Counts the partitions that a node keeps, receives and gives up. During a resize of the ring, counts
+/// in the ring that has more partitions.
 fn partitions(config: &ClusterConfig, me: NodeId, placement: Placement) -> [i64; 3] {
     let reading = config.reading();
     let other = config.other().unwrap_or_else(|| reading.clone());

@@ -11,7 +11,7 @@ use super::family::{family, single};
 
 type OwnerLabel = [(&'static str, String); 1];
 
-/// The series about hints.
+/// The metrics of hinted handoff.
 #[derive(Debug)]
 pub(crate) struct HintMetrics {
     pending: Family<OwnerLabel, Gauge>,
@@ -62,7 +62,7 @@ impl HintMetrics {
         self.replayed[usize::from(well)].inc();
     }
 
-    /// Updates the gauges. Owners that are not in `kept` have no hints here.
+    /// Updates the gauges. This node holds no hints for owners that are missing from `kept`.
     pub(crate) fn show(
         &self,
         kept: &[(NodeId, HintTotals)],

@@ -5,7 +5,7 @@ use quorate_core::cluster::hedging::Hedging;
 
 use super::family::family;
 
-/// Reads that asked one more replica because another one was slow.
+/// Counts hedged reads: reads that asked an extra replica because a replica was slow.
 #[derive(Debug)]
 pub(super) struct Reads {
     hedged: Counter,

@@ -18,7 +18,7 @@ pub(super) struct Who {
     pub(super) database: u32,
 }
 
-/// The Redis release that this interface reports. Client libraries choose their commands by it.
+/// The Redis release that this interface reports. Client libraries choose their commands by this version.
 const REDIS_VERSION: &str = "7.2.0";
 
 /// The settings that `CONFIG GET` reports.
@@ -110,7 +110,7 @@ fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
             who.name = name.clone();
             Ok(Reply::OK)
         }
-        // The library's name and version, which are accepted and ignored.
+        // `CLIENT SETINFO` gives the client library's name and version. Accept and ignore them.
         (b"setinfo", [_, _]) => Ok(Reply::OK),
         (b"info", []) => Ok(Reply::text(described(who))),
         _ => {

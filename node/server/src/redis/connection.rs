@@ -39,7 +39,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a closing connection still reads and discards input; `LINGER_BYTES` limits how much.
 const LINGER: Duration = Duration::from_millis(200);
 const LINGER_BYTES: u64 = 4 << 20;
-/// The bytes that a connection may buffer without a share of the node-wide budget.
+/// The bytes that a connection may buffer without reserving them from the node-wide memory budget.
 const FREE_BYTES: usize = 64 << 10;
 /// The maximum bytes of unanswered commands, or of their estimated replies, on one connection.
 const AHEAD_BYTES: usize = 16 << 20;
@@ -127,7 +127,7 @@ where
         }
     }
     drop(session);
-    // The answers to the last commands are still written.
+    // Let the writer task send the replies to the last commands.
     let _ = writing.await;
     // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
     if stranger.is_none() {
@@ -135,7 +135,7 @@ where
     }
 }
 
-/// Waits until the connection is evicted. Never returns for an authenticated connection.
+/// Waits until a new connection evicts this unauthenticated one. Never returns after authentication.
 async fn replaced(stranger: Option<&Stranger>) {
     match stranger {
         Some(stranger) => stranger.replaced.cancelled().await,
@@ -194,7 +194,7 @@ async fn write<S: AsyncWrite>(
     let _ = timeout(WRITE_TIMEOUT, writer.shutdown()).await;
 }
 
-/// Writes and clears the buffer. Returns false if the client has disconnected or does not read.
+/// Sends the buffer to the client and clears it. Returns false if the client is gone or does not read.
 async fn send<S: AsyncWrite>(writer: &mut WriteHalf<S>, buffer: &mut BytesMut) -> bool {
     let written = timeout(WRITE_TIMEOUT, async {
         writer.write_all(buffer).await?;

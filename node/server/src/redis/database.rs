@@ -1,4 +1,4 @@
-//! Commands about all keys of a database, or about several.
+//! The Redis commands that work on several keys, or on all keys of a database.
 
 use std::sync::Arc;
 
@@ -23,19 +23,19 @@ use crate::config::REDIS_DATABASES;
 
 /// The maximum number of keys in one page of a listing.
 const PAGE: u32 = 1_000;
-/// The smallest page that is requested. A page costs a request to every node, whatever its size.
+/// The fewest keys to request for a page. A page costs a request to every node, whatever its size.
 const PAGE_MIN: u32 = 100;
 /// How many keys are deleted or read at the same time.
 const AT_ONCE: usize = 64;
 
-/// One page of keys in token order, and the token at which the next page begins; zero after the last
-/// page.
+/// One page of keys in the order of their ring tokens, and the token at which the next page begins
+/// (zero after the last page).
 struct ScanPage {
     keys: Vec<Bytes>,
     next: u64,
 }
 
-/// Returns the cursor of a `KeysRequest` that starts at this token.
+/// Returns the cursor of a `KeysRequest` that starts at this ring token.
 fn cursor(token: u64) -> Bytes {
     let mut cursor = BytesMut::with_capacity(8);
     if token != 0 {
@@ -62,7 +62,7 @@ fn is_pace(option: &Bytes) -> bool {
 }
 
 impl RedisSession {
-    /// Carries out a command after all earlier ones.
+    /// Runs a Redis command on several or all keys. The connection's earlier commands must have finished.
     pub(super) async fn whole(&self, name: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
         let database = self.database().await?;
         match name {
@@ -104,7 +104,7 @@ impl RedisSession {
         let Response::Keys(reply) = answer.map_err(|error| reply_of(&error))? else {
             return Err(unexpected());
         };
-        // A cursor with a key begins after that key, one without begins at its token.
+        // A listing resumes after the cursor's key, or at the cursor's ring token if it has no key.
         let next = |cursor: &Bytes| {
             let token = u64::from_be_bytes(*cursor.first_chunk()?);
             Some(if cursor.len() == 8 {
@@ -128,7 +128,7 @@ impl RedisSession {
         self.front.keys.compute(matching).await
     }
 
-    /// All keys that match a pattern.
+    /// Returns all keys of the database that match a glob pattern.
     async fn all(&self, database: &Database, pattern: &[u8]) -> Result<Vec<Bytes>, Reply> {
         let (mut found, mut from) = (Vec::new(), 0);
         loop {
@@ -175,7 +175,7 @@ impl RedisSession {
         Ok(Reply::Array(vec![next, Reply::strings(&keys)]))
     }
 
-    /// Carries out a command without further arguments on each key.
+    /// Runs the Redis command `name` on each key, with the key as its only argument.
     async fn each(&self, database: &Database, name: &str, keys: &[Bytes]) -> Vec<Reply> {
         let words = [Bytes::copy_from_slice(name.as_bytes()), Bytes::new()];
         let found = command::find(&words).map(|command| (command, command.scope));
@@ -236,8 +236,8 @@ impl RedisSession {
         Ok(reply)
     }
 
-    /// Sends a write directly to the node, bypassing the key's queue. A failed condition becomes the
-    /// reply 0.
+    /// Sends a write directly to the node, bypassing the key's queue of Redis commands. If the write's
+    /// condition fails, the reply is 0.
     async fn write(&self, write: WriteRequest) -> Result<Reply, Reply> {
         let write = WriteRequest {
             op_id: self.front.keys.op_id(),
@@ -338,7 +338,7 @@ impl RedisSession {
         keys: &[Bytes],
         most: usize,
     ) -> Result<Reply, Reply> {
-        // One set after the other, so that only two are in memory.
+        // Read the sets one after the other, so that only two are in memory.
         let mut sets = Vec::new();
         for (count, key) in (1..).zip(keys.chunks(1)) {
             sets.extend(self.each(database, "smembers", key).await);
@@ -357,7 +357,7 @@ impl RedisSession {
         sets.pop().ok_or_else(unexpected)
     }
 
-    /// `SINTERCARD COUNT KEY... [LIMIT N]`.
+    /// `SINTERCARD COUNT KEY... [LIMIT N]`: counts the members that all the sets have in common.
     async fn count_common(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
         let count = number(&rest[0]).and_then(|count| usize::try_from(count).ok());
         let positive = || Reply::error("numkeys should be greater than 0");

@@ -1,4 +1,4 @@
-//! The state that all Redis connections share: tokens, limits, and the list of unauthenticated
+//! The state that all Redis connections share: bearer tokens, limits, and the list of unauthenticated
 //! connections.
 
 use std::collections::BTreeMap;
@@ -22,9 +22,9 @@ const BYTES_MAX: usize = 256 << 20;
 
 /// The settings of the Redis interface.
 pub(crate) struct RedisSettings {
-    /// Changes when the certificates are reloaded.
+    /// The TLS acceptor for Redis clients. A reload of the certificates replaces it.
     pub(crate) tls: watch::Receiver<TlsAcceptor>,
-    /// The bucket of each database.
+    /// The name of the bucket behind each Redis database.
     pub(crate) buckets: Vec<String>,
     pub(crate) seed: u64,
 }
@@ -65,7 +65,7 @@ impl Front {
         }
     }
 
-    /// Returns the principal of a token, or `None` if the token is not valid.
+    /// Returns the user and role of a bearer token, or `None` if the token is not valid.
     pub(super) fn principal(&self, token: &[u8]) -> Option<Principal> {
         let token = std::str::from_utf8(token).ok()?.trim();
         let now = self.host.clock.now().wall_ms / 1_000;

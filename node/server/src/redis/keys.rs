@@ -1,5 +1,5 @@
-//! Runs one task for each key with waiting commands. The task drives the key's `KeyQueue`, and passes
-//! its requests to the node.
+//! Runs one task for each key with waiting Redis commands. The task drives the key's `KeyQueue`, and
+//! passes the queue's requests to the node.
 
 use std::{
     collections::{BTreeMap, HashMap, hash_map},
@@ -33,7 +33,7 @@ const FRESH: Duration = Duration::from_secs(5);
 /// The maximum number of threads that apply expensive Redis commands at a time.
 const THREADS_MAX: usize = 4;
 
-/// A database, which is a bucket.
+/// A Redis database, and the bucket that stores its keys.
 #[derive(Debug)]
 pub(super) struct Database {
     pub(super) bucket: String,
@@ -50,21 +50,21 @@ pub(super) fn unexpected() -> Reply {
     Reply::error("the node gave an unexpected answer")
 }
 
-/// The queues, and the databases that clients have used lately.
+/// The queues of Redis commands for each key, and a cache of the recently used databases.
 pub(super) struct KeyQueues {
     host: Arc<Host>,
     tasks: TaskTracker,
-    /// The bucket of each database.
+    /// The name of the bucket behind each Redis database.
     names: Vec<String>,
     threads: Semaphore,
     inner: Mutex<QueueTable>,
-    /// The principal of the queues' requests. One request serves several clients, so sessions check
-    /// each client's role first.
+    /// The identity under which the queues send requests to the node. One request serves several
+    /// clients, so each Redis session checks its client's role first.
     principal: Principal,
 }
 
 struct QueueTable {
-    /// For each key that has a task: the submissions that the task has not taken yet.
+    /// For each key that has a task: the submitted Redis commands that the task has not taken yet.
     arrived: HashMap<BucketAndKey, Vec<Submission<ReplySender>>>,
     databases: BTreeMap<u32, (Instant, Arc<Database>)>,
     env: Env,
@@ -93,7 +93,7 @@ impl KeyQueues {
         self.inner.lock().expect("a panic ends the process")
     }
 
-    /// Sends a request to the node as the shared principal. The caller has checked the client's role.
+    /// Sends a request to the node under the identity that all queues share. The caller checks the role.
     pub(super) async fn ask(&self, request: Request) -> Result<Response, ErrorBody> {
         self.ask_as(&self.principal, request).await
     }
@@ -109,8 +109,8 @@ impl KeyQueues {
         }
     }
 
-    /// Queues commands that are applied to one key atomically. Submissions for a key run in the order
-    /// of these calls.
+    /// Queues Redis commands that are applied to one key atomically. The submissions for a key run in
+    /// the order in which they were queued.
     pub(super) fn submit(
         self: &Arc<Self>,
         database: &Database,
@@ -138,8 +138,8 @@ impl KeyQueues {
         answers
     }
 
-    /// Runs expensive work on a blocking thread. On the node's only thread, it would delay heartbeats,
-    /// and peers would take the node for dead.
+    /// Runs expensive work on a blocking thread. On the node's only thread, the work would delay
+    /// heartbeats, and peers would consider the node dead.
     pub(super) async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -150,7 +150,7 @@ impl KeyQueues {
             .expect("a panic ends the process")
     }
 
-    /// Drives a key's queue until no command waits for the key.
+    /// Runs the queued Redis commands of one key until none is left.
     async fn carry_out(self: Arc<Self>, place: BucketAndKey, mut queue: KeyQueue<ReplySender>) {
         let (mut env, mut answer) = (Env::new(self.random()), None);
         while let Some(jobs) = self.take(&place, answer.is_none()) {
@@ -179,8 +179,8 @@ impl KeyQueues {
         }
     }
 
-    /// Takes the new submissions for a key. Returns `None` if there are none and the queue is idle; the
-    /// key's task must then end.
+    /// Takes the newly submitted Redis commands for a key. Returns `None` if there are none and the
+    /// queue is idle; the key's task must then end.
     fn take(&self, place: &BucketAndKey, is_idle: bool) -> Option<Vec<Submission<ReplySender>>> {
         let mut inner = self.inner();
         let jobs = std::mem::take(inner.arrived.get_mut(place)?);
@@ -191,8 +191,8 @@ impl KeyQueues {
         Some(jobs)
     }
 
-    /// Returns the bucket of a database. A missing bucket is created in strong mode, which needs a user
-    /// with the role admin.
+    /// Returns the bucket of a Redis database. Creates a missing bucket in strong mode, if the user has
+    /// the role admin.
     pub(super) async fn database(
         &self,
         user: &Principal,

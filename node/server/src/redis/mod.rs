@@ -1,7 +1,7 @@
 //! The Redis interface: Redis clients read and write buckets.
 //!
 //! Database 0 is the bucket `redis`, database N the bucket `redis-N`, unless `redis_buckets` names
-//! others. They are created at their first use as strong buckets.
+//! others. The server creates these buckets at their first use, in strong mode.
 //!
 //! `quorate-redis` knows the protocol and the commands; this module owns the
 //! sockets, and passes requests to the node like those of any other client.
@@ -35,7 +35,7 @@ pub(super) use self::front::{Front, RedisSettings};
 use self::{connection::converse, front::Stranger};
 use super::listener::accept;
 
-/// The first byte of a TLS handshake. No command begins with it.
+/// The first byte of a TLS handshake. No Redis command begins with this byte.
 const TLS_HANDSHAKE: u8 = 0x16;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new connection waits for an evicted one to close.
@@ -60,8 +60,8 @@ pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
     }
 }
 
-/// Returns a permit for a new connection. At the limit, closes an unauthenticated connection to get
-/// one. Returns `None` if all connections are authenticated.
+/// Returns a permit for a new connection. At the limit, closes an unauthenticated connection to free
+/// its permit. Returns `None` if all connections are authenticated.
 async fn permit(front: &Front) -> Option<OwnedSemaphorePermit> {
     let permits = &front.connections;
     if let Ok(permit) = permits.clone().try_acquire_owned() {

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::config::REDIS_DATABASES;
 
-/// The interval at which a connection's token is checked again.
+/// The interval at which a session checks that its bearer token is still valid.
 const CHECKED_FOR: Duration = Duration::from_secs(10);
 
 /// The error that tells the caller to close the connection.
@@ -54,7 +54,7 @@ async fn answers(receiver: oneshot::Receiver<Replies>) -> Replies {
     receiver.await.unwrap_or_else(|_| Err(gone()))
 }
 
-/// Waits for the reply to a submission of one command.
+/// Waits for the reply to a single Redis command that was queued for its key.
 pub(super) async fn one(receiver: oneshot::Receiver<Replies>) -> Reply {
     match answers(receiver).await {
         Ok(replies) => replies
@@ -82,7 +82,7 @@ impl PendingReply {
                 join(replies, joined, writes)
             }
             Self::Settled(waiting) => {
-                // An error means that the reader is gone.
+                // An error means that the task that reads the connection is gone.
                 let _ = waiting.send(());
                 return None;
             }
@@ -97,7 +97,7 @@ struct Transaction {
     steps: Vec<KeyCommand>,
     /// The memory that the queued commands hold.
     bytes: usize,
-    /// True if a command was refused.
+    /// True if a command was refused while queuing, so that `EXEC` must fail.
     is_broken: bool,
 }
 
@@ -115,7 +115,7 @@ pub(super) struct RedisSession {
     who: Who,
     user: Option<Principal>,
     token: Bytes,
-    /// When the token was last checked.
+    /// When the session last checked its bearer token.
     checked: Instant,
     transaction: Option<Transaction>,
     watched: Option<WatchedKey>,
@@ -173,17 +173,17 @@ impl RedisSession {
         self.answering.send(answer).await.map_err(|_| Over)
     }
 
-    /// Waits until all earlier commands are done.
+    /// Waits until all earlier Redis commands of this connection are done.
     pub(super) async fn settle(&self) -> Result<(), Over> {
         let (sender, settled) = oneshot::channel();
         self.answer(PendingReply::Settled(sender)).await?;
         settled.await.map_err(|_| Over)
     }
 
-    /// Carries out a command.
+    /// Checks and runs one Redis command, and queues its reply.
     pub(super) async fn handle(&mut self, words: Words) -> Result<(), Over> {
         if self.checked.elapsed() > CHECKED_FOR {
-            // Tokens expire and are revoked, and clients keep their connections for days.
+            // Check the bearer token again: it may expire or be revoked while the connection stays open.
             self.checked = Instant::now();
             self.user = self.front.principal(&self.token);
         }
@@ -238,7 +238,7 @@ impl RedisSession {
         }
     }
 
-    /// Begins a command outside of a transaction.
+    /// Starts a Redis command outside of a `MULTI` transaction.
     async fn begin(
         &mut self,
         command: &CommandSpec,
@@ -250,7 +250,7 @@ impl RedisSession {
             Scope::Several => return Ok(Err(crossing())),
             Scope::Server => return self.serve(command.name, words).await,
         };
-        // Check all keys first. If one were refused later, the others would already have changed.
+        // Check all keys first: if a key were refused later, the other keys would already have changed.
         let is_wrong = |key: &Bytes| key.is_empty() || key.len() > KEY_BYTES_MAX;
         if words[1..].iter().step_by(step).any(is_wrong) {
             let message = format!("a key has 1 to {KEY_BYTES_MAX} bytes");
@@ -286,7 +286,7 @@ impl RedisSession {
         self.front.keys.database(user, number).await
     }
 
-    /// Adds a command to the transaction.
+    /// Queues a Redis command in the open `MULTI` transaction.
     fn collect(&mut self, command: &CommandSpec, mut words: Words) -> Result<Reply, Reply> {
         let apply = match command.scope {
             Scope::Key(apply) => apply,
@@ -315,7 +315,7 @@ impl RedisSession {
         Ok(Reply::Simple("QUEUED"))
     }
 
-    /// Carries out a command that is not about one key.
+    /// Runs a Redis command that is not about a single key.
     async fn serve(
         &mut self,
         name: &str,
@@ -422,7 +422,7 @@ impl RedisSession {
         Ok(Reply::OK)
     }
 
-    /// `AUTH TOKEN`, or `AUTH NAME TOKEN` with any name.
+    /// Authenticates the client with a bearer token: `AUTH TOKEN`, or `AUTH NAME TOKEN` with any name.
     fn authenticate(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
         let ([token] | [_, token]) = rest else {
             return Err(Reply::error("syntax error"));

@@ -146,7 +146,7 @@ pub struct SyncView<'a> {
 impl<'a> SyncView<'a> {
     /// Creates the view of a repair report.
     pub fn new(reply: &'a RepairReport) -> Self {
-        // In JSON, a pair without trouble has an empty text instead of null.
+        // In JSON, a pair of replicas without an error has an empty string as `trouble`, not null.
         let shown = |pair: &PairStatus| PairStatus {
             trouble: Some(pair.trouble.clone().unwrap_or_default()),
             ..pair.clone()

@@ -186,7 +186,7 @@ impl<'a> WriteView<'a> {
     }
 }
 
-/// The version vector of one copy: a counter for each actor.
+/// The version vector of one replica's copy of a key: a counter for each actor.
 type ClockView<'a> = BTreeMap<&'a str, u64>;
 
 fn clock(entries: &[(String, u64)]) -> ClockView<'_> {

@@ -66,7 +66,7 @@ pub struct PartitionView {
     pub replicas: Vec<String>,
     /// The names of the nodes that keep hints for owners that are down, in order of preference.
     pub fallbacks: Vec<String>,
-    /// The key's token, if the view was made for a key.
+    /// The key's token (its position on the ring), if the view was made for a key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
 }
@@ -143,7 +143,7 @@ pub fn moving(config: &ClusterConfig, placement: Placement) -> Vec<MovingView> {
 }
 
 /// Divides the token space into `count` partitions, and returns the nodes that own any part of
-/// number `partition` in `ring`. The ring may have another number of partitions.
+/// partition number `partition` in `ring`. `ring` itself may have a different number of partitions.
 fn owners(ring: &Ring, partition: u32, count: u32, placement: Placement) -> BTreeSet<NodeId> {
     let own = u64::from(ring.partitions().count());
     let (at, count) = (u64::from(partition), u64::from(count));

@@ -33,8 +33,8 @@ pub(crate) struct ExportArgs {
     /// The format of a line.
     #[arg(long, value_enum, default_value_t = ExportFormat::Jsonl)]
     format: ExportFormat,
-    /// Replicas that each read waits for; the bucket's r if not given. With 1, a single surviving
-    /// replica is enough. If all replicas are read, this also repairs them.
+    /// Wait for this many replicas in each read; the bucket's r if not given. With 1, a single
+    /// surviving replica is enough. Reading all replicas also repairs them.
     #[arg(long)]
     r: Option<u8>,
 }

@@ -16,7 +16,7 @@ use crate::cli::{failure::Failure, help::examples::examples, terminal::output::O
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BulkCommand {
-    /// Write every line of a file.
+    /// Write every line of a file to a bucket.
     #[command(after_help = examples(&[
         "import default default.jsonl",
         "import default users.jsonl --key id",
@@ -29,7 +29,7 @@ pub(crate) enum BulkCommand {
         "export default --format tsv",
     ]))]
     Export(export::ExportArgs),
-    /// Copy buckets into a directory, and look at such copies.
+    /// Copy buckets into a directory, or inspect such a backup.
     #[command(after_help = examples(&[
         "backup monday",
         "backup tuesday --since monday",

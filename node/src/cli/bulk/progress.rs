@@ -18,7 +18,7 @@ use super::tally::BulkTally;
 use crate::cli::{failure::Failure, terminal::output::note};
 
 const REDRAW: Duration = Duration::from_millis(200);
-/// After this time without progress, the last error is shown too.
+/// After this time without progress, the progress display also shows the last error.
 const STALLED: Duration = Duration::from_secs(5);
 /// After this time without progress, a full disk ends the command.
 const STUCK: Duration = Duration::from_mins(1);

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::tally::BulkTally;
 use crate::cli::failure::Failure;
 
-/// The range of the pause between attempts. The client library also retries within each attempt.
+/// The shortest pause between attempts. The client library also retries within each attempt.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A request is given up after this many `internal` errors.

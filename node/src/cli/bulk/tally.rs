@@ -14,7 +14,7 @@ const FAILURES_SHOWN: usize = 10;
 #[derive(Debug, Default)]
 pub(crate) struct BulkTally {
     done: AtomicU64,
-    /// The number of imported lines whose key had an earlier line.
+    /// The number of imported lines whose key also appeared in an earlier line.
     replaced: AtomicU64,
     /// The number of imported lines whose values had all expired.
     expired: AtomicU64,

@@ -26,15 +26,15 @@ pub(crate) enum BucketCommand {
         "bucket create counters --mode strong",
     ]))]
     Create {
-        /// Its name: 1 to 64 letters, digits, '.', '_' or '-'.
+        /// The bucket's name: 1 to 64 letters, digits, '.', '_' or '-'.
         name: String,
         #[command(flatten)]
         settings: BucketArgs,
     },
-    /// Change settings.
+    /// Change the settings of a bucket.
     #[command(after_help = examples(&["bucket set carts --r 1 --w 3"]))]
     Set {
-        /// Its name.
+        /// The bucket's name.
         name: String,
         #[command(flatten)]
         settings: BucketArgs,
@@ -42,7 +42,7 @@ pub(crate) enum BucketCommand {
     /// Show one bucket.
     #[command(after_help = examples(&["bucket show carts"]))]
     Show {
-        /// Its name.
+        /// The bucket's name.
         name: String,
     },
     /// Show all buckets.
@@ -51,9 +51,9 @@ pub(crate) enum BucketCommand {
     /// Drop a bucket with everything in it.
     #[command(after_help = examples(&["bucket drop carts --yes"]))]
     Drop {
-        /// Its name.
+        /// The bucket's name.
         name: String,
-        /// Confirm that all its data will be lost.
+        /// Confirm that all data in the bucket will be lost.
         #[arg(long)]
         yes: bool,
     },
@@ -62,8 +62,8 @@ pub(crate) enum BucketCommand {
 /// A bucket's settings.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BucketArgs {
-    /// Replicas of each key: 3 unless given. It never changes. While the ring has fewer nodes, each
-    /// has a replica, and quorums count those.
+    /// Keep this many replicas of each key; 3 if not given, and you cannot change it later. While the
+    /// ring has fewer nodes, every node holds a replica, and quorums count only these replicas.
     #[arg(long)]
     n: Option<u8>,
     /// Replicas a read waits for.
@@ -81,8 +81,8 @@ pub(crate) struct BucketArgs {
     /// Whether fallbacks may replace unavailable primaries.
     #[arg(long)]
     sloppy: Option<bool>,
-    /// siblings; lww: the last write wins, and concurrent writes are lost; or strong: each key is
-    /// linearizable, and needs a majority of its replicas.
+    /// Choose how concurrent writes end. siblings: all are kept; lww: the last write wins, and the
+    /// others are lost; strong: each key is linearizable, and needs a majority of its replicas.
     #[arg(long)]
     mode: Option<Mode>,
     /// Default time to live; 0s means no expiry.
@@ -94,7 +94,7 @@ pub(crate) struct BucketArgs {
     /// Number of siblings that causes a warning.
     #[arg(long)]
     siblings_warn: Option<u32>,
-    /// Number of siblings from which blind writes are refused; each 100 may have 8 MiB together.
+    /// Refuse writes without a context from this many siblings on; every 100 siblings may total 8 MiB.
     #[arg(long)]
     siblings_max: Option<u32>,
 }

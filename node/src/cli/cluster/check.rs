@@ -1,7 +1,7 @@
 //! `cluster check`: decides whether some nodes may stop now.
 //!
-//! It considers the ring and its changes, the buckets, hints, and which nodes are up or being
-//! rebuilt. Quorums are those of the buckets, without fallbacks, which are reported separately. A
+//! The check considers the ring and its changes, the buckets, hints, and which nodes are up or being
+//! rebuilt. It uses each bucket's quorums without fallbacks, and reports fallbacks separately. A
 //! request that demands a higher quorum than its bucket may still fail.
 
 use std::collections::BTreeSet;
@@ -56,7 +56,7 @@ impl AfterStop<'_> {
         (left.count(), members.len())
     }
 
-    /// Whether the ring and the buckets could still be changed.
+    /// Whether a majority of the members would be left, which changes to the ring and to buckets need.
     fn has_majority(&self) -> bool {
         let (left, all) = self.members();
         2 * left > all

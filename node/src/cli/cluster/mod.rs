@@ -23,7 +23,7 @@ pub(crate) enum ClusterCommand {
     /// Show the state of the nodes, and check whether some may stop.
     #[command(subcommand)]
     Cluster(HealthCommand),
-    /// The same as `cluster status`.
+    /// Show the state of every node; short for `cluster status`.
     #[command(hide = true, alias = "nodes")]
     Status(status::StatusArgs),
     /// Show how keys are placed, and add or remove nodes.
@@ -33,7 +33,7 @@ pub(crate) enum ClusterCommand {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum HealthCommand {
-    /// Every node's state.
+    /// Show the state of every node.
     #[command(after_help = examples(&["cluster status", "cluster status --watch"]))]
     Status(status::StatusArgs),
     /// Wait until no hints are left and all replicas agree.
@@ -46,7 +46,7 @@ pub(crate) enum HealthCommand {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RingCommand {
-    /// The ring, one partition, or the nodes of one key.
+    /// Show the ring, one partition, or the nodes of one key.
     #[command(after_help = examples(&[
         "ring show",
         "ring show --partition 7",
@@ -59,19 +59,19 @@ pub(crate) enum RingCommand {
     /// Show the effects and the cost of the staged changes.
     #[command(after_help = examples(&["ring plan"]))]
     Plan,
-    /// Apply a plan.
+    /// Apply the staged changes that `ring plan` has shown.
     #[command(after_help = examples(&["ring commit DIGEST", "ring commit --force CLUSTER DIGEST"]))]
     Commit(ring::CommitArgs),
     /// Discard the staged changes.
     #[command(after_help = examples(&["ring unstage"]))]
     Unstage,
-    /// Abort a running change; possible while reads still use the old ring.
+    /// Abort a running ring change; possible while reads still use the old ring.
     #[command(after_help = examples(&["ring abort"]))]
     Abort,
-    /// Show the progress of a change.
+    /// Show the progress of a ring change.
     #[command(after_help = examples(&["ring transfers --watch"]))]
     Transfers(ring::TransfersArgs),
-    /// Wait until no change is running; --timeout sets the limit.
+    /// Wait until no ring change is running; --timeout sets the limit.
     #[command(after_help = examples(&["ring wait --timeout 1h"]))]
     Wait,
     #[command(external_subcommand)]

@@ -1,6 +1,6 @@
 //! `ring stage`, `plan`, `commit`, `unstage`, `abort`, `transfers` and `wait`.
 //!
-//! If another command usually follows, the answer shows it.
+//! The output of each command suggests the command that usually comes next.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -30,7 +30,7 @@ use crate::cli::{
     },
 };
 
-/// The interval between queries of a running change.
+/// The interval between queries for the progress of a running ring change.
 const LOOK: Duration = Duration::from_millis(300);
 /// How long `ring wait` waits without `--timeout`.
 const WAIT: Duration = Duration::from_mins(10);
@@ -41,32 +41,32 @@ pub(crate) enum Stage {
     /// Give nodes that have joined the cluster their share of the data.
     #[command(after_help = examples(&["ring stage join n4 n5", "ring stage join n4 --zone b --weight 2"]))]
     Join {
-        /// Their names, as in cluster status. All are staged, or none.
+        /// The nodes' names, as in cluster status. All are staged, or none.
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Their zone, if it differs from the nodes' own settings.
+        /// Put the nodes in this zone, whatever their own settings say.
         #[arg(long)]
         zone: Option<String>,
-        /// Their weight, if it differs from the nodes' own settings.
+        /// Give the nodes this weight, whatever their own settings say.
         #[arg(long)]
         weight: Option<u32>,
     },
     /// Move a node's data to the other nodes, and remove it from the ring.
     #[command(after_help = examples(&["ring stage leave n3"]))]
     Leave {
-        /// Its name.
+        /// The node's name.
         node: String,
     },
     /// Remove a dead node that will not come back.
     #[command(after_help = examples(&["ring stage remove n3 --dead"]))]
     Remove {
-        /// Its name.
+        /// The node's name.
         node: String,
-        /// Confirm that it is gone for good: data that only it had is lost.
+        /// Confirm that the node is gone for good: data that no other node has is lost.
         #[arg(long, required = true)]
         dead: bool,
     },
-    /// Replace a member that is up by a node that has joined. For a dead one, stage remove and join.
+    /// Replace a live member by a node that has joined. For a dead member, stage remove and join instead.
     #[command(after_help = examples(&["ring stage replace n3 n4"]))]
     Replace {
         /// The name of the member to replace.
@@ -77,17 +77,17 @@ pub(crate) enum Stage {
     /// Change a node's share of the data.
     #[command(after_help = examples(&["ring stage weight n1 2"]))]
     Weight {
-        /// Its name.
+        /// The node's name.
         node: String,
-        /// Its share, relative to the other nodes.
+        /// The node's share of the data, relative to the other nodes.
         weight: u32,
     },
     /// Change the zone of a node.
     #[command(after_help = examples(&["ring stage zone n2 b"]))]
     Zone {
-        /// Its name.
+        /// The node's name.
         node: String,
-        /// Its new zone.
+        /// The node's new zone.
         zone: String,
     },
     /// Double or halve the number of partitions.
@@ -124,7 +124,7 @@ impl Stage {
         if let Self::Remove { node, .. } = self
             && answer.forgotten
         {
-            // The node had no place in the ring, so it was forgotten at once and nothing is staged.
+            // The node had no place in the ring, so the cluster forgot it at once, and nothing is staged.
             let mut json = state_json(&answer);
             json["forgotten"] = json!(node);
             return out.answer(json, || vec![answer.note.clone()]);
@@ -198,14 +198,14 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
     lines
 }
 
-/// How long a commit waits for the first report of a node that has just started.
+/// How long `ring commit` retries while a node that has just started has not reported its state yet.
 const REPORTS_WITHIN: Duration = Duration::from_secs(5);
 
 /// Apply the plan with this digest.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CommitArgs {
-    /// Apply it without a majority of the members, if that is gone for good; needs the cluster's
-    /// name. Stop the others first: if they are only cut off, every lock can have two holders.
+    /// Apply the plan although a majority of the members is gone for good; needs the cluster's name.
+    /// Stop the missing members first: if they are only cut off, every lock can have two holders.
     #[arg(long)]
     force: bool,
     /// The plan's digest; with --force the cluster's name and the digest.
@@ -288,7 +288,7 @@ fn transfers_lines(answer: &RingStatus) -> Vec<String> {
     lines
 }
 
-/// Show the progress of a change.
+/// Show the progress of a ring change.
 #[derive(Debug, clap::Args)]
 pub(crate) struct TransfersArgs {
     /// Repeat until the ring is stable.
@@ -296,7 +296,7 @@ pub(crate) struct TransfersArgs {
     watch: bool,
 }
 
-/// The progress of a change, with its speed once that is known.
+/// The progress of a ring change, with its speed once that is known.
 #[derive(Serialize)]
 struct WatchedTransfers<'a> {
     #[serde(flatten)]
@@ -317,7 +317,7 @@ impl<'a> WatchedTransfers<'a> {
     }
 }
 
-/// Measures the speed of a change since the first query.
+/// Measures the speed of a ring change since the first query for its progress.
 struct TransferPace {
     begun: Instant,
     epoch: u64,
@@ -407,14 +407,14 @@ fn is_over(answer: &RingStatus) -> bool {
     answer.state == Phase::Stable && done
 }
 
-/// The names of the matching nodes, if there are any.
+/// Joins the names of the nodes whose transfer row satisfies `matches`. `None` if there are none.
 fn names(answer: &RingStatus, matches: impl Fn(&TransferRow) -> bool) -> Option<String> {
     let rows = answer.transfers.iter().filter(|row| matches(row));
     let names: Vec<&str> = rows.map(|row| row.node.as_str()).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }
 
-/// Returns advice if the change cannot finish because nodes are down.
+/// Returns advice if the ring change cannot finish because nodes are down.
 fn blocked(answer: &RingStatus) -> Option<String> {
     let has_ended = |row: &TransferRow| answer.state == Phase::Stable && row.adopted && row.clean;
     let down = names(answer, |row| !row.up && !has_ended(row))?;
@@ -429,8 +429,7 @@ fn blocked(answer: &RingStatus) -> Option<String> {
     ))
 }
 
-/// Returns why a change has not finished. Names only the first cause, because later steps wait for
-/// it.
+/// Returns why a ring change has not finished. Names only the first cause, because it blocks all later steps.
 fn delay(answer: &RingStatus) -> String {
     let cause = |what: &str, matches: fn(&TransferRow) -> bool| {
         names(answer, matches).map(|names| format!("{what} {names}"))

@@ -11,10 +11,10 @@ use crate::cli::{failure::Failure, terminal::output::Out};
 /// Show the ring, one partition, or the nodes of one key.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RingShowArgs {
-    /// Only this partition.
+    /// Show only this partition.
     #[arg(long)]
     partition: Option<u32>,
-    /// The partition and nodes of a key.
+    /// Show the partition and nodes of this key.
     #[arg(long, num_args = 2, value_names = ["BUCKET", "KEY"], conflicts_with = "partition")]
     key: Option<Vec<OsString>>,
 }

@@ -24,10 +24,10 @@ use crate::cli::{
 /// Certificates that expire sooner than this cause a warning.
 const EXPIRES_SOON: Duration = Duration::from_hours(24 * 30);
 
-/// See every node's state.
+/// Show the state of every node.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// Show it again whenever it changes, until Ctrl-C.
+    /// Show the status again whenever it changes, until Ctrl-C.
     #[arg(long)]
     watch: bool,
 }
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_silent_node_is_named_although_gossip_takes_it_for_up() {
-        // Only a node that has answered has a version.
+        // Only a node that has answered reports its software version.
         let row = |name: &str, version: Option<&str>| NodeStatus {
             name: name.to_owned(),
             version: version.map(str::to_owned),

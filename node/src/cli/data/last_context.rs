@@ -1,4 +1,4 @@
-//! Remembers the last context of each key between runs, in the user's state directory.
+//! Remembers the last causal context of each key between runs, in the user's state directory.
 //!
 //! `--context last` needs the context of the last answer about a key. Each answer appends one line
 //! to a file, and the newest line of a key counts. Concurrent commands need no lock: an append is a
@@ -24,7 +24,7 @@ use crate::cli::{
     terminal::quoting::{program, quote, show_key},
 };
 
-/// The size at which the file is rewritten. Half of it is kept.
+/// The size at which the file of contexts is rewritten, and cut to half that size.
 const CONTEXTS_BYTES_MAX: usize = 64 << 10;
 
 /// What the user saw in the last answer about a key.
@@ -138,7 +138,7 @@ fn append(path: &Path, cluster: u128, name: &str, seen: &LastAnswer) -> io::Resu
     replace_file(path, kept.as_bytes(), 0o600)
 }
 
-/// Returns the newest line of each key. Drops the oldest of them to stay within `bytes_max`.
+/// Returns the newest line of each key, without the oldest such lines if they exceed `bytes_max`.
 fn newest(text: &str, bytes_max: usize) -> String {
     let (mut known, mut bytes) = (BTreeSet::new(), 0);
     let lines = text.lines().rev();

@@ -90,24 +90,23 @@ pub(crate) struct WriteOptions {
     /// Distinct nodes that must have the write on disk; the bucket's w if not given.
     #[arg(long)]
     w: Option<u8>,
-    /// How many of those must be primaries.
+    /// How many of the --w nodes must be primaries.
     #[arg(long)]
     pw: Option<u8>,
     /// Whether fallbacks may replace unavailable primaries.
     #[arg(long)]
     sloppy: Option<bool>,
-    /// The id of this operation, 32 hex digits; the same id twice is applied once.
+    /// The id of this operation, 32 hex digits; a repeat with the same id is applied only once.
     #[arg(long)]
     op_id: Option<OpId>,
-    /// Refuse unless the live versions are exactly those of this context. Exact only in strong
-    /// buckets.
+    /// Write only if the key's live versions are exactly those of this context. The check is exact only
+    /// in strong buckets.
     #[arg(long, conflicts_with_all = ["context", "if_absent", "if_version"])]
     if_match: Option<String>,
-    /// Refuse if there is a live value. Exact only in strong buckets.
+    /// Write only if the key has no live value. The check is exact only in strong buckets.
     #[arg(long, conflicts_with_all = ["context", "if_version"])]
     if_absent: bool,
-    /// Refuse unless the key has this version; 0 means that it does not exist. Only in strong
-    /// buckets.
+    /// Write only if the key has this version; 0 means that the key does not exist. Only in strong buckets.
     #[arg(long, value_name = "VERSION", conflicts_with = "context")]
     if_version: Option<u64>,
     /// Also print the context, which --context and --if-match take. JSON always has it.
@@ -118,7 +117,7 @@ pub(crate) struct WriteOptions {
 /// Write a value.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PutArgs {
-    /// Its bucket; `default` is there from the start.
+    /// The key's bucket; the bucket `default` exists from the start.
     bucket: String,
     /// The key, 1 to 4,096 bytes.
     #[arg(allow_negative_numbers = true)]
@@ -138,7 +137,7 @@ pub(crate) struct PutArgs {
 /// Read a key.
 #[derive(Debug, clap::Args)]
 pub(crate) struct GetArgs {
-    /// Its bucket.
+    /// The key's bucket.
     bucket: String,
     /// The key.
     #[arg(allow_negative_numbers = true)]
@@ -148,7 +147,7 @@ pub(crate) struct GetArgs {
     /// Replicas that must answer; the bucket's r if not given.
     #[arg(long)]
     r: Option<u8>,
-    /// How many of those must be primaries.
+    /// How many of the --r replicas must be primaries.
     #[arg(long)]
     pr: Option<u8>,
     /// Print only the bytes of the value.
@@ -159,11 +158,11 @@ pub(crate) struct GetArgs {
     show_context: bool,
 }
 
-/// Delete a key. Without --context or --blind, it is read first, and only what was read is deleted;
-/// in a strong bucket, whatever is there.
+/// Delete a key. Without --context or --blind, read the key first, and delete only the versions read;
+/// in a strong bucket, delete the current value.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DeleteArgs {
-    /// Its bucket.
+    /// The key's bucket.
     bucket: String,
     /// The key.
     #[arg(allow_negative_numbers = true)]
@@ -180,9 +179,9 @@ pub(crate) struct DeleteArgs {
 /// Add to a number in a strong bucket.
 #[derive(Debug, clap::Args)]
 pub(crate) struct IncrementArgs {
-    /// Its bucket.
+    /// The key's bucket.
     bucket: String,
-    /// The key. One that does not exist counts as 0.
+    /// The key. A key that does not exist counts as 0.
     #[arg(allow_negative_numbers = true)]
     key: OsString,
     /// What to add; a negative number subtracts.
@@ -190,7 +189,7 @@ pub(crate) struct IncrementArgs {
     by: i64,
     #[command(flatten)]
     encoding: Encoding,
-    /// The id of this operation, 32 hex digits; the same id twice is applied once.
+    /// The id of this operation, 32 hex digits; a repeat with the same id is applied only once.
     #[arg(long)]
     op_id: Option<OpId>,
 }
@@ -198,7 +197,7 @@ pub(crate) struct IncrementArgs {
 /// Append to a value in a strong bucket.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AppendArgs {
-    /// Its bucket.
+    /// The key's bucket.
     bucket: String,
     /// The key.
     #[arg(allow_negative_numbers = true)]
@@ -208,7 +207,7 @@ pub(crate) struct AppendArgs {
     value: Option<OsString>,
     #[command(flatten)]
     source: ValueInput,
-    /// The id of this operation, 32 hex digits; the same id twice is applied once.
+    /// The id of this operation, 32 hex digits; a repeat with the same id is applied only once.
     #[arg(long)]
     op_id: Option<OpId>,
 }
@@ -218,7 +217,7 @@ pub(crate) struct AppendArgs {
 pub(crate) struct KeysArgs {
     /// The bucket.
     bucket: String,
-    /// Only keys that begin with this.
+    /// List only keys that begin with this prefix.
     #[arg(long, default_value = "")]
     prefix: OsString,
     /// Maximum number of keys.
@@ -229,7 +228,7 @@ pub(crate) struct KeysArgs {
 /// Show where a key lives and what each replica holds.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ExplainArgs {
-    /// Its bucket.
+    /// The key's bucket.
     bucket: String,
     /// The key.
     #[arg(allow_negative_numbers = true)]
@@ -301,9 +300,9 @@ async fn send<Kind>(
         .map_err(|error| unwritten(error, seen))
 }
 
-/// Converts the error of a write. If the write may have been applied, the message shows how to
-/// repeat it as the same operation. It spells out the context, because `last` may have changed by
-/// then.
+/// Converts the error of a write. If the write may have been applied, the message shows how to repeat
+/// it as the same operation. The message spells out the context, because `--context last` may mean
+/// another context by then.
 fn unwritten(error: Error, seen: Option<&Context>) -> Failure {
     let retry = error.retry();
     let mut failure = Failure::from(error);
@@ -518,7 +517,7 @@ impl GetArgs {
         Ok(got)
     }
 
-    /// A missing key is not an error, but the exit code is 3.
+    /// Runs `get`. A missing key is not an error, but the exit code is 3.
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
         let key = self.encoding.bytes(&self.key)?;
         let got = self.read(client, &key).await?;

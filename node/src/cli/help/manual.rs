@@ -1,6 +1,6 @@
 //! The built-in manual: a cheat sheet, man pages and shell completions.
 //!
-//! All of them are generated from the grammar that also parses commands, so they cannot become
+//! All three are generated from the clap grammar that also parses commands, so they cannot become
 //! outdated. A test parses every example.
 
 use std::{fs, io};
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
     use clap::Parser as _;
 
-    /// All commands in the README and the chapters.
+    /// Returns all command lines that the README and the documentation show.
     fn told() -> Vec<String> {
         let texts = [
             include_str!("../../../../README.md"),

@@ -1,4 +1,4 @@
-//! `quorate compact`: makes every node give back the space of data that is gone, and waits for that.
+//! `quorate compact`: makes every node reclaim the disk space of removed data, and waits until all have.
 
 use std::{
     collections::BTreeMap,

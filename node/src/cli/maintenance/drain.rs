@@ -8,9 +8,9 @@ use crate::cli::{failure::Failure, terminal::output::Out};
 /// Stop a node from serving clients before a restart, or let it serve them again.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DrainArgs {
-    /// Its name.
+    /// The node's name.
     node: String,
-    /// Serve clients again. A restart does the same.
+    /// Let the node serve clients again. A restart of the node has the same effect.
     #[arg(long)]
     undo: bool,
 }

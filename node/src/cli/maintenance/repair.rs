@@ -25,14 +25,14 @@ const WAIT_REPAIR: Duration = Duration::from_mins(10);
 /// Compare all replicas now, and repair the differences.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RepairArgs {
-    /// Only replicas that hold keys of this bucket.
+    /// Compare only the replicas that hold keys of this bucket.
     bucket: Option<String>,
-    /// Return when every pair has been compared and agrees.
+    /// Wait until every pair of replicas has been compared and agrees.
     #[arg(long)]
     wait: bool,
 }
 
-/// Asks which replicas agree. With `start`, the nodes also begin to compare all pairs.
+/// Asks the cluster which replicas agree. With `start`, the nodes also begin to compare all replicas.
 async fn ask(client: &Client, bucket: Option<&str>, start: bool) -> Result<RepairReport, Failure> {
     Ok(if start {
         client.admin().start_repair(bucket).await?
@@ -81,7 +81,7 @@ fn silent(reply: &RepairReport) -> impl Iterator<Item = String> {
         .map(|node| format!("{node} does not answer"))
 }
 
-/// The pairs that have not been compared yet, and the nodes that do not answer.
+/// Describes the pairs of replicas that have not been compared yet, and the nodes that do not answer.
 fn missing(reply: &RepairReport) -> Vec<String> {
     let undone = reply.pairs.iter().filter(|pair| !pair.done).map(|pair| {
         let PairStatus {

@@ -1,9 +1,9 @@
 //! `quorate salvage`: shows the records that a node has quarantined, and restores or discards them.
 //!
-//! A node quarantines records that may have been deleted since, when all other replicas have
-//! already forgotten the tombstone. Only an operator can decide what to do with them. A restored
-//! value is written without a context, like any new value, so it becomes a sibling of existing
-//! ones. Its record leaves the quarantine only after all wanted values have been acknowledged.
+//! A node quarantines records that a client may have deleted meanwhile, if all other replicas may
+//! already have forgotten the tombstone. Only an operator can decide what to do with such records. A
+//! restored value is written without a context, like any new value, so it becomes a sibling of existing
+//! values. Its record leaves the quarantine only after all values to restore have been acknowledged.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +39,7 @@ use crate::cli::{
 pub(crate) struct SalvageArgs {
     /// Name of the node.
     node: String,
-    /// Only records of a key in this bucket.
+    /// Select only the records of one key in this bucket.
     #[arg(requires = "key")]
     bucket: Option<String>,
     /// The key.
@@ -53,7 +53,7 @@ pub(crate) struct SalvageArgs {
     /// Delete the records for good.
     #[arg(long)]
     discard: bool,
-    /// Apply this to all quarantined records.
+    /// Apply --restore or --discard to all quarantined records.
     #[arg(long, conflicts_with = "bucket")]
     all: bool,
     /// Maximum number of records shown.
@@ -64,11 +64,11 @@ pub(crate) struct SalvageArgs {
 /// What has happened to a version since it was quarantined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VersionFate {
-    /// A replica has it.
+    /// A replica holds the version.
     Held,
-    /// A replica knows that it was replaced or deleted.
+    /// A replica knows that the version was replaced or deleted.
     Replaced,
-    /// No replica knows it.
+    /// No replica knows the version.
     Missing,
 }
 
@@ -238,8 +238,8 @@ impl SalvageArgs {
         Ok(exit)
     }
 
-    /// Writes back the wanted versions of a record. Returns true if the record may then be
-    /// discarded.
+    /// Writes the versions of a quarantined record back to its bucket, where needed. Returns true if
+    /// the record may then be discarded.
     async fn write_back(
         &self,
         client: &Client,
@@ -283,7 +283,7 @@ impl SalvageArgs {
     }
 }
 
-/// Writes a version as a new value. Its operation id is always the same, so repeating this is safe.
+/// Writes a quarantined version as a new value. A repeat is safe, because it has the same operation id.
 async fn put(
     client: &Client,
     row: &QuarantineRow,
@@ -321,8 +321,8 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
             *known = (*known).max(*n);
         }
     }
-    // A strong key has a single history, so a version that no replica holds has been replaced. Its
-    // clock names only the last version, and cannot show that.
+    // A key in a strong bucket has a single history, so a version that no replica holds has been
+    // replaced. The key's clock names only the last version, and so cannot show the replacement.
     let replicas = &explained.replicas;
     let is_strong = replicas.iter().any(|replica| replica.agreement.is_some());
     let state = |version: &Version| {
@@ -349,7 +349,7 @@ fn bucket(row: &QuarantineRow) -> &str {
     row.bucket.as_deref().unwrap_or_default()
 }
 
-/// Returns why a record was quarantined; empty if that cannot be read.
+/// Returns why a record was quarantined; empty if the reason cannot be read.
 fn why(row: &QuarantineRow) -> &'static str {
     row.why.map_or("", QuarantineReason::as_str)
 }
@@ -402,7 +402,7 @@ impl SalvageResult {
         self.refused.push(json);
     }
 
-    /// The exit code: 1 if a wanted version could not be written back.
+    /// The exit code: 1 if writing back any quarantined version failed.
     const fn exit(&self) -> u8 {
         !self.refused.is_empty() as u8
     }

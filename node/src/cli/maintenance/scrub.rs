@@ -113,8 +113,8 @@ impl ScrubArgs {
                 told = lines;
             }
             tokio::time::sleep(LOOK_EVERY).await;
-            // A node that has restarted, or did not answer before, does not know of the request, so
-            // repeat it.
+            // A node that has restarted, or did not answer before, does not know of the scrub request,
+            // so repeat the request.
             let lost = |row: &ScrubStatus| {
                 !row.silent && goals.get(&row.node).is_none_or(|goal| row.wished < *goal)
             };
@@ -127,11 +127,11 @@ impl ScrubArgs {
     }
 }
 
-/// Records for each node the number of the scrub that it must finish.
+/// Records for each node the sequence number of the scrub that the node must finish.
 fn note_goals(goals: &mut BTreeMap<String, u64>, rows: &[ScrubStatus]) {
     for row in rows.iter().filter(|row| !row.silent) {
         let known = goals.get(&row.node).copied();
-        // Keep an earlier goal, unless the node has restarted and counts from the beginning again.
+        // Keep the earlier number, unless the node has restarted and counts its scrubs from the start again.
         if known.is_none_or(|goal| row.wished <= goal) {
             goals.insert(row.node.clone(), row.wished);
         }

@@ -30,7 +30,7 @@ const LISTED_MAX: usize = 10_000;
 #[derive(Debug, clap::Args)]
 pub(crate) struct VerifyArgs {}
 
-/// The sums over all pages.
+/// The totals of `verify`, summed over all pages of records.
 #[derive(Debug, Default)]
 struct VerifyTotals {
     records: u64,
@@ -116,7 +116,7 @@ fn difference_line(difference: &Difference) -> String {
     )
 }
 
-/// Returns the progress in percent, from the token at the start of the cursor.
+/// Returns the progress in percent, from the ring token in the first bytes of the cursor.
 fn percent(after: &[u8]) -> u64 {
     let token = after
         .first_chunk()

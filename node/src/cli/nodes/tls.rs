@@ -81,7 +81,7 @@ pub(crate) enum Tls {
         /// Directory of the certificate authority.
         #[arg(long)]
         ca: PathBuf,
-        /// What its holder may do.
+        /// What the client may do.
         #[arg(long, value_parser = ["read", "write", "admin"])]
         role: String,
         /// Directory to write to.
@@ -106,7 +106,7 @@ pub(crate) enum Tls {
         /// Directories that `tls node` or `tls client` wrote; without any, the authority's own
         /// certificate is renewed.
         dirs: Vec<PathBuf>,
-        /// How long the certificates are valid; the default is that of new ones.
+        /// How long the renewed certificates are valid; as long as new certificates if not given.
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
     },
@@ -116,7 +116,7 @@ pub(crate) enum Tls {
         /// Directory of the certificate authority.
         #[arg(long)]
         ca: PathBuf,
-        /// What its holder may do.
+        /// What the token's holder may do.
         #[arg(long, value_parser = ["read", "write", "admin"])]
         role: String,
         /// Name of the holder; the role if not given.
@@ -234,7 +234,7 @@ struct Authority {
     name: String,
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
-    /// The expiry of its certificate, in Unix seconds.
+    /// The expiry of the authority's certificate, in Unix seconds.
     expires: u64,
     secret: String,
 }
@@ -361,7 +361,7 @@ impl Authority {
         params
             .distinguished_name
             .push(DnType::CommonName, identity.name.clone());
-        // RFC 5280 requires it, and Python refuses a certificate without it.
+        // RFC 5280 requires this extension, and Python refuses a certificate without it.
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -422,7 +422,7 @@ pub(crate) fn client(
     Ok(IssuedFiles { files, expires })
 }
 
-/// Renews the certificates in these directories, or the authority's own.
+/// Renews the certificates in these directories, or the authority's own certificate if none is given.
 fn renew(
     ca: &Path,
     dirs: &[PathBuf],
@@ -535,15 +535,15 @@ fn check_name(name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Creates a directory for keys that git ignores. An existing directory may be a whole repository,
-/// so there only keys and certificates are ignored.
+/// Creates a directory for private keys, and makes git ignore it. An existing directory may be a whole
+/// repository, so git ignores only the keys and certificates in it.
 fn make_private(dir: &Path) -> Result<(), Failure> {
     let fresh = !dir.exists();
     fs::create_dir_all(dir)?;
     ignore(dir, if fresh { "*" } else { "/*.key\n/*.pem" })
 }
 
-/// Adds rules to ignore files of a directory, unless it has a `.gitignore` already.
+/// Writes `rules` to a `.gitignore` in the directory, unless that file exists already.
 pub(crate) fn ignore(dir: &Path, rules: &str) -> Result<(), Failure> {
     match fs::File::create_new(dir.join(".gitignore")) {
         Ok(mut file) => Ok(writeln!(file, "{rules}")?),
@@ -552,7 +552,7 @@ pub(crate) fn ignore(dir: &Path, rules: &str) -> Result<(), Failure> {
     }
 }
 
-/// Writes a new file. An existing one is an error.
+/// Writes a new file, and fails if the file exists already.
 pub(crate) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(mode).open(path);
@@ -579,7 +579,7 @@ mod tests {
 
     use super::*;
 
-    /// The identifiers of the certificate's own key, and of its issuer's.
+    /// The key identifiers of a certificate: of its own key, and of its issuer's key.
     fn key_ids(file: &Path) -> [Option<Vec<u8>>; 2] {
         let der = CertificateDer::from_pem_file(file).unwrap();
         let (_, parsed) = X509Certificate::from_der(&der).unwrap();

@@ -27,7 +27,7 @@ pub(crate) struct LineCompleter {
     earlier: HistoryHinter,
 }
 
-/// What precedes the word that is being completed.
+/// The parsed part of the line before the word that is being completed.
 struct ParsedPrefix<'g> {
     command: &'g Grammar,
     /// The number of positional arguments already given.
@@ -193,7 +193,7 @@ impl Hinter for LineCompleter {
 }
 
 impl Highlighter for LineCompleter {
-    /// Suggestions are dim.
+    /// Shows the inline suggestion in dim text.
     fn highlight_hint<'h>(&self, hint: &'h str) -> Cow<'h, str> {
         Cow::Owned(format!("\x1b[2m{hint}\x1b[0m"))
     }

@@ -1,8 +1,8 @@
 //! `quorate shell`: runs many commands over one connection.
 //!
-//! On a terminal, there is a prompt and the usual output. Otherwise a program is assumed: it gets
-//! exactly one line of JSON per command, in order. The line has the answer and the field `exit`; a
-//! stream becomes one list of items. An error is an answer like any other.
+//! On a terminal, there is a prompt and the usual output. Otherwise the shell assumes that a program
+//! drives it, and prints exactly one line of JSON per command, in order. The line has the answer and
+//! the field `exit`; a stream becomes one list of items. An error is an answer like any other.
 
 pub(super) mod complete;
 pub(super) mod prompt;
@@ -93,7 +93,7 @@ impl Shell {
         }
     }
 
-    /// Runs a command for a program, and returns its line of JSON. None for an empty line.
+    /// Runs a command for a program that drives the shell, and returns its JSON. `None` for an empty line.
     async fn answer(&mut self, text: &[u8]) -> Option<Value> {
         let mut out = Out::keeping();
         let result = match self.parse(text) {
@@ -114,7 +114,7 @@ impl Shell {
         Some(answer)
     }
 
-    /// Runs a command for a person, and prints its output.
+    /// Runs a command typed at the terminal, and prints its output.
     pub(crate) async fn obey(&mut self, text: &[u8]) {
         let (result, format) = match self.parse(text) {
             Ok(ShellLine::Nothing) => return,

@@ -101,7 +101,7 @@ fn edit(
     editor.set_helper(Some(words));
     let history = state_dir().map(|dir| dir.join("history"));
     if let Some(path) = &history {
-        // The file does not exist at first.
+        // Ignore errors: the history file does not exist on the first run.
         let _ = editor.load_history(path);
     }
     while asked.recv().is_ok() {

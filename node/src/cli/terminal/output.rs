@@ -60,13 +60,13 @@ impl Out {
         self.format
     }
 
-    /// Returns whether the answer is collected for a program, which expects exactly one per
-    /// command.
+    /// Returns whether the answer is collected for a program that drives `quorate shell`, which expects
+    /// exactly one answer per command.
     pub(crate) const fn is_kept(&self) -> bool {
         matches!(self.sink, Sink::Kept(_))
     }
 
-    /// The answer that was kept, or the items of a stream.
+    /// Returns the answer that was collected instead of printed, or the collected items of a stream.
     pub(crate) fn kept(self) -> Value {
         match self.sink {
             Sink::Kept(value) => value,
@@ -117,7 +117,7 @@ impl Out {
         Ok(())
     }
 
-    /// Writes one item of a stream as bytes, whatever the format.
+    /// Writes one item of a stream to stdout as raw bytes. For `quorate shell`, collects `view` instead.
     pub(crate) fn item_bytes<V: Serialize>(
         &mut self,
         bytes: &[u8],
@@ -131,7 +131,7 @@ impl Out {
         self.item(view, String::new)
     }
 
-    /// Writes bytes unchanged.
+    /// Writes bytes to the command's output unchanged.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         match &mut self.sink {
             Sink::Kept(kept) => *kept = view::json(ValueView::new(bytes)),

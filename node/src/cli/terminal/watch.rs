@@ -56,7 +56,7 @@ pub(crate) async fn watch(
     }
 }
 
-/// Tells the user what a command waits for, and does not repeat itself.
+/// Tells the user what a command is waiting for, without printing the same reason twice in a row.
 #[derive(Default)]
 pub(crate) struct WaitNotes {
     last: String,

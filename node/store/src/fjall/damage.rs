@@ -42,7 +42,7 @@ fn frame(key: u32, version: u32) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// One acknowledged group: four keys get a new version.
+/// Commits one batch that gives four keys a new version, and notes them in `acknowledged`.
 fn group(engine: &mut FjallEngine, acknowledged: &mut Acknowledged, version: u32) {
     let keys: Vec<u32> = (0..4).map(|nth| (version * 7 + nth * 13) % 50).collect();
     let writes: Vec<Write> = keys
@@ -62,7 +62,7 @@ fn populated(tables: bool) -> (TempDir, FjallEngine, Acknowledged) {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
     assert_eq!(opened, Opened::default());
-    // The keeper would delete outdated files while a test copies them.
+    // Stop the maintenance thread, which would delete outdated files while a test copies them.
     engine.reader.orders.change(|state| state.stop = true);
     let mut acknowledged = Acknowledged::new();
     for version in 1..=60 {
@@ -79,7 +79,7 @@ fn populated(tables: bool) -> (TempDir, FjallEngine, Acknowledged) {
     (dir, engine, acknowledged)
 }
 
-/// The files as `kill -9` leaves them.
+/// Copies a running engine's directory, to get the files as `kill -9` would leave them.
 fn kill(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     copy_files(dir, copy.path());
@@ -104,7 +104,7 @@ fn copy_files(from: &Path, to: &Path) {
     }
 }
 
-/// The length without the zeros that were allocated ahead.
+/// Returns a file's length without the preallocated zeros at its end.
 fn used(bytes: &[u8]) -> usize {
     bytes
         .iter()
@@ -317,7 +317,7 @@ fn a_torn_group_that_was_never_acknowledged_costs_nothing() {
     let before = kill(dir.path());
     let journal = files(dir.path(), &is_journal).pop().unwrap();
     let start = used(&fs::read(&journal).unwrap());
-    // The copied mark does not know this group, as after a power cut before the group was durable.
+    // The copied mark file lacks this commit, as after a power cut before the commit was durable.
     group(&mut engine, &mut Acknowledged::new(), 61);
     let bytes = fs::read(&journal).unwrap();
     let end = used(&bytes);

@@ -17,14 +17,14 @@ pub(super) const SEQUENCE_KEY: [u8; 1] = [0];
 
 pub(super) const MIB: u64 = 1024 * 1024;
 
-/// The engine's threads for flushes and compactions. It starts one for each processor, and with two,
-/// one waits busily while the other compacts. That took half of the time of a machine with two.
+/// The number of fjall's threads for flushes and compactions. The default is one for each processor;
+/// with only two, one busy-waits while the other compacts, which wasted half of a two-processor machine.
 pub(super) const WORKERS: usize = 4;
 
 /// How many memtables are written to disk before they are compacted together. With the engine's
 /// default of four, memtables of this size would rewrite the first level twice as often.
 const MEMTABLES_PER_COMPACTION: u8 = 8;
-/// The size of a compacted table. The first level has room for one for each of these memtables.
+/// The target size of a compacted SSTable. The first level holds `MEMTABLES_PER_COMPACTION` of them.
 pub(super) const TABLE_BYTES: u64 = 32 * MIB;
 
 /// Settings of the engine.
@@ -41,10 +41,10 @@ pub struct FjallOptions {
     /// Below this free disk space, objects and hints may not grow, so that compaction, deletes and
     /// the node's own metadata still have room. Below half of it, they can only be removed. 512 MiB.
     pub disk_reserve_bytes: u64,
-    /// Below this free disk space, even little space is worth a compaction. 1 GiB.
+    /// Below this free disk space, the store compacts even to reclaim only a little space. 1 GiB.
     pub disk_low_bytes: u64,
-    /// A store with at most this much live data is compacted as a whole. Other compactions wait
-    /// meanwhile, so the tables of a larger one are rewritten one by one. 512 MiB.
+    /// A store with at most this much live data is compacted as a whole. That blocks other compactions,
+    /// so a larger store rewrites its SSTables one by one. 512 MiB.
     pub whole_compaction_bytes_max: u64,
     /// The maximum number of table files kept open. 900.
     pub open_files_max: usize,
@@ -64,8 +64,8 @@ impl Default for FjallOptions {
     }
 }
 
-/// Opens or creates the database. Without `workers` it neither flushes nor compacts. None if it
-/// panicked.
+/// Opens or creates the database. If `workers` is zero, it neither flushes nor compacts. Returns `None`
+/// if fjall panicked.
 pub(super) fn open(
     engine: &Path,
     options: FjallOptions,
@@ -91,7 +91,7 @@ pub(super) fn open(
     catch_unwind(AssertUnwindSafe(open)).ok()
 }
 
-/// Reads the journals, and changes nothing.
+/// Checks fjall's journals for lost commits and a torn end. Changes nothing.
 pub(super) fn audit_journals(engine: &Path) -> io::Result<Audit> {
     let skip = prefixed(Table::Meta as u8, AMNESIA_KEY);
     let keys = Keys {
@@ -118,7 +118,7 @@ pub(super) fn is_damage(error: &fjall::Error) -> bool {
     !matches!(error, fjall::Error::Locked)
 }
 
-/// The key of the keyspace for a key of the table with this prefix.
+/// Returns the key under which fjall stores `key`: the table's one-byte prefix, then the key.
 pub(super) fn prefixed(prefix: u8, key: &[u8]) -> Vec<u8> {
     let mut prefixed = Vec::with_capacity(1 + key.len());
     prefixed.push(prefix);

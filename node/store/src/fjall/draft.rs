@@ -1,4 +1,4 @@
-//! Writes a copy of one table without some of its entries, and puts the copy in the table's place.
+//! Writes a *draft*, a copy of one SSTable without some of its entries, and puts it in the SSTable's place.
 //!
 //! fjall can only compact tables that it chooses itself, or all of them, and no damaged ones. A draft
 //! has the id of its table and no keys outside of its range, so it fits the same place in the tree.
@@ -17,17 +17,17 @@ use std::{
 use lsm_tree::{InternalValue, Table, table::Writer};
 use tempfile::TempPath;
 
-/// A finished copy of a table. Dropping it deletes its file.
+/// A finished copy of an SSTable, not yet installed in its place. Dropping it deletes its file.
 #[derive(Debug)]
 pub(super) struct Draft {
     path: TempPath,
-    /// The file that the draft replaces.
+    /// The SSTable file that this copy replaces.
     pub(super) original: PathBuf,
 }
 
 impl Draft {
-    /// Writes these entries of the table, in its order, to a durable file in the folder `drafts`.
-    /// The next start removes any draft that a crash has left there.
+    /// Writes `entries`, a sorted subset of the SSTable `table`, to a durable file in the folder
+    /// `drafts`. The next start removes any such file that a crash has left there.
     pub(super) fn write(
         drafts: &Path,
         table: &Table,
@@ -45,8 +45,8 @@ impl Draft {
         }
         let mut entries = entries.peekable();
         if entries.peek().is_none() {
-            // A table cannot be empty. Its first key has a newer entry, or is reported as damaged,
-            // so a tombstone hides nothing.
+            // An SSTable cannot be empty, so write a tombstone for its first key. That hides nothing:
+            // the key has a newer entry, or is reported as damaged.
             let first = table.metadata.key_range.min().clone();
             writer.write(InternalValue::new_tombstone(first, 0))?;
         }
@@ -57,7 +57,8 @@ impl Draft {
         Ok(draft)
     }
 
-    /// Replaces the table, unless a compaction has removed it since. The database must be closed.
+    /// Renames this copy over the original SSTable, unless a compaction has removed the original since.
+    /// The database must be closed.
     pub(super) fn install(self) -> io::Result<()> {
         if self.original.try_exists()? {
             self.path.persist(&self.original)?;

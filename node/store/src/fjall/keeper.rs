@@ -1,5 +1,5 @@
-//! The thread that looks after the engine's files: it decides when to mend damage, and when to give
-//! space back.
+//! The *keeper*, the engine's maintenance thread: it decides when to repair damaged SSTables, and when
+//! to reclaim disk space.
 //!
 //! Damage comes first, because the writer may be waiting. Space is measured after writes, on a sample
 //! of the tables. Nothing here needs a further write to happen, so it also works on a full disk.
@@ -21,21 +21,23 @@ use quorate_core::runtime::api::Compaction;
 use super::{database::MIB, mend::mend, orders::Orders, space::Space, writer::SharedWriter};
 
 const TICK: Duration = Duration::from_millis(250);
-/// The pause after a search for damage that mended nothing. Such a search reads every table.
+/// The pause after a search for damage that repaired nothing. Such a search reads every SSTable.
 const SEARCH_PAUSE: Duration = Duration::from_secs(30);
-/// The minimum pause between two measurements of dead space, and the same on a nearly full disk.
+/// The minimum pause between two measurements of reclaimable space. The next constant applies instead on
+/// a nearly full disk.
 const LOOK_PAUSE: Duration = Duration::from_secs(10);
 const LOW_LOOK_PAUSE: Duration = Duration::from_secs(2);
-/// Measurements use a hundredth of the time, but the pause between two is at most this long.
+/// Measuring reclaimable space should take 1% of the time, but never pauses longer than this.
 const LOOK_PAUSE_MAX: Duration = Duration::from_mins(2);
-/// One measurement reads at most this many tables.
+/// One measurement of reclaimable space reads at most this many SSTables.
 const SAMPLE_TABLES: usize = 16;
-/// How many measurements follow a write. A single sample may miss the tables with dead values.
+/// How many measurements of reclaimable space follow a write. A single sample may miss the SSTables with
+/// overwritten or deleted values.
 const LOOKS: u8 = 4;
-/// When an operator asks for a compaction, a table is rewritten if more than 1/200 of it is dead.
+/// A compaction that an operator requests rewrites an SSTable if more than 1/200 of it is reclaimable.
 const REQUESTED_PARTS: u64 = 200;
 
-/// Stops the thread when it is dropped.
+/// The handle of the engine's maintenance thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(super) struct KeeperThread {
     orders: Arc<Orders>,
@@ -68,7 +70,7 @@ impl KeeperThread {
 impl Drop for KeeperThread {
     fn drop(&mut self) {
         self.orders.change(|state| state.stop = true);
-        // A panic of the thread has been reported by its hook.
+        // Ignore a panic of the thread: the panic hook has already reported it.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
@@ -77,7 +79,7 @@ struct Keeper {
     writer: SharedWriter,
     orders: Arc<Orders>,
     search_at: Instant,
-    /// When space is measured next: `look_at` on a nearly full disk, `calm_until` on any other.
+    /// When to measure reclaimable space next: at `look_at` on a nearly full disk, else at `calm_until`.
     look_at: Instant,
     calm_until: Instant,
     looks_left: u8,
@@ -110,7 +112,7 @@ impl Keeper {
         }
     }
 
-    /// Mends a damaged table if a read or a compaction has failed.
+    /// Finds and repairs a damaged SSTable, if a read or a compaction has failed.
     fn mend(&mut self, is_awaited: bool) {
         let is_poisoned = is_awaited && self.writer.lock().is_poisoned();
         if !is_awaited && Instant::now() < self.search_at {
@@ -160,7 +162,7 @@ impl Keeper {
         };
     }
 
-    /// Gives space back if a sample of the tables has enough dead values.
+    /// Samples the SSTables, and compacts if they hold enough overwritten or deleted values.
     fn look(&mut self) -> Result<(), Box<dyn Error>> {
         let began = Instant::now();
         self.look_at = began + LOW_LOOK_PAUSE;
@@ -187,8 +189,7 @@ impl Keeper {
         let took = began.elapsed();
         self.look_at = Instant::now() + LOW_LOOK_PAUSE.max(took * 4);
         self.calm_until = began + (took * 100).clamp(LOOK_PAUSE, LOOK_PAUSE_MAX);
-        // A compaction needs at least `least` dead bytes, which must be at least 1/`parts` of all
-        // bytes.
+        // Compact only if at least `least` bytes, and at least 1/`parts` of all bytes, are reclaimable.
         let (least, parts) = if is_low {
             (MIB, 50)
         } else if written < options.memtable_bytes_max {

@@ -1,4 +1,4 @@
-//! Replaces a damaged table by a copy of everything in it that can still be read.
+//! Replaces a damaged SSTable by a copy of everything in it that can still be read.
 //!
 //! The keys of a damaged block are unknown; they lie between the entries before and after it. Before
 //! the block is dropped, one commit makes sure that its loss is never read as an older state:
@@ -33,17 +33,18 @@ use crate::engine::Persist;
 /// The error number of a sector that the disk cannot read.
 const EIO: i32 = 5;
 
-/// Keys of the keyspace whose entries in one table may be lost.
+/// A range of fjall keys whose entries in a damaged SSTable may be lost.
 type Lost = RangeInclusive<Slice>;
 
-/// Looks for a damaged table, first where the key `suspect` is, and mends it. False if there is none.
+/// Looks for a damaged SSTable, first among those that cover the key `suspect`, and repairs it. Returns
+/// false if none is damaged.
 pub(super) fn mend(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dyn Error>> {
     let (open, drafts) = {
         let writer = writer.lock();
         (writer.open.clone(), writer.directory.drafts())
     };
     let (db, keyspace) = open.ok_or("the store is closed")?;
-    // Newer tables come first, and compactions read them most often.
+    // Check newer SSTables first, because compactions read them most often.
     let mut files: Vec<File> = keyspace
         .tree
         .current_version()
@@ -58,7 +59,8 @@ pub(super) fn mend(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dy
     drop((file, keyspace, db));
 
     let mut writer = writer.lock();
-    // Without threads, no compaction meets the damage and makes the database refuse the commit.
+    // Reopen without compaction threads: a compaction could hit the damage, and fjall would then refuse
+    // the commit below.
     writer
         .reopen(0, || Ok(()))
         .map_err(|halt| halt.to_string())?;
@@ -88,8 +90,8 @@ pub(super) fn mend(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dy
 fn is_damaged(file: &File, suspect: &[u8]) -> bool {
     let read = || {
         file.scan()?.try_for_each(|entry| entry.map(drop))?;
-        // The scan does not use the index and the filter. A large filter has many blocks, and each
-        // key reads only one of them.
+        // A scan reads neither the index nor the Bloom filter, so also look keys up. A large filter has
+        // many blocks, and each lookup reads only one of them.
         let get = |key: &[u8]| file.get(key, SeqNo::MAX, Builder::get_hash(key)).map(drop);
         file.iter()
             .try_for_each(|entry| get(&entry?.key.user_key))?;
@@ -110,7 +112,7 @@ fn loss(error: lsm_tree::Error) -> fjall::Result<()> {
     }
 }
 
-/// Copies the readable entries, and returns the ranges between them that could not be read.
+/// Copies the readable entries of a damaged SSTable. Returns the copy, and the unreadable key ranges.
 fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), Box<dyn Error>> {
     // If only the index or the filter is damaged, nothing is lost.
     if let Ok(draft) = file
@@ -152,8 +154,8 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
     Ok((draft, lost))
 }
 
-/// Returns the writes that record the loss of this range. They must be durable before its entries are
-/// dropped.
+/// Returns the writes that record the loss of the key range `lost`. They must be durable before the
+/// damaged SSTable is replaced.
 fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
     let put = |table, key: &[u8], value| Write::Put {
         table,
@@ -221,8 +223,8 @@ fn hidden(keyspace: &Keyspace, lost: &Lost) -> BTreeSet<Slice> {
             .filter_map(|(entry, _)| entry.ok());
         let values = entries.filter(|entry| !entry.is_tombstone());
         let older = values.map(|entry| entry.key.user_key);
-        // A read gets as far as the block only if no newer table has the key, and the filter of the
-        // damaged one does.
+        // A read fails only if it reaches the damaged block: no newer SSTable has the key, and the
+        // damaged SSTable's Bloom filter contains it.
         keys.extend(older.filter(|key| keyspace.get(key).is_err()));
     }
     keys

@@ -1,4 +1,4 @@
-//! What readers and the writer ask of the keeper, and what it answers.
+//! The requests that readers and the writer make of the maintenance thread (keeper), and its answers.
 
 use std::{
     sync::{Condvar, Mutex, MutexGuard, PoisonError},
@@ -7,7 +7,7 @@ use std::{
 
 use quorate_core::runtime::api::Compaction;
 
-/// The state that the keeper shares with other threads.
+/// The state that the maintenance thread (keeper) shares with other threads, and its condition variable.
 #[derive(Debug, Default)]
 pub(super) struct Orders {
     state: Mutex<KeeperState>,
@@ -20,7 +20,7 @@ pub(super) struct KeeperState {
     pub(super) stop: bool,
     /// A key at or after which a read has failed.
     pub(super) suspect: Option<Vec<u8>>,
-    /// True while the writer waits for the keeper to look for damage.
+    /// True while the writer waits for the maintenance thread to look for damage.
     pub(super) is_awaited: bool,
     /// The number of the last request for a compaction.
     pub(super) wished: u64,
@@ -28,7 +28,8 @@ pub(super) struct KeeperState {
 }
 
 impl KeeperState {
-    /// Returns true if the keeper must interrupt a compaction: the engine closes, or the writer waits.
+    /// True if the maintenance thread must interrupt its compaction: the engine closes, or the writer
+    /// waits.
     pub(super) const fn is_urgent(&self) -> bool {
         self.stop || self.is_awaited
     }
@@ -45,7 +46,7 @@ impl Orders {
         self.changed.notify_all();
     }
 
-    /// Waits until the keeper has looked for damage, and has mended what it could.
+    /// Blocks until the maintenance thread has looked for damaged SSTables, and has repaired what it could.
     pub(super) fn await_mending(&self) {
         self.change(|state| state.is_awaited = true);
         drop(
@@ -54,7 +55,7 @@ impl Orders {
         );
     }
 
-    /// Lets the keeper rest for this long, or until another thread waits for it.
+    /// Puts the maintenance thread to sleep for `time`, or until the engine closes or the writer needs it.
     pub(super) fn rest(&self, time: Duration) {
         let is_idle = |state: &mut KeeperState| !state.is_urgent();
         drop(self.changed.wait_timeout_while(self.state(), time, is_idle));

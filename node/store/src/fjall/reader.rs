@@ -1,4 +1,4 @@
-//! Reads the engine from any thread, and reports damage to the keeper.
+//! Reads the engine from any thread, and reports damage to the maintenance thread (keeper).
 
 use std::{
     fmt,
@@ -18,7 +18,7 @@ use crate::engine::{Bounds, Page};
 /// A handle for reads, also while the writer commits. Clones share everything.
 #[derive(Clone)]
 pub struct FjallReader {
-    /// Every read holds this lock until its end. None if the database did not open again.
+    /// Every read holds this lock until it ends. None if reopening the database has failed.
     keyspace: Arc<RwLock<Option<Keyspace>>>,
 
     pub(super) gaps: Arc<RwLock<Vec<Gap>>>,
@@ -41,7 +41,7 @@ impl FjallReader {
         }
     }
 
-    /// As [`Engine::get`](crate::Engine::get).
+    /// Reads one key, like [`Engine::get`](crate::Engine::get).
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
         let full_key = &prefixed(table as u8, key)[..];
 
@@ -54,7 +54,7 @@ impl FjallReader {
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// As [`Engine::scan`](crate::Engine::scan).
+    /// Reads a range of keys in ascending order, like [`Engine::scan`](crate::Engine::scan).
     pub fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
         if bounds.is_empty() {
             return Ok(Page::default());
@@ -69,9 +69,9 @@ impl FjallReader {
         page.map_err(|error| self.suspect(&start, &error))
     }
 
-    /// As [`Engine::disk_bytes`](crate::Engine::disk_bytes).
+    /// Returns the disk space in use, like [`Engine::disk_bytes`](crate::Engine::disk_bytes).
     pub fn disk_bytes(&self) -> u64 {
-        // Without the journals, which reserve more than they use.
+        // Leave out the journals, because their files are preallocated and mostly unused.
         let bytes = |space: &Keyspace| space.disk_space() + space.tree.active_memtable().size();
         self.read(bytes).unwrap_or(0)
     }
@@ -83,13 +83,14 @@ impl FjallReader {
         gaps.clone()
     }
 
-    /// Requests a compaction, unless one with this number or a higher one was requested before.
+    /// Asks the maintenance thread for a compaction. `wish` numbers the request; a number that is not
+    /// higher than all earlier ones has no effect.
     pub fn compact(&self, wish: u64) {
         self.orders
             .change(|state| state.wished = state.wished.max(wish));
     }
 
-    /// The progress with the requests of [`compact`](Self::compact).
+    /// Returns the progress of the compactions requested with [`compact`](Self::compact).
     pub fn compaction(&self) -> Compaction {
         self.orders.state().compaction.clone()
     }

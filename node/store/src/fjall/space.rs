@@ -30,14 +30,14 @@ use super::{
     writer::SharedWriter,
 };
 
-/// One entry is looked up for this many bytes of a table.
+/// To estimate an SSTable's reclaimable space, one entry is checked for every so many bytes.
 const SAMPLE_BYTES: u64 = 8 << 10;
 /// The longest wait for the memtable to be written.
 const FLUSH_WAIT: Duration = Duration::from_secs(10);
 
 type SpaceResult<T> = Result<T, Box<dyn Error>>;
 
-/// The size of one table, and about how much of it is dead values.
+/// The size of one SSTable, and an estimate of its dead bytes: overwritten or deleted values.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Usage {
     id: TableId,
@@ -51,7 +51,7 @@ impl Usage {
     }
 }
 
-/// The handles with which the keeper measures and frees disk space.
+/// The handles with which the maintenance thread (keeper) measures and reclaims disk space.
 pub(super) struct Space<'a> {
     pub(super) writer: &'a SharedWriter,
     pub(super) orders: &'a Orders,
@@ -62,7 +62,8 @@ impl Space<'_> {
         Ok(fs4::available_space(self.writer.lock().directory.path())?)
     }
 
-    /// Measures at most `tables_max` tables, which are spread over all. Each `turn` takes others.
+    /// Estimates the reclaimable space in an evenly spread sample of at most `tables_max` SSTables. Each
+    /// `turn` selects another sample.
     pub(super) fn measure(&self, tables_max: usize, turn: usize) -> SpaceResult<Vec<Usage>> {
         let keyspace = self.keyspace()?;
         let version = keyspace.tree.current_version();
@@ -80,25 +81,27 @@ impl Space<'_> {
         Ok(usages)
     }
 
-    /// Removes the dead values. A table is rewritten only if more than 1/`parts` of it is dead.
+    /// Removes overwritten and deleted values from disk. A single SSTable is rewritten only if they make
+    /// up more than 1/`parts` of it.
     pub(super) fn reclaim(&self, parts: u64) -> SpaceResult<()> {
         let mut usages = self.measure(usize::MAX, 0)?;
         let live: u64 = usages.iter().map(Usage::live_bytes).sum();
         let options = self.writer.lock().options;
-        // Writes go on meanwhile, and other nodes may use the same disk.
+        // Leave a wide margin: writes go on during the compaction, and other nodes may use the same disk.
         let fits = live + options.memtable_bytes_max <= self.free_bytes()? / 4;
         if fits && live <= options.whole_compaction_bytes_max {
             return self.compact_whole();
         }
         usages.retain(|usage| usage.dead_bytes > usage.bytes / parts);
-        // Tables with little live data come first: their drafts fit on a full disk, and free space for
-        // the others.
+        // Rewrite SSTables with little live data first: their copies fit on a nearly full disk, and free
+        // space for the others.
         usages.sort_by_key(Usage::live_bytes);
         let mut done = 0;
         while done < usages.len() {
             let drafts = self.draft_some(&usages, &mut done)?;
             let mut writer = self.writer.lock();
-            // The entries that replace the dead values must not be lost in a power cut.
+            // Sync first: once the old values are gone, a power cut must not lose the entries that
+            // replaced them.
             writer.flush().map_err(|halt| halt.to_string())?;
             let install = || drafts.into_iter().try_for_each(Draft::install);
             writer
@@ -134,7 +137,8 @@ impl Space<'_> {
         self.release()
     }
 
-    /// Writes drafts for the tables from `done` on, until they take half of the free space.
+    /// Writes copies without dead values of the SSTables in `usages[*done..]`, until the copies take
+    /// half of the free disk space.
     fn draft_some(&self, usages: &[Usage], done: &mut usize) -> SpaceResult<Vec<Draft>> {
         let (keyspace, folder) = (self.keyspace()?, self.writer.lock().directory.drafts());
         let (mut drafts, floor) = (Vec::new(), self.free_bytes()? / 2);

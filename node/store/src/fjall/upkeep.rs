@@ -1,4 +1,4 @@
-//! Tests of the keeper with real files: space comes back, and damaged tables are mended.
+//! Tests of the maintenance thread with real files: it reclaims disk space, and repairs damaged SSTables.
 #![expect(
     clippy::disallowed_methods,
     reason = "tests that damage real files, and wait for a thread"
@@ -85,7 +85,7 @@ fn bytes_beside(table: &Path) -> u64 {
         .sum()
 }
 
-/// Changes a byte of the file where it has these bytes.
+/// Corrupts the file: inverts one byte where the pattern `at` first occurs.
 fn damage(file: &Path, at: &[u8]) {
     let bytes = fs::read(file).unwrap();
     let at = bytes.windows(at.len()).position(|some| some == at).unwrap();

@@ -1,4 +1,4 @@
-//! Commits batches, and closes and reopens the database for the keeper.
+//! Commits batches, and closes and reopens the database for the maintenance thread (keeper).
 //!
 //! The writer keeps a copy of the node's own state in memory. No other replica has that state, so the
 //! copy is the only way to mend it.
@@ -27,21 +27,21 @@ use crate::{
     mark::Mark,
 };
 
-/// A record may grow by this much on a full disk. A delete adds to its clock, and may replace a
-/// tiny value. The delete of a strong key first adds a vote.
+/// A record may grow by this much on a full disk, so that deletes still work: a tombstone has a larger
+/// clock, and may replace a tiny value. Deleting a strong key first adds a Paxos vote.
 const GROWTH_BYTES_MAX: usize = 256;
 
-/// The only writer of an engine. The store's thread and the keeper take turns with it.
+/// The only writer of an engine. The commit thread and the maintenance thread share it under a mutex.
 pub(super) struct Writer {
-    /// None if the database did not open again.
+    /// None if reopening the database has failed.
     pub(super) open: Option<(Database, Keyspace)>,
     pub(super) reader: FjallReader,
     pub(super) mark: Mark,
-    /// The next commit has the number after this one.
+    /// The number of the last commit ever made. The next commit gets the following number.
     pub(super) sequence: u64,
-    /// The last commit in the database. It is lower than `sequence` after a loss.
+    /// The number of the last commit that the database holds. Lower than `sequence` after a loss of data.
     pub(super) journaled: u64,
-    /// True if the journals had a hole at the start, which was reported then.
+    /// True if commits were already missing from the journals at startup, which reported that loss.
     pub(super) had_hole: bool,
     pub(super) unsynced: bool,
     pub(super) dead: Option<String>,
@@ -50,7 +50,7 @@ pub(super) struct Writer {
     /// The bytes of keys and values that were committed since the start, without Merkle trees.
     pub(super) written_bytes: u64,
     pub(super) options: FjallOptions,
-    // The last field, so that the lock is released after the engine is closed.
+    // Must be the last field, so that the data directory stays locked until the database is closed.
     pub(super) directory: Directory,
 }
 
@@ -160,7 +160,7 @@ impl Writer {
         }
     }
 
-    /// Reads the node's own state into memory.
+    /// Loads the `Meta` table, except quarantined records, into memory.
     pub(super) fn load_meta(&mut self) -> Result<(), Unreadable> {
         let mut meta = BTreeMap::new();
         for (start, end) in [(&b""[..], QUARANTINE_PREFIX), (QUARANTINE_END, b"")] {
@@ -210,7 +210,8 @@ impl Writer {
         // This waits for running compactions. Reads go on meanwhile.
         self.open = None;
         let engine = self.directory.engine();
-        // The database would silently drop what follows damage in a journal. The next start reports it.
+        // Check the journals first: fjall would silently drop everything after damage in one. Fail
+        // instead, so that the next start reports the loss.
         let audit = database::audit_journals(&engine)?;
         let is_short = audit.last.is_some_and(|last| last != self.journaled);
         if is_short || audit.tail.is_some() || (audit.hole.is_some() && !self.had_hole) {

@@ -10,7 +10,7 @@ use quorate_redis::{
     value::{KeyState, Value},
 };
 
-/// The commands, and the error that ended the connection.
+/// Parses `bytes` in pieces of this size. Returns the commands, and any error that ends the connection.
 fn parse(bytes: &[u8], piece: usize) -> (Vec<Words>, Option<String>) {
     let (mut parser, mut commands) = (Parser::default(), Vec::new());
     parser.trusted = bytes.len().is_multiple_of(2);

@@ -69,8 +69,8 @@ impl World {
         }
     }
 
-    /// Returns whether the key had its majorities under every configuration that a node may have
-    /// followed since the request `began`.
+    /// Returns whether the key had a healthy majority of owners in each ring, under every configuration
+    /// that a node may have followed since the request `began`.
     fn is_strong_answer_owed(&self, node: usize, key: &Bytes, began: u64) -> bool {
         let options = &self.options;
         let is_prompt = options.delivers_in_time() && options.strong.late == 0;
@@ -84,8 +84,8 @@ impl World {
             && configs.all(|config| has_majorities(config, token, options.replicas, &healthy))
     }
 
-    /// Returns the nodes that have been healthy, and could reach `node` and each other, since the given
-    /// time. A node that has lost its directory, or has damaged records, does not vote for some time.
+    /// Returns the nodes that have been healthy, and could reach `node` and each other, since the given time.
+    /// A node that has lost its data directory, or has damaged records, does not vote for some time.
     fn voters_around(&self, node: usize, since: u64) -> Vec<NodeId> {
         let mut healthy: Vec<usize> = Vec::new();
         for other in [node].into_iter().chain(0..self.processes.len()) {

@@ -1,4 +1,4 @@
-//! Counts full answers and digests of replicas.
+//! Counts how many answers of replicas to reads carry full records, and how many only digests.
 
 use quorate_core::message::{Message, ReplicaState};
 

@@ -1,4 +1,4 @@
-//! Shows the oracles each tombstone GC: the record, every disk, and every message in flight.
+//! Passes each tombstone GC to the oracles, with the record, every disk, and every message in flight.
 
 use bytes::Bytes;
 use quorate_core::{
@@ -84,8 +84,8 @@ impl World {
         }
     }
 
-    /// Deletes and expired values that a clock covers, even if it was compacted since. Coordinators
-    /// drop them.
+    /// Returns the deletes and expired values that a clock covers, even if the clock was compacted
+    /// since. Coordinators drop such versions.
     pub(crate) fn dropped(&self, key: u32, clock: &Clock) -> Vec<OpIndex> {
         let compacted = self.collected_clocks.get(&key);
         let kept = self.kept_dots.get(&key);
@@ -106,8 +106,8 @@ impl World {
                 continue;
             };
             let ruling = collected.is_nowhere(&record.container, &self.processes[node].name);
-            // Records of a node outside the ring are too old to be merged. So are those of a
-            // restored directory that is about to be quarantined.
+            // Records of a node outside the ring are too old to be merged. So are those of a restored
+            // data directory that is about to be quarantined.
             let outside = ring.member(self.processes[node].id).is_none();
             let is_old = outside || self.displaced.contains(&node);
             let reason = "the value is outside the ring, or in an old directory";
@@ -131,7 +131,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks the messages in flight. No node accepts those of an older generation any more.
+    /// Checks that no message in flight carries a garbage-collected version. Skips records of an older
+    /// write generation, which no node accepts any more.
     fn check_messages(&self, collected: &Collected<'_>, generation: u64) -> Ruling {
         for event in self.queue.events() {
             let Event::Deliver { payload, .. } = event else {
@@ -156,7 +157,7 @@ impl World {
     }
 }
 
-/// Returns the records of a key in a message, unless their generation is below `least`.
+/// Returns the records of a key in a message, unless their write generation is below `least`.
 fn records(message: &Message, name: &RecordKey, least: u64) -> Vec<Bytes> {
     let mut found = Vec::new();
     let mut look = |key: &RecordKey, record: &Bytes, generation: u64| {

@@ -1,4 +1,4 @@
-//! Shows the oracles the hints that nodes keep on their disks.
+//! Passes the hints that nodes keep on their disks to the oracles.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +46,7 @@ pub struct AskedFallbacks {
 }
 
 impl HintCounts {
-    /// Counts an event of a node.
+    /// Counts a node's event if it concerns hints.
     pub const fn note(&mut self, event: &Event) {
         self.asked += matches!(event, Event::FallbackUsed { .. }) as u64;
         self.handed += matches!(event, Event::HintDelivered { .. }) as u64;
@@ -135,7 +135,8 @@ impl World {
             };
 
             let clock = record.container.clock();
-            // A hint for the node itself came with the directory of another node.
+            // A node can hold a hint for itself only if it started on a copy of another node's data
+            // directory.
             let covers = |other: usize| {
                 (other != node
                     && self
@@ -187,7 +188,7 @@ impl World {
             .filter_map(move |owner| disk.synced(Table::Hints, &key.hint_store_key(owner.id)))
     }
 
-    /// Returns the first node that still keeps hints, or does not know whether it does.
+    /// Reports the first node that still keeps hints, or does not know whether it has any.
     pub(crate) fn keeps_hints(&self) -> Option<Broken> {
         self.survivors().find_map(|process| {
             let count = process.disk.hints().len();

@@ -18,7 +18,7 @@ impl World {
             return;
         }
         let ruling = self.moved(config);
-        // After the loss of a directory, the oracle cannot say which copies existed.
+        // After the loss of a data directory, the oracle cannot say which copies existed.
         let has_lost = !self.message_oracle.lost_at.is_empty();
         if ruling.is_err() && !excuse_if(has_lost, moved::PROMISE, "a directory was lost") {
             self.rule(ruling);

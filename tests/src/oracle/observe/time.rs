@@ -1,4 +1,4 @@
-//! Shows the oracles how nodes treat time: when values expire, and which count as expired.
+//! Passes timestamps and expiry times to the oracles: when values expire, and which count as expired.
 
 use quorate_core::versions::Stamp;
 use quorate_wire::Condition;
@@ -12,7 +12,7 @@ use crate::{
 const MS: u64 = 1_000_000;
 
 impl World {
-    /// Checks the stamp that a write has got.
+    /// Checks the last-write-wins timestamp that a node gave to a write.
     pub(super) fn check_stamp(&mut self, index: OpIndex, stamp: Stamp) {
         let time_ms = unix_ms(self.now).saturating_add_signed(self.workload.time_offset_ms);
         let op = self.history.op(index);
@@ -28,7 +28,7 @@ impl World {
         self.history.ops[index.at()].stamps.push(stamp);
     }
 
-    /// A value was minted: notes the earliest and the latest time at which it may expire.
+    /// Records the earliest and the latest time at which a newly minted value may expire.
     pub(crate) fn time_value(&mut self, index: OpIndex) {
         let lasts = self.history.op(index).ttl_ms * MS;
         if lasts == 0 {
@@ -40,7 +40,7 @@ impl World {
         op.expires = Some((before.0.min(earliest), before.1.max(latest)));
     }
 
-    /// Checks that an answer shows no value after its time, and hides none before.
+    /// Checks that an answer shows no value after its expiry, and hides none before.
     pub(crate) fn check_expiry(
         &self,
         started: u64,

@@ -18,7 +18,7 @@ fn moved(number: usize) -> Member {
     Member::new(&format!("n{number}"), "10.0.0.1:7400", "a", 1).expect("it is well formed")
 }
 
-/// What another node says about a member, in this version.
+/// Returns an encoded member list that describes only `member`, with this record version.
 fn record(member: &Member, version: u64) -> Vec<u8> {
     let record = MemberRecord {
         version,
@@ -27,7 +27,7 @@ fn record(member: &Member, version: u64) -> Vec<u8> {
     records_to_bytes(&[record]).to_vec()
 }
 
-/// Gossip hears from a node.
+/// Delivers a gossip message from node `number`, which marks that node as up.
 fn hear(cluster: &mut Cluster, number: usize) {
     let me = Update {
         node: node(number),

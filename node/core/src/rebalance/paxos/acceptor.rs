@@ -27,7 +27,7 @@ pub enum Vote {
     Refused(Ballot),
 }
 
-/// The stored state is damaged: this voter must not vote.
+/// Error: the acceptor's stored Paxos state is damaged, so this voter must not vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("what this node has promised for the next ring is damaged")]
 pub(crate) struct BadAcceptor;
@@ -50,7 +50,7 @@ impl Acceptor {
         }
     }
 
-    /// The epoch that is voted on.
+    /// The ring epoch whose configuration this acceptor votes on.
     pub(crate) const fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -98,7 +98,7 @@ impl Acceptor {
         })
     }
 
-    /// The reverse of [`to_bytes`](Self::to_bytes).
+    /// Decodes an acceptor's state that [`to_bytes`](Self::to_bytes) has encoded.
     pub(crate) fn from_bytes(bytes: &Bytes) -> Result<Self, BadAcceptor> {
         let body = FORMAT.decode(bytes).map_err(|_| BadAcceptor)?;
         if body.len() < FIXED_BYTES {

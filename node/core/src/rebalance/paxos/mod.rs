@@ -25,9 +25,9 @@ pub(crate) use proposer::{Proposer, Turn};
 pub struct Ballot {
     /// A higher round wins over a lower one.
     pub round: u64,
-    /// The data directory of the proposer.
+    /// The uuid of the proposer's data directory.
     pub uuid: u128,
-    /// Identifies the proposer's process: a directory that is reopened or restored uses other
-    /// ballots.
+    /// Identifies the proposer's process, so that a reopened or restored data directory never reuses
+    /// a ballot.
     pub boot: u64,
 }

@@ -20,7 +20,7 @@ pub(crate) enum Turn {
     Propose(Ballot, Bytes),
     /// The value is chosen.
     Chosen(Bytes),
-    /// A voter has promised a higher ballot: begin another one after a pause.
+    /// A voter has promised a higher ballot: begin a new ballot after a pause.
     Beaten,
 }
 
@@ -44,8 +44,8 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    /// Proposes `wanted` for `epoch`, which `quorum` of these voters decide. [`begin`](Self::begin)
-    /// starts the first ballot.
+    /// Returns a proposer of the value `wanted` for `epoch`, which needs `quorum` of the voters.
+    /// [`begin`](Self::begin) starts the first ballot.
     pub(crate) fn new(
         epoch: u64,
         voters: Vec<NodeId>,

@@ -1,4 +1,4 @@
-//! The agreement under every order of events: no epoch ever gets two values.
+//! Checks Paxos under every order of events: no epoch ever gets two values.
 //!
 //! The model has three voters and two proposers. Messages are never removed and may be delivered
 //! again at any time, which covers loss, delay, duplicates and reordering. A voter's answer is sent
@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    /// Makes a voter's state durable. Then its answers are sent, and count.
+    /// Makes a voter's state durable, which releases its pending answers to the proposers.
     fn sync(&mut self, at: usize) {
         let voter = &mut self.voters[at];
         voter.durable = voter.now.clone();

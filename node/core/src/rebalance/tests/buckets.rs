@@ -8,8 +8,8 @@ use crate::{
     node::fixture::{Fixture, member, node},
 };
 
-/// A node proposes to drop a bucket that another node has dropped already. Then it learns of the
-/// configuration that was agreed on so many epochs after that. Returns its answer.
+/// Lets the node propose to drop a bucket that another node has already dropped, then learn the
+/// configuration of `later` epochs after that drop. Returns the node's answer to the client.
 fn drop_what_is_dropped(later: usize) -> &'static str {
     let mut fixture = Fixture::new(3);
     let config = fixture.config();
@@ -37,7 +37,7 @@ fn the_same_change_by_another_node_is_not_taken_for_ours() {
     assert_eq!(drop_what_is_dropped(2), "unknown_outcome");
 }
 
-/// The n of a new bucket in a ring of so many nodes.
+/// The replication factor that a new bucket gets in a ring of `nodes` nodes.
 fn replicas_of_new(nodes: usize, n: Option<u8>) -> Result<u8, &'static str> {
     let mut fixture = Fixture::new(nodes);
     let create = fixture.ask(

@@ -1,4 +1,4 @@
-//! How data gets to its new owners, and what holds meanwhile.
+//! Tests of how data moves to its new owners, and of requests during the move.
 
 use bytes::Bytes;
 use quorate_ring::{Placement, Token};
@@ -14,7 +14,7 @@ use crate::{
     sync::merkle::hash::Hasher,
 };
 
-/// Another node sends a copy that it has planned under this epoch.
+/// Delivers a copy of the key's record that another node has replicated under ring epoch `epoch`.
 fn copy(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
     let place = fixture.place(key);
     let copy = Message::Replicate {
@@ -27,7 +27,7 @@ fn copy(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
     fixture.hear(2, copy);
 }
 
-/// Whether the copy was acknowledged, or refused because of its epoch. None without an answer.
+/// True if the node acknowledged the replicated record, false if it refused its epoch; else `None`.
 fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
     let answers = fixture.take(|message| match message {
         Message::Replicated {
@@ -43,7 +43,7 @@ fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
     answers.first().map(|(_, acknowledged)| *acknowledged)
 }
 
-/// A key whose owners change with this configuration, or do not. `n1` is an owner before.
+/// Returns a key that `n1` owns now, and whose owners change under `config` if and only if `moves`.
 fn key(fixture: &Fixture, config: &ClusterConfig, moves: bool) -> String {
     fixture.key_with(|address, owners| {
         owners.contains(&node(1)) && config.moved(Token::new(address.token)) == moves
@@ -73,7 +73,7 @@ fn a_new_owner_pulls_from_every_old_owner_that_is_not_dead() {
     }
 }
 
-/// The id of a request for a page, its first token, and the hashes of what the node already holds.
+/// A pull request's id, its first token, and the hashes of the records that the node already holds.
 type Pulled = (RpcId, u64, Vec<u64>);
 
 fn pulls(fixture: &mut Fixture) -> Vec<(NodeId, Pulled)> {

@@ -13,7 +13,7 @@ fn ballot(round: u64) -> Ballot {
     }
 }
 
-/// Another member sends a message of a ballot; the node's vote, if it votes.
+/// Delivers another member's Paxos message to the node, and returns the node's vote, if any.
 fn vote(fixture: &mut Fixture, from: usize, message: RingMessage) -> Option<Vote> {
     tell(fixture, from, message);
     let mut votes = said(fixture).into_iter();

@@ -33,7 +33,7 @@ pub(crate) struct ExplainOp {
     partition: Partition,
     replicas: Vec<NodeId>,
     reports: BTreeMap<NodeId, ReplicaReport>,
-    /// All members, which are asked for their hints.
+    /// All members of the cluster; each is asked for its hints for the key.
     others: Vec<NodeId>,
     hints: BTreeMap<NodeId, Vec<HintReport>>,
     deadline: Instant,

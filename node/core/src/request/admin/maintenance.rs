@@ -1,6 +1,6 @@
 //! Starts the maintenance requests of operators, and decides which role each one needs.
 //!
-//! Most of them are a [`Survey`]. Silent nodes are reported as silent.
+//! Most requests are a [`Survey`], which asks every member. The reply names the nodes that did not answer.
 
 mod compact;
 mod hints;
@@ -168,7 +168,7 @@ impl Question for Scrubs {
     }
 }
 
-/// A request that concerns only one node. It fails if that node does not answer.
+/// A maintenance request that concerns only one node, and fails if that node does not answer.
 #[derive(Debug)]
 struct OneNode {
     origin: Origin,

@@ -116,7 +116,8 @@ pub(crate) fn has_left(cluster: &Cluster, node: NodeId) -> bool {
     pending.is_some_and(|pending| pending.left)
 }
 
-/// Returns the state of a live node, by comparing the ring that reads use with the newest ring.
+/// Returns whether a live node is joining, leaving or staying, by comparing the ring that serves
+/// reads with the newest ring.
 fn state_of_live(cx: &Cx<'_>, node: NodeId) -> NodeState {
     let is_in = |ring: &Ring| ring.member(node).is_some();
     match (is_in(&cx.cluster.ring), is_in(&cx.cluster.config.ring)) {

@@ -1,4 +1,4 @@
-//! Which requests begin, and as what.
+//! Tests which requests a node admits, and which operation it starts for them.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -23,7 +23,7 @@ use crate::{
     storage::generations::slot_of,
 };
 
-/// How many questions for a record the node has sent to find out whether a write was applied.
+/// Counts the `Fetch` messages that the node has sent to find out whether a write was applied.
 fn questions(fixture: &mut Fixture) -> usize {
     let questions = fixture.take(|message| match message {
         Message::Fetch { full_max, .. } if *full_max != Some(0) => Some(()),
@@ -37,7 +37,7 @@ fn forwards(fixture: &mut Fixture) -> usize {
     forwards.len()
 }
 
-/// Another node hands a put on to this one.
+/// Delivers a put that another node has forwarded under this write generation.
 fn hand_on(fixture: &mut Fixture, key: &str, generation: u64) {
     let write = WriteRequest {
         bucket: "default".to_owned(),
@@ -63,7 +63,7 @@ fn hand_on(fixture: &mut Fixture, key: &str, generation: u64) {
     );
 }
 
-/// How many messages the node has refused because their sender has to learn something first.
+/// Counts the node's `Stale` refusals, which tell a sender that its ring or write generation is outdated.
 fn stale(fixture: &mut Fixture) -> usize {
     let stale = fixture.take(|message| match message {
         Message::Ring {

@@ -17,7 +17,7 @@ use crate::{
     storage::RecordKey,
 };
 
-/// A write that was handed on.
+/// A write that the node has forwarded to a replica.
 struct Forwarded {
     to: NodeId,
     id: RpcId,
@@ -46,8 +46,8 @@ fn forwarded(fixture: &mut Fixture) -> Vec<Forwarded> {
         .collect()
 }
 
-/// A node that is no replica of a key, the request to write the key, and the message with which the
-/// node has handed it on.
+/// Returns a node that is no replica of a key, the id of a client's put of that key, and the
+/// message with which the node has forwarded the put.
 fn forwarding() -> (Fixture, u64, Forwarded) {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
@@ -69,7 +69,7 @@ fn refuse(fixture: &mut Fixture, forwarded: &Forwarded, code: ErrorCode) {
     );
 }
 
-/// The node has another ring, and has not executed the write.
+/// Answers a forwarded write with `Stale`: the receiver has another ring, and has not executed it.
 fn is_stale(fixture: &mut Fixture, forwarded: &Forwarded) {
     let message = RingMessage::Stale(fixture.config().to_bytes().into());
     let id = forwarded.id;

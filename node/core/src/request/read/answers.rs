@@ -1,7 +1,7 @@
 //! Decides which answers of replicas and fallbacks count for a read.
 //!
-//! An answer is ignored if it was read before the last tombstone collection of its slot. Damaged
-//! answers do not count.
+//! A read ignores an answer that predates the last tombstone collection in the key's slot (its
+//! share of the token space). Answers with a damaged record do not count.
 
 use std::{sync::Arc, time::Duration};
 
@@ -53,8 +53,8 @@ impl ReadOp {
         }
         self.answered(cx, from);
         if digest && suspect {
-            // A suspect record does not count, so only its values would be of use. A correct
-            // replica never sends a digest of one.
+            // A suspect record (which may lack versions) does not count towards the quorum, so only
+            // its values would be of use. A correct replica never sends it as a digest.
             return self.failed(cx, from);
         }
         let counts = !suspect || self.recovers_by(cx, &state);
@@ -83,16 +83,17 @@ impl ReadOp {
         }
     }
 
-    /// Schedules the next request soon, when the outdated node has learnt the new write generation.
+    /// Schedules the next request after `AFTER_BEHIND`, by when the outdated replica should have
+    /// learnt of the tombstone collection.
     fn ask_soon(&mut self, cx: &Cx<'_>) -> Flow {
         self.late = self.late.min(cx.now.mono + AFTER_BEHIND);
         self.wake = self.wake.min(self.late);
         self.wait()
     }
 
-    /// True if another replica's suspect record counts for the recovery of the local one. Data that
-    /// the suspect record has lost is on one of the other replicas, which are all asked, or
-    /// nowhere. A ring change is the exception: the data may be on a future owner, which is not
+    /// True if another replica's suspect record (which may lack versions) counts for the recovery of the
+    /// local record. Whatever the suspect record has lost is on one of the other replicas, which are all
+    /// asked, or nowhere. A ring change is the exception: the data may be on a future owner, which is not
     /// asked. An unreadable record never counts, since it may become readable later.
     fn recovers_by(&self, cx: &Cx<'_>, state: &ReplicaState) -> bool {
         self.is_recovery()
@@ -142,7 +143,7 @@ impl ReadOp {
         self.took(cx, from, FetchedCopy::Full(stored), complete)
     }
 
-    /// Returns an earlier answer with exactly these bytes, which saves decoding them.
+    /// Returns the decoded record of an earlier answer with exactly these bytes, to avoid decoding twice.
     fn has_same(&self, bytes: &Bytes) -> Option<Arc<Stored>> {
         self.full().find(|stored| stored.has_bytes(bytes)).cloned()
     }

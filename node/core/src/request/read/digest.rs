@@ -7,8 +7,9 @@
 //! that no full record covers, its replica is asked again, for the full record, and counts when it
 //! has sent that.
 //!
-//! The value of a version is the same on every replica. To check this, the hash of its request is
-//! compared, which digests include. Damaged records are recovered from full records only.
+//! The value of a version is the same on every replica. To check this, the coordinator compares the
+//! hash of the request that wrote the version, which digests include. Damaged records are recovered
+//! from full records only.
 
 use std::sync::Arc;
 
@@ -36,8 +37,8 @@ impl ReadOp {
         self.full().next().is_some()
     }
 
-    /// Returns the record on which all answers agree. None if they differ, or the local one is
-    /// suspect.
+    /// Returns the record on which all answers agree. None if they differ, or if the local record
+    /// is suspect (may lack versions).
     pub(super) fn agreed(&self) -> Option<Arc<Stored>> {
         let first = self.full().next().filter(|_| !self.own_suspect)?;
         let mut outline = None;
@@ -59,8 +60,8 @@ impl ReadOp {
         known.all(&mut same).then(|| Arc::clone(first))
     }
 
-    /// Merges all answers. None if values are missing; their replicas are then asked for full
-    /// records.
+    /// Merges all answers. If a digest has versions whose values are missing, asks its replica for
+    /// the full record and returns None.
     pub(super) fn gather(&mut self, cx: &mut Cx<'_>) -> Result<Option<Container>, EqualDotsDiffer> {
         let mut merged = Container::new();
         for stored in self.full() {
@@ -86,7 +87,8 @@ impl ReadOp {
     }
 }
 
-/// Returns a subset of these nodes whose clocks cover the clocks of all the others.
+/// Chooses the nodes to ask for full records: a subset of `missing` whose clocks cover the clocks
+/// of all the others.
 fn enough(missing: &[(NodeId, &Clock)]) -> Vec<NodeId> {
     let mut chosen: Vec<(NodeId, &Clock)> = Vec::new();
     for (node, clock) in missing {

@@ -1,7 +1,7 @@
 //! Sloppy reads: decides when the answer of a fallback counts in place of a replica's.
 //!
-//! A fallback stands in for a replica that is *away*: out of this node's reach, silent for long, or
-//! back but not complete yet. It never stands in for a damaged record, and never towards PR.
+//! A fallback stands in for a replica that is *away*: out of this node's reach, silent for long, or back
+//! but possibly lacking records. It never stands in for a damaged record, and never towards PR.
 //!
 //! A fallback has only the writes that replicas have missed. So fallbacks alone can show a value,
 //! but they cannot know that a key has none. Such a read is `unavailable`, never "not found".
@@ -13,7 +13,8 @@ use super::{FetchState, FetchedCopy, ReadOp};
 use crate::{cluster::show_key, quorum::Quorum, runtime::context::Cx, versions::Container};
 
 impl ReadOp {
-    /// True if a node is out of reach, overdue, or has sent an answer that does not count.
+    /// True if a node is out of reach, silent for too long, or has sent an answer that does not
+    /// count towards the quorum.
     pub(super) fn is_away(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         match self.asked.get(&node) {
             Some(FetchState::Answered { counts, .. }) => !counts,
@@ -29,7 +30,7 @@ impl ReadOp {
         if !self.rules.sloppy {
             return 0;
         }
-        // A replica in `fallbacks` is away as an owner, and serves as its own fallback.
+        // A replica in `fallbacks` has answered, but counts only as a fallback for itself.
         let is_away = |node| self.fallbacks.contains(&node) || self.is_away(cx, node);
         let has_failed = |node| matches!(self.asked.get(&node), Some(FetchState::Failed));
         let away = self
@@ -42,10 +43,10 @@ impl ReadOp {
         room.min(away.count())
     }
 
-    /// Lets an answer that does not count as a replica's count as a fallback's, if this node
-    /// reaches no majority. A replica that restarts on the minority side of a network partition
-    /// cannot register until the partition heals, and reads there would fail otherwise. True if the
-    /// answer now counts.
+    /// If this node reaches no majority, counts a replica's untrusted answer as if a fallback had
+    /// sent it. A replica that restarts on the minority side of a network partition cannot register
+    /// its data directory until the partition heals, and reads there would fail otherwise. True if
+    /// the answer now counts.
     pub(super) fn take_as_fallback(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
         let is_taken =
             self.rules.sloppy && !self.fallbacks.contains(&node) && !cx.cluster.reaches_majority();
@@ -72,12 +73,13 @@ impl ReadOp {
             .max(usize::from(self.knows_nothing()))
     }
 
-    /// True if the read can only succeed with a value, because no replica has answered.
+    /// True if no replica has answered, and the reader would take "no value" as a fact. The read then
+    /// succeeds only if a fallback has a value.
     pub(super) fn needs_a_value(&self) -> bool {
         self.rules.trusts_absence && self.replicas_answered() == 0
     }
 
-    /// True if the read needs a value, and no node has sent one.
+    /// True if the read can succeed only with a value from a fallback, and no node has sent a value.
     pub(super) fn knows_nothing(&self) -> bool {
         let has_value = |outline: &Container| outline.live_values(0).next().is_some();
         let known = self.asked.values().filter_map(FetchState::known);
@@ -88,7 +90,7 @@ impl ReadOp {
     pub(super) fn next_fallback(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let wanted = match self.stand_ins(cx) {
             0 => 0,
-            // A write uses up to one fallback for each owner, and any of those may hold a value.
+            // A write uses up to one fallback for each owner, and any of these fallbacks may hold a value.
             _ if self.knows_nothing() => self.quorum.owners().len(),
             stand_ins => stand_ins,
         };

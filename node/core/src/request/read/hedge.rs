@@ -45,7 +45,7 @@ impl ReadOp {
         cx.out.send(node, Class::Data, message);
     }
 
-    /// Returns the next instant at which a silent node needs attention.
+    /// Returns when the read must next check for silent nodes.
     fn next_wake(&self, now: Instant) -> Instant {
         let hedges = self.asked.values().filter_map(|asked| match asked {
             FetchState::Waiting { hedge, .. } => *hedge,
@@ -81,7 +81,8 @@ impl ReadOp {
         self.wait()
     }
 
-    /// Asks one more replica for each one that takes longer than usual, if the budget allows it.
+    /// Asks one more replica for each replica that takes longer than usual, if the hedging budget
+    /// allows it.
     fn hedge(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let mut slow = Vec::new();
@@ -157,8 +158,8 @@ impl ReadOp {
     }
 
     /// Returns when the read is hedged if `node` is still silent. The local replica mostly answers
-    /// from memory, so its latency is not tracked. It gets a fixed limit, because a tight one would
-    /// only cause useless timeouts.
+    /// from memory, so its latency is not tracked. It gets a fixed time limit, because a tight
+    /// limit would only cause useless timeouts.
     pub(super) fn hedge_at(&self, cx: &Cx<'_>, node: NodeId) -> Option<Instant> {
         if self.is_recovery() || !self.quorum.owners().contains(&node) {
             return None;

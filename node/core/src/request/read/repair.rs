@@ -28,8 +28,8 @@ use crate::{
 };
 
 impl ReadOp {
-    /// Repairs the replicas that answered with less than `merged`. Waits for that if a later
-    /// majority read might otherwise miss the result.
+    /// Repairs the replicas whose answers lack part of `merged`. The read waits for these repairs
+    /// if a later majority read might otherwise miss its result.
     pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: Container) -> Flow {
         let behind = |known: &FetchedCopy| match known.outline() {
             Some(outline) => !same(outline, &merged),
@@ -85,7 +85,8 @@ impl ReadOp {
         self.end(cx, Ok(&merged))
     }
 
-    /// Sends the merged record to one replica. If `blocking`, this read is told the outcome.
+    /// Sends the merged record to one replica. If `blocking`, this read is notified when the repair
+    /// succeeds or fails.
     pub(super) fn repair(
         &mut self,
         cx: &mut Cx<'_>,
@@ -133,8 +134,8 @@ impl ReadOp {
         all.is_met(|node| node == me || self.counts_as_replica(node))
     }
 
-    /// Returns the replicas that must hold the result, so that every later majority read asks at least
-    /// one of them. The size of this read's own quorum does not matter.
+    /// Returns the quorum of replicas that must hold the result, so that every later majority read
+    /// asks at least one of them. The size of this read's own quorum does not matter.
     fn holders_quorum(&self) -> Quorum {
         self.quorum.with(Threshold::Half)
     }
@@ -218,7 +219,7 @@ impl ReadOp {
         self.bring(cx, &lacking);
     }
 
-    /// Sends the result to these replicas.
+    /// Sends the read's merged result to these replicas as a repair.
     fn bring(&mut self, cx: &mut Cx<'_>, nodes: &[NodeId]) {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return;

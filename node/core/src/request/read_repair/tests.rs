@@ -70,7 +70,7 @@ fn repairs(shared: &mut Shared) -> Vec<(RpcId, usize)> {
     repairs.collect()
 }
 
-/// Which readers were told, and whether the replica has what they need.
+/// Returns the reads that were notified, each with whether its repair has succeeded.
 fn told(shared: &mut Shared) -> Vec<(u64, bool)> {
     let notices = std::iter::from_fn(|| shared.out.poll_notice());
     let told = notices.map(|(op, notice)| match notice {
@@ -80,7 +80,7 @@ fn told(shared: &mut Shared) -> Vec<(u64, bool)> {
     told.collect()
 }
 
-/// `n2` answers a repair. False if that is no repair in progress.
+/// Delivers `n2`'s verdict on a repair. False if `id` belongs to no repair in progress.
 fn answer(shared: &mut Shared, id: RpcId, verdict: &Verdict) -> bool {
     let Shared { repairs, out, .. } = shared;
     repairs.answered(out, node(2), id, verdict)

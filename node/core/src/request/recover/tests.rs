@@ -16,7 +16,7 @@ use crate::{
 
 const ROTTEN: Bytes = Bytes::from_static(b"rotten");
 
-/// Takes the questions for complete records, as a recovery asks them.
+/// Takes the requests for full records that the node's recovery has sent.
 fn questions(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take(|message| match message {
         Message::Fetch {
@@ -26,7 +26,7 @@ fn questions(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     })
 }
 
-/// A node whose record of a key is damaged, and another node reads it.
+/// Returns a node whose damaged record another node has tried to read, and the record's key.
 fn damaged() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
@@ -35,7 +35,7 @@ fn damaged() -> (Fixture, String) {
     (fixture, key)
 }
 
-/// Another node reads the record.
+/// Delivers another node's request for the record of `key`.
 fn read(fixture: &mut Fixture, key: &str) {
     let place = fixture.place(key);
     fixture.hear(
@@ -49,7 +49,7 @@ fn read(fixture: &mut Fixture, key: &str) {
     );
 }
 
-/// What the node has answered: the state, and whether it does not count.
+/// Takes the node's answers to reads: each record's state, and whether it is marked as suspect.
 fn answers(fixture: &mut Fixture) -> Vec<(ReplicaState, bool)> {
     let answers = fixture.take(|message| match message {
         Message::Fetched { state, suspect, .. } => Some((state.clone(), *suspect)),

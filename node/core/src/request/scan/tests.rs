@@ -15,7 +15,7 @@ use crate::{
     storage::RecordKey,
 };
 
-/// A client asks for the page that begins here.
+/// Sends a client's request for the page of keys that begins at `cursor`.
 fn list(fixture: &mut Fixture, cursor: Bytes) -> u64 {
     fixture.ask(Request::Keys(KeysRequest {
         bucket: "default".to_owned(),
@@ -26,7 +26,7 @@ fn list(fixture: &mut Fixture, cursor: Bytes) -> u64 {
     }))
 }
 
-/// Takes the questions for keys that the node has sent.
+/// Takes the scan requests that the node has sent.
 fn questions(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take(|message| match message {
         Message::Scan(ScanRequest { id, .. }) => Some(*id),
@@ -77,7 +77,7 @@ fn an_answer_may_end_at_any_record() {
     pages_have_every_live_key(fixture);
 }
 
-/// Another node asks for all keys of the default bucket after this place.
+/// Returns another node's request for all keys of the default bucket after `after`.
 fn question(fixture: &Fixture, id: u64, after: Option<RecordKey>) -> Message {
     Message::Scan(ScanRequest {
         id: RpcId(id),
@@ -208,7 +208,7 @@ fn a_page_ends_in_time_although_it_is_not_full() {
     let request = list(&mut fixture, Bytes::new());
     let asked = questions(&mut fixture);
     fixture.pass(4_000);
-    // This is the answer to the first question. Others are asked only for the next page.
+    // Answer the first step late. The node leaves the remaining partitions to the next page.
     for asked in asked {
         answer(&mut fixture, asked, Vec::new());
     }

@@ -17,7 +17,7 @@ use crate::{
     versions::tests::sample::{minter, put},
 };
 
-/// Another node sends a copy of a record; the answer, if there is one.
+/// Delivers a record from another node, and returns this node's verdict, if it answers.
 fn copy(
     fixture: &mut Fixture,
     key: &str,
@@ -47,8 +47,8 @@ fn verdict(fixture: &mut Fixture) -> Option<Verdict> {
     verdicts.into_iter().map(|(_, verdict)| verdict).next()
 }
 
-/// Another node reads a record: the answer, whether it does not count, and whether values are left
-/// out.
+/// Delivers another node's read. Returns the record's state, whether it is marked as suspect, and
+/// whether it is a digest.
 fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaState, bool, bool) {
     let place = fixture.place(key);
     let fetch = Message::Fetch {

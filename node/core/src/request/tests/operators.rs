@@ -167,8 +167,8 @@ fn a_node_that_has_read_its_store_and_has_no_peers_has_converged() {
     );
 }
 
-/// Verifies a page on which all other nodes hold a key, and this node does not. In each look, their
-/// answers end at `end`.
+/// Verifies a page on which all other nodes hold a key, and this node does not. `end` gives the key
+/// at which their answers end in each check of the page.
 fn verify(fixture: &mut Fixture, key: &str, end: fn(u32) -> Bytes) -> Verified {
     let request = fixture.ask(MaintenanceRequest::Verify { after: None }.within(8_000));
     for _ in 0..3 {

@@ -6,7 +6,7 @@ use crate::{
     versions::{Container, Minter, tests::sample::uuid},
 };
 
-/// A replica's answer with these marks.
+/// Returns a replica's answer to a read, with the given `suspect` and `digest` flags.
 fn marked(id: RpcId, state: ReplicaState, suspect: bool, digest: bool) -> Message {
     Message::Fetched {
         id,
@@ -22,7 +22,8 @@ fn present(fixture: &Fixture, key: &str, container: &Container) -> ReplicaState 
     ReplicaState::Present(record(&fixture.place(key), container.clone()))
 }
 
-/// A reader has seen an epoch that the clock has lost by compaction. The last replica may be damaged.
+/// Starts a read whose session has seen a clock entry that compaction has since removed from the
+/// key's clock. With `is_damaged`, the last replica's record is damaged.
 fn read_after_compaction(is_damaged: bool) -> (Fixture, u64) {
     let mut fixture = Fixture::new(3);
     let place = fixture.place("cart");
@@ -90,7 +91,7 @@ fn a_read_begins_again_only_if_its_own_slot_is_collected() {
     assert_eq!(fetches(&mut fixture).len(), 1);
 }
 
-/// Another node sends a message about the key `cart`.
+/// Delivers another node's copy of the key `cart`, or its request to read the key if `record` is None.
 fn about_cart(fixture: &mut Fixture, record: Option<Bytes>) {
     let (place, epoch) = (fixture.place("cart"), fixture.config().epoch);
     let (id, key) = (RpcId(1), place);
@@ -112,7 +113,7 @@ fn about_cart(fixture: &mut Fixture, record: Option<Bytes>) {
     fixture.hear(2, message);
 }
 
-/// A node that has found its record of `cart` damaged, and the questions of its recovery.
+/// Returns a node that has found its record of `cart` damaged, and the requests that its recovery has sent.
 fn recovering() -> (Fixture, Vec<(NodeId, RpcId)>) {
     let mut fixture = Fixture::new(3);
     fixture.plant("cart", Bytes::from_static(b"rotten"));
@@ -121,7 +122,8 @@ fn recovering() -> (Fixture, Vec<(NodeId, RpcId)>) {
     (fixture, asked)
 }
 
-/// A node whose record of `cart` was written over a damaged one, and that state.
+/// Returns a node whose record of `cart` is suspect because it replaced a damaged record, and that
+/// record's versions.
 fn suspect() -> (Fixture, Container) {
     let (mut fixture, _) = recovering();
     let held = put(None, &mut minter(9), 1, &[], Some("milk"));

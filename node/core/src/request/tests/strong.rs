@@ -1,4 +1,5 @@
-//! Strong keys with three owners: lost rounds, reads that meet different states, and collection.
+//! Strong keys with three owners: lost Paxos rounds, reads that meet different states, and garbage
+//! collection.
 
 use std::time::Duration;
 
@@ -85,7 +86,7 @@ fn get(fixture: &mut Fixture, key: &str) -> u64 {
     }))
 }
 
-/// The one owner that was asked answers. Returns who that was.
+/// Answers the node's only pending read with `state`. Returns the owner that was asked.
 fn show(fixture: &mut Fixture, state: ReplicaState, accepted: bool, digest: bool) -> NodeId {
     let [(from, id)] = fetches(fixture)[..] else {
         panic!("one owner is asked at a time");
@@ -270,7 +271,7 @@ fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
     assert_eq!(agree(&mut fixture, &key).len(), 1);
 }
 
-/// The fence would be in a later epoch than the ring.
+/// Otherwise the collection would fence off Paxos rounds of an epoch that the ring has not reached.
 #[test]
 fn a_state_from_a_later_epoch_is_not_collected() {
     let (mut writer, key) = first_owner();

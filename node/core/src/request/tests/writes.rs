@@ -3,7 +3,7 @@
 use super::*;
 use crate::runtime::{api::Surroundings, event::Event};
 
-/// A write for three copies, of which another replica has confirmed one. Returns that replica too.
+/// Starts a write with W = 3, which one other replica acknowledges. Returns the node and that replica.
 fn two_of_three() -> (Fixture, NodeId) {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.w = Some(3));
@@ -35,8 +35,8 @@ fn a_write_is_sent_again_only_if_its_own_slot_is_collected() {
     assert_eq!(fixture.copies().len(), 1);
 }
 
-/// A write for three copies in a ring of four. Both other replicas are silent, and the only fallback
-/// keeps a hint. Returns the fallback and its replica too.
+/// Starts a write with W = 3 in a ring of four. Both other replicas are silent, and the only
+/// fallback stores a hint. Returns the node, the fallback, and the owner that the hint is for.
 fn hinted() -> (Fixture, NodeId, NodeId) {
     let mut fixture = Fixture::new(4);
     fixture.put(&fixture.key(true), |write| {

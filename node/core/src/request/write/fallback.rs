@@ -1,10 +1,10 @@
 //! Sloppy quorums: decides which nodes store hints in place of replicas that are down or silent.
 //!
-//! A replica that is out of this node's reach gets a fallback at once. A silent replica gets one after
-//! its time limit, if the quorum still needs it. A replica that answers never gets one, even if it
-//! answers that it is overloaded. Each fallback replaces only one replica at a time, and counts
-//! when it has the hint on disk. Towards W, each replica counts once, whether it has the write
-//! itself or a fallback holds a hint for it. Towards PW, only replicas count.
+//! A replica that is out of this node's reach gets a fallback at once. A silent replica gets a
+//! fallback after its time limit, if the quorum still needs it. A replica that answers never gets a
+//! fallback, even if it answers that it is overloaded. Each fallback replaces only one replica at a
+//! time, and counts when it has the hint on disk. Towards W, each replica counts once, whether it
+//! has the write itself or a fallback holds a hint for it. Towards PW, only replicas count.
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -60,7 +60,7 @@ pub(super) fn store_hint(
 }
 
 impl WriteOp {
-    /// Asks a fallback for an owner that is down or silent, unless that owner has one already.
+    /// Asks a fallback for an owner that is down or silent, unless that owner has a fallback already.
     pub(super) fn is_away(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         if !self.fallbacks.values().any(|known| *known == owner) {
             self.use_fallback(cx, owner);
@@ -82,7 +82,7 @@ impl WriteOp {
         self.dispatch(cx, holder);
     }
 
-    /// Asks the next fallback after one has refused the hint, if the hint is still needed.
+    /// Asks the next fallback after `holder` has refused the hint, if the hint is still needed.
     pub(super) fn fallback_refused(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
         self.waiting.remove(&holder);
         if let Some(owner) = self.fallbacks.get(&holder).copied()
@@ -115,12 +115,11 @@ impl WriteOp {
         self.reuse_fallback(cx);
     }
 
-    /// Reassigns a fallback whose owner has answered after all to a silent owner that has no
+    /// Reuses a fallback whose owner has stored the write after all, for a silent owner that has no
     /// fallback left.
     fn reuse_fallback(&mut self, cx: &mut Cx<'_>) {
         let is_spare = |(holder, owner): &(&NodeId, &NodeId)| {
-            // A fallback that has left the ring still delivers its old hint, but accepts no new
-            // one.
+            // A fallback that has left the ring still delivers its old hint, but accepts no new hint.
             let takes_hints = **holder != cx.cluster.me && takes_part(&cx.cluster.config, **holder);
             takes_hints && self.hinted.contains(holder) && self.stored.contains(owner)
         };
@@ -141,8 +140,8 @@ impl WriteOp {
         let Some((&owner, _)) = lacking else {
             return;
         };
-        // Begin a new round, so that a duplicate acknowledgement of the fallback's first hint does
-        // not count for the second. The pending copies are resent with the new id.
+        // Change the message id, so that a duplicate acknowledgement of the fallback's first hint
+        // does not count for the second. The pending copies are resent with the new id.
         self.round = self.round.wrapping_add(1);
         for node in self.waiting.keys() {
             self.send(cx, *node);
@@ -153,8 +152,8 @@ impl WriteOp {
     }
 
     /// After a ring change, forgets the fallbacks that no longer count: their replica is no owner
-    /// any more, they are owners themselves, or they may have lost their hints. Those that have not
-    /// answered yet are forgotten too, so that they are asked again in the new round.
+    /// any more, they are owners themselves, or they may have lost their hints. It also forgets
+    /// fallbacks that have not answered yet, so that they are asked again with the new message id.
     pub(super) fn forget_fallbacks(&mut self, cx: &Cx<'_>, holders: &[NodeId]) {
         let useful = |holder: &NodeId, owner: &mut NodeId| {
             let has_hint = self.hinted.contains(holder) && !cx.cluster.config.suspends(*holder);

@@ -1,8 +1,8 @@
 //! Keeps this node's time close to the cluster's.
 //!
 //! Peers report their clocks when they answer heartbeats. While there is a last-write-wins bucket,
-//! the node also stores an upper bound for its stamps. It checks that bound every few
-//! seconds, early enough that the time never reaches it.
+//! the node also stores an upper bound for the timestamps that it issues. It checks that bound every
+//! few seconds, early enough that the time never reaches it.
 
 use quorate_ring::NodeId;
 
@@ -14,14 +14,14 @@ use crate::{
 };
 
 impl Cx<'_> {
-    /// Answers a heartbeat.
+    /// Answers a peer's heartbeat with this node's wall clock.
     pub(crate) fn tell_clock(&mut self, to: NodeId, id: RpcId) {
         let wall_ms = self.now.wall_ms;
         let answer = Message::HeartbeatAnswer { id, wall_ms };
         self.out.send(to, Class::Gossip, answer);
     }
 
-    /// Takes a peer's clock from its answer to a heartbeat, unless the answer was delayed.
+    /// Records the wall clock in a peer's heartbeat answer, unless the answer was delayed.
     pub(crate) fn hear_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
         if !self.cluster.heartbeats.is_fresh(id, self.now.mono) {
             return;
@@ -33,7 +33,7 @@ impl Cx<'_> {
         self.correct_stamps();
     }
 
-    /// Tells the clock which members the ring has now.
+    /// Tells the hybrid clock the ring's current members, whose wall clocks it compares.
     pub(crate) fn expect_clocks(&mut self) {
         let members = self.cluster.ring.members().iter().map(|member| member.id);
         let others = members.filter(|node| *node != self.cluster.me);
@@ -45,14 +45,16 @@ impl Cx<'_> {
         self.clock.has_majority()
     }
 
-    /// Releases the clock from stamps that this node issued while most clocks were wrong.
+    /// Moves the hybrid clock back if it issued future timestamps while most of the cluster's clocks
+    /// were ahead.
     fn correct_stamps(&mut self) {
         if let Some(ahead_ms) = self.clock.correct(self.now) {
             self.out.event(Event::ClocksCorrected { ahead_ms });
         }
     }
 
-    /// Reads the bound that an earlier process stored, then keeps our own bound ahead of the time.
+    /// Keeps the stored upper bound on last-write-wins timestamps ahead of the time. First reads the
+    /// bound that an earlier process stored.
     pub(crate) fn lease_stamps(&mut self) {
         if !self.cluster.catalogue.has_lww() {
             return;

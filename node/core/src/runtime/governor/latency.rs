@@ -1,4 +1,4 @@
-//! The latency of one kind of request: decides what is usual, and whether too many are slow.
+//! Tracks one kind of request: learns its usual latency, and decides whether too many requests are slow.
 //!
 //! The usual latency is learned only while all background jobs rest. It is the sixth lowest of the
 //! last eight 99th percentiles, so two outliers do not matter, and it rises by at most 5 % at a
@@ -6,7 +6,7 @@
 //! raises the 99th percentile by less than half, at most one request in a hundred is slow. That
 //! many are allowed. The limit is never below the time that the network alone may take.
 //!
-//! Not decided here: how background work is limited when more are slow.
+//! Not decided here: how background work is limited when too many requests are slow.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -16,20 +16,20 @@ const BUCKET_FIRST_US: u64 = 64;
 const PER_OCTAVE: usize = 8;
 /// Requests that are faster than this are never slow.
 const SLOW_LEAST_US: u64 = 500;
-/// The limit for slow requests while the usual latency is unknown, without their time on the network.
+/// The threshold for slow requests while the usual latency is unknown; network time comes on top.
 const SLOW_UNKNOWN_US: u64 = 25_000;
-/// Number of requests in one measurement; if a window has fewer, several windows are joined.
+/// Minimum number of requests in one latency measurement; windows with fewer requests are joined.
 const USUAL_REQUESTS: u32 = 12;
-/// The last `USUAL_WINDOWS` measurements are kept; the one of rank `USUAL_DECIDE` is the usual one.
+/// Number of latency measurements kept. The `USUAL_DECIDE`th lowest of them is the usual latency.
 const USUAL_WINDOWS: usize = 8;
 const USUAL_DECIDE: usize = 6;
 /// The usual latency rises by at most one part in `USUAL_RISE` with each measurement.
 const USUAL_RISE: u64 = 20;
-/// Counts of recent requests decay over about this many windows.
+/// Counts of recent requests decay over about this many measurement windows.
 const MEMORY: u64 = 64;
 /// One request in this many may be slow.
 const MAY_BE_SLOW: u64 = 100;
-/// Slow requests that are tolerated in addition, so that one or two outliers do not count as
+/// Number of slow requests tolerated beyond `MAY_BE_SLOW`, so that one or two outliers do not count as
 /// overload under light traffic.
 const SPARE: u64 = 2;
 
@@ -153,12 +153,12 @@ impl RequestLatency {
         self.slow > self.seen / MAY_BE_SLOW + SPARE * MEMORY
     }
 
-    /// True if too many recent requests were slow, and still are in the last window.
+    /// True if too many requests were slow, both recently and in the last measurement window.
     pub(super) const fn is_disturbed(&self) -> bool {
         self.is_slow() && self.disturbed
     }
 
-    /// Requests that take longer than this are slow.
+    /// Returns the latency above which a request counts as slow, in microseconds.
     fn limit_us(&self, travel_us: u64) -> u64 {
         let unknown = SLOW_UNKNOWN_US.saturating_add(travel_us);
         // The measured requests may all have gone to nearby nodes, so the limit is at least the
@@ -222,7 +222,7 @@ mod tests {
         windows(&mut latency, 10, 0, true);
         let limit = latency.limit_us(0);
         assert!((5_300..6_700).contains(&limit), "{limit}");
-        // What is seen while jobs work is never learned.
+        // Latencies observed while background jobs work never change the usual latency.
         windows(&mut latency, 1_000, 50, false);
         assert_eq!(latency.limit_us(0), limit);
     }

@@ -1,7 +1,7 @@
 //! Asks many nodes one question, and reduces their answers to one reply.
 //!
 //! A survey ends when all nodes that are up have answered, or at its deadline. A lost question is not
-//! repeated, because the operator's command asks again.
+//! repeated, because the operator's CLI command asks again.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -59,7 +59,8 @@ pub(crate) struct Survey<Q: Question> {
 }
 
 impl<Q: Question> Survey<Q> {
-    /// Sends the message to all these nodes. Its id must be the operation's key.
+    /// Starts a survey by sending the message to all these nodes. The message's id must be the survey's
+    /// `OpKey`.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         question: Q,

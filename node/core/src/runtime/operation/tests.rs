@@ -8,7 +8,7 @@ use crate::{
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Counts what it is told, and always wants to be woken at the same instant.
+/// A test operation that counts its answers and timeouts, and always asks for the same timeout instant.
 #[derive(Debug)]
 struct Counter {
     wake: Instant,
@@ -43,7 +43,7 @@ impl Operation for Counter {
 
 const KEY: OpKey = OpKey(5);
 
-/// A counter that wants to be woken after 10 ms, and ends with its second answer.
+/// Starts a `Counter` operation that times out after 10 ms, and ends with its second answer.
 fn running() -> (Shared, Operations) {
     let mut operations = Operations::default();
     operations.run(

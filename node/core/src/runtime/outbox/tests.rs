@@ -1,4 +1,4 @@
-//! What leaves a node, in which order, and what has to wait for the disk.
+//! Tests the order of a node's outputs, and which outputs wait for a disk write.
 
 #![allow(
     clippy::wildcard_enum_match_arm,

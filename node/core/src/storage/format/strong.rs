@@ -8,23 +8,24 @@ use crate::versions::{
     strong::{KnownOp, OpOutcome, OpRefusal, Round, Strong},
 };
 
-/// Minimum and typical size of an operation.
+/// Minimum and typical encoded size of an operation that a strong key remembers.
 const OP_BYTES_MIN: usize = 8 + 4 + 1 + 1;
 const OP_BYTES: usize = OP_BYTES_MIN + 8 + 2;
 const VOTE_BYTES: usize = 1 + 8 + 16 + 3;
-/// The outcome of an applied operation. Lower codes are the reasons of refusals.
+/// The outcome byte of an applied operation. Lower values are `OpRefusal` codes.
 const APPLIED: u8 = 0x80;
-/// The outcome of an applied increment, whose sum follows.
+/// The outcome byte of an applied increment. The encoded operation ends with the resulting number.
 const COUNTED: u8 = 0x81;
-/// Added to the outcome if the operation has the ballot of the one before.
+/// Set in the outcome byte if the ballot hash is omitted, because it equals the previous operation's.
 const SAME_BALLOT: u8 = 0x40;
 
-/// A replica's part in the agreement on a strong key.
+/// A replica's Paxos acceptor state for a strong key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyVote {
-    /// The replica ignores all lower rounds.
+    /// The highest Paxos round that the replica has promised. It ignores all lower rounds.
     pub promised: Round,
-    /// True if it has accepted the state. Otherwise it is only a copy, and proves nothing.
+    /// True if the replica has accepted the record's state in Paxos. Otherwise the state is only a copy
+    /// from repair or transfer, and does not count towards a majority.
     pub accepted: bool,
 }
 
@@ -52,7 +53,7 @@ pub(super) fn put_strong(out: &mut BytesMut, strong: &Strong) {
         }
         out.put_u64_le(known.op.get());
         out.put_u32_le(known.request_hash);
-        // Nearly always small numbers, and reversible if they are not.
+        // Store differences, which are nearly always small. Wrapping keeps negative ones decodable.
         codec::put_varint(out, strong.touched_ms.wrapping_sub(known.sent_ms));
         if let OpOutcome::Applied { version, number } = known.outcome {
             codec::put_varint(out, strong.version.wrapping_sub(version));

@@ -224,7 +224,7 @@ fn strong_container() -> impl Strategy<Value = Container> {
             .prop_map(|(version, number)| OpOutcome::Applied { version, number }),
         prop::sample::select(&OpRefusal::ALL[..]).prop_map(OpOutcome::Refused),
     ];
-    // Few marks, so that some operations have the ballot of the one before.
+    // Draw from only three ballot hashes, so that some consecutive operations share one.
     let op = (any::<(u64, u32, u64)>(), 0..3_u64, outcome).prop_map(
         |((op, request_hash, sent_ms), mark, outcome)| KnownOp {
             op: OpHash::new(op),

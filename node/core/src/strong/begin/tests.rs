@@ -58,7 +58,7 @@ fn the_context_of_a_missing_key_allows_one_write() {
     let first = put(&mut fixture, with_context(Condition::IfMatch));
     assert_eq!(fixture.written(first).version, Some(1));
     for value in [Some(Bytes::from_static(b"v")), None] {
-        // Also if the key was deleted meanwhile.
+        // The old context conflicts after a later put, and also after a delete.
         put(&mut fixture, |write| write.value = value);
         for condition in [Condition::None, Condition::IfMatch] {
             let second = put(&mut fixture, with_context(condition));
@@ -95,7 +95,7 @@ fn an_increment_is_refused_elsewhere_and_quorums_are_refused_here() {
     assert_eq!(fixture.written(here).number, Some(2));
     let quorum = put(&mut fixture, |write| write.w = Some(1));
     assert_eq!(fixture.code(quorum), "invalid_argument");
-    // 0 means that there is no value, also if there was one.
+    // `if_version` 0 requires that the key has no value; a deleted key qualifies.
     let not_there = |write: &mut WriteRequest| write.if_version = Some(0);
     let refused = put(&mut fixture, not_there);
     assert_eq!(fixture.code(refused), "conflict");

@@ -1,8 +1,8 @@
 //! Answers the questions of peers that lead a comparison: hashes, lists, records and merges.
 //!
-//! Hashes are answered at once. Other questions need the store or the replica, and the number of
-//! such answers in preparation is limited. Questions beyond the limit are dropped, and the peer
-//! repeats them.
+//! This node answers requests for hashes at once. Other requests need the store or the replica, so only
+//! a limited number run at a time. The node drops requests beyond that limit, and the peer repeats
+//! them.
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, Placement};
@@ -25,7 +25,7 @@ use crate::{
 /// Maximum number of keys in one answer to `AskLeaves`.
 const ENTRIES_MAX: usize = 512;
 
-/// An answer to a peer that waits for the local store or replica.
+/// An answer to a peer's request, pending until the local store or replica has done its work.
 #[derive(Debug)]
 pub(super) struct PendingAnswer {
     pub(super) from: NodeId,
@@ -260,8 +260,8 @@ impl PendingAnswer {
 
 fn list(scan: LeafScan) -> TreeMessage {
     TreeMessage::Leaves {
-        // Keys of an unreadable part are missing from the list. The peer then pushes them, which
-        // repairs them.
+        // Keys in an unreadable part of the store are missing from the list. The peer then pushes their
+        // records, which repairs them.
         entries: scan.entries,
         more: scan.more,
         blind: scan.blind,

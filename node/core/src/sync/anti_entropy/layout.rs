@@ -9,7 +9,7 @@ use quorate_ring::{NodeId, Partition, Placement, Ring, RingEpoch};
 
 use crate::storage::trie::{LEAF_BITS, Span};
 
-/// A peer and a placement.
+/// Identifies one anti-entropy relationship: a peer, and the placement of the compared buckets.
 pub(super) type PairKey = (NodeId, Placement);
 
 /// For each peer and placement, the token ranges that this node and the peer both own.
@@ -52,7 +52,7 @@ impl Layout {
     }
 }
 
-/// The leaves for which both nodes are owners, with adjacent spans joined.
+/// Returns the spans of Merkle leaves that both nodes own, with adjacent spans joined.
 pub(super) fn common(ring: &Ring, placement: Placement, a: NodeId, b: NodeId) -> Vec<Span> {
     let count = ring.partitions().count();
     let width = LEAF_BITS - count.trailing_zeros();

@@ -55,7 +55,7 @@ use crate::{
     },
 };
 
-/// Maximum number of comparisons that this node leads at once.
+/// Maximum number of Merkle tree comparisons that this node leads at once.
 const SESSIONS_MAX: usize = 2;
 /// Maximum number of peers' requests that wait for the local store at once.
 const ANSWERS_MAX: usize = 32;
@@ -91,15 +91,15 @@ pub(crate) struct AntiEntropy {
     next_tick: Instant,
     /// The background scan of the local store pauses until this instant.
     scan_rests: Instant,
-    /// When the current page was requested.
+    /// When the background scan requested its current page from the store.
     scan_begun: Instant,
-    /// When the leaf hashes that are outdated on disk are stored next.
+    /// When this node next writes the Merkle leaf hashes that are outdated on disk.
     next_save: Instant,
     /// Schedules the scan that reads all records again.
     scrub: Scrub,
     /// Records with expired values.
     expiry: Expiry,
-    /// Records of dropped buckets that this pass of the scan has found.
+    /// Number of records of dropped buckets that this pass of the background scan has found.
     removed: u64,
     /// Number of comparisons that were requested by operators.
     generation: u64,
@@ -135,7 +135,7 @@ impl AntiEntropy {
         self.next_task
     }
 
-    /// Updates the pairs to compare after a change of the ring or the buckets.
+    /// Updates the list of peers and placements to compare, after a change of the ring or the buckets.
     fn refresh(&mut self, cx: &mut Cx<'_>) {
         let placements = cx.cluster.catalogue.placements();
         if !self
@@ -226,7 +226,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Requests the next page of the scan that builds, corrects or audits the tree.
+    /// Requests from the store the next page of the scan that builds, corrects or audits the Merkle tree.
     fn scan(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         if self.forest.is_loading() {
@@ -258,7 +258,7 @@ impl AntiEntropy {
         self.with_session(cx, id, Session::advance);
     }
 
-    /// Runs one step of a session, and removes the session if it has ended.
+    /// Runs one step of a comparison session with a peer, and removes the session if it has ended.
     fn with_session(
         &mut self,
         cx: &mut Cx<'_>,
@@ -514,14 +514,14 @@ impl AntiEntropy {
         self.forest.saved(is_stored);
     }
 
-    /// Schedules a rescan of the leaf of this token, because a record in it is unreadable or
-    /// suspect.
+    /// Schedules a rescan of the Merkle leaf that holds this token, because a record in the leaf is
+    /// unreadable or suspect.
     pub(crate) fn doubted(&mut self, token: u64) {
         self.forest.doubt(leaf_of(token));
     }
 
-    /// Schedules a rescan of the leaves in a gap. Their hashes may include records that the store
-    /// has lost.
+    /// Schedules a rescan of the Merkle leaves in a gap, a token range that the store lost to damage.
+    /// Their hashes may still include the lost records.
     pub(crate) fn lost(&mut self, gap: Gap) {
         for leaf in leaf_of(gap.first)..=leaf_of(gap.last) {
             self.forest.doubt(leaf);
@@ -554,7 +554,7 @@ impl AntiEntropy {
                     });
                 }
             }
-            // `Roots` answers an operator's command. The node routes it to that operation.
+            // `Roots` answers an operator's request, so the node routes it to the operation that asked.
             TreeMessage::Roots { .. } => {}
         }
     }
@@ -730,8 +730,8 @@ impl AntiEntropy {
         self.scrub.ended()
     }
 
-    /// Compares the trees with the records of a store, and describes a difference. None
-    /// if there is none, or if the trees are not ready for a comparison.
+    /// Checks the Merkle trees against all records of a store, and describes a difference. None if they
+    /// agree, or if the trees are not ready.
     pub(crate) fn audit(&self, cluster: &Cluster, objects: &[(Bytes, Bytes)]) -> Option<String> {
         self.is_ready()
             .then(|| {
@@ -766,7 +766,7 @@ impl AntiEntropy {
             .flatten()
     }
 
-    /// True if the trees cover all stored records.
+    /// True if the Merkle trees cover all stored records.
     pub(crate) fn is_ready(&self) -> bool {
         self.forest.is_sure()
     }

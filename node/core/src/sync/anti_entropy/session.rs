@@ -1,4 +1,4 @@
-//! One comparison of a pair, on the node that leads it.
+//! One Merkle tree comparison with a peer, run by the node that leads the comparison.
 //!
 //! 1. Compare hashes from the root down, to find the leaves that differ.
 //! 2. List the keys and clocks of these leaves on both nodes.
@@ -34,9 +34,9 @@ use crate::{
     sync::merkle::leaves::{LeafScan, Room, compare},
 };
 
-/// Maximum number of passes in one session.
+/// Maximum number of passes (compare from the root down, then repair) in one session.
 const PASSES_MAX: u8 = 4;
-/// How often a question is sent before the session fails.
+/// How often the session sends an unanswered request to the peer before it fails.
 const TRIES_MAX: u32 = 4;
 /// Maximum number of local keys listed for one batch of leaves.
 const OWN_ENTRIES_MAX: usize = 1 << 20;
@@ -50,7 +50,7 @@ pub(super) enum SessionStatus {
     Failed(&'static str),
 }
 
-/// Counters of one session.
+/// Counts the keys that one comparison session has found to differ, and what it has transferred.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Tally {
     pub(super) moved_keys: u64,
@@ -85,7 +85,7 @@ enum SessionPhase {
         /// The records to send in the next `Push`.
         parcel: Vec<(RecordKey, Bytes, u64)>,
         parcel_bytes: usize,
-        /// Number of local jobs in progress: reads for the parcel, and merges.
+        /// Number of local replica jobs in progress: reads of records to push, and merges of pulled records.
         open: usize,
     },
 }
@@ -152,7 +152,7 @@ impl Session {
         }
     }
 
-    /// True while an answer or local work is outstanding.
+    /// True while the session waits for the peer's answer, or for the local store or replica.
     const fn is_waiting(&self) -> bool {
         let open = match &self.phase {
             SessionPhase::Move { open, .. } => *open,
@@ -293,7 +293,7 @@ impl Session {
         };
         let mut found = compare(own, theirs);
         if *blind {
-            // Damage has left a key list incomplete. That node may hold a newer state of an
+            // Damage has left one node's key list incomplete. That node may hold a newer state of an
             // unlisted key, so exchange the differing keys in both directions.
             found.pulls.append(&mut found.pushes);
             found.pulls.sort_unstable();
@@ -322,7 +322,7 @@ impl Session {
         SessionStatus::Going
     }
 
-    /// Moves the next records: first pulls, then pushes.
+    /// Transfers the next batch of differing records: pulls from the peer first, then pushes to it.
     fn transfer(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
         let SessionPhase::Move {
             pulls,
@@ -438,7 +438,7 @@ impl Session {
         }
     }
 
-    /// Finds the children of the differing parts whose hashes differ from the local ones.
+    /// Finds the children of the differing subtrees whose hashes at the peer differ from the local ones.
     fn descend(&mut self, trees: &Trees<'_>, differing: &[Differing]) -> SessionStatus {
         let empty = Trie::default();
         let trie = trees.forest.trie(self.placement).unwrap_or(&empty);

@@ -1,4 +1,4 @@
-//! The state that anti-entropy lends to its sessions and answers.
+//! The Merkle trees and shared ranges that anti-entropy lends to its comparisons and to its answers.
 
 use super::layout::Layout;
 use crate::sync::merkle::forest::Forest;

@@ -35,9 +35,9 @@ use crate::{
     versions::{Container, ContextKey},
 };
 
-/// Maximum number of records in one page.
+/// Maximum number of records in one page of a store scan.
 const PAGE_ITEMS: usize = 256;
-/// Maximum number of bytes in one page.
+/// Maximum number of bytes in one page of a store scan.
 const PAGE_BYTES: usize = 256 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +56,10 @@ enum Reason {
 struct Scan {
     ticket: Ticket,
     reason: Reason,
-    /// The leaves of this scan. Their hashes are replaced once they are complete.
+    /// The Merkle leaves that this scan covers. The scan replaces a leaf's hash once it has read the
+    /// whole leaf.
     span: Span,
-    /// Where the requested page begins.
+    /// The store key at which the requested page begins.
     start: Bytes,
     /// During a binary search for a damaged block: the span in which the first unlistable leaf
     /// lies.
@@ -70,9 +71,9 @@ struct Scan {
 
 /// The progress of a scan after a page.
 enum Reach {
-    /// The first leaf has more records. The command reads its next page.
+    /// The scan's first leaf has more records. This store command reads the next page of them.
     Further(Command),
-    /// All leaves below `end` are complete, except `blind`, which could not be listed.
+    /// The scan has read all leaves below `end`, except the leaf `blind`, which the store could not list.
     Through { end: u32, blind: Option<u32> },
 }
 
@@ -127,10 +128,10 @@ const fn middle(span: Span) -> u32 {
     span.first + (span.end - span.first) / 2
 }
 
-/// The results of one page.
+/// What the Merkle tree's scan has found in one page of the store.
 #[derive(Debug, Default)]
 pub(crate) struct PageFindings {
-    /// The command that reads the next page, if the scanned leaves have more records.
+    /// The store command that reads the next page, if the scanned leaves have more records.
     pub(crate) next: Option<Command>,
     /// Number of leaves whose hashes were wrong.
     pub(crate) corrected: u64,
@@ -160,7 +161,7 @@ pub(crate) struct Forest {
     /// The leaves with records of a bucket that this node does not know yet, and the catalogue's
     /// hash at that time. They are rescanned when the catalogue changes.
     strange: Option<(u64, LeafSet)>,
-    /// All leaves below this one have been scanned.
+    /// The initial scan has covered all Merkle leaves below this leaf number.
     frontier: u32,
     unread: LeafSet,
     doubts: LeafSet,
@@ -234,7 +235,7 @@ impl Forest {
         }
     }
 
-    /// Restarts the audit. A page that is being read no longer counts.
+    /// Restarts the background audit at the first leaf, and ignores any page that the audit is reading.
     pub(crate) fn rewind(&mut self) {
         self.cursor = 0;
         self.scan.take_if(|scan| scan.reason == Reason::Audit);
@@ -250,8 +251,8 @@ impl Forest {
         u32::try_from(leaves * 1_000_000 / u64::from(LEAVES)).unwrap_or(1_000_000)
     }
 
-    /// Follows a change of the buckets. Rebuilds the tries if a bucket was dropped, and rescans the
-    /// leaves that held records of an unknown bucket.
+    /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket was
+    /// dropped, and rescans the leaves that held records of an unknown bucket.
     pub(crate) fn learn(&mut self, catalogue: &Catalogue) {
         self.forget_dropped(catalogue);
         let known = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
@@ -331,8 +332,8 @@ impl Forest {
         }
     }
 
-    /// Starts the next scan, and returns its first command. Leaves that may be wrong or were never
-    /// scanned come first; with `audit`, the routine audit follows. Returns `None` if there is
+    /// Starts the next scan, and returns its first store command. Leaves that may be wrong or were
+    /// never scanned come first; with `audit`, the routine audit follows. Returns `None` if there is
     /// nothing to scan.
     pub(crate) fn begin(&mut self, ticket: Ticket, audit: bool) -> Option<Command> {
         if self.scan.is_some() || self.is_loading() {
@@ -454,7 +455,8 @@ impl Forest {
         scan.found.push((address, hash));
     }
 
-    /// Replaces the hashes of a span by those of the stored records. Returns how many were wrong.
+    /// Replaces the leaf hashes in a span by those computed from the scanned records. Returns how many
+    /// were wrong.
     fn take_over(
         &mut self,
         open: Scan,

@@ -21,7 +21,7 @@ use crate::{
 };
 
 const SECRET_BYTES: usize = 192;
-/// Longer values are hashed separately instead of being copied.
+/// Values longer than this many bytes are hashed separately, not copied into the record's hash input.
 const INLINE_MAX: usize = 512;
 
 /// Hashes records with a secret of the cluster.

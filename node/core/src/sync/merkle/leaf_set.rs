@@ -1,4 +1,4 @@
-//! A set of leaves that stays small: at most 400 KiB for all of them.
+//! A compact set of Merkle leaf numbers: at most 400 KiB even if it holds every leaf.
 
 use std::collections::BTreeMap;
 

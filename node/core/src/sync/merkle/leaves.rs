@@ -1,4 +1,4 @@
-//! Lists the keys and clocks of some leaves, and decides which records have to move.
+//! Lists the keys and clocks in some Merkle leaves, and decides which records two replicas must exchange.
 //!
 //! The list is read from the store, not from memory: the trie shows that a leaf differs, the store
 //! shows which keys do.
@@ -82,8 +82,8 @@ impl LeafScan {
         })
     }
 
-    /// Adds a page of the store to the list. Returns the next command, or `None` when the list is
-    /// complete.
+    /// Adds a page of the store to the key list. Returns the next store command, or `None` when the
+    /// list is complete.
     pub(crate) fn scanned(
         &mut self,
         ticket: Ticket,
@@ -158,7 +158,7 @@ pub(crate) struct LeafDifference {
     pub(crate) leaves: Vec<u32>,
 }
 
-/// Compares two lists of the same leaves, both in order.
+/// Compares this node's and the peer's sorted key lists of the same Merkle leaves.
 pub(crate) fn compare(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
     let mut found = LeafDifference::default();
     let (mut a, mut b) = (ours.iter().peekable(), theirs.iter().peekable());

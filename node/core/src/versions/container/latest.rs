@@ -1,15 +1,15 @@
 //! The mode in which the last write wins: only the version with the highest (stamp, dot) is kept.
 //!
-//! Each write gets a stamp above everything that it has seen. So if a clock covers a dot, its state has a
-//! stamp at least as high as that dot's. The state with the greater clock is therefore the later one in
-//! this mode too, and clocks never decide between concurrent writes.
+//! Each write gets a timestamp (`Stamp`) above everything that it has seen. So if a state's clock covers
+//! a dot, the state's timestamp is at least that dot's. The state with the greater clock is therefore
+//! the later one in this mode too, and clocks never decide between concurrent writes.
 
 use std::{cmp::Ordering, mem};
 
 use super::{Container, ModeState, Sibling, Superseded, superseded};
 use crate::versions::{dot::Dot, stamp::Stamp};
 
-/// Returns what versions are compared by. The greatest rank wins.
+/// Returns a version's rank: its timestamp, then its dot. The version with the greatest rank wins.
 const fn rank_of(stamp: Stamp, dot: Dot) -> (Stamp, Dot) {
     (stamp, dot)
 }
@@ -51,7 +51,7 @@ impl Container {
                 true
             }
             Ordering::Equal => {
-                // Both have the same version. Its value goes if the other replica has expired it.
+                // Both replicas have the same version. Drop its value if the other replica has expired it.
                 let is_expired = other.siblings().any(|(_, theirs)| theirs.is_expired_form());
                 is_expired
                     && self
@@ -66,8 +66,8 @@ impl Container {
         }
     }
 
-    /// Removes the live operation from the superseded ones. An operation that was coordinated twice can
-    /// be in both, if its second version is the last write. Returns true if it was.
+    /// Removes the live version's operation from the list of superseded ones, and returns true if it was
+    /// listed. That happens if it was coordinated twice, and its second version is the last write.
     pub(super) fn recall_live(&mut self) -> bool {
         let live = self.siblings.first().map(|(_, live)| live.op.hash());
         live.is_some_and(|op| self.recent.remove(op))

@@ -7,15 +7,15 @@ use std::mem;
 
 use crate::versions::dot::OpHash;
 
-/// A key keeps this many of the newest ids of superseded operations until they are older than
-/// [`RECENT_WINDOW_MS`].
+/// A key keeps at least this many ids of superseded operations, the newest ones, until they are older
+/// than [`RECENT_WINDOW_MS`].
 pub const RECENT_MIN: usize = 64;
 
 /// A key keeps at most this many ids of superseded operations.
 pub const RECENT_MAX: usize = 1_024;
 
-/// Beyond [`RECENT_MIN`], an id is kept only if it is at most this much older than the newest one.
-/// A request that was abandoned in favour of another node may still be in transit for that long.
+/// A key keeps more than [`RECENT_MIN`] operation ids only if they are at most this much older than the
+/// newest. A request that the client has retried at another node may still be in transit for that long.
 pub const RECENT_BURST_MS: u64 = 10_000;
 
 /// How long the id of a superseded operation is kept. A later retry may create a duplicate.
@@ -24,7 +24,7 @@ pub const RECENT_WINDOW_MS: u64 = 15 * 60 * 1_000;
 /// An operation whose version was superseded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecentOp {
-    /// The operation.
+    /// Hash of the operation's id.
     pub op: OpHash,
     /// 32 bits of the hash of its request; zero if only the id is known.
     pub request_hash: u32,
@@ -134,13 +134,13 @@ impl RecentOps {
         self.forgotten_ms = self.forgotten_ms.max(last_forgotten.0);
     }
 
-    /// Returns the time from which ids are kept even if there are more than [`RECENT_MIN`].
+    /// Returns the time after which operation ids are too new to forget, even beyond [`RECENT_MIN`] ids.
     fn burst_since_ms(&self) -> u64 {
         let newest = self.ops.iter().map(|known| known.at_ms).max();
         newest.unwrap_or(0).saturating_sub(RECENT_BURST_MS)
     }
 
-    /// True if merging these ids, and then forgetting the oldest ones, would change nothing.
+    /// True if merging the operation ids in `theirs`, and then forgetting the oldest, would change nothing.
     fn remembers(&self, theirs: &[RecentOp]) -> bool {
         let oldest = self.ops.iter().map(age).min();
         let since = match self.ops.len() {

@@ -16,7 +16,7 @@ use crate::versions::{
 };
 
 impl Container {
-    /// Adds a version under a new dot, beside the others.
+    /// Adds a version under a new dot, as a sibling of the existing versions.
     pub(in crate::versions) fn add(&mut self, dot: Dot, sibling: Sibling) {
         self.mode = ModeState::Siblings;
         self.clock.insert(dot);

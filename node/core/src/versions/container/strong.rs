@@ -25,7 +25,8 @@ impl Container {
         container
     }
 
-    /// Returns true if there is one version, the clock covers nothing else, and no id is remembered.
+    /// Checks the invariant of a strong key: one version, a clock that covers only its dot, and an empty
+    /// `recent` list.
     pub(super) fn has_strong_shape(&self) -> bool {
         let dots = self.siblings().map(|(dot, _)| (dot.actor, dot.n));
         self.siblings.len() == 1
@@ -43,7 +44,7 @@ impl Container {
         Some(state)
     }
 
-    /// The ballot under which a strong key got this state.
+    /// Returns the Paxos ballot under which this state was proposed; `None` unless the key is strong.
     #[must_use]
     pub fn ballot(&self) -> Option<Ballot> {
         let ModeState::Strong { round: stamp, .. } = self.mode else {
@@ -82,7 +83,7 @@ impl Container {
         newer
     }
 
-    /// The value of a strong key at that time.
+    /// Returns the value of a strong key, or `None` if it is absent, deleted or expired at `now_ms`.
     #[must_use]
     pub fn value(&self, now_ms: u64) -> Option<&Bytes> {
         let (_, sibling) = self.live_values(now_ms).next()?;

@@ -21,20 +21,20 @@ pub enum Update {
     Increment(i64),
     /// Appends bytes to the value.
     Append(Bytes),
-    /// Deletes the value if the key still has this version. This node's clock is not asked, because
-    /// another node has seen that the value is expired.
+    /// Deletes an expired value, if the key still has this version number. Ignores this node's wall
+    /// clock, because another node has already seen the value expire.
     Expire(u64),
 }
 
 /// When an operation may be applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
-    /// Always.
+    /// The operation is unconditional.
     #[default]
     None,
     /// If the key has this version, with or without a value.
     Version(u64),
-    /// If the key was never written, as far as it remembers.
+    /// If the key was never written, or its tombstone has been garbage-collected.
     New,
     /// If the key has no value.
     Absent,
@@ -46,8 +46,8 @@ pub enum Condition {
 pub struct VersionFloor {
     /// A number above all versions in the cluster from which the bucket was restored.
     pub bucket: u64,
-    /// The key's write generation. Added to `bucket`, it is above the version of every collected
-    /// tombstone.
+    /// The key's write generation, which tombstone collection raises. Added to `bucket`, it is above the
+    /// version number of every collected tombstone.
     pub generation: u64,
 }
 
@@ -81,24 +81,25 @@ pub struct StrongCommand {
     /// When the client first sent the operation, in unix milliseconds; the same in every attempt. Zero
     /// if unknown.
     pub sent_ms: u64,
-    /// True if the value keeps its expiry.
+    /// True if the new value inherits the expiry time of the old value.
     pub keeps_expiry: bool,
 }
 
-/// The operations that a key listed when a request arrived at the proposer. The key forgets operations
-/// in order. So if it still lists one of these, it lists all later ones, and an unlisted request is
-/// certainly new.
+/// Evidence that a request is not the retry of a forgotten operation: the operations that the key
+/// remembered when the request reached the proposer. A key forgets operations oldest first. So if it
+/// still remembers one of these, it remembers all later ones, and a request that it does not know is
+/// new.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Anchor {
-    /// The request arrived when the key had the state to which it is now applied.
+    /// The key's state has not changed since the request arrived, so nothing was forgotten meanwhile.
     Now,
-    /// The key listed operations with these marks.
+    /// When the request arrived, the key remembered operations with these ballot hashes.
     After(Arc<[u64]>),
-    /// The proposer knew nothing. Only the time at which the operation was first sent can prove it new.
+    /// The proposer did not know the key's state. Only the operation's send time can prove it new.
     Nothing,
 }
 
-/// Returns the marks of the operations that a state lists.
+/// Returns the ballot hashes (marks) of the operations that a strong key's state remembers.
 pub(crate) fn marks(state: &Container) -> Arc<[u64]> {
     let ops = state.strong().map_or(&[][..], |strong| &strong.ops);
     ops.iter().map(|known| known.mark).collect()
@@ -111,7 +112,7 @@ pub enum OpAnswer {
     Done(OpOutcome),
     /// The id was used for another request.
     OpIdReused,
-    /// The operation may have been applied and forgotten.
+    /// The outcome is unknown: the key may have applied the operation earlier, and forgotten it since.
     Unknown,
     /// The operation was a read: the caller answers with the state.
     Read,
@@ -179,8 +180,8 @@ impl NextState {
         self.value = value;
         self.expires_at_ms = expires_at_ms;
         self.written_at_ms = now_ms;
-        // A restored key keeps its old version until its first write, so that conditions still match.
-        // That write jumps above the floor.
+        // A key restored from a backup keeps its old version number until its first write, so that
+        // conditions still match. That write jumps above the bucket's version floor.
         if self.strong.version < self.floor.bucket {
             self.strong.version = self.floor.first();
         }
@@ -302,8 +303,8 @@ fn number(value: &[u8]) -> Result<i64, OpRefusal> {
     }
 }
 
-/// Applies operations to a state, one after the other. The result is a new state under `ballot`.
-/// None if nothing has changed.
+/// Applies operations to a strong key's state, in order. The resulting state has `ballot`, and is `None`
+/// if nothing has changed.
 #[must_use]
 pub fn apply(
     base: &Container,
@@ -328,7 +329,7 @@ pub fn apply(
     (Some(draft.into_container(ballot)), answers)
 }
 
-/// Returns the same state under another ballot. An absent key becomes a tombstone.
+/// Returns the state `base` under a new ballot, to be proposed again. An absent key becomes a tombstone.
 #[must_use]
 pub fn renewed(base: &Container, ballot: Ballot, floor: VersionFloor, now_ms: u64) -> Container {
     let mut draft = NextState::new(base, floor);

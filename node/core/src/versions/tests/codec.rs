@@ -1,4 +1,4 @@
-//! Bytes that are no clock, or no number.
+//! Tests that the decoder refuses malformed clocks and varints.
 
 use crate::versions::codec::{Malformed, Reader};
 

@@ -1,5 +1,5 @@
-//! A context can be opened only for the cluster, bucket and key it was sealed for, and is
-//! unchanged.
+//! Tests that a causal context verifies only if it is unchanged, and only for its own cluster, bucket
+//! and key.
 
 use proptest::prelude::*;
 

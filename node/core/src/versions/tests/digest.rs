@@ -14,7 +14,8 @@ fn synced(a: &Container, b: &Container) -> Container {
     merged
 }
 
-/// Merging a digest gives the same result as merging the full record, or reports a missing value.
+/// Asserts that merging a record without its values (a digest) gives the same result as merging the full
+/// record, or reports a missing value.
 pub(super) fn is_as_good_as_full(a: &Container, b: &Container) {
     let unseen = |container: &Container| {
         let mut values = container.siblings().filter(|(_, s)| s.value.is_some());

@@ -135,7 +135,7 @@ fn replacing_one_version_of_a_retried_write_replaces_the_other() {
     let replaced = put(Some(&twin), &mut b, 2, &[&twin], Some("two"));
     assert_eq!(values(&synced(&replaced, &one)), ["two"]);
     assert_eq!(values(&synced(&one, &replaced)), ["two"]);
-    // The writer has read the duplicate, but the coordinator holds only the first version.
+    // The writer has read the version that a retry created, but the coordinator holds only the original.
     let crossed = put(Some(&one), &mut a, 2, &[&twin], Some("two"));
     assert_eq!(values(&crossed), ["two"]);
 }
@@ -299,7 +299,7 @@ fn a_retry_that_is_known_only_by_its_id_tells_what_it_has_replaced() {
     let mut there = minter(1);
     let first = put(None, &mut there, 1, &[], Some("first"));
     let second = put(Some(&first), &mut there, 2, &[&first], Some("second"));
-    // Beyond a partition, a client replaces the second write.
+    // On the other side of a network partition, a client replaces the second write.
     let mut here = put(None, &mut minter(2), 3, &[&second], Some("third"));
     assert_eq!(here.knows(op(1)), None);
     let reused = here.context();

@@ -139,8 +139,8 @@ fn synced(a: &Container, b: &Container) -> Container {
     merged
 }
 
-/// Versions and clock. Remembered operation ids are left out, since replicas may forget them at any
-/// time.
+/// Formats a container's versions and clock for comparison. Leaves out remembered operation ids, since
+/// replicas may forget them at any time.
 fn state(container: &Container) -> String {
     let versions: Vec<_> = container.siblings().collect();
     format!("{versions:?} {:?}", container.clock())

@@ -1,4 +1,4 @@
-//! Laws that must hold after any history.
+//! Property tests of containers: laws that must hold after any history of writes and merges.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Tests that each epoch is used once, and only under a durable lease.
+//! Tests that a `Minter` hands out each actor epoch once, and only from a range reserved on disk.
 
 use proptest::prelude::*;
 
@@ -10,7 +10,7 @@ enum Step {
     Take(u16),
     AskForMore,
     MoreIsDurable,
-    /// The requested lease may or may not have reached the disk.
+    /// A crash. The requested reservation of epochs may or may not have reached the disk.
     Crash(bool),
 }
 

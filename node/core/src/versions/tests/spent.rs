@@ -10,7 +10,8 @@ const KEPT: ExpiredLimits = ExpiredLimits {
     bytes: 10,
 };
 
-/// A write at a replica, with the context of the last read there or without one; or a message.
+/// A step of a test history: a write at a replica, blind or with the context of the last read there, or
+/// a merge between replicas.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Write { at: usize, kind: Kind, blind: bool },

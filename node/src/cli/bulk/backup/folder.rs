@@ -36,9 +36,9 @@ enum Files {
     Objects(Objects),
 }
 
-/// Keeps other processes from writing into a backup's directory. The operating system releases it
-/// when the process ends. An object store has no locks: there, a second writer fails at its
-/// conditional write of the manifest.
+/// A lock that keeps other processes from writing into a backup's directory. The operating system
+/// releases the lock when the process ends. An object store has no locks: there, a second writer fails
+/// at its conditional write of the manifest.
 #[derive(Debug)]
 pub(super) struct BackupLock(
     #[expect(dead_code, reason = "the open file is the lock")] Option<File>,
@@ -90,7 +90,8 @@ impl Folder {
         let lock = File::create(path.join("lock")).map_err(|e| self.trouble("lock", &e))?;
         match lock.try_lock() {
             Ok(()) => {
-                // Only now is it certain that no other process is writing these drafts.
+                // Only with the lock is it certain that no other process is still writing these
+                // temporary files.
                 remove_drafts(path).map_err(|error| self.trouble("", &error))?;
                 Ok(BackupLock(Some(lock)))
             }
@@ -109,7 +110,7 @@ impl Folder {
         let names: io::Result<Vec<String>> = names.collect();
         let names = names.map_err(|error| self.trouble("", &error))?;
         let is_ours = |name: &String| ours.contains(&name.as_str());
-        // A new file system has `lost+found`, and a killed backup may have left a draft.
+        // A new file system has `lost+found`, and a killed backup may have left a temporary file.
         let other = |name: &&String| {
             !["lock", "lost+found"].contains(&name.as_str()) && !name.starts_with(DRAFT_PREFIX)
         };

@@ -1,9 +1,9 @@
 //! The manifest of a backup, `backup.json`. It is written last, and lists all other files.
 //!
 //! A backup is a directory. Each bucket has numbered pairs of files: `carts.1.jsonl.gz` has the
-//! records, one per line, and `carts.1.keys.gz` has their keys, so that damaged records can be
-//! named. While a backup is written, its manifest is called `unfinished.json`, and says where an
-//! interrupted one continues.
+//! records, one per line, and `carts.1.keys.gz` has their keys, so that damaged records can be named.
+//! While a backup is written, its manifest is called `unfinished.json`, and says where an interrupted
+//! backup continues.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 use super::folder::Folder;
 use crate::cli::failure::Failure;
 
-/// The format of backups. A change that older releases would misread gets the next number.
+/// The version number of the backup format. Increase it for a change that older releases would misread.
 const FORMAT: u32 = 1;
 const FINISHED: &str = "backup.json";
 const UNFINISHED: &str = "unfinished.json";
-/// The names by which a directory with a backup is recognised.
+/// The file names of a manifest. A directory with either file holds a backup.
 pub(super) const MANIFESTS: [&str; 2] = [FINISHED, UNFINISHED];
 
 /// The table of contents of a backup.
@@ -31,7 +31,7 @@ pub(super) struct Manifest {
     pub(super) id: String,
     /// The id of the cluster.
     pub(super) cluster: String,
-    /// The ring's hash seed. It determines the tokens of keys, and so their order in the files.
+    /// The ring's hash seed. It determines the ring tokens of keys, and so their order in the files.
     pub(super) seed: u32,
     pub(super) began: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -39,12 +39,12 @@ pub(super) struct Manifest {
     /// The earlier backup that this one builds on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) since: Option<Since>,
-    /// The names of all buckets to copy. An interrupted backup continues with the same ones.
+    /// The names of all buckets to copy. An interrupted backup continues with the same buckets.
     pub(super) chosen: Vec<String>,
     pub(super) buckets: Vec<BucketBackup>,
 }
 
-/// The base of an incremental backup, which holds only the changes since.
+/// The reference from an incremental backup to its base, the earlier backup that it builds on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Since {
     /// The base's directory or URL. Only its last component if both backups have the same parent.
@@ -58,7 +58,7 @@ pub(super) struct BucketBackup {
     pub(super) settings: BucketInfo,
     /// The number of keys in the bucket, including those that only an earlier backup holds.
     pub(super) keys: u64,
-    /// The number of keys whose values were read. The listing has shown that the others are unchanged.
+    /// The number of keys whose values were read. The other keys were unchanged since the base backup.
     pub(super) read: u64,
     pub(super) siblings: u64,
     /// Bytes of keys and values.
@@ -67,12 +67,12 @@ pub(super) struct BucketBackup {
     /// Keys that no replica could read, in base64.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) unreadable: Vec<String>,
-    /// Where an unfinished bucket continues; absent if it is complete.
+    /// Where an interrupted backup of this bucket continues; absent if the bucket is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) next: Option<ResumePoint>,
 }
 
-/// The position up to which a bucket has been written.
+/// The position in a bucket's key listing up to which the backup has been written.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ResumePoint {
     cursor: String,
@@ -129,7 +129,7 @@ pub(super) fn decode(text: &str) -> Bytes {
     STANDARD.decode(text).unwrap_or_default().into()
 }
 
-/// The position of a key in a backup. Files are sorted by token, then by key.
+/// The position of a key in a backup. Files are sorted by ring token, then by key.
 pub(super) type KeyPosition = (Token, Bytes);
 
 impl Manifest {
@@ -175,7 +175,7 @@ impl Manifest {
         #[derive(Deserialize)]
         struct Any {
             format: u32,
-            /// Absent if an operator has repaired the file by hand.
+            /// The manifest's checksum. Absent if an operator has repaired the file by hand.
             checksum: Option<String>,
         }
         let Some(bytes) = folder.read(name)? else {
@@ -258,7 +258,7 @@ impl Since {
         })
     }
 
-    /// Opens the base, and checks by its id that it has not been replaced.
+    /// Opens the base backup, and checks by its id that no other backup has replaced it.
     pub(super) fn open(&self, folder: &Folder) -> Result<(Folder, Manifest), Failure> {
         let earlier = folder.earlier(&self.target)?;
         let manifest = Manifest::open(&earlier).map_err(|failure| {

@@ -56,21 +56,21 @@ use crate::cli::{
 
 pub(crate) use self::restore::RestoreArgs;
 
-/// The number of pages that may wait for the writing thread.
+/// The number of pages of records that may wait for the thread that writes the backup's files.
 const PAGES: usize = 1;
 
 /// Copy buckets into a new directory, with all siblings and settings.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct BackupArgs {
-    /// The directory, or an address in an object store, such as `s3://bucket/monday`. If it has an
-    /// interrupted backup, that is continued.
+    /// Write the backup to this directory, or to an address in an object store, such as
+    /// `s3://bucket/monday`. An interrupted backup there is continued.
     #[arg(required = true)]
     target: Option<PathBuf>,
-    /// Only this bucket; may be given several times.
+    /// Copy only this bucket; may be given several times.
     #[arg(long)]
     bucket: Vec<String>,
-    /// Only what has changed since this earlier backup, which must be kept.
+    /// Copy only what has changed since this earlier backup. Keep that backup: a restore needs both.
     #[arg(long, value_name = "TARGET")]
     since: Option<PathBuf>,
     #[command(subcommand)]
@@ -83,13 +83,13 @@ enum BackupCommand {
     /// Read a whole backup, and report what is damaged.
     #[command(after_help = examples(&["backup verify monday"]))]
     Verify {
-        /// The directory.
+        /// The directory of the backup.
         target: PathBuf,
     },
     /// Show what a backup contains.
     #[command(after_help = examples(&["backup show monday"]))]
     Show {
-        /// The directory.
+        /// The directory of the backup.
         target: PathBuf,
     },
 }
@@ -100,7 +100,7 @@ impl BackupArgs {
         self.look.is_some()
     }
 
-    /// Runs the commands that need no cluster.
+    /// Runs `backup verify` or `backup show`, which need no cluster.
     pub(crate) fn look(&self, out: &mut Out) -> Result<u8, Failure> {
         match &self.look {
             Some(BackupCommand::Verify { target }) => verify(target.clone(), out),
@@ -290,8 +290,8 @@ struct BucketCopy {
 }
 
 impl BucketCopy {
-    /// Copies the bucket. If it is dropped meanwhile, its files are removed from the backup. If it
-    /// was also created again, the new bucket is copied from the beginning.
+    /// Copies the bucket into the backup. If a user drops the bucket meanwhile, removes its files from
+    /// the backup. If the bucket was also created again, copies the new bucket from the beginning.
     async fn finish(
         self,
         client: &Client,

@@ -1,4 +1,4 @@
-//! Reads the records of a bucket from a backup and the earlier ones that it builds on.
+//! Reads the records of a bucket from a backup and the earlier backups that it builds on.
 
 use std::{
     cell::RefCell,
@@ -30,7 +30,7 @@ pub(super) const DELETED: u64 = 0;
 pub(super) struct KeySummary {
     /// The hash of the key's record line, or [`DELETED`].
     pub(super) hash: u64,
-    /// `None` for a deleted key.
+    /// The digest and size of the key's values. `None` for a deleted key.
     pub(super) outline: Option<Outline>,
 }
 
@@ -57,7 +57,7 @@ struct KeySummaryLine {
     outline: Option<Outline>,
 }
 
-/// A backup and the earlier ones that it builds on, the newest first.
+/// A backup and the earlier backups that it builds on, the newest first.
 #[derive(Debug)]
 pub(super) struct BackupChain {
     pub(super) layers: Vec<(Folder, Manifest)>,
@@ -106,8 +106,8 @@ impl BackupChain {
         newest(layers.collect())
     }
 
-    /// Returns a function that looks up a key's outline. It must be called with keys in the
-    /// backup's order.
+    /// Returns a function that looks up the digest and size of a key's values in the backup. Call the
+    /// function with keys in the backup's order.
     pub(super) fn outlines<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Bytes) -> Option<Outline> {
         let mut known = self.known(bucket).peekable();
         move |key| {
@@ -135,8 +135,9 @@ impl BackupChain {
     }
 }
 
-/// Checks that a backup can be built on: its keys can be read, and no file is missing or truncated.
-/// The records of an unfinished backup are read as well, because they become part of the result.
+/// Checks that a backup can be continued or used as a base: its keys can be read, and no file is
+/// missing or truncated. For an unfinished backup, also hashes the records, because they become part of
+/// the result.
 pub(super) fn check(folder: &Folder, manifest: &Manifest, advice: &str) -> Result<(), Failure> {
     for pair in manifest.buckets.iter().flat_map(|part| &part.files) {
         let records = pair.records_file();
@@ -159,7 +160,7 @@ pub(super) fn check(folder: &Folder, manifest: &Manifest, advice: &str) -> Resul
     Ok(())
 }
 
-/// Merges sorted layers, the newest first. If several layers have a key, the newest one wins.
+/// Merges the sorted entries of several backups, given newest first. For each key, the newest entry wins.
 fn newest<T>(
     layers: Vec<impl Iterator<Item = (KeyPosition, T)>>,
 ) -> impl Iterator<Item = (KeyPosition, T)> {

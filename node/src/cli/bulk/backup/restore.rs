@@ -49,16 +49,16 @@ const FAILURES_SHOWN: usize = 10;
 pub(crate) struct RestoreArgs {
     /// The directory of the backup, or its address in an object store.
     target: PathBuf,
-    /// Only this bucket; may be given several times.
+    /// Restore only this bucket; may be given several times.
     #[arg(long)]
     bucket: Vec<String>,
-    /// Restore the one bucket under another name.
+    /// Restore a single bucket under this other name.
     #[arg(long = "as", value_name = "NAME")]
     name: Option<String>,
-    /// Add the keys that are missing, and change no other.
+    /// Add only the keys that the cluster lacks, and leave existing keys unchanged.
     #[arg(long, conflicts_with = "replace")]
     merge: bool,
-    /// Give each key of the backup its old values again, unless it is written meanwhile; other keys stay.
+    /// Reset each key in the backup to its old values, unless a client writes it meanwhile; keep other keys.
     #[arg(long)]
     replace: bool,
     /// Change nothing, and tell what would be done.
@@ -66,7 +66,7 @@ pub(crate) struct RestoreArgs {
     dry_run: bool,
 }
 
-/// The number of a bucket's keys with each result.
+/// Counts how many keys of a bucket ended with each result of the restore.
 #[derive(Debug, Default)]
 struct RestoreCounts {
     added: u64,
@@ -143,8 +143,8 @@ impl RestoreArgs {
         format!("repeat the restore with {option}. Until then, some keys may lack siblings")
     }
 
-    /// Returns an error once full disks have stopped the restore, and otherwise never. `keys` is
-    /// the total number of keys.
+    /// Returns an error once full disks have stopped the restore, and otherwise never returns. `keys`
+    /// is the total number of keys.
     async fn stuck(&self, client: &Client, tally: &BulkTally, keys: u64) -> Failure {
         let mut failure = stuck_on_full_disks(client, tally, &self.resume()).await;
         let done = tally.done_count();
@@ -249,9 +249,9 @@ impl RestoreArgs {
         let settings = &goal.part.settings;
         let is_plain = !(self.merge || self.replace || self.dry_run);
         let is_default = goal.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
-        // Versions of strong keys must keep rising, and the old cluster may have issued more after
-        // the backup. So they restart above the current time, and above the backup's own floor in
-        // case that was set by a clock that was ahead.
+        // The versions of keys in a strong bucket must keep rising, and the old cluster may have issued
+        // more after the backup. So they restart above the current time, and above the version floor
+        // in the backup, in case a clock that was ahead set that floor.
         let strong = began.filter(|_| settings.mode == Mode::Strong && !self.dry_run);
         let above_backup = settings
             .version_floor
@@ -416,7 +416,7 @@ fn verdict(rows: &[(&str, RestoreCounts)]) -> String {
 }
 
 impl RestoreCounts {
-    /// Counts a record, and returns its size in bytes.
+    /// Counts the result of restoring one record, and returns the record's size in bytes.
     fn take(
         &mut self,
         written: Result<(BulkRecord, Result<RecordResult, Failure>), tokio::task::JoinError>,
@@ -458,7 +458,7 @@ impl RestoreCounts {
     }
 }
 
-/// Creates a bucket with the settings of the old one.
+/// Creates a bucket with the settings that the backup has recorded.
 async fn create(client: &Client, name: &str, info: &BucketInfo) -> Result<BucketInfo, Failure> {
     client
         .admin()
@@ -471,7 +471,7 @@ async fn create(client: &Client, name: &str, info: &BucketInfo) -> Result<Bucket
         })
 }
 
-/// Raises the version floor of an existing strong bucket.
+/// Raises the version floor of an existing strong bucket: the number above which new versions start.
 async fn raise(
     client: &Client,
     name: &str,

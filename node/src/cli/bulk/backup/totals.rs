@@ -12,7 +12,7 @@ use super::{
 };
 use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_key};
 
-/// The maximum number of damaged keys that are printed for people.
+/// The maximum number of damaged keys that the text output lists.
 const KEYS_SHOWN: usize = 20;
 
 /// The totals of a backup, a verification or a restore.

@@ -22,7 +22,7 @@ use crate::cli::{
     failure::Failure,
 };
 
-/// Lines are compressed in blocks of about this size, so that a damaged byte costs one block.
+/// Lines are compressed in blocks of about this size, so that a damaged byte destroys only one block.
 const BLOCK_BYTES: usize = 64 << 10;
 /// A file is closed after about this many uncompressed bytes. An interrupted backup repeats only
 /// the open file.
@@ -109,7 +109,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         self.manifest.place(&bucket, key)
     }
 
-    /// Writes the changed records of a page. The bucket's last page also closes the file.
+    /// Writes the changed records of a page to the open file. The bucket's last page also closes the file.
     pub(super) fn take(&mut self, page: ValuePage) -> Result<(), Failure> {
         let unreadable = page.damaged.iter().map(|(key, _)| encode(key));
         self.part().unreadable.extend(unreadable);
@@ -145,8 +145,8 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         }
     }
 
-    /// Writes a deletion for each key of the earlier backups that the listing has skipped: those
-    /// before `place`, or all that remain.
+    /// Records as deleted each key that an earlier backup has and the bucket's listing lacks. Covers
+    /// the keys before `place`, or all remaining keys if `place` is `None`.
     fn delete_before(&mut self, place: Option<&KeyPosition>) -> Result<(), Failure> {
         let before = |there: &KeyPosition| place.is_none_or(|place| there < place);
         while let Some(((_, key), known)) = self.earlier.next_if(|(there, _)| before(there)) {

@@ -28,7 +28,7 @@ use crate::cli::{bulk::record::BulkRecord, failure::Failure};
 
 /// The number of lines that are read ahead.
 const QUEUE: usize = 64;
-/// Longer lines are not read ahead.
+/// The reader does not read ahead past a line with more bytes than this.
 const LONG_BYTES: usize = 8 << 20;
 /// The bytes with which some editors begin UTF-8 files.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -95,8 +95,8 @@ pub(crate) struct BadLine {
 #[derive(Clone, Debug)]
 pub(crate) struct LineReader {
     pub(crate) format: LineFormat,
-    /// The field or column that contains the key. Without it, the lines of jsonl are records, and
-    /// tsv has no names of columns.
+    /// The field or column that contains the key. If `None`, jsonl lines are records from `export`, and
+    /// tsv has no header line.
     pub(crate) field: Option<String>,
     /// The maximum length of a line in bytes. A longer value could not be stored.
     pub(crate) bytes_max: usize,

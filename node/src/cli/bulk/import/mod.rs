@@ -1,7 +1,7 @@
 //! `quorate import`: writes every line of a file, and repeats each write until it is acknowledged.
 //!
-//! A line that `export` has written holds a key with all its siblings, and afterwards the key has
-//! exactly these. In other files, a line is a value.
+//! A line that `export` has written holds a key with all its siblings, and after the import the key has
+//! exactly these siblings. In other files, a line is a value.
 //!
 //! Lines are distributed over workers by key, so lines with the same key are written in order. The
 //! operation id of a line is derived from bucket, key and line: a repeated import recognises its
@@ -47,20 +47,20 @@ use crate::cli::{failure::Failure, terminal::output::Out};
 
 /// The number of lines that may wait for one worker.
 const QUEUE: usize = 4;
-/// The memory for lines in progress, in KiB.
+/// The memory budget for lines that are being written, in KiB.
 const LINES_KIB: usize = 64 << 10;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// The maximum length of a line of an export. It holds all siblings, and JSON may escape one byte
 /// as six.
 const RECORD_LINE_BYTES_MAX: usize = 6 * ANSWER_BYTES_MAX;
-/// How to finish an import that has stopped.
+/// The advice that tells the user how to finish an import that has stopped.
 const RESUME: &str = "import the same lines again. Until then, some keys may lack siblings";
 
-/// Write every line of a file. A line replaces what its key has, and earlier lines with that key.
+/// Write each line of a file to a bucket, replacing the values of its key, also those from earlier lines.
 ///
-/// While replicas are down, a line is repeated without end. Full disks end the import after a minute
-/// without progress. --timeout sets a limit for each line instead.
+/// While replicas are down, the import retries a line without end. Full disks end the import after a
+/// minute without progress. Use --timeout to set a limit for each line instead.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ImportArgs {
     /// The bucket, which must exist.
@@ -70,8 +70,8 @@ pub(crate) struct ImportArgs {
     /// The format of the file, if it cannot be seen from its first line.
     #[arg(long, value_enum)]
     format: Option<LineFormat>,
-    /// The field or column that is the key. With it, the first line of tsv has the names of the
-    /// columns, as in csv. Not needed for lines that export has written.
+    /// Take the key from this field or column. The first line of tsv must then name the columns, as in
+    /// csv. Not needed for lines that export has written.
     #[arg(long)]
     key: Option<String>,
     /// Number of concurrent writes.

@@ -1,7 +1,7 @@
 //! Recognises files that only look like lines of key, tab and value.
 //!
-//! These are guesses from the beginning of a file. They never change how a file is read: they stop
-//! the import, and the user says what the file is.
+//! The checks guess from the beginning of a file. They never change how a file is read: they stop the
+//! import, so that the user can name the format.
 
 /// The number of rows that are compared with the first line.
 const ROWS: usize = 20;
@@ -18,8 +18,8 @@ pub(super) fn is_text(begin: &[u8]) -> bool {
     invalid.is_none_or(|error| error.error_len().is_none()) && !begin.contains(&0)
 }
 
-/// Whether the first line seems to name the columns: all its fields are words, and one is a common
-/// name of keys or stands above numbers.
+/// Whether the first line seems to name the columns: all its fields are words, and one field is a
+/// common name for a key column or has numbers below it.
 pub(super) fn has_header(begin: &[u8]) -> bool {
     let text = String::from_utf8_lossy(begin).to_lowercase();
     let lines = text.trim_start_matches(['\u{feff}', '#', ' ']).lines();

@@ -1,4 +1,4 @@
-//! Writes the lines of a subset of the keys, one after the other.
+//! An import worker: writes the lines for its share of the keys to the bucket, one after the other.
 //!
 //! The first write of a line requires that the key has no live value, and uses the line's own
 //! operation id. In a new import that suffices; in a repeated one, the node recognises the id and
@@ -6,8 +6,8 @@
 //! replaces what it has read. If the line was written before and replaced since, it is postponed to
 //! the end, because a later line of the same file has usually replaced it.
 //!
-//! In a bucket with a time to live, each import has ids of its own: a write that the node
-//! recognises would not renew the value.
+//! In a bucket with a time to live, each import uses new operation ids: a write that the node
+//! recognises as a repeat would not renew the value.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -31,7 +31,7 @@ use crate::cli::{
     failure::Failure,
 };
 
-/// The maximum number of lines that a worker postpones. Further ones are written at once.
+/// The maximum number of lines that a worker postpones to the end. It writes further lines at once.
 const LATER_MAX: usize = 256;
 
 /// A line, and the memory reserved for it.
@@ -98,14 +98,14 @@ impl ImportWorker {
         }
     }
 
-    /// Writes all lines of the queue. Stops early only at an error that would affect every line.
+    /// Writes all queued lines to the bucket. Stops early only at an error that would affect every line.
     pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<QueuedLine>) -> Result<(), Failure> {
         while let Some(QueuedLine { line, _room }) = jobs.recv().await {
             let times = self.seen.entry(xxh3_64(&line.key)).or_default();
             let nth = *times;
             *times += 1;
             if self.later.remove(&line.key).is_some() {
-                // This line would have replaced the postponed one, so that one is done.
+                // This line supersedes the key's postponed line, so count the postponed line as done.
                 self.tally.done(1);
             }
             let result = self.write(&line, nth).await;

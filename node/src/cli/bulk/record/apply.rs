@@ -13,7 +13,7 @@ use crate::cli::{
     failure::Failure,
 };
 
-/// The length of the [`mark`] in an operation id. It leaves 42 random bits beside the timestamp.
+/// The length of the record's [`mark`] in an operation id. 42 bits of the id stay random.
 const MARK_BYTES: usize = 4;
 /// How far the clock of another client may be off.
 const SKEW_MAX_MS: u64 = 60_000;
@@ -44,7 +44,7 @@ pub(crate) enum RecordResult {
     Expired,
 }
 
-/// The start of a restore, in the cluster's time. The clock of this machine may be wrong.
+/// The start of a restore in the cluster's time, because the clock of this machine may be wrong.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RestoreStart {
     /// Unix milliseconds.
@@ -53,8 +53,8 @@ pub(crate) struct RestoreStart {
 }
 
 impl RestoreStart {
-    /// Finds the cluster's time at the moment `at`. Nodes that have just started do not know the
-    /// time yet, so this retries for `retry_for`.
+    /// Finds the cluster's time at the moment `at`. Nodes that have just started do not know the time
+    /// yet, so this function retries for `retry_for`.
     pub(crate) async fn ask(
         client: &Client,
         at: Instant,
@@ -79,9 +79,9 @@ impl RestoreStart {
         }
     }
 
-    /// Returns a version above all that any cluster can have issued so far: the time in
-    /// microseconds. No key is written once per microsecond, and JavaScript still represents the
-    /// number exactly.
+    /// Returns a strong key version above all that any cluster can have issued so far: the time in
+    /// microseconds. No key is written once per microsecond, and JavaScript still represents the number
+    /// exactly.
     pub(crate) const fn version_floor(self) -> u64 {
         self.ms.saturating_mul(1_000)
     }
@@ -105,8 +105,8 @@ pub(crate) struct RecordWriter {
     pub(crate) retry_for: Option<Duration>,
 }
 
-/// Sends a write until its outcome is known. All attempts have the same operation id, so it is
-/// applied once.
+/// Repeats a write until its outcome is known. All attempts have the same operation id, so the cluster
+/// applies the write once.
 macro_rules! send {
     ($id:expr, $attempts:expr, $write:expr) => {{
         let id = $id;
@@ -127,9 +127,9 @@ macro_rules! send {
 }
 
 impl RecordWriter {
-    /// Writes a record. A concurrent write of a client is not lost: it stays as a sibling, or in a
-    /// strong bucket makes this read the key again. In an lww bucket it wins, provided that `began`
-    /// is set.
+    /// Writes a record to the bucket. A client's concurrent write is not lost: it stays as a sibling,
+    /// or in a strong bucket causes another read of the key. In a last-write-wins bucket, the client's
+    /// write wins, provided that `began` is set.
     pub(crate) async fn run(
         &self,
         record: &BulkRecord,
@@ -149,7 +149,8 @@ impl RecordWriter {
         }
         let mut attempts = Attempts::new(tally, self.retry_for);
         // Most keys have no value yet, so try `if_absent` first, which saves a read. Backdated
-        // writes skip this: without the context of a tombstone, they would lose against it.
+        // last-write-wins writes must read first: without a tombstone's context, they would lose
+        // against it.
         if !self.dry_run
             && self.dated_ms().is_none()
             && check_limits(&self.bucket, record).is_ok()
@@ -187,8 +188,8 @@ impl RecordWriter {
 
     fn was_written_meanwhile(&self, got: &GetReply) -> bool {
         self.began.is_some_and(|began| {
-            // The client's estimate of the cluster's time expires after some minutes without a
-            // write, so also count from the start.
+            // The client's estimate of the cluster's time expires after some minutes without a write,
+            // so also derive the time from the start of the restore.
             let now_ms = tools::time_ms(&self.client).max(began.ms + elapsed_ms(began.at));
             // A timestamp beyond this range comes from a wrong clock. It must not protect its value
             // from every restore.
@@ -199,8 +200,8 @@ impl RecordWriter {
         })
     }
 
-    /// Returns the timestamp for writes to an lww bucket. Conditional writes are not exact there,
-    /// so the restore backdates its writes, and concurrent writes of clients win.
+    /// Returns the timestamp for writes to a last-write-wins bucket. Conditional writes are not exact
+    /// there, so the restore backdates its writes, and concurrent writes of clients win.
     fn dated_ms(&self) -> Option<u64> {
         let began = self.began.filter(|_| self.bucket.mode == Mode::Lww)?;
         Some(began.ms.saturating_sub(SKEW_MAX_MS))
@@ -312,7 +313,7 @@ impl RecordWriter {
         })
     }
 
-    /// Adds values as siblings.
+    /// Writes further values of a record as siblings of the key's current values.
     async fn add<'a>(
         &self,
         record: &BulkRecord,
@@ -326,8 +327,8 @@ impl RecordWriter {
     }
 }
 
-/// Refuses a record beyond the bucket's limits. The nodes would refuse only a later sibling, after
-/// the first one has replaced the key's values.
+/// Refuses a record that exceeds the bucket's limits. The nodes would refuse only a later sibling,
+/// after the first sibling has already replaced the key's values.
 pub(crate) fn check_limits(bucket: &BucketInfo, record: &BulkRecord) -> Result<(), Failure> {
     let sizes = record.siblings.iter().map(|sibling| sibling.value.len());
     let (count, bytes) = (sizes.len(), sizes.clone().sum::<usize>());
@@ -361,14 +362,15 @@ fn mark(record: &BulkRecord) -> [u8; MARK_BYTES] {
     std::array::from_fn(|at| sum.to_le_bytes()[at])
 }
 
-/// True if all values of the key are from an interrupted attempt to write the record. A client that
-/// has resolved the siblings by choosing one leaves the same values, but no mark.
+/// True if all values of the key are from an interrupted attempt to write the record. A client that has
+/// resolved the siblings by choosing one leaves the same values, but without the record's mark in their
+/// operation ids.
 fn is_unfinished(got: &GetReply, record: &BulkRecord) -> bool {
     let mark = mark(record);
     got.siblings.iter().all(|live| live.op_id.ends_with(&mark))
 }
 
-/// Whether a conditional write was applied.
+/// Turns the result of a conditional write into true if it was applied, and false after a conflict.
 fn settled(result: Result<(), Failure>) -> Result<bool, Failure> {
     match result {
         Ok(()) => Ok(true),

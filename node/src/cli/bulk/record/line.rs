@@ -5,8 +5,8 @@
 //! {"key":"cart","siblings":[{"value":"milk"},{"value":"eggs","expires_at_ms":1798761600000}]}
 //! ```
 //!
-//! Keys and values that are not UTF-8 are in `key_base64` and `value_base64`. A key without
-//! siblings was deleted: a backup that builds on an earlier one has such lines.
+//! Keys and values that are not UTF-8 are in `key_base64` and `value_base64`. A line without siblings
+//! stands for a deleted key; incremental backups have such lines.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;

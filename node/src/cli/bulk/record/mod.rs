@@ -1,4 +1,4 @@
-//! Keys with all their values: as lines of JSON, read from a bucket, and written into one.
+//! Records (keys with all their values): their JSON lines, and reading and writing them in bulk.
 
 mod apply;
 mod line;

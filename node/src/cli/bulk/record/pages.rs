@@ -23,11 +23,10 @@ const READS: usize = 128;
 const KEYS: u64 = 1_000;
 /// The target size of a page in bytes. The number of keys is estimated from the previous page.
 const BYTES: u64 = 16 << 20;
-/// The share of a node's time that a paced reader may use is given in thousandths. This is all of
-/// it.
+/// All of a node's time, in thousandths: the largest share that a throttled reader may use.
 const SHARE_ALL: u32 = 1_000;
-/// The minimum share. It is higher than that of the nodes' own background work, because a person
-/// waits for a backup.
+/// The smallest share of a node's time that a throttled reader uses, in thousandths. It is higher than
+/// the minimum for the nodes' own background work, because a person waits for a backup.
 const SHARE_LEAST: u32 = 200;
 const REST_MAX: Duration = Duration::from_secs(2);
 
@@ -38,12 +37,12 @@ pub(crate) struct Pages<'a> {
     /// The rest of the listing; `None` after its last page.
     keys: Option<Keys>,
     next: Option<KeysReply>,
-    /// The number of keys in the next page. The first one is small, to learn how long values are.
+    /// The number of keys in the next page. The first page is small, to learn how long values are.
     most: u32,
     earlier: Box<Earlier<'a>>,
 }
 
-/// Looks up a key's outline in an earlier backup. Keys are looked up in order.
+/// Looks up the digest and size of a key's values in an earlier backup. Call it with keys in order.
 type Earlier<'a> = dyn FnMut(&Bytes) -> Option<Outline> + Send + 'a;
 
 /// A summary of a key's values, from which an incremental backup sees whether the key has changed.
@@ -71,7 +70,7 @@ struct ValueReader<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct ValuePage {
     pub(crate) records: Vec<BulkRecord>,
-    /// All keys in order: those of the records, and the unchanged ones that were not read.
+    /// A summary of every key of the page in order, including the unchanged keys that were not read.
     pub(crate) outlines: Vec<(Bytes, Outline)>,
     /// The keys that no replica can read, and why.
     pub(crate) damaged: Vec<(Bytes, Failure)>,
@@ -172,7 +171,7 @@ impl<'a> ValueReader<'a> {
         Attempts::new(self.tally, Some(self.retry_for))
     }
 
-    /// Reads the key with the index `at` in its page.
+    /// Reads one key, and returns the result together with `at`, the key's index in its page.
     async fn get(self, at: usize, key: &[u8]) -> (usize, Result<GetReply, Error>) {
         let mut get = self.client.get(self.bucket, key);
         if let Some(r) = self.r {
@@ -270,7 +269,7 @@ impl<'a> ValueReader<'a> {
     }
 }
 
-/// Fails with `unknown_bucket` if the bucket was dropped, even if another one has its name now.
+/// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.
 pub(crate) async fn still_exists(client: &Client, bucket: &BucketInfo) -> Result<(), Failure> {
     let ids = client.admin().bucket(&bucket.name).await?.id.zip(bucket.id);
     if ids.is_none_or(|(now, then)| now == then) {

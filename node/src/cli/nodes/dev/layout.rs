@@ -1,9 +1,8 @@
 //! Creates and extends the directory of a dev cluster: certificates, configurations, client
 //! profile.
-//!
-//! `client.toml` is written last, so its presence means that the directory is complete. A marker
-//! exists while the directory is being filled; an interrupted attempt is then cleared and repeated.
-//! A directory with any other content is refused.
+//! `client.toml` is written last, so its presence means that the directory is complete. A marker file
+//! exists while the directory is being filled; if the next start finds it, it clears the directory and
+//! begins again. A directory with any other content is refused.
 
 use std::{
     collections::BTreeSet,
@@ -33,7 +32,7 @@ struct NodePorts {
 }
 
 impl DevShape {
-    /// Checks that the options agree with an existing directory, whose shape cannot be changed.
+    /// Checks that the options agree with an existing dev cluster, whose nodes, ports and zones are fixed.
     pub(super) fn check(&self, nodes: &[DevNode]) -> Result<(), Failure> {
         let zones = nodes.iter().map(|node| &node.zone);
         let zones = zones.collect::<BTreeSet<_>>().len();
@@ -55,7 +54,7 @@ impl DevShape {
         Ok(())
     }
 
-    /// Returns this shape, with the missing options taken from an existing cluster.
+    /// Returns these options, with the missing ones taken from an existing dev cluster.
     pub(super) fn or_as(&self, nodes: &[DevNode]) -> Self {
         let first = &nodes[0];
         let zones = nodes.iter().map(|node| &node.zone);
@@ -253,7 +252,7 @@ impl DevDirectory {
         Ok(fs::write(self.dir.join(PROFILE), profile)?)
     }
 
-    /// Creates the files of one more node, which joins through the existing ones.
+    /// Creates the files of one more node, which joins the cluster through the existing nodes.
     pub(super) fn add(&self) -> Result<DevNode, Failure> {
         let nodes = DevNode::all(&self.dir)?;
         let first = &nodes[0];
@@ -281,7 +280,7 @@ impl DevDirectory {
         Ok(node)
     }
 
-    /// Reverts [`add`](Self::add).
+    /// Reverts [`add`](Self::add): removes the new node from the dev cluster's files.
     pub(super) fn take_back(&self, node: &DevNode) -> Result<(), Failure> {
         fs::remove_dir_all(node.home())?;
         let nodes = DevNode::all(&self.dir)?;
@@ -312,6 +311,6 @@ fn clear(dir: &Path) -> Result<(), Failure> {
             fs::remove_file(entry.path())?;
         }
     }
-    // The marker goes last, so that an interrupted removal can be continued.
+    // Remove the marker file last, so that an interrupted removal can be continued.
     marked.map_or(Ok(()), |path| Ok(fs::remove_file(path)?))
 }

@@ -40,7 +40,7 @@ use crate::cli::{
     },
 };
 
-/// The prompt's own commands, with their possible arguments.
+/// The commands that only the prompt of `quorate dev` has, with their possible arguments.
 const OWN_WORDS: &[(&str, &[&str])] = &[
     (":kill", NAMES),
     (":start", NAMES),
@@ -53,7 +53,7 @@ const OWN_WORDS: &[(&str, &[&str])] = &[
 ];
 const NAMES: &[&str] = &["n1", "n2", "n3", "n4", "n5"];
 
-/// The files and processes that a start has created so far. They are removed if it fails.
+/// The files and processes that starting the dev cluster has created so far, to remove after a failure.
 #[derive(Default)]
 struct Rollback {
     made: Option<DevDirectory>,
@@ -128,7 +128,7 @@ impl Dev {
         let node = layout.add()?;
         let started = async {
             node.check_ports()?;
-            // Assign the new node to one side of an existing cut before it starts, or it would
+            // Assign the new node to one side of an existing network cut before it starts, or it would
             // connect the sides.
             DevNetwork::of(&self.dir)?.apply().await?;
             node.spawn()?;
@@ -177,7 +177,7 @@ impl Dev {
         let text = self.banner(format, &cluster)?;
         let written = io::stdout().write_all(text.as_bytes());
         if let Err(error) = written.and_then(|()| io::stdout().flush()) {
-            // Nobody reads the output, so nobody would stop the cluster later. Stop it now.
+            // Nobody reads the output, so nobody would stop the cluster later. Stop the cluster now.
             if !self.detach && !cluster.shared {
                 stop_all(&self.dir)?;
             }
@@ -309,7 +309,7 @@ impl Dev {
         ))
     }
 
-    /// Runs commands until the input ends or a signal arrives.
+    /// Runs the commands typed at the prompt, until the input ends or a signal arrives.
     async fn prompt(
         &self,
         mut connections: ClusterConnections,
@@ -389,7 +389,7 @@ fn stop_all(dir: &Path) -> Result<usize, Failure> {
     Ok(running.len())
 }
 
-/// Runs one of the prompt's own commands, and returns its answer.
+/// Runs a command that only the dev prompt has, such as `:kill`, and returns its output.
 async fn obey(dir: &Path, text: &str) -> Result<String, Failure> {
     let (action, who) = text.split_once(' ').unwrap_or((text, ""));
     let words = who.split([' ', ',']).filter(|word| !word.is_empty());

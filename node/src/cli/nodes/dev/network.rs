@@ -12,7 +12,7 @@ use quorate_server::cut::{READING_AGE_MAX, Sides};
 use super::node::DevNode;
 use crate::cli::{failure::Failure, files::replace_file};
 
-/// The name of the file in the cluster's directory.
+/// The name of the file, in the dev cluster's directory, that describes the network cuts.
 pub(super) const FILE: &str = "cut";
 
 /// The network of a dev cluster.
@@ -24,7 +24,7 @@ pub(super) struct DevNetwork {
 }
 
 impl DevNetwork {
-    /// Reads the present state. A node that was added since the cut belongs to the largest side.
+    /// Reads the current network cuts. A node that was added since the last cut belongs to the largest side.
     pub(super) fn of(dir: &Path) -> Result<Self, Failure> {
         let mut network = Self::whole(dir)?;
         let Sides(mut sides) = Sides::read(&network.file)?;
@@ -41,7 +41,7 @@ impl DevNetwork {
         Ok(network)
     }
 
-    /// Returns the network without cuts, and ignores the file.
+    /// Returns the network without cuts, whatever the cut file says.
     pub(super) fn whole(dir: &Path) -> Result<Self, Failure> {
         let nodes = DevNode::all(dir)?;
         Ok(Self {
@@ -78,7 +78,7 @@ impl DevNetwork {
         Ok(network)
     }
 
-    /// Writes the file, and waits until no node can still be using the old one.
+    /// Writes the cut file, and waits until no node can still be using a cached copy of the old file.
     pub(super) async fn apply(&self) -> Result<(), Failure> {
         let text = Sides(self.sides.clone()).to_string();
         replace_file(&self.file, text.as_bytes(), 0o644)?;

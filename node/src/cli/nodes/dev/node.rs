@@ -1,4 +1,4 @@
-//! One node of a dev cluster, and its process, even if that was started by hand.
+//! One node of a dev cluster, and its process, even if the user started that process by hand.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -46,7 +46,7 @@ pub(super) struct DevNode {
     pub(super) http: SocketAddr,
     pub(super) redis: SocketAddr,
     pub(super) zone: String,
-    /// Whether its configuration names the file of `dev cut`.
+    /// Whether the node's configuration names the file that `dev cut` writes.
     pub(super) can_be_cut: bool,
     /// The node's directory, as an absolute path.
     dir: PathBuf,
@@ -284,7 +284,7 @@ impl DevNode {
         }
     }
 
-    /// Asks the process to stop, without waiting. Returns false if there is none.
+    /// Asks the node's process to stop, without waiting. Returns false if no process runs.
     pub(super) fn ask_to_stop(&self) -> bool {
         let Some(pid) = self.pid() else {
             return false;
@@ -326,7 +326,7 @@ fn has_ended(pid: u32) -> bool {
     let state = stat
         .rsplit_once(") ")
         .and_then(|(_, rest)| rest.chars().next());
-    // The state is that of the first thread. The ports stay open until the last one has ended.
+    // The process state describes only the main thread. The ports stay open until all threads have ended.
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
     matches!(state, Some('Z' | 'X')) && threads <= 1
 }

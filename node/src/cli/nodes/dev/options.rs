@@ -15,7 +15,7 @@ pub(crate) struct Dev {
     /// Directory for certificates, configuration and data.
     #[arg(long, default_value = "quorate-dev", global = true)]
     pub(super) dir: PathBuf,
-    /// Start with an empty cluster of the same shape: stop the running nodes and delete their data.
+    /// Stop the running nodes, delete their data, and start again with the same nodes, ports and zones.
     #[arg(long)]
     pub(super) fresh: bool,
     /// Return once the cluster is ready and leave it running.
@@ -34,10 +34,10 @@ pub(super) enum DevCommand {
     /// Start, stop, kill, pause or resume one node.
     #[command(after_help = examples(&["dev node kill n2", "dev node start n2"]))]
     Node {
-        /// What to do.
+        /// What to do with the node.
         #[arg(value_parser = ["start", "stop", "kill", "pause", "resume"])]
         action: String,
-        /// Its name or number: n2, or 2.
+        /// The node's name or number: n2, or 2.
         #[arg(value_name = "NODE", value_parser = node::number)]
         number: u16,
     },

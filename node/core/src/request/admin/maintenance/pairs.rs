@@ -1,8 +1,8 @@
-//! Asks every member for its state of synchronisation with its peers, and compares the answers.
+//! Asks every member for the state of its anti-entropy with each peer, and compares the answers.
 //!
-//! Each node reports for itself; a silent node counts as not synchronised. The root hashes of two
-//! nodes are taken at slightly different moments, so they may differ during writes although nothing
-//! is wrong.
+//! Each node reports for itself; a silent node counts as not synchronised. The Merkle root hashes
+//! of two nodes are taken at slightly different moments, so they may differ during writes although
+//! nothing is wrong.
 
 use std::collections::BTreeMap;
 
@@ -35,12 +35,13 @@ pub(crate) struct Roots {
 #[derive(Debug)]
 pub(crate) struct RepairStatus {
     origin: Origin,
-    /// If set, only pairs of this placement are reported.
+    /// If set, the reply covers only the replica pairs of buckets with this placement.
     placement: Option<Placement>,
 }
 
 impl RepairStatus {
-    /// Asks all members. With `compare`, each of them starts to compare with its peers.
+    /// Asks all members for their Merkle roots. With `compare`, each member also starts
+    /// anti-entropy with its peers.
     pub(crate) fn survey(
         cx: &mut Cx<'_>,
         key: OpKey,
@@ -113,8 +114,8 @@ impl Question for RepairStatus {
     }
 }
 
-/// Adds `node`'s report of one pair to the reply. Both nodes report each pair; the reply gets the
-/// report of the node that starts their comparisons.
+/// Adds `node`'s report on one pair of replicas to the reply. Both nodes report each pair; the
+/// reply gets the report of the pair's leader, the node that starts their anti-entropy.
 fn compare(
     cx: &Cx<'_>,
     node: NodeId,
@@ -129,7 +130,7 @@ fn compare(
         pairs.find(|their| their.peer == node && their.placement == pair.placement)
     });
     let equal = mirror.is_some_and(|mirror| mirror.root == pair.root);
-    // If the leader has not answered, the pair is reported by the other node.
+    // Use the report of the pair's leader, or the other node's if the leader has not answered.
     if !pair.leads && mirror.is_some() {
         return;
     }

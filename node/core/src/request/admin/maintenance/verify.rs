@@ -28,12 +28,12 @@ use crate::{
     storage::RecordKey,
 };
 
-/// How many times a page is checked before findings are reported.
+/// How many times `verify` reads a page of records before it reports the problems that persist.
 const LOOKS: u32 = 3;
-/// How many times a silent node is asked in one check.
+/// How many times `verify` asks a silent node during one check of a page.
 const ASKS_MAX: u32 = 2;
 
-/// One node's answer for the page.
+/// The records that one node has reported for the page being verified.
 #[derive(Debug)]
 struct NodePage {
     records: Vec<Seen>,
@@ -42,7 +42,8 @@ struct NodePage {
     blind_until: Bytes,
 }
 
-/// A node's copy of a key: the hash if the copy is readable, and whether it is suspect.
+/// A node's copy of a key: the node, the record's hash if it is readable, and whether the record is
+/// suspect (may lack versions).
 type Copied = (NodeId, Option<u64>, bool);
 
 /// The problems with a key, and the copies of all nodes.
@@ -66,9 +67,9 @@ pub(crate) struct VerifyOp {
     down: Vec<NodeId>,
     pages: BTreeMap<NodeId, NodePage>,
     look: u32,
-    /// How often the missing nodes have been asked during this check.
+    /// How often the nodes that have not answered were asked during this check of the page.
     asks: u32,
-    /// Findings that have stayed the same in all previous checks.
+    /// The problems that were the same in all previous checks of this page.
     before: Findings,
     resting: bool,
     again: Instant,
@@ -110,7 +111,7 @@ impl VerifyOp {
         op
     }
 
-    /// Asks all nodes that have not answered in this check.
+    /// Requests the page from all nodes that have not answered in this check.
     fn ask(&mut self, cx: &mut Cx<'_>) {
         self.resting = false;
         self.asks += 1;
@@ -205,7 +206,7 @@ impl VerifyOp {
         }
         let find = |owner: &NodeId| held.iter().find(|(node, ..)| node == owner);
         let checked = owners.iter().filter(|owner| !self.is_blind(**owner, place));
-        // A record without versions and clock counts as absent.
+        // An owner without a record gets hash 0, like a record without versions and clock.
         let states = checked.map(|owner| match find(owner) {
             None => (*owner, Some(0)),
             Some((_, hash, _)) => (*owner, *hash),

@@ -47,12 +47,12 @@ impl Forest {
         matches!(self.saved.load, Some((_, Some(_))))
     }
 
-    /// Returns true if this ticket belongs to the read of stored leaf hashes.
+    /// Returns true if the store command with this ticket reads stored leaf hashes.
     pub(crate) fn loads(&self, ticket: Ticket) -> bool {
         matches!(self.saved.load, Some((_, Some(asked))) if asked == ticket)
     }
 
-    /// Returns the command that reads the next page of stored leaf hashes. `None` if a read is in
+    /// Returns the store command that reads the next page of stored leaf hashes. `None` if a read is in
     /// progress.
     pub(crate) fn load(&mut self, ticket: Ticket) -> Option<Command> {
         let (start, asked) = self.saved.load.as_mut()?;
@@ -79,8 +79,8 @@ impl Forest {
                         let id = BucketId(id);
                         Some((id, catalogue.placement(id)?))
                     });
-                    // A dropped bucket voids the seal, because the stored hashes still include its
-                    // records.
+                    // A dropped bucket voids the seal (the marker that the stored hashes are valid),
+                    // because the hashes still include the bucket's records.
                     self.saved.sealed = replicas.collect();
                 }
                 Some(TreeItem::Leaf(leaf, sums)) if leaf < LEAVES => {
@@ -125,7 +125,8 @@ impl Forest {
         }
     }
 
-    /// Returns true if this process, or the one before it, wrote the seal.
+    /// Returns true if this process or its predecessor wrote the seal, the marker that stored hashes
+    /// are valid.
     fn is_current(&mut self, check: u64) -> bool {
         let (uuid, boot) = self.life;
         let lives = [(uuid, boot), (uuid, boot.saturating_sub(1))];
@@ -175,7 +176,7 @@ impl Forest {
         catalogue: &Catalogue,
     ) -> Option<(Placement, u64)> {
         let (address, old, write) = replica.writes(leaf).find(|(.., w)| w.ticket == ticket)?;
-        // Other writes to the same record do not matter: each replaces all of it.
+        // Other writes to the same record do not matter: each write replaces the whole record.
         let is_alone = replica.writes(leaf).all(|(other, ..)| other == address);
         let certain = is_alone && self.is_certain(leaf) && self.saved.may_include(address.bucket);
         if !certain || matches!(old, Held::Unreadable) {
@@ -188,7 +189,7 @@ impl Forest {
         Some((placement, new.wrapping_sub(old)))
     }
 
-    /// True if the sums of a leaf include all completed writes.
+    /// True if a leaf's hashes in memory include all completed writes.
     fn is_certain(&self, leaf: u32) -> bool {
         let strange = self.strange.as_ref();
         leaf < self.frontier
@@ -197,15 +198,16 @@ impl Forest {
             && !strange.is_some_and(|(_, leaves)| leaves.contains(leaf))
     }
 
-    /// Returns the writes that store outdated leaf hashes, and the seal if it is due. `None` if
-    /// there is nothing to store, or if the previous batch is still being written.
+    /// Returns the store writes for outdated leaf hashes and, if due, for the seal that marks them
+    /// valid. `None` if there is nothing to store, or if the previous batch is still being written.
     pub(crate) fn save(&mut self, replica: &Replica) -> Option<Vec<Write>> {
         if self.is_loading() || self.saved.saving.is_some() {
             return None;
         }
         let sealed = self.saved.sealed.as_ref();
-        // A seal stays valid while buckets are only added. The first seal, and the first after a
-        // drop, must wait until every leaf on disk is correct or marked unknown.
+        // The seal (the validity marker) holds while buckets are only added. The first seal, and the
+        // first after a bucket is dropped, must wait until every leaf on disk is correct or marked
+        // unknown.
         let holds = sealed.is_some_and(|sealed| {
             let mut buckets = sealed.keys();
             buckets.all(|id| self.placements.contains_key(id))

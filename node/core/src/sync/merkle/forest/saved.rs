@@ -13,15 +13,15 @@ pub(crate) const BATCH_LEAVES: usize = 4_096;
 /// The state of the leaf hashes on disk.
 #[derive(Debug)]
 pub(super) struct Saved {
-    /// The start of the next page of leaf hashes to load, and its ticket while it is being read.
-    /// `None` once all are loaded.
+    /// The store key of the next page of leaf hashes to load, and the store command's ticket while that
+    /// page is being read. `None` once all hashes are loaded.
     pub(super) load: Option<(Bytes, Option<Ticket>)>,
-    /// The buckets that the stored hashes cover, as listed in the seal (see `persistence`). `None`
-    /// without a seal.
+    /// The buckets that the stored hashes cover, as listed in the seal: the marker on disk that
+    /// declares the hashes valid. `None` without a seal.
     pub(super) sealed: Option<BTreeMap<BucketId, Placement>>,
     /// True once this process has renewed the marker that declares the stored hashes valid.
     pub(super) is_renewed: bool,
-    /// Leaves whose sums on disk are unknown, or differ from those in memory.
+    /// Leaves whose hashes on disk are unknown, or differ from those in memory.
     pub(super) outdated: LeafSet,
     /// The batch of leaf hashes that is being written.
     pub(super) saving: Option<Saving>,
@@ -47,8 +47,9 @@ impl Default for Saved {
 }
 
 impl Saved {
-    /// Returns true if the stored leaf hashes may include records of this bucket. The seal must
-    /// list such a bucket, or the next process would not notice that the bucket was dropped.
+    /// Returns true if the stored leaf hashes may include records of this bucket. Their validity marker
+    /// (the seal) must list such a bucket, or the next process would not notice that the bucket was
+    /// dropped.
     pub(super) fn may_include(&self, bucket: BucketId) -> bool {
         let next = self.saving.as_ref().and_then(|saving| saving.seal.as_ref());
         let mut seals = self.sealed.iter().chain(next);

@@ -1,4 +1,4 @@
-//! Scans during writes, and damage that prevents even the listing of keys.
+//! Tests the Merkle tree's scans during concurrent writes, and with damage that prevents listing keys.
 
 use std::collections::BTreeMap;
 
@@ -27,8 +27,8 @@ struct Disk {
 }
 
 impl Disk {
-    /// A page, and whether there is more. It ends before an unreadable key, and fails if it begins
-    /// there.
+    /// Returns a page of the simulated disk, and whether more follows. The page ends before an
+    /// unreadable key; the scan fails if it begins at that key.
     fn scan(
         &self,
         start: &Bytes,
@@ -129,7 +129,7 @@ impl ForestFixture {
         }
     }
 
-    /// Writes a record; the forest is notified if `told`.
+    /// Writes a record to the simulated disk, and tells the Merkle forest about it only if `told`.
     fn put(&mut self, token: u64, n: u64, told: bool) {
         let address = self.address(token);
         let value = format::encode(&address, &record(n));
@@ -156,7 +156,7 @@ impl ForestFixture {
         self.disk.records.get_mut(&key).expect("it was written")
     }
 
-    /// Reads one page. `between` runs after the page was read and before it arrives.
+    /// Runs one scan command. `between` runs after the disk has read the page, before the forest gets it.
     fn page(&mut self, command: Command, between: impl FnOnce(&mut Self)) -> PageFindings {
         let Command::Scan {
             ticket,

@@ -50,7 +50,7 @@ impl Key {
         answers[0]
     }
 
-    /// Runs a new operation.
+    /// Applies `update` to the key under an unused operation id.
     fn new_op(&mut self, update: Update) -> OpAnswer {
         let id = 1_000 + u128::from(self.1);
         self.run(&command(id, update), NOW_MS)

@@ -29,7 +29,7 @@ pub(super) struct Objects {
     pub(super) tag: String,
     /// For each file that this process has read or written: the condition for its next write.
     seen: Mutex<BTreeMap<String, PutMode>>,
-    /// `None` only during `drop`.
+    /// The runtime that runs the requests to the object store. `None` only during `drop`.
     runtime: Option<Runtime>,
 }
 

@@ -1,4 +1,4 @@
-//! One node, whose process ends at any moment: the next one loads trees that fit the records.
+//! Tests that whenever a node's process ends, the next process loads Merkle trees that match the records.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::{
     storage::{Table, trees, trie::leaf_of},
 };
 
-/// Some keys that share leaves, and some that do not.
+/// Returns test keys of which some share a Merkle leaf and some do not.
 fn keys(fixture: &Fixture) -> Vec<String> {
     let mut leaves: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for number in 0..4_000 {
@@ -27,7 +27,7 @@ fn keys(fixture: &Fixture) -> Vec<String> {
     keys
 }
 
-/// What the next process would load fits the records. True if it would load anything.
+/// Asserts that the leaf hashes a restart would load match the records. True if it would load any.
 fn check(fixture: &Fixture) -> bool {
     let (objects, stored) = (fixture.table(Table::Objects), fixture.table(Table::Trees));
     let is_sealed = stored.iter().any(|(key, _)| key.len() == 1);
@@ -49,9 +49,9 @@ fn is_ready(fixture: &Fixture) -> bool {
 enum Step {
     Put(usize),
     Delete(usize),
-    /// The disk completes no write until the next step of this kind.
+    /// The disk withholds write completions until the next `Hold` step.
     Hold,
-    /// The disk has no room until the next step of this kind.
+    /// The disk is full until the next `Fill` step.
     Fill,
     Pass(u64),
     Restart,
@@ -101,7 +101,8 @@ proptest! {
         }
         fixture.is_disk_full = false;
         fixture.release_disk();
-        // A scan rests as long as the disk has taken for its last page: all steps together, at most.
+        // Outwait the scan's pause, which equals the time its last page took: at most all test steps
+        // together.
         fixture.pass(60 * 1_500 + 5_000);
         prop_assert!(check(&fixture) && is_ready(&fixture));
         let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { .. });
@@ -117,7 +118,7 @@ fn a_start_loads_the_trees_and_reads_no_record() {
     }
     fixture.pass(2_000);
     assert!(check(&fixture));
-    // A tree built from the records would include this one.
+    // Plant a record behind the node's back: a rebuilt Merkle tree would include it, a loaded one not.
     let planted = fixture.record("unknown", "value");
     fixture.plant("unknown", planted);
     fixture.restart();
@@ -162,7 +163,7 @@ fn a_seal_counts_only_if_the_last_process_has_renewed_it() {
     fixture.put("key", |_| ());
     fixture.pass(2_000);
     fixture.restart();
-    // Releases that change records without their leaves leave the seal as it is.
+    // Imitate a release that changes records but updates neither the leaf hashes nor their validity seal.
     let planted = fixture.record("unknown", "value");
     fixture.plant("unknown", planted);
     fixture.restart();
