@@ -220,7 +220,9 @@ impl Bucket {
             let json = to_json(&merge(values))?;
             // JSON writes NaN as null, for example, which the next update could not decode.
             serde_json::from_slice::<T>(&json).map_err(|error| {
-                Error::invalid(format!("the merged value cannot be read back: {error}; nothing was applied"))
+                Error::invalid(format!(
+                    "the merged value cannot be read back: {error}; nothing was applied"
+                ))
             })?;
             Ok(json)
         };

@@ -333,7 +333,7 @@ impl Call<'_> {
             Some(flight) => tokio::select! {
                 biased;
                 frame = flight.waiting.answer() => match (frame, slow.take()) {
-                    (Some(frame), Some(flight)) => return Err(self.received(frame, &flight)),
+                    (Some(frame), Some(flight)) => return Err(Self::received(frame, &flight)),
                     // The slow request was lost, so this node must be asked.
                     _ => dialling.await,
                 },
@@ -389,11 +389,11 @@ impl Call<'_> {
         let Some(frame) = frame else {
             return Try::Lost(format!("{}: the connection was lost", flight.link.label()));
         };
-        self.received(frame, &flight)
+        Self::received(frame, &flight)
     }
 
     /// Decodes an answer, and records its latency.
-    fn received(&self, frame: Frame, flight: &Flight) -> Try {
+    fn received(frame: Frame, flight: &Flight) -> Try {
         if flight.counted.is_some() {
             let now = Instant::now();
             let took = now - flight.started;

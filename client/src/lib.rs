@@ -85,13 +85,10 @@ mod session;
 mod sibling;
 mod table;
 #[doc(hidden)]
-#[expect(clippy::missing_errors_doc, reason = "for Quorate's own programs")]
 pub mod tls;
 #[doc(hidden)]
-#[expect(clippy::missing_errors_doc, reason = "for Quorate's own programs")]
 pub mod tools;
 #[doc(hidden)]
-#[expect(clippy::missing_errors_doc, reason = "for Quorate's own programs")]
 pub mod transport;
 
 pub use bytes::Bytes;

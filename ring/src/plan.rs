@@ -29,6 +29,12 @@ pub enum PlanError {
     /// The node to join is already a member.
     #[error("{0:?} is a member of the ring already")]
     Member(String),
+    /// One staged change declares the node dead, and another one makes it a member.
+    #[error(
+        "{0:?} cannot be removed as dead and join in one change; withdraw the staged changes with \
+         quorate ring unstage, and stage one of the two"
+    )]
+    DeadMember(String),
     /// An invalid number of partitions.
     #[error("{0} partitions are not possible: a power of two from 8 to 65,536, twice or half")]
     Partitions(u32),
@@ -203,6 +209,10 @@ fn outcome(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<NodeId>
                     .ok_or(PlanError::Partitions(*count))?;
             }
         }
+    }
+    // A ring change does not wait for dead nodes, so such a member would be read before it has any data.
+    if let Some(member) = members.iter().find(|member| dead.contains(&member.id)) {
+        return Err(PlanError::DeadMember(member.name.clone()));
     }
     Ok((base.successor_with(members, &fallbacks)?, dead))
 }

@@ -125,6 +125,17 @@ fn nonsense_makes_no_plan() {
 }
 
 #[test]
+fn a_node_that_is_removed_as_dead_does_not_replace_a_member_in_the_same_change() {
+    let config = found(4, 8);
+    let changes = [
+        Change::Remove("n1".to_owned()),
+        Change::Replace("n3".to_owned(), member(1)),
+    ];
+    let plan = Plan::new(&config, &staged(&config, changes), Placement::new(3));
+    assert_eq!(plan, Err(PlanError::DeadMember("n1".to_owned())));
+}
+
+#[test]
 fn a_change_goes_through_its_steps_and_chains_their_hashes() {
     let stable = found(4, 64);
     let next = stable.ring.successor((0..5).map(member).collect()).unwrap();

@@ -54,7 +54,7 @@ fn shown(story: &mut Story, node: usize, name: &str) -> BucketResult {
     story.hear_bucket(serial)
 }
 
-/// Data-loss case 37, for buckets: two clients create one bucket at once, with different settings.
+/// Two clients create one bucket at once, with different settings.
 /// One succeeds, and the other learns that the bucket exists.
 #[test]
 fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
@@ -85,7 +85,7 @@ fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
     }
 }
 
-/// Data-loss case 37, for buckets: in a partition, only the majority can create a bucket. The
+/// In a partition, only the majority can create a bucket. The
 /// minority learns of it afterwards.
 #[test]
 fn a_bucket_is_made_by_the_side_with_the_majority_only() {

@@ -6,7 +6,7 @@ use quorate_wire::{Condition, ErrorCode};
 
 const KEY: u32 = 0;
 
-/// Data-loss case 50: a context is valid only unchanged, and only for its key.
+/// A context is valid only unchanged, and only for its key.
 #[test]
 fn a_forged_context_deletes_nothing() {
     let mut story = Story::begin(50);
@@ -32,7 +32,7 @@ fn a_forged_context_deletes_nothing() {
     story.end();
 }
 
-/// Data-loss case 43: above the limit, a bucket accepts only writes that reduce the number of siblings.
+/// Above the limit, a bucket accepts only writes that reduce the number of siblings.
 #[test]
 fn too_many_siblings_refuse_only_those_who_add_one() {
     let mut story = Story::begin(43);
@@ -55,7 +55,7 @@ fn too_many_siblings_refuse_only_those_who_add_one() {
     story.end();
 }
 
-/// Data-loss case 46: a request that is refused for overload was not applied.
+/// A request that is refused for overload was not applied.
 #[test]
 fn overload_is_refused_before_anything_happens() {
     let mut options = Options::calm(46);
@@ -86,7 +86,7 @@ fn overload_is_refused_before_anything_happens() {
     story.end();
 }
 
-/// Data-loss case 46: a write with a timeout of zero gets an answer, which says "not applied" only if
+/// A write with a timeout of zero gets an answer, which says "not applied" only if
 /// that is true.
 #[test]
 fn a_request_without_time_is_answered() {

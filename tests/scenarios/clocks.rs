@@ -13,7 +13,7 @@ fn story(seed: u64) -> Story {
     })
 }
 
-/// Data-loss case 2: a node whose clock is an hour ahead must not use it for last-write-wins timestamps, or
+/// A node whose clock is an hour ahead must not use it for last-write-wins timestamps, or
 /// its writes would win for an hour. A node whose clock is behind must not lose its own writes.
 #[test]
 fn doomed_future_timestamp() {
@@ -34,7 +34,7 @@ fn doomed_future_timestamp() {
     }
 }
 
-/// Data-loss case 2: while all clocks are a day ahead, so are the last-write-wins timestamps. When the clocks
+/// While all clocks are a day ahead, so are the last-write-wins timestamps. When the clocks
 /// are right again, only the keys written meanwhile keep such timestamps. They can be read and written as
 /// before, also without a context. Other keys get correct timestamps, also after a restart.
 #[test]
@@ -97,7 +97,7 @@ fn a_clock_compared_with_nobody_stamps_nothing() {
     story.end();
 }
 
-/// Data-loss case 35: an expired value leaves a tombstone. So a replica that missed that value's write does
+/// An expired value leaves a tombstone. So a replica that missed that value's write does
 /// not bring back older values, whether or not the other replicas have removed the expired value.
 #[test]
 fn what_an_expired_value_replaced_does_not_come_back() {

@@ -86,7 +86,7 @@ fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
     story.end();
 }
 
-/// Data-loss case 6: a key is garbage-collected and created again. Then a message from before the
+/// A key is garbage-collected and created again. Then a message from before the
 /// collection arrives.
 #[test]
 fn gc_then_recreate_then_late_message() {
@@ -210,7 +210,7 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
     story.end();
 }
 
-/// Data-loss case 34: a node that has left the ring still keeps a hint, and cannot reach the owner.
+/// A node that has left the ring still keeps a hint, and cannot reach the owner.
 /// Meanwhile the value in that hint is deleted.
 #[test]
 fn nothing_is_collected_while_one_who_left_keeps_a_hint() {

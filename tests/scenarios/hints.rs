@@ -45,7 +45,7 @@ fn hints_of_all(story: &Story) -> usize {
     (0..5).map(|node| hints(story, node)).sum()
 }
 
-/// Data-loss case 4: a fallback that has delivered and deleted its hint mints the key's next dot
+/// A fallback that has delivered and deleted its hint mints the key's next dot
 /// under a new epoch, so that no dot repeats.
 #[test]
 fn fallback_mints_after_handoff() {
@@ -70,7 +70,7 @@ fn fallback_mints_after_handoff() {
     story.end();
 }
 
-/// Data-loss case 4: a fallback coordinates a write and delivers its hint, a hundred times, and no
+/// A fallback coordinates a write and delivers its hint, a hundred times, and no
 /// write is lost.
 #[test]
 fn a_fallback_that_flips_a_hundred_times_loses_nothing() {
@@ -98,7 +98,7 @@ fn a_fallback_that_flips_a_hundred_times_loses_nothing() {
     story.end();
 }
 
-/// Data-loss case 14: a fallback without space for a hint refuses it, and drops no hint that it has
+/// A fallback without space for a hint refuses it, and drops no hint that it has
 /// acknowledged.
 #[test]
 fn a_full_holder_refuses_and_keeps_what_it_has() {
@@ -123,7 +123,7 @@ fn a_full_holder_refuses_and_keeps_what_it_has() {
     story.end();
 }
 
-/// Data-loss case 16: an owner that dies before it has synced a delivered hint loses it, and must get
+/// An owner that dies before it has synced a delivered hint loses it, and must get
 /// it again.
 #[test]
 fn a_hint_stays_until_its_owner_has_it_on_disk() {
@@ -151,7 +151,7 @@ fn a_hint_stays_until_its_owner_has_it_on_disk() {
     story.end();
 }
 
-/// Data-loss case 17: a node that kept hints and restarts delivers them, although no client sends a request.
+/// A node that kept hints and restarts delivers them, although no client sends a request.
 #[test]
 fn hints_are_delivered_after_a_restart_without_traffic() {
     let mut story = Story::with(sloppy(117));
@@ -193,7 +193,7 @@ fn nobody_stands_in_where_that_is_forbidden() {
     story.end();
 }
 
-/// Data-loss case 44: a fallback that was paused while it delivered hints deletes no newer hint when
+/// A fallback that was paused while it delivered hints deletes no newer hint when
 /// it resumes.
 #[test]
 fn a_holder_that_stood_still_deletes_nothing_new() {
@@ -220,7 +220,7 @@ fn a_holder_that_stood_still_deletes_nothing_new() {
     story.end();
 }
 
-/// Data-loss cases 25 and 4: one owner and a fallback hold a write, and the owner's copy is damaged
+/// One owner and a fallback hold a write, and the owner's copy is damaged
 /// before the hint is delivered. The other owners do not know the write, so only the hint can repair
 /// it. A node that asks the others about a damaged record asks for hints as well.
 #[test]

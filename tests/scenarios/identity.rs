@@ -24,7 +24,7 @@ fn is_named(world: &World, node: usize) -> bool {
     world.rings.newest().directory(id) == Some(uuid(world, node))
 }
 
-/// Data-loss cases 39, 48: a member with an empty data directory takes part in writes at once, but in
+/// A member with an empty data directory takes part in writes at once, but in
 /// reads only when it holds again what the other owners hold.
 #[test]
 fn a_wiped_node_counts_for_no_read_until_rebuilt() {
@@ -63,7 +63,7 @@ fn a_wiped_node_counts_for_no_read_until_rebuilt() {
     story.end();
 }
 
-/// Data-loss cases 7, 48: a data directory that is restored to an earlier state gets a new UUID, so
+/// A data directory that is restored to an earlier state gets a new UUID, so
 /// that its node mints no dot twice. The node keeps the restored records, and merges them as usual.
 #[test]
 fn a_restored_backup_reissues_no_dot() {
@@ -88,7 +88,7 @@ fn a_restored_backup_reissues_no_dot() {
     story.end();
 }
 
-/// Data-loss case 7: a node that starts on a copy of another member's data directory must take a new
+/// A node that starts on a copy of another member's data directory must take a new
 /// UUID for it.
 #[test]
 fn a_cloned_directory_is_fenced() {
@@ -108,7 +108,7 @@ fn a_cloned_directory_is_fenced() {
     story.end();
 }
 
-/// Data-loss case 39: a member was away while another node replaced its lost data directory. The
+/// A member was away while another node replaced its lost data directory. The
 /// member hears of the new directory only from that node, after that node has restarted. The member
 /// must accept the new directory, and count that node's acknowledgements.
 #[test]

@@ -43,7 +43,7 @@ fn verify(story: &mut Story) -> Vec<Difference> {
     }
 }
 
-/// Data-loss case 25: the cache hides damage to the disk. A scrub reads the disk.
+/// The cache hides damage to the disk. A scrub reads the disk.
 #[test]
 fn a_scrub_finds_damage_behind_what_is_remembered() {
     let mut story = sleepy(71);

@@ -5,7 +5,7 @@ use quorate_wire::{Condition, ErrorCode};
 
 const KEY: u32 = 0;
 
-/// Data-loss case 18: two acknowledgements from one node count once.
+/// Two acknowledgements from one node count once.
 #[test]
 fn doubled_acknowledgements_count_once() {
     let mut options = Options::calm(18);
@@ -28,7 +28,7 @@ fn doubled_acknowledgements_count_once() {
     story.end();
 }
 
-/// Data-loss case 45: a replica that cannot send its acknowledgement does not count. A retry through
+/// A replica that cannot send its acknowledgement does not count. A retry through
 /// another node does not apply the write twice.
 #[test]
 fn an_answer_that_cannot_return_is_not_counted() {
@@ -51,7 +51,7 @@ fn an_answer_that_cannot_return_is_not_counted() {
     story.end();
 }
 
-/// Data-loss case 44: a coordinator that was paused in the middle of a write undoes nothing when it
+/// A coordinator that was paused in the middle of a write undoes nothing when it
 /// continues.
 #[test]
 fn a_node_that_stood_still_undoes_nothing() {
@@ -73,7 +73,7 @@ fn a_node_that_stood_still_undoes_nothing() {
     story.end();
 }
 
-/// Data-loss case 32: later quorum reads show what one quorum read has shown, whichever nodes were
+/// Later quorum reads show what one quorum read has shown, whichever nodes were
 /// down meanwhile.
 #[test]
 fn a_value_read_once_is_read_again_after_a_power_cut() {

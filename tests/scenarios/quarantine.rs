@@ -27,7 +27,7 @@ fn copy_then_gc(story: &mut Story, place: usize) -> Image {
     copy
 }
 
-/// Data-loss cases 34, 48: a node starts on a data directory from before a garbage collection.
+/// A node starts on a data directory from before a garbage collection.
 #[test]
 fn a_restored_directory_with_collected_keys_brings_nothing_back() {
     let mut story = story(480);
@@ -66,7 +66,7 @@ fn a_restored_directory_shows_nothing_of_what_was_collected() {
     }
 }
 
-/// Data-loss case 7: a node starts on a copy of another owner's data directory from before a garbage
+/// A node starts on a copy of another owner's data directory from before a garbage
 /// collection.
 #[test]
 fn a_cloned_directory_with_collected_keys_brings_nothing_back() {

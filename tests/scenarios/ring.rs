@@ -34,7 +34,7 @@ fn use_all(story: &mut Story, through: &[usize]) {
     }
 }
 
-/// Data-loss cases 11 and 12: two nodes join and two leave in one change. Every read shows the write
+/// Two nodes join and two leave in one change. Every read shows the write
 /// before it, in each step, through old, new and leaving members.
 #[test]
 fn two_join_and_two_leave_at_once_and_reads_follow_writes_all_the_while() {
@@ -62,7 +62,7 @@ fn two_join_and_two_leave_at_once_and_reads_follow_writes_all_the_while() {
     story.end();
 }
 
-/// Data-loss cases 13 and 36: a joining node without its data counts for no read, and replaces no
+/// A joining node without its data counts for no read, and replaces no
 /// replica's acknowledgement. The change is aborted, the node is gone, and no data is missing.
 #[test]
 fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody() {
@@ -88,7 +88,7 @@ fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody()
     story.end();
 }
 
-/// Data-loss case 38: the change waits for a leaving member that dies before it has delivered its
+/// The change waits for a leaving member that dies before it has delivered its
 /// records. It ends when the member returns, or is aborted through any other node.
 #[test]
 fn a_leaver_that_dies_on_the_way_is_waited_for_or_stays_a_member() {
@@ -227,7 +227,7 @@ fn cut(story: &mut Story, side: &[usize]) {
     }
 }
 
-/// Data-loss case 37: two changes are committed on the two sides of a partition. The majority's
+/// Two changes are committed on the two sides of a partition. The majority's
 /// change succeeds, the minority's operator gets an error, and there is one history.
 #[test]
 fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
@@ -369,7 +369,7 @@ fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
     assert!(alone > 0, "nobody was ever alone with it");
 }
 
-/// Data-loss case 11: three owners are replaced, one after the other, at each place of the preference
+/// Three owners are replaced, one after the other, at each place of the preference
 /// list. Reads always show the last write.
 #[test]
 fn each_owner_is_replaced_in_turn_and_reads_follow_writes_all_the_while() {

@@ -7,7 +7,7 @@ use quorate_wire::ErrorCode;
 
 const KEY: u32 = 0;
 
-/// Data-loss case 24: after a clean restart, everything acknowledged is there.
+/// After a clean restart, everything acknowledged is there.
 #[test]
 fn a_clean_restart_reads_everything_acknowledged() {
     let mut story = Story::begin(24);
@@ -23,7 +23,7 @@ fn a_clean_restart_reads_everything_acknowledged() {
     story.end();
 }
 
-/// Data-loss case 25: a node sends no damaged data, neither to clients nor to replicas.
+/// A node sends no damaged data, neither to clients nor to replicas.
 #[test]
 fn damaged_bytes_are_neither_served_nor_spread() {
     for seed in 0..8 {
@@ -85,7 +85,7 @@ fn lost_blocks_wait_for_the_replica_that_has_their_records() {
     story.end();
 }
 
-/// Data-loss case 27: the checksum includes the key, so the record of another key counts as damaged.
+/// The checksum includes the key, so the record of another key counts as damaged.
 #[test]
 fn a_record_found_under_another_key_is_damage() {
     let mut story = Story::begin(27);
@@ -101,7 +101,7 @@ fn a_record_found_under_another_key_is_damage() {
     story.end();
 }
 
-/// Data-loss case 28: a node with a full disk refuses writes but answers reads, and mints no dot twice.
+/// A node with a full disk refuses writes but answers reads, and mints no dot twice.
 #[test]
 fn a_full_disk_reads_on_and_reuses_no_dot() {
     let mut story = Story::begin(28);
@@ -120,7 +120,7 @@ fn a_full_disk_reads_on_and_reuses_no_dot() {
     story.end();
 }
 
-/// Data-loss case 28: a replica that accepts no repair does not fail reads that the other two can answer.
+/// A replica that accepts no repair does not fail reads that the other two can answer.
 #[test]
 fn a_full_replica_does_not_make_changed_keys_unreadable() {
     let mut story = Story::begin(281);
@@ -163,7 +163,7 @@ fn siblings_of_many_bytes_are_a_key_like_any_other() {
     story.end();
 }
 
-/// Data-loss case 28: when all disks are full, nothing is acknowledged.
+/// When all disks are full, nothing is acknowledged.
 #[test]
 fn nothing_is_acknowledged_when_all_disks_are_full() {
     let mut story = Story::begin(29);
@@ -183,7 +183,7 @@ fn nothing_is_acknowledged_when_all_disks_are_full() {
     story.end();
 }
 
-/// Data-loss case 23: a truncated journal is not a complete one. The node knows that it has lost
+/// A truncated journal is not a complete one. The node knows that it has lost
 /// synced writes, and counts for no read until it is rebuilt.
 #[test]
 fn mid_log_damage_is_not_end_of_log() {
@@ -212,7 +212,7 @@ fn mid_log_damage_is_not_end_of_log() {
     story.end();
 }
 
-/// Data-loss case 26: a node must not repair a damaged record from other replicas' answers if the
+/// A node must not repair a damaged record from other replicas' answers if the
 /// record was written and damaged again after the node asked them.
 #[test]
 fn what_was_said_before_a_second_damage_recovers_nothing() {
@@ -250,7 +250,7 @@ fn what_was_said_before_a_second_damage_recovers_nothing() {
     story.end();
 }
 
-/// Data-loss case 29: a replica's disk returns to an older state in a part of the token space, and its Merkle
+/// A replica's disk returns to an older state in a part of the token space, and its Merkle
 /// trees do not. The audit of the trees finds that, and a comparison repairs it, without any read.
 #[test]
 fn an_old_partition_copied_back_is_noticed_and_repaired() {
@@ -280,7 +280,7 @@ fn an_old_partition_copied_back_is_noticed_and_repaired() {
     story.end();
 }
 
-/// Data-loss case 25: two of three copies are damaged before either damage is found. Each damaged
+/// Two of three copies are damaged before either damage is found. Each damaged
 /// replica counts for reads again once it has heard from all other replicas.
 #[test]
 fn two_damaged_copies_are_recovered_from_the_third() {
@@ -300,7 +300,7 @@ fn two_damaged_copies_are_recovered_from_the_third() {
     }
 }
 
-/// Data-loss case 25: two of three copies are damaged, and the third was never written. No replica knows the
+/// Two of three copies are damaged, and the third was never written. No replica knows the
 /// lost value, so the key must not count as absent. A new write makes the key readable again.
 #[test]
 fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
@@ -327,7 +327,7 @@ fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
     }
 }
 
-/// Data-loss case 25: two of three copies are damaged. A damaged replica does not count for reads
+/// Two of three copies are damaged. A damaged replica does not count for reads
 /// until it has heard from all other replicas.
 #[test]
 fn a_damaged_copy_waits_for_a_damaged_one_that_is_away() {

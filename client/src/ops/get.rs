@@ -80,7 +80,11 @@ impl Get {
             key: Bytes::copy_from_slice(key),
             ..GetRequest::default()
         };
-        Self { target, request, is_unseen: false }
+        Self {
+            target,
+            request,
+            is_unseen: false,
+        }
     }
 
     pub(crate) const fn unseen(mut self) -> Self {

@@ -88,7 +88,8 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
             put.request.value = Some((self.merge)(&got.siblings)?);
             let checked = put.clone().if_match(&got.context);
             let mut result = checked.timeout(left()).send().await;
-            let is_unchecked = matches!(&result, Err(error) if error.code() == ErrorCode::Unavailable);
+            let is_unchecked =
+                matches!(&result, Err(error) if error.code() == ErrorCode::Unavailable);
             if is_unchecked && got.version.is_none() && left() > began.elapsed() {
                 // Too few replicas are within reach to check the condition. Outside strong buckets it only
                 // makes siblings rarer, so the update goes on without it.

@@ -336,7 +336,10 @@ impl<Kind> Write<Kind> {
     async fn read(&mut self) -> Result<GetReply> {
         let target = &mut self.target;
         let deadline = Instant::now() + target.client.timeout(target.timeout);
-        let reply = Get::new(target.clone(), &self.request.key).unseen().reply().await;
+        let reply = Get::new(target.clone(), &self.request.key)
+            .unseen()
+            .reply()
+            .await;
         target.timeout = Some(deadline.saturating_duration_since(Instant::now()));
         reply
     }

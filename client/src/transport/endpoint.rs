@@ -51,7 +51,6 @@ impl EndpointKeys {
 
     /// The settings of an endpoint with these keys.
     #[must_use]
-    #[expect(clippy::missing_panics_doc, reason = "the size is a valid constant")]
     pub fn endpoint_config(&self) -> EndpointConfig {
         let [reset @ .., c0, c1, c2, c3, c4, c5, c6, c7] = self.0;
         let ids = u64::from_le_bytes([c0, c1, c2, c3, c4, c5, c6, c7]);

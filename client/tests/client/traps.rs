@@ -168,7 +168,10 @@ async fn an_option_never_undoes_a_condition() {
     let node = TwoSiblings::start().await;
     let seen = node.bucket.get("k").send().await.unwrap().context;
     let put = node.bucket.put("k", "v");
-    for put in [put.clone().if_match(&seen).context(None), put.if_absent().if_match(&seen)] {
+    for put in [
+        put.clone().if_match(&seen).context(None),
+        put.if_absent().if_match(&seen),
+    ] {
         let code = put.send().await.unwrap_err().code();
         assert_eq!((code, node.last()), (ErrorCode::InvalidArgument, None));
     }

@@ -111,10 +111,13 @@ fn both_sides_of_a_cut_update_one_key_and_lose_nothing() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let add = |node: u16| {
         let bucket = runtime.block_on(dev.pinned(node)).bucket("default");
-        let with_node = |sets: Vec<BTreeSet<u16>>| sets.into_iter().flatten().chain([node]).collect();
+        let with_node =
+            |sets: Vec<BTreeSet<u16>>| sets.into_iter().flatten().chain([node]).collect();
         // Adding to a set can be repeated, whatever became of an earlier attempt.
         wait_until("an update succeeds", || {
-            runtime.block_on(bucket.update_json("k", with_node).r(1).w(1).send()).is_ok()
+            runtime
+                .block_on(bucket.update_json("k", with_node).r(1).w(1).send())
+                .is_ok()
         });
     };
     dev.ok(&["dev", "cut", "n3"]);

@@ -233,7 +233,7 @@ impl Dev {
 impl Dev {
     /// Returns the admin profile that `quorate dev` has written.
     pub fn profile(&self) -> Profile {
-        Profile::load(&self.path("client.toml")).unwrap()
+        Profile::load(self.path("client.toml")).unwrap()
     }
 
     /// Connects a client.

@@ -2,7 +2,6 @@
 //!
 //! ```text
 //! # Breaks: a node goes on under an epoch of an earlier process
-//! # Failures: 5 (W1)
 //! # Promise: P1
 //! FILE node/core/src/versions/rules.rs
 //! FIND in fn restart
@@ -269,7 +268,7 @@ fn body(lines: &[&str], name: &str) -> Option<Range<usize>> {
 mod tests {
     use super::*;
 
-    const TEXT: &str = "# Breaks: all\n# Failures: 1\n# Promise: P1\nFILE a.rs\nFIND in fn two\n\
+    const TEXT: &str = "# Breaks: all\n# Promise: P1\nFILE a.rs\nFIND in fn two\n\
         return 1;\nREPLACE\n    return 2;\nEND\n";
     const CODE: &str = "fn one() {\n    return 1;\n}\nfn two() {\n    return 1;\n}\n";
 

@@ -19,7 +19,7 @@ const PROMISE: &str = "last write wins (P1, P3)";
 /// For each key, the lowest last-write-wins timestamps that reads may still show.
 #[derive(Debug)]
 pub struct Latest {
-    redis_queues: Vec<Vec<(Stamp, Established)>>,
+    fronts: Vec<Vec<(Stamp, Established)>>,
     /// Per key: the greatest timestamp of a garbage-collected delete.
     collected: Vec<Option<Stamp>>,
 }
@@ -29,7 +29,7 @@ impl Latest {
     #[must_use]
     pub fn new(keys: usize) -> Self {
         Self {
-            redis_queues: vec![Vec::new(); keys],
+            fronts: vec![Vec::new(); keys],
             collected: vec![None; keys],
         }
     }
@@ -50,7 +50,7 @@ impl Latest {
     /// none older.
     #[must_use]
     pub fn front(&self, key: u32) -> Vec<(Stamp, Established)> {
-        self.redis_queues[place(key)].clone()
+        self.fronts[place(key)].clone()
     }
 
     /// Records a write that later quorum reads must see: it was acknowledged, or a quorum read has
@@ -60,7 +60,7 @@ impl Latest {
         let Some(stamp) = op.stamps.iter().min().copied() else {
             return;
         };
-        let front = &mut self.redis_queues[place(op.key)];
+        let front = &mut self.fronts[place(op.key)];
         front.retain(|(old, known)| stamp < *old || w < known.w || at < known.at);
         front.push((stamp, Established { op: index, w, at }));
     }

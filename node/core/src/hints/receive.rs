@@ -61,7 +61,7 @@ impl Hints {
             HintMessage::Count => {
                 let body = HintMessage::Counted {
                     complete: cx.replica.hints().is_complete(),
-                    kept: self.kept(cx.cluster, &cx.replica),
+                    kept: self.kept(cx.cluster, cx.replica),
                 };
                 let message = Message::Hint { id, body };
                 cx.out.send(from, Class::Control, message);

@@ -94,7 +94,7 @@ impl Directory {
 
     /// Counts the quarantined records, if they have changed.
     pub(crate) fn count_quarantined(&mut self, cx: &mut Cx<'_>) {
-        if self.has_to_count(&cx.replica) {
+        if self.has_to_count(cx.replica) {
             self.salvage.changed = false;
             self.salvage.seen = cx.replica.quarantined();
             let first = Bytes::from_static(QUARANTINE_PREFIX);

@@ -183,7 +183,7 @@ impl Parts {
                 shared.out.send(from, Class::Control, report);
             }
             Message::StatusReport { id, status } => {
-                operations.answer(id, |op| op.on_status(cx, from, *status))
+                operations.answer(id, |op| op.on_status(cx, from, *status));
             }
             Message::Scanned {
                 id,
@@ -217,7 +217,7 @@ impl Parts {
                 shared.cluster.take_members(&mut shared.out, &members);
             }
             Message::Announce { who, left, heard } => {
-                self.directory.announced(cx, from, &who, left, &heard)
+                self.directory.announced(cx, from, &who, left, &heard);
             }
             Message::Announced(answer) => {
                 self.directory.announcement_answered(cx, from, answer);

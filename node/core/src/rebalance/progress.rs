@@ -108,15 +108,12 @@ impl RingChange {
     /// The progress of each member, this node included, as far as reported in this epoch.
     pub(crate) fn progresses(&self, cx: &Cx<'_>) -> BTreeMap<NodeId, Progress> {
         let mut all = self.reports.clone();
-        all.insert(
-            cx.cluster.me,
-            self.progress(cx.cluster, &cx.replica, cx.out),
-        );
+        all.insert(cx.cluster.me, self.progress(cx.cluster, cx.replica, cx.out));
         all
     }
 
     fn beat(&mut self, cx: &mut Cx<'_>) {
-        let progress = self.progress(cx.cluster, &cx.replica, cx.out);
+        let progress = self.progress(cx.cluster, cx.replica, cx.out);
         let news = self.rebalance.is_news(progress.clean, cx.now.mono);
         let busy = cx.cluster.config.phase != Phase::Stable || news;
         self.next_beat = cx.now.mono + if busy { BEAT } else { REST };
@@ -143,13 +140,13 @@ impl RingChange {
 
     /// Sends this node's ring change progress to a peer that may not have it yet.
     pub(crate) fn tell(&mut self, cx: &mut Cx<'_>, node: NodeId) {
-        let progress = self.progress(cx.cluster, &cx.replica, cx.out);
+        let progress = self.progress(cx.cluster, cx.replica, cx.out);
         cx.send_ring(node, RpcId(0), RingMessage::Beat(progress));
     }
 
     /// Reports this node's progress to all others at once.
     pub(crate) fn tell_all(&mut self, cx: &mut Cx<'_>) {
-        let progress = self.progress(cx.cluster, &cx.replica, cx.out);
+        let progress = self.progress(cx.cluster, cx.replica, cx.out);
         let mut peers = cx.cluster.config.concerned();
         peers.extend(cx.cluster.pending_members.keys().copied());
         peers.retain(|node| *node != cx.cluster.me);

@@ -83,7 +83,9 @@ impl Timing {
     ) -> Self {
         let time_ms = cx.guessed_time_ms();
         // Ignore a time that no clock can have shown.
-        let sent_ms = Some(write.issued_ms).filter(|ms| *ms <= time_ms + AHEAD_MAX_MS).unwrap_or(0);
+        let sent_ms = Some(write.issued_ms)
+            .filter(|ms| *ms <= time_ms + AHEAD_MAX_MS)
+            .unwrap_or(0);
         let issued_ms = match time_in_id(op_id) {
             // A time far in the future comes from a wrong clock, or the id is a hash.
             in_id if in_id == 0 || in_id > time_ms + ID_AHEAD_MAX_MS => sent_ms,

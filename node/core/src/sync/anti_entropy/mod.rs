@@ -217,7 +217,7 @@ impl AntiEntropy {
         if now < self.next_save {
             return;
         }
-        let writes = self.forest.save(&cx.replica).unwrap_or_default();
+        let writes = self.forest.save(cx.replica).unwrap_or_default();
         if writes.len() < BATCH_LEAVES {
             self.next_save = now + SAVE_PAUSE;
         }
@@ -506,7 +506,7 @@ impl AntiEntropy {
     /// Adds the new leaf hash to a batch of writes, so that record and hash are stored atomically.
     pub(crate) fn writing(&mut self, cx: &Cx<'_>, ticket: Ticket, writes: &mut Vec<Write>) {
         let catalogue = &cx.cluster.catalogue;
-        self.forest.writing(ticket, writes, &cx.replica, catalogue);
+        self.forest.writing(ticket, writes, cx.replica, catalogue);
     }
 
     /// Handles the end of a write of leaf hashes. `is_stored` is false if the disk was full.
