@@ -29,7 +29,7 @@ async fn acquire(locks: &Bucket, name: &str, holder: String) -> Result<u64> {
             Retry::SameOperation(id) => attempt = attempt.op_id(id),
             Retry::AfterPause => {}
             _ if error.code() == ErrorCode::Conflict => attempt = new.clone(),
-            _ => return Err(error),
+            Retry::Never | Retry::AfterReading | _ => return Err(error),
         }
         tokio::time::sleep(PAUSE).await;
     }

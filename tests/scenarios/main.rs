@@ -51,6 +51,7 @@ mod rare_paths;
 mod reads;
 mod ring;
 mod sessions;
+mod slow_reads;
 mod storage;
 mod strong;
 

@@ -38,6 +38,8 @@ pub struct Classes {
     pub clock: bool,
     /// A disk becomes slow for a while.
     pub slow_disk: bool,
+    /// The reads of a disk hang for seconds, while its writes go on.
+    pub hanging_reads: bool,
     /// Stored records are damaged.
     pub bit_rot: bool,
     /// A sync fails, which must stop the process.
@@ -88,6 +90,7 @@ impl Classes {
             || self.pause
             || self.partition
             || self.slow_disk
+            || self.hanging_reads
             || self.fsync_error
             || self.clog
             || self.odd_partitions
@@ -150,23 +153,9 @@ pub struct DiskOptions {
     /// Mean time between the end of a commit and the moment when the node learns of it; 0 for at
     /// once.
     pub told_mean: u64,
-    /// When the disk answers a scan.
-    pub scans: Scans,
-    /// Whether reads are answered at once, as on a real node. Otherwise they wait for earlier store
-    /// commands, which nodes must tolerate too.
-    pub reads_at_once: bool,
-}
-
-/// When a simulated disk answers a scan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scans {
-    /// At once, with what is durable.
-    AtOnce,
-    /// After all earlier store commands.
-    InTurn,
-    /// Later, with what was durable when the scan was requested. Writes complete meanwhile, as on a
-    /// real node.
-    Later,
+    /// Mean of the exponentially distributed time that a read or a page of a scan takes. Reads overtake
+    /// each other and the commits, and `tail` applies to them too.
+    pub read_mean: u64,
 }
 
 /// What clients do. Times are in nanoseconds.

@@ -237,6 +237,7 @@ impl World {
         self.workload.calm_down();
         self.strong.calm_down();
         for node in 0..self.processes.len() {
+            self.resume_reads(node);
             let process = &mut self.processes[node];
             process.disk.set_slow(false);
             process.disk.set_full(false);

@@ -23,7 +23,7 @@ use quorate_core::{
     message::{Message, Principal, Role, wire},
     node::Node,
     runtime::{api::Output, event::Event as NodeEvent},
-    storage::Completion,
+    storage::{Command, Completion},
 };
 use quorate_ring::{Member, NodeId, Ring};
 use quorate_store::memory::Image;
@@ -93,6 +93,9 @@ pub enum Event {
     /// A node's disk finishes a commit. The second field is the start count of the process that began
     /// the commit.
     Disk(usize, u32),
+    /// A node's disk carries out a read or a scan. The second field is the start count of the process that
+    /// asked for it.
+    Read(usize, u32, Box<Command>),
     /// A node receives the results of store commands from its disk. The second field is the start count
     /// of the process that issued the commands.
     Told(usize, u32, Vec<Completion>),
@@ -149,6 +152,8 @@ pub enum Relief {
     Mend(Vec<(usize, usize)>),
     /// The disk has its usual speed again.
     Disk(usize),
+    /// The reads of the disk no longer hang.
+    Reads(usize),
     /// A full disk accepts writes again.
     Space(usize),
     /// A nearly full disk has plenty of space again.
@@ -380,6 +385,7 @@ impl World {
                 }
             }
             Event::Disk(node, life) => self.commit(node, life),
+            Event::Read(node, life, command) => self.read(node, life, *command),
             Event::Told(node, life, completions) => self.tell(node, life, completions),
             Event::Operation => self.operation(),
             Event::Again(serial) => {
@@ -647,7 +653,7 @@ impl World {
             match output {
                 Output::Send { to, message, .. } => self.say(node, &machine, to, message),
                 Output::Reply { id, response } => self.reply(node, &machine, id.0, response),
-                Output::Store(command) => self.store(node, &mut machine, command),
+                Output::Store(command) => self.store(node, command),
                 Output::Meet(member) => {
                     let links = &mut self.processes[node].links;
                     links.insert(member.id, member.address);

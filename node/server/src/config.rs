@@ -21,6 +21,11 @@ use serde::{Deserialize, Serialize};
 /// The number of databases that Redis clients can select.
 pub(crate) const REDIS_DATABASES: u32 = 16;
 
+/// The most threads that `threads` may name.
+const THREADS_MAX: usize = 256;
+/// The most threads that a node uses by default. Further ones would mostly wait for the serial part.
+const DEFAULT_THREADS_MAX: usize = 8;
+
 /// One node's configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -84,6 +89,10 @@ pub struct NodeConfig {
     /// than its content. Beyond the maximum, other nodes have to serve as fallbacks.
     #[serde(default = "hint_bytes_max")]
     pub hint_bytes_max: u64,
+    /// The number of threads that serve requests, 1 to 256. The default is one less than the number of
+    /// cores, which leaves one to the store, and at most 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub threads: Option<usize>,
     /// Certificates and keys.
     pub tls: TlsFiles,
     /// The settings with which the cluster was founded. A node that joins gets them from a member.
@@ -289,6 +298,26 @@ impl NodeConfig {
         Ok(config)
     }
 
+    /// Returns the number of threads that serve requests.
+    pub(crate) fn threads(&self) -> usize {
+        // This respects the process's affinity and the quota of its cgroup.
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        self.threads
+            .unwrap_or((cores - 1).clamp(1, DEFAULT_THREADS_MAX))
+    }
+
+    fn check_threads(&self, problems: &mut Vec<String>) {
+        if let Some(threads) = self
+            .threads
+            .filter(|count| !(1..=THREADS_MAX).contains(count))
+        {
+            problems.push(format!(
+                "threads is 1 to {THREADS_MAX}, not {threads}; without it, the node follows the \
+                 number of cores"
+            ));
+        }
+    }
+
     /// Returns the name of the bucket behind each Redis database, in the order of their numbers.
     pub(crate) fn redis_databases(&self) -> Vec<String> {
         let name = |number| match (self.redis_buckets.get(number as usize), number) {
@@ -384,6 +413,7 @@ impl NodeConfig {
         }
         self.check_redis(&mut problems);
         self.check_cut(&mut problems);
+        self.check_threads(&mut problems);
         self.check_members(&mut problems);
         if problems.is_empty() {
             Ok(())

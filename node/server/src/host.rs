@@ -1,13 +1,15 @@
 //! Drives the node: passes it every input, and carries out its outputs.
 //!
-//! Everything runs on one thread, so the node needs no queue in front of it. A task that has read a
-//! chunk from a connection passes all its frames to the node at once. The node's answers and messages
-//! are encoded directly into lanes (the send buffers of QUIC streams), and one writer per lane sends
-//! each buffer as a whole. The lock around the node is hardly ever contended, and never held across an
-//! `await`.
+//! The node is behind one lock, and that is the only serial part of the server. A task that has read a
+//! chunk from a connection decodes its frames, takes the lock, and passes them all to the node. It
+//! releases the lock before it encodes the node's answers and messages into lanes (the send buffers of
+//! QUIC streams). So the messages of two threads may overtake each other, which the protocols tolerate.
+//!
+//! No code touches the disk or awaits while it holds the lock.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
+    mem,
     path::PathBuf,
     pin::Pin,
     sync::{
@@ -15,15 +17,16 @@ use std::{
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
+    time::Duration,
 };
 
 use quorate_client::tls::{Alpn, Credentials, Expiry, TlsError};
 use quorate_core::{
     cluster::pending::Welcome,
-    message::{Message, Principal},
+    message::{Class, Message, Principal},
     node::Node,
     runtime::{
-        api::{Moment, Output, RequestId, Surroundings},
+        api::{Compaction, Moment, Output, RequestId, Surroundings},
         event::Event,
     },
     storage::{Command, Completion},
@@ -46,23 +49,25 @@ use super::{
     link::Link,
     metrics::{ClusterState, Metrics, Op, Snapshot},
     process,
+    readers::Readers,
     recent_events::{Names, RecentEvents},
     report::report,
     store_thread::Store,
 };
 
-/// The maximum number of batches of store completions that the host passes to the node at once.
+/// The maximum number of batches of completed writes that the host passes to the node at once.
 const GROUPS_MAX: usize = 16;
+/// The maximum number of completed reads that the host passes to the node at once.
+const READS_MAX: usize = 64;
 
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
 pub(super) struct Host {
     inner: Mutex<HostState>,
     /// Notified when the node's next timeout has become earlier.
     sooner: Notify,
-    /// Notified when the node wants to read a page of the store.
-    pages: Notify,
-    /// Notified when writes wait for the store.
-    writes: Notify,
+    /// Notified when commands wait for the store.
+    commands: Notify,
+    readers: Readers,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
     pub(super) recent_events: RecentEvents,
@@ -81,8 +86,16 @@ struct HostState {
     node: Node,
     store: Store,
     links: BTreeMap<NodeId, Arc<Link>>,
-    /// The store's scan commands that wait to run. Each reads one page for the node.
-    scans: VecDeque<Command>,
+    /// The reads and scans that the readers do not have yet.
+    reads: Vec<Command>,
+    /// The number of reads and scans that have not completed.
+    reading: usize,
+    /// The messages and answers of the current inputs.
+    outgoing: Vec<Outgoing>,
+    /// The state of the disk at the last check.
+    disk: DiskState,
+    /// For how long the node has worked on inputs.
+    busy: Duration,
     waiting: FxHashMap<u64, OpenRequest>,
     next_request: u64,
     /// The instant for which the timer task is set.
@@ -100,6 +113,12 @@ impl HostState {
         self.node.handle_request(now, RequestId(id), from, request);
         id
     }
+}
+
+/// An output of the node that is encoded and sent after the lock is released.
+enum Outgoing {
+    Message(Arc<Link>, Class, Message),
+    Answer(OpenRequest, Response),
 }
 
 /// A request that has no answer yet.
@@ -158,6 +177,7 @@ impl Drop for PendingResponse {
 pub(super) struct HostParts {
     pub(super) node: Node,
     pub(super) store: Store,
+    pub(super) readers: Readers,
     pub(super) dialler: Dialler,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
@@ -197,12 +217,13 @@ pub(super) struct DiskSpace {
     pub(super) is_low: AtomicBool,
 }
 
-impl DiskSpace {
-    /// Returns the free bytes, or `None` if the system does not report them. The store checks the free
-    /// space separately.
-    fn free(&self) -> Option<u64> {
-        fs4::available_space(&self.dir).ok()
-    }
+/// What a check of the disk has found.
+#[derive(Clone, Debug, Default)]
+pub(super) struct DiskState {
+    used: u64,
+    /// None if the system does not report it. The store checks the free space separately.
+    free: Option<u64>,
+    compaction: Compaction,
 }
 
 impl Host {
@@ -212,15 +233,19 @@ impl Host {
                 node: parts.node,
                 store: parts.store,
                 links: BTreeMap::new(),
-                scans: VecDeque::new(),
+                reads: Vec::new(),
+                reading: 0,
+                outgoing: Vec::new(),
+                disk: DiskState::default(),
+                busy: Duration::ZERO,
                 waiting: FxHashMap::default(),
                 next_request: 0,
                 armed: None,
                 failure: None,
             }),
             sooner: Notify::new(),
-            pages: Notify::new(),
-            writes: Notify::new(),
+            commands: Notify::new(),
+            readers: parts.readers,
             clock: parts.clock,
             metrics: parts.metrics,
             recent_events: RecentEvents::default(),
@@ -232,7 +257,7 @@ impl Host {
             dialler: parts.dialler,
             failed: CancellationToken::new(),
         };
-        host.finish_input(&mut host.inner());
+        host.input(|_, _| ());
         host
     }
 
@@ -240,44 +265,89 @@ impl Host {
         self.inner.lock().expect("a panic ends the process")
     }
 
+    /// Lets `feed` pass a batch of inputs to the node, and carries out the node's outputs.
+    fn input<T>(&self, feed: impl FnOnce(&mut HostState, Moment) -> T) -> T {
+        let mut inner = self.inner();
+        // The clock is read under the lock, so that the node's time never goes back.
+        let now = self.clock.now();
+        let result = feed(&mut inner, now);
+        self.carry_out(&mut inner);
+        let has_commands = inner.store.has_waiting() || inner.reading > 0;
+        let next = inner.node.poll_timeout();
+        let is_sooner = next.is_some_and(|next| inner.armed.is_none_or(|armed| next < armed));
+        if is_sooner {
+            inner.armed = next;
+        }
+        let outgoing = mem::take(&mut inner.outgoing);
+        let end = self.clock.mono();
+        inner.busy += end.since(now.mono);
+        drop(inner);
+
+        for outgoing in outgoing {
+            self.send(outgoing, end);
+        }
+        if has_commands {
+            self.commands.notify_one();
+        }
+        if is_sooner {
+            self.sooner.notify_one();
+        }
+        result
+    }
+
+    fn send(&self, outgoing: Outgoing, now: Instant) {
+        match outgoing {
+            Outgoing::Message(link, class, message) => link.send(class, &message, &self.metrics),
+            Outgoing::Answer(OpenRequest { asker, op, since }, response) => match asker {
+                Recipient::Nobody => self.metrics.cancelled(op, now.since(since)),
+                Recipient::Lane { lane, frame } => {
+                    self.metrics.served(op, &response, now.since(since));
+                    answer(&lane, frame, &response);
+                }
+                Recipient::Task(task) => {
+                    self.metrics.served(op, &response, now.since(since));
+                    // An error means that the task is gone.
+                    drop(task.send(response));
+                }
+            },
+        }
+    }
+
     /// Passes the requests of one client to the node, in the order of their arrival.
     pub(super) fn requests(&self, frames: &mut Vec<Frame>, lane: &Arc<Lane>, from: &Principal) {
-        let mut inner = self.inner();
-        let now = self.clock.now();
         let cancelled = cancelled(frames);
-        let requests = frames.drain(..).enumerate().filter_map(|(at, frame)| {
-            let later = cancelled.get(&frame.id).is_some_and(|last| at < *last);
-            if later || frame.kind == kind::CANCEL {
-                // The request was cancelled in the same batch: it is neither started nor answered.
-                return None;
+        let mut requests = Vec::with_capacity(frames.len());
+        for (at, frame) in frames.drain(..).enumerate() {
+            // A request that is cancelled in the same batch is neither started nor answered.
+            let is_cancelled = cancelled.get(&frame.id).is_some_and(|last| at < *last);
+            if !is_cancelled && frame.kind != kind::CANCEL {
+                requests.extend(decode_request(&frame, lane).map(|request| (frame.id, request)));
             }
-            Some((frame.id, decode_request(&frame, lane)?))
-        });
-        for (frame, request) in requests {
-            let lane = lane.clone();
-            inner.begin(now, Recipient::Lane { lane, frame }, from, request);
-            self.carry_out(&mut inner);
         }
-        if !cancelled.is_empty() {
-            let mut ids = BTreeSet::new();
-            for (id, waiting) in &mut inner.waiting {
-                if waiting.asker.is_among(lane, &cancelled) {
-                    waiting.asker = Recipient::Nobody;
-                    ids.insert(RequestId(*id));
+        self.input(|inner, now| {
+            for (frame, request) in requests {
+                let lane = lane.clone();
+                inner.begin(now, Recipient::Lane { lane, frame }, from, request);
+                self.carry_out(inner);
+            }
+            if !cancelled.is_empty() {
+                let mut ids = BTreeSet::new();
+                for (id, waiting) in &mut inner.waiting {
+                    if waiting.asker.is_among(lane, &cancelled) {
+                        waiting.asker = Recipient::Nobody;
+                        ids.insert(RequestId(*id));
+                    }
                 }
+                self.metrics.cancels.inc_by(ids.len() as u64);
+                inner.node.handle_cancel(now, &ids);
             }
-            self.metrics.cancels.inc_by(ids.len() as u64);
-            inner.node.handle_cancel(now, &ids);
-        }
-        self.finish_input(&mut inner);
+        });
     }
 
     /// Passes the node a request that did not come over QUIC, for example an HTTP request.
     pub(super) fn ask(self: &Arc<Self>, request: Request, from: &Principal) -> PendingResponse {
         let (sender, answer) = oneshot::channel();
-        let mut inner = self.inner();
-        let id = inner.begin(self.clock.now(), Recipient::Task(sender), from, request);
-        self.finish_input(&mut inner);
+        let id = self.input(|inner, now| inner.begin(now, Recipient::Task(sender), from, request));
         PendingResponse {
             host: self.clone(),
             id,
@@ -287,72 +357,65 @@ impl Host {
 
     /// Cancels a request because no task waits for its answer.
     fn cancel(&self, id: u64) {
-        let mut inner = self.inner();
-        let Some(waiting) = inner.waiting.get_mut(&id) else {
-            return;
-        };
-        waiting.asker = Recipient::Nobody;
-        self.metrics.cancels.inc();
-        let ids = BTreeSet::from([RequestId(id)]);
-        inner.node.handle_cancel(self.clock.now(), &ids);
-        self.finish_input(&mut inner);
+        self.input(|inner, now| {
+            if let Some(waiting) = inner.waiting.get_mut(&id) {
+                waiting.asker = Recipient::Nobody;
+                self.metrics.cancels.inc();
+                inner
+                    .node
+                    .handle_cancel(now, &BTreeSet::from([RequestId(id)]));
+            }
+        });
     }
 
     /// Passes the messages of one peer to the node.
     pub(super) fn messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
-        let mut inner = self.inner();
-        let now = self.clock.now();
         let frames = frames.into_iter();
+        let mut messages = Vec::with_capacity(frames.size_hint().0);
         for message in frames.filter_map(|frame| decode_message(&frame, &self.metrics)) {
             if let Message::Gossip(gossip) = &message {
                 self.metrics.gossip.received(&gossip.kind);
             }
-            inner.node.handle_message(now, from, message);
-            self.carry_out(&mut inner);
+            messages.push(message);
         }
-        self.finish_input(&mut inner);
+        self.input(|inner, now| {
+            for message in messages {
+                inner.node.handle_message(now, from, message);
+                self.carry_out(inner);
+            }
+        });
     }
 
-    fn completions(&self, groups: &mut Vec<Vec<Completion>>) {
-        let mut inner = self.inner();
-        let now = self.clock.now();
-        for completion in groups.drain(..).flatten() {
-            inner.node.handle_completion(now, completion);
-            self.carry_out(&mut inner);
-        }
-        self.finish_input(&mut inner);
+    fn completions(&self, completions: impl Iterator<Item = Completion>) {
+        self.input(|inner, now| {
+            for completion in completions {
+                match completion {
+                    Completion::Read { .. } => inner.reading -= 1,
+                    Completion::Scanned { .. } => {
+                        inner.reading -= 1;
+                        inner.node.handle_gaps(inner.store.reader().gaps());
+                    }
+                    Completion::Written { .. }
+                    | Completion::Full { .. }
+                    | Completion::Failed { .. } => {}
+                }
+                inner.node.handle_completion(now, completion);
+                self.carry_out(inner);
+            }
+        });
     }
 
-    fn timeout(&self) {
-        let mut inner = self.inner();
-        inner.node.handle_timeout(self.clock.now());
-        self.finish_input(&mut inner);
-    }
-
-    /// Ends a batch of inputs: carries out the node's outputs, and wakes the tasks for its writes and
-    /// its next timeout.
-    fn finish_input(&self, inner: &mut HostState) {
-        self.carry_out(inner);
-        if inner.store.has_waiting() {
-            self.writes.notify_one();
-        }
-        if let Some(next) = inner.node.poll_timeout()
-            && inner.armed.is_none_or(|armed| next < armed)
-        {
-            inner.armed = Some(next);
-            self.sooner.notify_one();
-        }
-    }
-
-    /// Carries out all outputs of the node. Called after each input of a batch, while the input's data
-    /// is still in the processor's cache.
+    /// Takes all outputs of the node. Called after each input of a batch, while the input's data is
+    /// still in the processor's cache.
     fn carry_out(&self, inner: &mut HostState) {
         let mut ring_changed = false;
         while let Some(output) = inner.node.poll_output() {
             match output {
                 Output::Send { to, class, message } => {
                     if let Some(link) = inner.links.get(&to) {
-                        link.send(class, &message, &self.metrics);
+                        inner
+                            .outgoing
+                            .push(Outgoing::Message(link.clone(), class, message));
                     }
                 }
                 Output::Meet(member) => self.meet(inner, &member),
@@ -363,30 +426,13 @@ impl Host {
                 }
                 Output::Reply { id, response } => {
                     if let Some(waiting) = inner.waiting.remove(&id.0) {
-                        let took = self.clock.mono().since(waiting.since);
-                        match waiting.asker {
-                            Recipient::Nobody => self.metrics.cancelled(waiting.op, took),
-                            Recipient::Lane { lane, frame } => {
-                                self.metrics.served(waiting.op, &response, took);
-                                answer(&lane, frame, &response);
-                            }
-                            Recipient::Task(task) => {
-                                self.metrics.served(waiting.op, &response, took);
-                                // An error means that the task is gone.
-                                drop(task.send(response));
-                            }
-                        }
+                        inner.outgoing.push(Outgoing::Answer(waiting, response));
                     }
                 }
-                Output::Store(scan @ Command::Scan { .. }) => {
-                    inner.scans.push_back(scan);
-                    self.pages.notify_one();
-                }
-                Output::Store(command) => {
-                    if let Some(completion) = inner.store.execute(command) {
-                        let now = self.clock.now();
-                        inner.node.handle_completion(now, completion);
-                    }
+                Output::Store(write @ Command::Write { .. }) => inner.store.write(write),
+                Output::Store(read) => {
+                    inner.reading += 1;
+                    inner.reads.push(read);
                 }
                 Output::Event(event) => {
                     ring_changed |=
@@ -470,17 +516,12 @@ impl Host {
 
     /// Handles the request of a node that wants to join.
     pub(super) fn welcome(&self, member: &Member) -> Result<Welcome, ErrorBody> {
-        let mut inner = self.inner();
-        let welcome = inner.node.welcome(self.clock.now(), member);
-        self.finish_input(&mut inner);
-        welcome
+        self.input(|inner, now| inner.node.welcome(now, member))
     }
 
     /// Passes the node a list of members and their addresses, received from another member.
     pub(super) fn receive_members(&self, members: &[u8]) {
-        let mut inner = self.inner();
-        inner.node.handle_members(self.clock.now(), members);
-        self.finish_input(&mut inner);
+        self.input(|inner, now| inner.node.handle_members(now, members));
     }
 
     /// Whether this node has a connection to any other node.
@@ -515,7 +556,7 @@ impl Host {
                 biased;
                 () = stop.cancelled() => return,
                 () = self.sooner.notified() => {}
-                () = sleep.as_mut() => self.timeout(),
+                () = sleep.as_mut() => self.input(|inner, now| inner.node.handle_timeout(now)),
             }
             let next = {
                 let mut inner = self.inner();
@@ -529,47 +570,36 @@ impl Host {
         }
     }
 
-    /// Submits the node's writes to the store, once every task that has input has had its turn. So the
+    /// Submits the node's commands to the store, once every task that has input has had its turn. So the
     /// requests of all connections share a disk sync, and the messages to other replicas leave first.
-    pub(super) async fn run_writes(&self) {
+    pub(super) async fn run_commands(&self) {
         loop {
-            self.writes.notified().await;
+            self.commands.notified().await;
             tokio::task::yield_now().await;
-            self.inner().store.submit();
+            let reads = {
+                let mut inner = self.inner();
+                inner.store.submit();
+                mem::take(&mut inner.reads)
+            };
+            self.readers.submit(reads);
         }
     }
 
-    /// Reads the pages of the store that the node asks for. The node handles other inputs between two
-    /// pages: otherwise a listing that finds few keys would stop everything else for minutes.
-    pub(super) async fn run_scans(&self) {
-        loop {
-            while self.scan() {
-                tokio::task::yield_now().await;
-            }
-            self.pages.notified().await;
+    /// Passes the results of reads and scans to the node.
+    pub(super) async fn run_reads(&self, mut results: mpsc::Receiver<Completion>) {
+        let mut batch = Vec::with_capacity(READS_MAX);
+        while results.recv_many(&mut batch, READS_MAX).await != 0 {
+            self.completions(batch.drain(..));
+            // Pages may follow each other for minutes, and other tasks of this thread need their turn.
+            tokio::task::yield_now().await;
         }
     }
 
-    /// Runs one waiting scan of the store for the node. Returns false if no scan waits.
-    fn scan(&self) -> bool {
-        let mut inner = self.inner();
-        let Some(scan) = inner.scans.pop_front() else {
-            return false;
-        };
-        if let Some(completion) = inner.store.execute(scan) {
-            let gaps = inner.store.reader().gaps();
-            inner.node.handle_gaps(gaps);
-            inner.node.handle_completion(self.clock.now(), completion);
-            self.finish_input(&mut inner);
-        }
-        true
-    }
-
-    /// Passes the store's completions to the node.
+    /// Passes the completions of writes to the node.
     pub(super) async fn run_completions(&self, mut completions: mpsc::Receiver<Vec<Completion>>) {
         let mut groups = Vec::with_capacity(GROUPS_MAX);
         while completions.recv_many(&mut groups, GROUPS_MAX).await != 0 {
-            self.completions(&mut groups);
+            self.completions(groups.drain(..).flatten());
         }
     }
 
@@ -580,10 +610,25 @@ impl Host {
         others.map(|member| member.address).collect()
     }
 
+    /// Starts a compaction if one is due, and returns the state of the disk. Blocks while the disk hangs.
+    pub(super) fn check_disk(&self) -> DiskState {
+        let inner = self.inner();
+        let (store, wish) = (inner.store.reader().clone(), inner.node.compaction_due());
+        drop(inner);
+        if let Some(wish) = wish {
+            store.compact(wish);
+        }
+        DiskState {
+            used: store.disk_bytes(),
+            free: fs4::available_space(&self.disk.dir).ok(),
+            compaction: store.compaction(),
+        }
+    }
+
     /// Informs the node of what it cannot observe itself: bytes on disk, free space, failed
     /// connections, and the expiry of certificates.
-    pub(super) fn note_surroundings(&self) {
-        let free = self.disk.free();
+    pub(super) fn note_surroundings(&self, disk: DiskState) {
+        let free = disk.free;
         let low = free.is_some_and(|free| free < self.disk.free_min);
         if self.disk.is_low.swap(low, Ordering::Relaxed) != low {
             let (free_mib, min_mib) = (free.unwrap_or(0) >> 20, self.disk.free_min >> 20);
@@ -599,24 +644,19 @@ impl Host {
             }
         }
         let expiry = self.expiry();
-        let mut inner = self.inner();
-        let failures = inner.links.values().filter_map(|link| link.failure());
-        let failures = failures.collect();
-        let first = expiry.own.min(expiry.authority);
-        let store = inner.store.reader().clone();
-        if let Some(wish) = inner.node.compaction_due() {
-            store.compact(wish);
-        }
-        inner.node.handle_gaps(store.gaps());
-        inner.node.handle_surroundings(Surroundings {
-            compaction: store.compaction(),
-            disk_bytes: store.disk_bytes(),
-            disk_free: free.unwrap_or(0),
-            disk_low: low,
-            unreachable: failures,
-            certificate_expires: first,
+        self.input(|inner, _| {
+            let failures = inner.links.values().filter_map(|link| link.failure());
+            inner.node.handle_gaps(inner.store.reader().gaps());
+            inner.node.handle_surroundings(Surroundings {
+                compaction: disk.compaction.clone(),
+                disk_bytes: disk.used,
+                disk_free: free.unwrap_or(0),
+                disk_low: low,
+                unreachable: failures.collect(),
+                certificate_expires: expiry.own.min(expiry.authority),
+            });
+            inner.disk = disk;
         });
-        self.finish_input(&mut inner);
     }
 
     /// The cluster's time in Unix milliseconds. `None` until a majority of the members has confirmed it.
@@ -663,9 +703,7 @@ impl Host {
     /// Makes the node report that it is not ready. Returns the instant from which it refuses new
     /// requests.
     pub(super) fn begin_stop(&self) -> tokio::time::Instant {
-        let mut inner = self.inner();
-        let refuses = inner.node.shut_down(self.clock.now());
-        self.finish_input(&mut inner);
+        let refuses = self.input(|inner, now| inner.node.shut_down(now));
         self.clock.timer(refuses)
     }
 
@@ -682,6 +720,11 @@ impl Host {
     /// Lets the store's thread flush and end.
     pub(super) fn close_store(&self) {
         self.inner().store.close();
+    }
+
+    /// Ends the threads that read the store. Never returns if a read hangs.
+    pub(super) async fn close_readers(&self) {
+        self.readers.close().await;
     }
 
     /// Updates the gauges that are too expensive to update with every request.
@@ -735,8 +778,10 @@ impl Host {
                 members,
                 out_of_reach: inner.node.view().out_of_reach().len(),
                 uptime: self.clock.mono().since(Instant::START),
-                disk_bytes: inner.store.reader().disk_bytes(),
-                disk_free: self.disk.free().unwrap_or(0),
+                busy: inner.busy,
+                reading: inner.reading,
+                disk_bytes: inner.disk.used,
+                disk_free: inner.disk.free.unwrap_or(0),
                 share: inner.node.view().background_share(),
                 mended: inner.node.view().mended(),
                 spent: inner.node.view().background_spent(),

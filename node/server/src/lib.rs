@@ -1,10 +1,9 @@
 //! The server: connects the node to sockets, files, clocks, threads and signals.
 //!
 //! The server decides nothing about the protocols. It passes inputs to the
-//! [`Node`](quorate_core::node::Node), a state machine, and carries out its outputs. One thread runs
-//! the network and the node, so no queue lies between a request's packet and its answer's packet. A
-//! second thread runs the store, whose commits block. So two processors are busy, and no request waits
-//! for a lock.
+//! [`Node`](quorate_core::node::Node), a state machine, and carries out its outputs. `threads` threads run
+//! TLS, QUIC, HTTP, Redis and the codecs, and take turns at the node. One more thread writes to the store,
+//! and a pool of readers reads it.
 //!
 //! | task | its end means |
 //! |---|---|
@@ -39,6 +38,7 @@ mod listener;
 mod metrics;
 mod process;
 mod random;
+mod readers;
 mod recent_events;
 mod redis;
 mod reload;
@@ -60,13 +60,14 @@ use std::{
 
 use quinn::{Endpoint, Runtime as _, TokioRuntime};
 use quorate_client::{transport, transport::close};
+use quorate_core::storage::Completion;
 use quorate_ring::NodeId;
 use quorate_wire::Hello;
 use tokio::{
-    runtime::Builder,
+    runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
-    task::JoinHandle,
+    task::{JoinHandle, spawn_blocking},
     time::{Instant, interval, sleep, sleep_until, timeout},
 };
 use tokio_rustls::TlsAcceptor;
@@ -83,6 +84,7 @@ use self::{
     join::Joiner,
     link::Link,
     metrics::Metrics,
+    readers::Readers,
     redis::Front,
     reload::Reload,
     store_thread::{StoreJoin, StoreThread},
@@ -158,10 +160,7 @@ fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReas
         telemetry::abort_on_panic();
     }
     let sockets = Sockets::bind(config)?;
-    let runtime = Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(ServeError::Start)?;
+    let runtime = runtime(config.threads()).map_err(ServeError::Start)?;
     let reason = runtime.block_on(Box::pin(live(
         config, booted, sockets, clock, stop, process,
     )))?;
@@ -169,6 +168,18 @@ fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReas
     runtime.shutdown_timeout(GOODBYE_TIMEOUT);
     tracing::info!(?reason, "stopped");
     Ok(reason)
+}
+
+fn runtime(threads: usize) -> std::io::Result<Runtime> {
+    // Alone, a thread needs no scheduler that steals work.
+    if threads == 1 {
+        return Builder::new_current_thread().enable_all().build();
+    }
+    Builder::new_multi_thread()
+        .worker_threads(threads)
+        .thread_name("node")
+        .enable_all()
+        .build()
 }
 
 /// The sockets, bound before the node sends anything.
@@ -227,6 +238,7 @@ struct Server {
     me: NodeId,
     record: MembershipFile,
     store: StoreThread,
+    reads: mpsc::Receiver<Completion>,
 }
 
 async fn live(
@@ -260,6 +272,7 @@ async fn live(
         name = config.name,
         listen = config.listen,
         http = config.http,
+        threads = config.threads(),
         "serving"
     );
     let reason = until_stopped(&host, stop).await;
@@ -267,6 +280,7 @@ async fn live(
     let _ = timeout(GOODBYE_TIMEOUT, endpoint.wait_idle()).await;
     ended.cancel();
     host.close_store();
+    let _ = timeout(GOODBYE_TIMEOUT, host.close_readers()).await;
     // The completions task ends once the store's thread has flushed and dropped its end of the channel.
     let _ = completing.await;
     let flushed = thread.join().expect("a panic ends the process");
@@ -328,9 +342,12 @@ fn assemble(
     let durability = config.store_durability();
     let (commands, store) = store_thread::start(booted.engine, durability, metrics.syncs.clone())
         .map_err(ServeError::Start)?;
+    let reader = commands.reader().clone();
+    let (readers, reads) = Readers::new(move |command| store_thread::read(&reader, command));
     let host = Arc::new(Host::new(HostParts {
         node: booted.node,
         store: commands,
+        readers,
         dialler,
         clock,
         metrics,
@@ -355,6 +372,7 @@ fn assemble(
         me: booted.me,
         record: booted.record,
         store,
+        reads,
     })
 }
 
@@ -402,10 +420,13 @@ impl Server {
             ended.clone(),
         ));
         tasks.spawn(reload::watch_expiry(host.clone(), ended.clone()));
-        let (scanning, stop) = (host.clone(), ended.clone());
-        tasks.spawn(async move { stop.run_until_cancelled(scanning.run_scans()).await });
-        let (writing, stop) = (host.clone(), ended.clone());
-        tasks.spawn(async move { stop.run_until_cancelled(writing.run_writes()).await });
+        let (reading, stop) = (host.clone(), ended.clone());
+        tasks.spawn(async move {
+            stop.run_until_cancelled(reading.run_reads(self.reads))
+                .await
+        });
+        let (submitting, stop) = (host.clone(), ended.clone());
+        tasks.spawn(async move { stop.run_until_cancelled(submitting.run_commands()).await });
         let (timing, ended) = (host.clone(), ended.clone());
         tasks.spawn(async move { timing.run_timer(ended).await });
         let completions = self.store.completions;
@@ -482,11 +503,20 @@ async fn surroundings_ticker(
 ) {
     let mut ticks = interval(SURROUNDINGS_EVERY);
     while ended.run_until_cancelled(ticks.tick()).await.is_some() {
-        host.note_surroundings();
-        let others = host.others();
-        if !others.is_empty() {
-            record.note(&others);
-        }
+        let host = host.clone();
+        // The disk may hang, so a thread that serves no requests looks at it.
+        let check = spawn_blocking(move || {
+            host.note_surroundings(host.check_disk());
+            let others = host.others();
+            if !others.is_empty() {
+                record.note(&others);
+            }
+            record
+        });
+        let Some(Ok(checked)) = ended.run_until_cancelled(check).await else {
+            return;
+        };
+        record = checked;
     }
 }
 

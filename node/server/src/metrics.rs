@@ -11,7 +11,11 @@ mod gossip;
 mod hints;
 mod reads;
 
-use std::{array, sync::atomic::AtomicU64, time::Duration};
+use std::{
+    array,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 
 use prometheus_client::{
     encoding::{EncodeLabelSet, text},
@@ -166,6 +170,8 @@ pub(super) struct Metrics {
     members: Family<Label, Gauge>,
     out_of_reach: Gauge,
     uptime: Gauge<f64, AtomicU64>,
+    busy: Counter<f64, AtomicU64>,
+    reading: Gauge,
     disk: Gauge,
     disk_free: Gauge,
 }
@@ -180,6 +186,10 @@ pub(super) struct Snapshot {
     /// The number of members that have stopped answering this node.
     pub(super) out_of_reach: usize,
     pub(super) uptime: Duration,
+    /// For how long the node's state machine has worked on inputs.
+    pub(super) busy: Duration,
+    /// The number of reads and scans of the store that have not completed.
+    pub(super) reading: usize,
     pub(super) disk_bytes: u64,
     pub(super) disk_free: u64,
     /// The share of the node's time that background work may use, in thousandths.
@@ -302,6 +312,16 @@ impl Metrics {
             uptime: single(&mut registry, "uptime_seconds", "Time since the start"),
             background: Background::new(&mut registry),
             hints: HintMetrics::new(&mut registry),
+            busy: single(
+                &mut registry,
+                "serial_seconds",
+                "Time in the serial part of the node",
+            ),
+            reading: single(
+                &mut registry,
+                "storage_reads_inflight",
+                "Reads that wait for the disk",
+            ),
             disk: single(&mut registry, "storage_bytes", "On disk"),
             disk_free: single(&mut registry, "storage_free_bytes", "Free on the disk"),
             registry,
@@ -373,6 +393,10 @@ impl Metrics {
         self.background
             .show_tombstones(now.tombstones.0, now.tombstones.1);
         self.reads.show(&now.hedging);
+        self.busy
+            .inner()
+            .store(now.busy.as_secs_f64().to_bits(), Ordering::Relaxed);
+        self.reading.set(gauge(now.reading));
         self.uptime.set(now.uptime.as_secs_f64());
         self.disk
             .set(i64::try_from(now.disk_bytes).unwrap_or(i64::MAX));
@@ -430,6 +454,8 @@ mod tests {
             members: [2, 0, 1],
             out_of_reach: 1,
             uptime: Duration::from_secs(7),
+            busy: Duration::from_secs(1),
+            reading: 0,
             disk_bytes: 1,
             disk_free: 2,
             share: 500,

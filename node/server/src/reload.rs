@@ -53,8 +53,11 @@ impl Reload {
             tracing::warn!("SIGHUP cannot be watched: certificates are read at the start only");
             return;
         };
+        let this = Arc::new(self);
         while let Some(Some(())) = ended.run_until_cancelled(hangup.recv()).await {
-            match self.reload() {
+            let this = this.clone();
+            let reloaded = tokio::task::spawn_blocking(move || this.reload()).await;
+            match reloaded.expect("a panic ends the process") {
                 Ok(()) => tracing::info!("certificates and revoked tokens were reloaded"),
                 Err(error) => tracing::error!(%error, "the reload failed, and nothing has changed"),
             }

@@ -1,7 +1,6 @@
-//! Runs the store: writes on a thread of its own, reads on the node's thread.
+//! Runs the store's writes on a thread of their own, because a commit blocks for milliseconds.
 //!
-//! A commit blocks for milliseconds, so it needs its own thread; a read does not. The channel for store
-//! commands is unbounded, because the node itself limits how many it submits.
+//! The channel for store commands is unbounded, because the node itself limits how many it submits.
 
 use std::{
     io, mem,
@@ -69,41 +68,44 @@ pub(super) fn start(
     Ok((store, thread))
 }
 
-impl Store {
-    /// Executes a read or scan at once. A write waits until [`submit`](Self::submit) is called.
-    pub(super) fn execute(&mut self, command: Command) -> Option<Completion> {
-        match command {
-            Command::Read { ticket, table, key } => Some(Completion::Read {
-                ticket,
-                value: self.reader.get(table, &key),
-            }),
-            Command::Scan {
-                ticket,
-                table,
+/// Carries out a read or a scan.
+pub(super) fn read(reader: &FjallReader, command: Command) -> Completion {
+    match command {
+        Command::Read {
+            ticket, table, key, ..
+        } => Completion::Read {
+            ticket,
+            value: reader.get(table, &key),
+        },
+        Command::Scan {
+            ticket,
+            table,
+            start,
+            end,
+            items_max,
+            bytes_max,
+        } => {
+            let bounds = Bounds {
                 start,
                 end,
                 items_max,
                 bytes_max,
-            } => {
-                let bounds = Bounds {
-                    start,
-                    end,
-                    items_max,
-                    bytes_max,
-                };
-                let page = self.reader.scan(table, &bounds);
-                let more = page.as_ref().is_ok_and(|page| page.more);
-                Some(Completion::Scanned {
-                    ticket,
-                    items: page.map(|page| page.items),
-                    more,
-                })
-            }
-            Command::Write { .. } => {
-                self.waiting.push(command);
-                None
+            };
+            let page = reader.scan(table, &bounds);
+            Completion::Scanned {
+                ticket,
+                more: page.as_ref().is_ok_and(|page| page.more),
+                items: page.map(|page| page.items),
             }
         }
+        Command::Write { .. } => unreachable!("writes go to the store's thread"),
+    }
+}
+
+impl Store {
+    /// Queues a write until [`submit`](Self::submit) is called.
+    pub(super) fn write(&mut self, command: Command) {
+        self.waiting.push(command);
     }
 
     pub(super) const fn reader(&self) -> &FjallReader {

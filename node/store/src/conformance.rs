@@ -230,6 +230,7 @@ fn a_worker_serves_a_group_of_commands(subject: &mut dyn Subject) {
         Durability::Sync,
     );
     let read = |ticket| Command::Read {
+        background: false,
         ticket: Ticket(ticket),
         table: Table::Objects,
         key: bytes("key"),

@@ -107,7 +107,9 @@ impl<E: Engine> Worker<E> {
                     self.batch.extend(writes);
                     Uncompleted::Written(ticket, first..self.batch.len())
                 }
-                Command::Read { ticket, table, key } => Uncompleted::Read(ticket, table, key),
+                Command::Read {
+                    ticket, table, key, ..
+                } => Uncompleted::Read(ticket, table, key),
                 Command::Scan {
                     ticket,
                     table,
@@ -143,20 +145,6 @@ impl<E: Engine> Worker<E> {
         }
         self.batch.clear();
         completions
-    }
-
-    /// Executes a single read at once, outside of any group commit.
-    pub fn read(&self, ticket: Ticket, table: Table, key: &Bytes) -> Completion {
-        match &self.poisoned {
-            Some(reason) => Completion::Failed {
-                ticket,
-                reason: reason.clone(),
-            },
-            None => Completion::Read {
-                ticket,
-                value: self.engine.get(table, key),
-            },
-        }
     }
 
     /// Makes every earlier commit durable, and syncs the mark file with the last commit's number. Call
@@ -272,6 +260,7 @@ mod tests {
             ticket: Ticket(ticket),
             table: Table::Objects,
             key: KEY,
+            background: false,
         }
     }
 

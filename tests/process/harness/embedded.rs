@@ -119,7 +119,8 @@ impl EmbeddedCluster {
         }
         let text = format!(
             "name = \"{}\"\nlisten = \"{}\"\nhttp = \"{}\"\n\
-             drain_grace_seconds = 0\n[tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\n\
+             drain_grace_seconds = 0\nthreads = 3\n\
+             [tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\n\
              cluster_key = \"cluster.key\"\n\
              [cluster]\nname = \"test\"\n{members}",
             name(node),

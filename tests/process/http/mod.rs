@@ -2,6 +2,7 @@
 
 mod ask;
 mod busy;
+mod hanging_reads;
 
 use ask::{HttpClient, HttpResponse};
 use quorate_harness::{Dev, signal, wait_until};

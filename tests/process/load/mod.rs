@@ -38,6 +38,34 @@ fn a_second_of_load_loses_nothing() {
 }
 
 #[test]
+fn nodes_with_several_threads_lose_nothing() {
+    let dev = Dev::start();
+    for number in 1..=3 {
+        dev.node("stop", number);
+        let file = dev.path(&format!("node{number}/node.toml"));
+        let text = std::fs::read_to_string(&file).unwrap();
+        let start = |threads: usize| std::fs::write(&file, format!("threads = {threads}\n{text}"));
+        start(0).unwrap();
+        let refused = dev.refused(
+            2,
+            "invalid_argument",
+            &["serve", "--config", file.to_str().unwrap()],
+        );
+        assert!(refused.json.to_string().contains("threads is 1 to 256"));
+        start(4).unwrap();
+        dev.node("start", number);
+    }
+    let log = std::fs::read_to_string(dev.path("node1/node.log")).unwrap();
+    assert!(log.contains("threads=4"), "{log}");
+    let load = "run --workload a --clients 32 --records 50 --duration 3s --verify --fault";
+    let (figures, text) = dev.figures(load, &["kill n2 @1s, start n2 @2s"]);
+    assert!(figures["ops"].as_u64() > Some(0), "{figures}");
+    for wrong in ["lost", "stale", "duplicated", "resurrected"] {
+        assert_eq!(figures[wrong], 0, "{wrong}: {text}");
+    }
+}
+
+#[test]
 fn an_open_loop_keeps_its_rate_while_a_node_is_killed_and_new_records_come() {
     let dev = Dev::start();
     let load =

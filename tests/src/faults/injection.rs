@@ -122,6 +122,11 @@ impl World {
                 self.queue
                     .plan(self.now + lasts, Event::Relief(Relief::Disk(node)));
             }
+            Fault::HangingReads(node, lasts) => {
+                self.hang_reads(node);
+                self.queue
+                    .plan(self.now + lasts, Event::Relief(Relief::Reads(node)));
+            }
             Fault::FsyncError(node, lasts) => {
                 if self.processes[node].machine.is_some() {
                     self.processes[node].disk.fail_next_sync();
@@ -404,6 +409,7 @@ impl World {
                 }
             }
             Relief::Disk(node) => self.processes[node].disk.set_slow(false),
+            Relief::Reads(node) => self.resume_reads(node),
             Relief::Space(node) => self.processes[node].disk.set_full(false),
             Relief::Room(node) => self.processes[node].set_low(false),
         }

@@ -34,6 +34,8 @@ pub enum Fault {
     Clock(usize, i64),
     /// This node's disk is slow for the given time.
     SlowDisk(usize, u64),
+    /// The reads of this node's disk hang for the given time.
+    HangingReads(usize, u64),
     /// The next sync of this node's disk fails. The node stops, and stays down for the given time.
     FsyncError(usize, u64),
     /// Data on a node's disk is damaged.
@@ -94,6 +96,7 @@ enum FaultClass {
     Partition,
     Clock,
     SlowDisk,
+    HangingReads,
     FsyncError,
     BitRot,
     SilentLoss,
@@ -178,6 +181,7 @@ impl Nemesis {
                 ("clock", Fault::Clock(node, offset - 300_000))
             }
             FaultClass::SlowDisk => ("slow_disk", Fault::SlowDisk(node, lasts)),
+            FaultClass::HangingReads => ("hanging_reads", Fault::HangingReads(node, lasts)),
             FaultClass::FsyncError => ("fsync_error", Fault::FsyncError(node, lasts)),
             FaultClass::DiskFull => ("disk_full", Fault::DiskFull(node, lasts)),
             FaultClass::Clog => ("clog", Fault::Clog(self.cut(node), lasts)),
@@ -326,6 +330,7 @@ fn enabled(classes: &Classes, extras: Extras) -> Vec<FaultClass> {
         (classes.partition, FaultClass::Partition),
         (classes.clock, FaultClass::Clock),
         (classes.slow_disk, FaultClass::SlowDisk),
+        (classes.hanging_reads, FaultClass::HangingReads),
         (classes.fsync_error, FaultClass::FsyncError),
         (classes.bit_rot, FaultClass::BitRot),
         (classes.silent_loss, FaultClass::SilentLoss),

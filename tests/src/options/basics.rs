@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_core::runtime::limits::Limits;
 
 use super::{
-    Classes, DiskOptions, Extras, MS, NemesisOptions, NetOptions, Options, Scans, StrongOptions,
+    Classes, DiskOptions, Extras, MS, NemesisOptions, NetOptions, Options, StrongOptions,
     TreeOptions, US, WorkloadOptions,
 };
 use crate::world::rng::Rng;
@@ -36,8 +36,7 @@ impl Options {
                 tail_max: 60 * MS,
                 group_max: *rng.pick(&[1, 4, 64, 64, 256]),
                 told_mean: 0,
-                scans: Scans::InTurn,
-                reads_at_once: true,
+                read_mean: 10 * US,
             },
             workload: workload(&mut rng, w_min),
             nemesis: NemesisOptions {

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use quorate_core::runtime::limits::Limits;
 
-use super::{Classes, Extras, MS, Options, Scans, StrongOptions, US};
+use super::{Classes, Extras, MS, Options, StrongOptions, US};
 use crate::world::rng::Rng;
 
 impl Options {
-    /// Draws when disks answer scans. In some runs, faults target the steps of ring changes, restored
+    /// Draws how long reads take. In some runs, faults target the steps of ring changes, restored
     /// data directories or single links.
     pub(super) fn with_targeted_faults(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0917);
-        self.disk.scans = *rng.pick(&[Scans::AtOnce, Scans::Later]);
+        self.disk.read_mean = *rng.pick(&[10 * US, 100 * US, MS, 3 * MS]);
         if self.classes.harm_records() || !rng.chance(350_000) {
             return self;
         }
@@ -55,16 +55,17 @@ impl Options {
         options
     }
 
-    /// Draws how late nodes learn of finished disk commits. In some runs, a node loses its data
+    /// Draws how late nodes learn of commits, and whether reads hang. In some runs, a node loses its data
     /// directory while writes wait for another replica, or dies while it quarantines its records.
     pub(super) fn with_disk_races(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0918);
-        self.disk.reads_at_once = !rng.chance(120_000);
+        let hangs = rng.chance(300_000);
         let classes = &self.classes;
         let is_targeted = classes.ring_steps || classes.straggler || classes.slow_restore;
         if !classes.harm_records() && !is_targeted && rng.chance(120_000) {
             self = self.disk_loss(&mut rng);
         }
+        self.classes.hanging_reads = hangs;
         self.classes.crash_in_quarantine = self.extras != Extras::NONE && rng.chance(400_000);
         if rng.chance(300_000) {
             self.disk.told_mean = *rng.pick(&[50 * US, 500 * US, 5 * MS]);

@@ -32,10 +32,13 @@ const NOTICED: u64 = 3_000_000_000;
 /// The bucket's limit of siblings.
 const SIBLINGS_MAX: usize = 100;
 
-/// Since when a node has been healthy, in each of three senses; `None` while it is not.
+/// Since when a node has been healthy, in each of four senses; `None` while it is not.
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeHealth {
-    /// The process runs, and its disk is as fast as usual.
+    /// The process runs, and its disk syncs as fast as usual. Its reads may hang: the node then needs
+    /// other replicas, but must serve its clients.
+    serves: Option<u64>,
+    /// In addition, its disk answers reads.
     runs: Option<u64>,
     /// In addition, its disk accepts writes.
     stores: Option<u64>,
@@ -66,6 +69,7 @@ pub struct Health {
 /// How healthy a node has to be. The degrees are the fields of `NodeHealth`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Degree {
+    Serves,
     Runs,
     Stores,
     HasRoom,
@@ -74,6 +78,7 @@ enum Degree {
 impl NodeHealth {
     const fn since(self, degree: Degree) -> Option<u64> {
         match degree {
+            Degree::Serves => self.serves,
             Degree::Runs => self.runs,
             Degree::Stores => self.stores,
             Degree::HasRoom => self.has_room,
@@ -119,7 +124,8 @@ impl World {
         let count = self.processes.len();
         for node in 0..count {
             let process = &self.processes[node];
-            let runs = process.is_up() && !process.disk.is_slow();
+            let serves = process.is_up() && !process.disk.is_slow();
+            let runs = serves && !process.disk.hangs();
             let stores = runs && !process.disk.is_full();
             let has_room = stores && !process.is_low;
             let known = &mut self.health.nodes[node];
@@ -129,6 +135,7 @@ impl World {
                 known.ails_until.min(now)
             };
             for (well, since) in [
+                (serves, &mut known.serves),
                 (runs, &mut known.runs),
                 (stores, &mut known.stores),
                 (has_room, &mut known.has_room),
@@ -182,8 +189,13 @@ impl World {
             .chain(others)
         {
             let hears = |known: &usize| self.hear_each_other(*known, other, since);
+            let degree = if other == node {
+                Degree::Serves
+            } else {
+                Degree::Runs
+            };
             if !healthy.contains(&other)
-                && self.is_well(other, Degree::Runs, since)
+                && self.is_well(other, degree, since)
                 && healthy.iter().all(hears)
             {
                 healthy.push(other);

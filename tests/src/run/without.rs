@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::options::{Options, Scans};
+use crate::options::Options;
 
 /// The name of a fault, and the function that removes it from the options.
 type Knob = (&'static str, fn(&mut Options));
@@ -40,8 +40,8 @@ const KNOBS: [Knob; 51] = [
     ("crash_in_quarantine", |o| {
         o.classes.crash_in_quarantine = false;
     }),
-    ("late_reads", |o| o.disk.reads_at_once = true),
-    ("late_pages", |o| o.disk.scans = Scans::AtOnce),
+    ("hanging_reads", |o| o.muted.push("hanging_reads")),
+    ("late_reads", |o| o.disk.read_mean = 0),
     ("late_commits", |o| o.disk.told_mean = 0),
     ("loss", |o| o.net.loss = 0),
     ("duplicate", |o| o.net.duplicate = 0),

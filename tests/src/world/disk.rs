@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    Command, Completion, Table, Ticket, Write, gap::Gap, quarantine::QUARANTINE_PREFIX,
+    Command, Completion, Table, Write, gap::Gap, quarantine::QUARANTINE_PREFIX,
 };
 use quorate_store::{
     Bounds, Durability, Engine, MemoryEngine, Opened, Persist, Worker,
@@ -20,7 +20,10 @@ use quorate_store::{
 use rand::SeedableRng;
 use rand_pcg::Pcg64Mcg;
 
-use crate::{options::DiskOptions, world::rng::Rng};
+use crate::{
+    options::DiskOptions,
+    world::{Event, rng::Rng},
+};
 
 /// By what factor a slow disk is slower.
 const SLOWDOWN: u64 = 40;
@@ -33,6 +36,9 @@ pub struct Disk {
     waiting: VecDeque<Command>,
     group: Vec<Command>,
     slow: bool,
+    hangs: bool,
+    /// The next steps of the reads that hang.
+    held: Vec<Event>,
     full: bool,
     slow_commits: u64,
     /// When the node learns of the last finished commit.
@@ -58,6 +64,8 @@ impl Disk {
             waiting: VecDeque::new(),
             group: Vec::new(),
             slow: false,
+            hangs: false,
+            held: Vec::new(),
             full: false,
             slow_commits: 0,
             told: 0,
@@ -69,20 +77,48 @@ impl Disk {
         }
     }
 
-    /// Executes a read at once, as the server does.
-    pub fn read(&self, ticket: Ticket, table: Table, key: &Bytes) -> Completion {
-        self.worker.read(ticket, table, key)
+    /// Executes a read or a scan. It does not see writes that are not committed.
+    pub fn read(&mut self, command: Command) -> Vec<Completion> {
+        self.worker.execute([command])
     }
 
-    /// Executes a scan at once, as the server does. It does not see writes that are not committed.
-    pub fn scan(&mut self, command: Command) -> Vec<Completion> {
-        self.worker.execute(vec![command])
-    }
-
-    /// Returns how long one page of a scan takes, in runs that answer scans later.
-    pub fn time_of_page(&mut self) -> u64 {
-        let time = self.options.sync_min + self.rng.exponential(self.options.sync_mean);
+    /// Returns half the time of a read: before it looks at the data, or after that.
+    pub fn half_a_read(&mut self) -> u64 {
+        if self.options.read_mean == 0 {
+            return 0;
+        }
+        let mut time = self.rng.exponential(self.options.read_mean / 2);
+        if self.rng.chance(self.options.tail / 2) {
+            time += self.rng.below(self.options.tail_max / 2);
+        }
         if self.slow { time * SLOWDOWN } else { time }
+    }
+
+    /// Sets whether further reads hang. Those that hang already go on at `World::resume_reads`.
+    pub const fn set_hanging(&mut self, hangs: bool) {
+        self.hangs = hangs;
+    }
+
+    /// Returns whether reads hang.
+    #[must_use]
+    pub const fn hangs(&self) -> bool {
+        self.hangs
+    }
+
+    /// Returns whether a hanging read has looked at the data before it began to hang.
+    pub fn hangs_after_looking(&mut self) -> bool {
+        self.rng.chance(500_000)
+    }
+
+    /// Keeps the next step of a read until reads no longer hang.
+    pub(super) fn hold(&mut self, step: Event) {
+        self.held.push(step);
+    }
+
+    /// Ends the hanging of reads, and returns their next steps.
+    pub(super) fn release(&mut self) -> Vec<Event> {
+        self.hangs = false;
+        mem::take(&mut self.held)
     }
 
     /// Returns when the node learns of a commit that ends now. Nodes learn of commits in their order.

@@ -1,46 +1,60 @@
 //! Decides when nodes learn what their disks have done.
 //!
 //! A real node learns of a commit after it ends, so its reads may show writes that it does not know to
-//! be complete. It handles other inputs between a scan and its answer. In some runs, scans are answered
-//! at once, or wait for earlier store commands.
+//! be complete. A read looks at the data at some time between the command and its answer. So reads
+//! overtake each other and the commits, and their answers may be outdated.
 
-use quorate_core::{
-    node::Node,
-    storage::{Command, Completion},
-};
+use quorate_core::storage::{Command, Completion};
 
 use crate::{
-    options::Scans,
     process::{Doom, Input},
     world::{Event, World},
 };
 
 impl World {
     /// Carries out a store command of a node.
-    pub(crate) fn store(&mut self, node: usize, machine: &mut Node, command: Command) {
+    pub(crate) fn store(&mut self, node: usize, command: Command) {
         let process = &mut self.processes[node];
-        match command {
-            Command::Read { ticket, table, key } if self.options.disk.reads_at_once => {
-                let moment = process.clock.moment(self.now);
-                machine.handle_completion(moment, process.disk.read(ticket, table, &key));
-            }
-            Command::Scan { .. } if self.options.disk.scans == Scans::AtOnce => {
-                let moment = process.clock.moment(self.now);
-                for completion in process.disk.scan(command) {
-                    machine.handle_completion(moment, completion);
-                }
-            }
-            Command::Scan { .. } if self.options.disk.scans == Scans::Later => {
-                let page = process.disk.scan(command);
-                let at = self.now + process.disk.time_of_page();
-                self.queue.plan(at, Event::Told(node, process.life, page));
-            }
-            Command::Read { .. } | Command::Scan { .. } | Command::Write { .. } => {
-                if let Some(at) = process.disk.submit(self.now, command) {
-                    self.queue.plan(at, Event::Disk(node, process.life));
-                }
-            }
+        if !matches!(command, Command::Write { .. }) {
+            let at = self.now + process.disk.half_a_read();
+            self.queue
+                .plan(at, Event::Read(node, process.life, Box::new(command)));
+        } else if let Some(at) = process.disk.submit(self.now, command) {
+            self.queue.plan(at, Event::Disk(node, process.life));
         }
+    }
+
+    /// Lets a read or a scan look at the data, unless the process that asked for it has died.
+    pub(crate) fn read(&mut self, node: usize, life: u32, command: Command) {
+        let process = &mut self.processes[node];
+        if process.life != life || process.machine.is_none() {
+            return;
+        }
+        let disk = &mut process.disk;
+        if disk.hangs() && !disk.hangs_after_looking() {
+            return disk.hold(Event::Read(node, life, Box::new(command)));
+        }
+        let told = Event::Told(node, life, disk.read(command));
+        if disk.hangs() {
+            disk.hold(told);
+        } else {
+            self.queue.plan(self.now + disk.half_a_read(), told);
+        }
+    }
+
+    /// Makes the further reads of a node's disk hang.
+    pub fn hang_reads(&mut self, node: usize) {
+        self.processes[node].disk.set_hanging(true);
+        self.note_health();
+    }
+
+    /// Lets the hanging reads of a node's disk go on, in any order.
+    pub fn resume_reads(&mut self, node: usize) {
+        let disk = &mut self.processes[node].disk;
+        for step in disk.release() {
+            self.queue.plan(self.now + disk.half_a_read(), step);
+        }
+        self.note_health();
     }
 
     /// Ends the current commit of a node's disk, unless the process that began it has died.

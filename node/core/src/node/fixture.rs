@@ -463,7 +463,9 @@ impl Fixture {
 
     fn execute(&mut self, command: Command) {
         let completion = match command {
-            Command::Read { ticket, table, key } => {
+            Command::Read {
+                ticket, table, key, ..
+            } => {
                 let value = Ok(self.disk.get(&(table, key)).cloned());
                 let done = Completion::Read { ticket, value };
                 if let Some(held) = self.held.as_mut().filter(|_| self.holds_reads) {

@@ -21,7 +21,7 @@ use crate::{
         operation::{Flow, Operations},
         outbox::Then,
     },
-    storage::gap::Gap,
+    storage::{Ticket, gap::Gap},
     sync::pull::{PullOp, Range},
 };
 
@@ -35,6 +35,8 @@ pub(crate) struct Refill {
     running: Option<(OpKey, Range)>,
     /// The unreachable owner that the last `RefillWaits` event named.
     waits_for: Option<NodeId>,
+    /// The first store command after the last transfer.
+    complete_from: Option<Ticket>,
 }
 
 impl Refill {
@@ -65,7 +67,12 @@ impl Refill {
             operations.settle(key, Flow::Over);
         }
         let Some(first) = self.tasks.first() else {
-            return close(cx);
+            // An earlier scan may lack the refilled records, and only an open gap tells its reader so.
+            let complete_from = *self.complete_from.get_or_insert(cx.out.next_ticket());
+            if !cx.out.is_scanning_since_before(complete_from) {
+                close(cx);
+            }
+            return;
         };
         if let Some(range) = self
             .tasks

@@ -71,6 +71,18 @@ pub(crate) enum Caller {
 }
 
 impl Caller {
+    /// Returns true if no client waits for this caller's job.
+    pub(super) const fn is_background(self, job: &Job) -> bool {
+        match self {
+            // Of the operations, transfers merge records, and cleanups remove them.
+            Self::Op(_) => matches!(job, Job::Merge(_) | Job::Drop(_) | Job::Quarantine(..)),
+            Self::Peer(..) | Self::Reader(..) | Self::Inquiry(_) | Self::Proposer(..) => false,
+            Self::Tree(_) | Self::Holder(..) | Self::Receipt(..) | Self::Gc(_) | Self::Nobody => {
+                true
+            }
+        }
+    }
+
     /// Returns the peer that counts this job's result towards a write quorum, and the id of its
     /// request.
     pub(crate) const fn voted_for(self) -> Option<(NodeId, RpcId)> {
@@ -269,6 +281,8 @@ pub(crate) struct ActiveKey {
     /// True if the state comes from the cache. The record on disk may have been damaged since.
     pub(crate) remembered: bool,
     pub(crate) queue: VecDeque<(Caller, Job)>,
+    /// The bytes of other nodes' values that wait in the queue for the current read.
+    pub(crate) queued_bytes: usize,
     pub(crate) latest: Held,
     pub(crate) durable: Held,
     /// The writes that the store has not completed, oldest first.
@@ -282,6 +296,7 @@ impl ActiveKey {
             loading: false,
             remembered: true,
             queue: VecDeque::new(),
+            queued_bytes: 0,
             latest: held.clone(),
             durable: held,
             writes: SmallVec::new(),
@@ -293,6 +308,7 @@ impl ActiveKey {
         Self {
             loading: true,
             remembered: false,
+            queued_bytes: job.foreign_bytes(),
             queue: VecDeque::from([(caller, job)]),
             latest: Held::Absent,
             durable: Held::Absent,
@@ -359,6 +375,20 @@ pub(crate) struct GcRequest {
 }
 
 impl Job {
+    /// Returns the size of the values that another node has sent with this job.
+    pub(super) fn foreign_bytes(&self) -> usize {
+        let (Self::Merge(Merge { incoming, .. })
+        | Self::MergeSynced(Merge { incoming, .. })
+        | Self::Accept(incoming, _)) = self
+        else {
+            return 0;
+        };
+        let values = incoming
+            .siblings()
+            .filter_map(|(_, sibling)| sibling.value.as_ref());
+        values.map(Bytes::len).sum()
+    }
+
     /// Returns the write generation of the state that the job brings from another node, if it brings
     /// any.
     pub(crate) const fn generation(&self) -> Option<u64> {

@@ -72,6 +72,9 @@ pub(crate) use self::{
     vote::{Agreed, Proposal, Voted},
 };
 
+/// Values that wait for a read may take this fraction of the room of those that wait to be written.
+const QUEUED_SHARE: usize = 4;
+
 /// The keys that have jobs in progress, the cache of records, and the index of hints.
 #[derive(Debug)]
 pub(crate) struct Replica {
@@ -98,6 +101,8 @@ pub(crate) struct Replica {
     #[expect(clippy::disallowed_types, reason = "it is never iterated")]
     tickets: std::collections::HashMap<Ticket, (StoreWork, Location, usize), FxBuildHasher>,
     store_bytes: usize,
+    /// The sum of the keys' `queued_bytes`. Without a limit, a slow disk would fill the memory.
+    queued_bytes: usize,
     commands: VecDeque<Command>,
     done: VecDeque<(Caller, Location, Done)>,
     damaged: VecDeque<Damage>,
@@ -127,6 +132,7 @@ impl Replica {
             hints: HintIndex::new(limits.hint_bytes_max),
             tickets: <_>::default(),
             store_bytes: 0,
+            queued_bytes: 0,
             commands: VecDeque::new(),
             done: VecDeque::new(),
             damaged: VecDeque::new(),
@@ -262,19 +268,22 @@ impl Replica {
         if writes && self.store_bytes >= limits.store_bytes_max {
             return self.refuse(caller, location, Limit::StoreQueueBytes);
         }
+        let bytes = job.foreign_bytes();
+        if bytes > 0 && self.queued_bytes > limits.store_bytes_max / QUEUED_SHARE {
+            return self.refuse(caller, location, Limit::StoreQueueBytes);
+        }
         if let Some(entry) = self.entries.get_mut(&location) {
             if entry.loading {
                 if entry.queue.len() >= limits.key_queue_max {
                     return self.refuse(caller, location, Limit::KeyQueue);
                 }
                 entry.queue.push_back((caller, job));
+                entry.queued_bytes += bytes;
+                self.queued_bytes += bytes;
             } else if let Some(entry) = self.entries.remove(&location) {
                 self.work(tickets, location, entry, Some((caller, job)));
             }
             return;
-        }
-        if self.entries.len() >= limits.replica_keys_max {
-            return self.refuse(caller, location, Limit::ReplicaKeys);
         }
         let remembered = self.cache.find(&location).map(Held::Present);
         match remembered {
@@ -283,6 +292,9 @@ impl Replica {
                 self.extend_lease(tickets);
                 self.done.push_back((caller, location, Done::Read(held)));
             }
+            _ if self.entries.len() >= limits.replica_keys_max => {
+                self.refuse(caller, location, Limit::ReplicaKeys);
+            }
             Some(held) => self.work(
                 tickets,
                 location,
@@ -290,19 +302,21 @@ impl Replica {
                 Some((caller, job)),
             ),
             None => {
+                self.load_key(tickets, location.clone(), caller.is_background(&job));
+                self.queued_bytes += bytes;
                 self.entries
-                    .insert(location.clone(), Box::new(ActiveKey::loading(caller, job)));
-                self.load_key(tickets, location);
+                    .insert(location, Box::new(ActiveKey::loading(caller, job)));
             }
         }
     }
 
-    fn load_key(&mut self, tickets: &mut u64, location: Location) {
+    fn load_key(&mut self, tickets: &mut u64, location: Location, background: bool) {
         let ticket = next_ticket(tickets);
         self.commands.push_back(Command::Read {
             ticket,
             table: location.table(),
             key: location.store_key(),
+            background,
         });
         self.tickets.insert(ticket, (StoreWork::Key, location, 0));
     }
@@ -361,6 +375,7 @@ impl Replica {
                     self.damaged.push_back(damage);
                 }
             }
+            self.queued_bytes -= std::mem::take(&mut entry.queued_bytes);
             entry.loading = false;
             entry.remembered = false;
             entry.latest = held.clone();
@@ -474,10 +489,12 @@ impl Replica {
             }
             // A cached state does not prove that the record is still on disk. Read it again first.
             if !next.changed && entry.has_to_look(&job) {
+                self.load_key(tickets, location.clone(), caller.is_background(&job));
+                entry.queued_bytes = job.foreign_bytes();
+                self.queued_bytes += entry.queued_bytes;
                 entry.queue.push_front((caller, job));
                 entry.queue.extend(new);
                 entry.loading = true;
-                self.load_key(tickets, location.clone());
                 break;
             }
             let waits = self.perform(tickets, &mut entry, &location, caller, job, &mut next);

@@ -55,6 +55,8 @@ pub(crate) struct Coordinators {
     sloppy: bool,
     /// True if the key is strong. The owner that proposed last is then asked first.
     is_strong: bool,
+    /// True if this node's disk is slow to read the key. The other owners are then asked first.
+    is_slow_here: bool,
 }
 
 impl Coordinators {
@@ -65,6 +67,7 @@ impl Coordinators {
             address,
             sloppy,
             is_strong: false,
+            is_slow_here: false,
         }
     }
 
@@ -74,6 +77,12 @@ impl Coordinators {
             is_strong: true,
             ..Self::eventual(cx, address, false)
         }
+    }
+
+    /// Makes this node the last choice among the owners.
+    pub(crate) const fn slow_here(mut self) -> Self {
+        self.is_slow_here = true;
+        self
     }
 
     /// Removes an owner from the possible coordinators.
@@ -187,6 +196,9 @@ impl ForwardOp {
         let mut order = cx.by_speed(replicas);
         if self.coordinators.is_strong {
             order.sort_by_key(|node| self.rank(cx, *node));
+        }
+        if self.coordinators.is_slow_here {
+            order.sort_by_key(|node| *node == cx.cluster.me);
         }
         order.retain(|node| may(node));
         // Fallbacks come after every owner was tried, and only if some owner has not answered at

@@ -603,6 +603,7 @@ impl Operation for ReadOp {
             },
             Notice::Local(Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_))
             | Notice::Read(_)
+            | Notice::SlowRead
             | Notice::Page(_) => self.wait(),
         }
     }

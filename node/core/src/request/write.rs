@@ -12,7 +12,7 @@
 //! merging reduces its copies to one.
 //!
 //! If the coordinator's own record is damaged, and no quorum can replace it, another replica
-//! coordinates the write.
+//! coordinates the write. The same happens if the coordinator's disk is slow to read the record.
 
 mod fallback;
 
@@ -63,6 +63,8 @@ const ASKING_MIN: Duration = Duration::from_millis(50);
 /// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
 /// may have been suspended since, and another coordinator may have applied the write meanwhile.
 const FRESH: Duration = Duration::from_secs(1);
+/// If the disk takes this long to read the record, another replica is asked to coordinate the write.
+const SLOW_READ: Duration = Duration::from_millis(100);
 /// The first pause before the coordinator resends a record that a replica has refused. The pause
 /// doubles with each refusal, up to `AFTER_REFUSAL_MAX`.
 const AFTER_REFUSAL: Duration = Duration::from_millis(25);
@@ -72,8 +74,9 @@ const AFTER_REFUSAL_MAX: Duration = Duration::from_millis(1_600);
 enum WritePhase {
     /// The coordinator reads the key from a quorum. The read began at this instant.
     Asking(Instant),
-    /// The local replica is creating the new version.
-    Minting,
+    /// The local replica reads the record, and creates the new version. The coordinator waits for that
+    /// until this instant.
+    Minting(Instant),
     /// The coordinator waits until the other replicas have stored the record.
     Replicating {
         dot: Option<Dot>,
@@ -144,7 +147,7 @@ impl WriteOp {
             role,
             quorum,
             deadline,
-            phase: WritePhase::Minting,
+            phase: WritePhase::Minting(deadline),
             asked: false,
             waiting: BTreeMap::new(),
             stored: BTreeSet::new(),
@@ -222,7 +225,12 @@ impl WriteOp {
     /// Asks the local replica to create the new version. `base` is the result of the preceding
     /// quorum read, if there was one, and `generation` is the write generation of that read.
     fn mint(&mut self, cx: &mut Cx<'_>, base: Option<Container>, generation: u64) {
-        self.phase = WritePhase::Minting;
+        let patience = if self.request.is_some() {
+            SLOW_READ
+        } else {
+            FRESH
+        };
+        self.phase = WritePhase::Minting(cx.now.mono + patience);
         let lww = self.write.bucket.is_lww();
         // If the key's values can expire, `if-absent` cannot be decided without the cluster's time.
         let is_undecided = self.write.precondition == Precondition::Absent
@@ -454,15 +462,34 @@ impl WriteOp {
     fn withdraw(&self, cx: &mut Cx<'_>) -> bool {
         match self.phase {
             WritePhase::Asking(_) => true,
-            WritePhase::Minting => cx.replica.withdraw(self.minted_at(), self.key),
+            WritePhase::Minting(_) => cx.replica.withdraw(self.minted_at(), self.key),
             WritePhase::Replicating { .. } => false,
         }
     }
 
+    fn coordinators(&self, cx: &Cx<'_>) -> Coordinators {
+        Coordinators::eventual(cx, self.write.address.clone(), self.write.sloppy)
+    }
+
+    /// Goes on with a write that has waited too long for the local record, and has created no version.
+    fn after_slow_read(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
+        if let Some(request) = self.request.take() {
+            return self.hand_on(cx, *request, self.coordinators(cx).slow_here(), spawn);
+        }
+        // The forwarding node has asked another coordinator by now, which may have applied the write.
+        self.write.timing.retry = true;
+        self.ask_first(cx, spawn)
+    }
+
     /// Forwards the client's write to another replica. This node has not applied it.
-    fn hand_on(&self, cx: &mut Cx<'_>, write: ClientWrite, spawn: &mut Spawned) -> Flow {
-        let all = Coordinators::eventual(cx, self.write.address.clone(), self.write.sloppy);
-        let (key, others) = (cx.out.op_key(), all.without(cx.cluster.me));
+    fn hand_on(
+        &self,
+        cx: &mut Cx<'_>,
+        write: ClientWrite,
+        others: Coordinators,
+        spawn: &mut Spawned,
+    ) -> Flow {
+        let key = cx.out.op_key();
         match ForwardOp::new(key, self.origin, write, others, self.deadline).start(cx) {
             Ok(op) => spawn.push((key, Box::new(op))),
             Err(error) => return self.fail(cx, error),
@@ -482,7 +509,12 @@ impl Operation for WriteOp {
             let due = copy.resend.due();
             copy.given_up.map_or(due, |at| at.min(due))
         };
-        let next = self.waiting.values().map(next).min();
+        let next = match self.phase {
+            WritePhase::Minting(until) => Some(until),
+            WritePhase::Asking(_) | WritePhase::Replicating { .. } => {
+                self.waiting.values().map(next).min()
+            }
+        };
         Flow::Until(next.map_or(self.deadline, |next| next.min(self.deadline)))
     }
 
@@ -537,6 +569,12 @@ impl Operation for WriteOp {
             }
             // Tombstones were collected during the read, so its result may hold deleted values.
             Notice::Local(Done::Refused(Refusal::OldGeneration)) => self.ask_first(cx, spawn),
+            // Too many jobs wait for this node's disk.
+            Notice::Local(Done::Refused(Refusal::Limit(Limit::ReplicaKeys | Limit::KeyQueue)))
+                if self.request.is_some() && matches!(self.phase, WritePhase::Minting(_)) =>
+            {
+                self.after_slow_read(cx, spawn)
+            }
             Notice::Local(Done::Refused(refusal)) => {
                 if matches!(self.phase, WritePhase::Replicating { .. }) {
                     // The local disk refused after the state had been sent: other replicas may
@@ -546,11 +584,13 @@ impl Operation for WriteOp {
                 if refusal == Refusal::Unreadable
                     && let Some(request) = self.request.take()
                 {
-                    return self.hand_on(cx, *request, spawn);
+                    let others = self.coordinators(cx).without(cx.cluster.me);
+                    return self.hand_on(cx, *request, others, spawn);
                 }
                 let error = self.refused(&refusal);
                 self.fail(cx, error)
             }
+            Notice::SlowRead => self.after_slow_read(cx, spawn),
             Notice::Local(Done::Read(held)) => self.refreshed(cx, &held),
             Notice::Local(Done::GcRequest(_) | Done::Strong(_))
             | Notice::Repaired(_)
@@ -601,6 +641,12 @@ impl Operation for WriteOp {
                 self.late(cx)
             };
             return self.fail(cx, error);
+        }
+        if matches!(self.phase, WritePhase::Minting(until) if until <= now) {
+            self.phase = WritePhase::Minting(self.deadline);
+            if self.withdraw(cx) {
+                cx.out.notify(self.key, Notice::SlowRead);
+            }
         }
         let due: Vec<NodeId> = self
             .waiting
@@ -728,7 +774,7 @@ impl WriteOp {
         let key = show_key(&self.write.address.key);
         let message = match self.phase {
             WritePhase::Asking(_) => format!("too few replicas of key {key} answered in time"),
-            WritePhase::Minting | WritePhase::Replicating { .. } => {
+            WritePhase::Minting(_) | WritePhase::Replicating { .. } => {
                 format!("the time was up before this node came to key {key}")
             }
         };

@@ -25,6 +25,8 @@ pub(crate) enum Notice {
     Local(Done),
     /// A read that the operation needs has ended.
     Read(ReadOutcome),
+    /// The disk was slow to read a record, and the operation has withdrawn the job that waited for it.
+    SlowRead,
     /// A repair that the operation waits for has ended.
     Repaired(Repaired),
     /// A page of this node's records that the operation has asked for.

@@ -221,6 +221,11 @@ impl Outbox {
         self.reads.remove(&ticket)
     }
 
+    /// True if a scan that was requested before the command `ticket` is still in progress.
+    pub(crate) fn is_scanning_since_before(&self, ticket: Ticket) -> bool {
+        self.reads.range(..ticket).next().is_some()
+    }
+
     /// Removes and returns the action that waits for the completed store write with this ticket. `None`
     /// if the local replica issued the write.
     pub(crate) fn was_written(&mut self, ticket: Ticket) -> Option<Then> {

@@ -2,6 +2,9 @@
 //!
 //! Keys have 1 to [`KEY_BYTES_MAX`] bytes and are ordered bytewise. The store does not interpret
 //! values.
+//!
+//! Writes complete in their order. Reads and scans run beside them, and complete in any order. Each sees
+//! the writes that were committed at some moment between the command and its completion.
 
 use bytes::Bytes;
 
@@ -105,6 +108,8 @@ pub enum Command {
         table: Table,
         /// The key.
         key: Bytes,
+        /// True if no client waits for this read.
+        background: bool,
     },
     /// Applies all writes or none of them.
     Write {
@@ -138,6 +143,15 @@ impl Command {
             Self::Read { ticket, .. } | Self::Write { ticket, .. } | Self::Scan { ticket, .. } => {
                 *ticket
             }
+        }
+    }
+
+    /// True for scans, and for reads that no client waits for. They must not crowd out other reads.
+    pub const fn is_background(&self) -> bool {
+        match self {
+            Self::Read { background, .. } => *background,
+            Self::Scan { .. } => true,
+            Self::Write { .. } => false,
         }
     }
 

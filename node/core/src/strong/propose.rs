@@ -605,9 +605,11 @@ impl Operation for ProposeOp {
                 self.proceed(cx)
             }
             Notice::Local(Done::Refused(refusal)) => self.refused(cx, &refusal),
-            Notice::Local(_) | Notice::Read(_) | Notice::Repaired(_) | Notice::Page(_) => {
-                self.wait()
-            }
+            Notice::Local(_)
+            | Notice::Read(_)
+            | Notice::Repaired(_)
+            | Notice::SlowRead
+            | Notice::Page(_) => self.wait(),
         }
     }
 

@@ -298,7 +298,11 @@ impl Operation for PullOp {
                 self.ask(cx);
                 return self.wait();
             }
-            Notice::Local(_) | Notice::Read(_) | Notice::Repaired(_) | Notice::Page(_) => {
+            Notice::Local(_)
+            | Notice::Read(_)
+            | Notice::Repaired(_)
+            | Notice::SlowRead
+            | Notice::Page(_) => {
                 return self.wait();
             }
         }

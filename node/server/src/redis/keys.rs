@@ -138,7 +138,7 @@ impl KeyQueues {
         answers
     }
 
-    /// Runs expensive work on a blocking thread. On the node's only thread, the work would delay
+    /// Runs expensive work on a blocking thread. On a thread that serves requests, the work could delay
     /// heartbeats, and peers would consider the node dead.
     pub(super) async fn compute<T: Send + 'static>(
         &self,

@@ -140,7 +140,11 @@ impl Operation for ExplainOp {
             Notice::Local(Done::Read(Held::Present(stored))) => {
                 report(cx, me, CopyState::Present, Some(&stored.record))
             }
-            Notice::Local(_) | Notice::Read(_) | Notice::Repaired(_) | Notice::Page(_) => {
+            Notice::Local(_)
+            | Notice::Read(_)
+            | Notice::Repaired(_)
+            | Notice::SlowRead
+            | Notice::Page(_) => {
                 return self.wait();
             }
         };

@@ -67,6 +67,7 @@ impl Cx<'_> {
                 ticket,
                 table: Table::Meta,
                 key: META_BOUND_KEY.into(),
+                background: false,
             }));
         } else if let Some(write) = self.clock.extend(self.now, self.out.next_ticket()) {
             self.out.persist(vec![write], Then::Stamps);

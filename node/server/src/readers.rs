@@ -1,0 +1,310 @@
+//! Threads that read the store for the node, so that the node never waits for the disk.
+//!
+//! Clients' reads have one pool of threads. Scans and the reads of background work have a smaller one,
+//! so they cannot take the clients' threads. Both queues are unbounded: the node limits how many keys
+//! it loads at once.
+//!
+//! Most reads take microseconds, because the operating system has their block. Waking a thread for each
+//! would cost more than the read. So one thread works through the queue while reads are fast, and each
+//! read gets a thread of its own while they are slow.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Condvar, Mutex, MutexGuard},
+    thread,
+    time::{Duration, Instant},
+};
+
+use quorate_core::storage::{Command, Completion};
+use tokio::{sync::mpsc, time::sleep};
+
+/// The most reads for clients that run at once. Disks in a network need that many to reach their rate.
+const CLIENT_THREADS: usize = 64;
+/// The most scans and background reads that run at once.
+const BACKGROUND_THREADS: usize = 8;
+/// If reads take longer than this on average, they wait for the disk.
+const SLOW: Duration = Duration::from_micros(50);
+/// A read that takes this long is blocked, and the reads behind it get another thread. No read counts
+/// as longer in the average, so that one interrupted thread does not make the disk seem slow.
+const BLOCKED: Duration = Duration::from_micros(500);
+/// The average covers about this many reads.
+const SAMPLES: u32 = 32;
+/// The most results that wait for the node.
+const RESULTS_MAX: usize = 64;
+
+/// Carries out one read or scan, and blocks until the disk has answered.
+type ReadFn = dyn Fn(Command) -> Completion + Send + Sync;
+
+/// The threads that carry out the node's reads and scans. They complete in any order.
+pub(super) struct Readers {
+    clients: Arc<Pool>,
+    background: Arc<Pool>,
+}
+
+impl Readers {
+    /// Returns the readers, and the receiver of their results. Threads start when they are needed.
+    pub(super) fn new(
+        read: impl Fn(Command) -> Completion + Send + Sync + 'static,
+    ) -> (Self, mpsc::Receiver<Completion>) {
+        let (results, received) = mpsc::channel(RESULTS_MAX);
+        let read: Arc<ReadFn> = Arc::new(read);
+        let pool = |threads_max| {
+            Arc::new(Pool {
+                state: Mutex::new(PoolState::new()),
+                work: Condvar::new(),
+                threads_max,
+                read: read.clone(),
+                results: results.clone(),
+            })
+        };
+        let readers = Self {
+            clients: pool(CLIENT_THREADS),
+            background: pool(BACKGROUND_THREADS),
+        };
+        (readers, received)
+    }
+
+    /// Queues reads and scans. Call it also without commands while reads are in progress:
+    /// it then finds a thread for the reads that wait behind a blocked one.
+    pub(super) fn submit(&self, commands: Vec<Command>) {
+        let (background, clients) = commands.into_iter().partition(Command::is_background);
+        self.clients.submit(clients);
+        self.background.submit(background);
+    }
+
+    /// Ends the threads, and waits for them. Never returns if a read hangs.
+    pub(super) async fn close(&self) {
+        for pool in [&self.clients, &self.background] {
+            pool.state().is_closed = true;
+            pool.work.notify_all();
+            // Each thread holds a reference.
+            while Arc::strong_count(pool) > 1 {
+                sleep(Duration::from_millis(1)).await;
+            }
+        }
+    }
+}
+
+/// A queue of reads, and its threads.
+struct Pool {
+    state: Mutex<PoolState>,
+    /// Notified once for each idle thread that is to wake.
+    work: Condvar,
+    threads_max: usize,
+    read: Arc<ReadFn>,
+    results: mpsc::Sender<Completion>,
+}
+
+struct PoolState {
+    queue: VecDeque<Command>,
+    threads: usize,
+    /// The threads that have work, or were woken for it.
+    awake: usize,
+    /// The threads that were woken and do not run yet.
+    waking: usize,
+    /// When the latest read began.
+    begun: Instant,
+    /// The moving average of the reads' durations.
+    mean: Duration,
+    is_closed: bool,
+}
+
+impl PoolState {
+    fn new() -> Self {
+        Self {
+            queue: VecDeque::new(),
+            threads: 0,
+            awake: 0,
+            waking: 0,
+            begun: Instant::now(),
+            mean: Duration::ZERO,
+            is_closed: false,
+        }
+    }
+
+    /// Returns how many more threads the waiting reads need.
+    fn lacking(&self) -> usize {
+        let wanted = if self.mean > SLOW {
+            self.queue.len()
+        } else if self.queue.is_empty() {
+            0
+        } else {
+            usize::from(self.awake == 0 || self.begun.elapsed() > BLOCKED)
+        };
+        wanted.saturating_sub(self.waking)
+    }
+}
+
+impl Pool {
+    fn state(&self) -> MutexGuard<'_, PoolState> {
+        self.state.lock().expect("a panic ends the process")
+    }
+
+    fn submit(self: &Arc<Self>, commands: Vec<Command>) {
+        let mut state = self.state();
+        state.queue.extend(commands);
+        let count = state.lacking().min(self.threads_max - state.awake);
+        state.awake += count;
+        state.waking += count;
+        let new = state.awake.saturating_sub(state.threads);
+        state.threads += new;
+        drop(state);
+        for _ in new..count {
+            self.work.notify_one();
+        }
+        for _ in 0..new {
+            self.start_thread();
+        }
+    }
+
+    fn start_thread(self: &Arc<Self>) {
+        let pool = self.clone();
+        let builder = thread::Builder::new().name("reader".to_owned());
+        if let Err(error) = builder.spawn(move || pool.run()) {
+            tracing::debug!(%error, "no further thread for reads");
+            let mut state = self.state();
+            // The next call of `submit` tries again. Another thread may have taken this one's turn.
+            state.threads -= 1;
+            if state.waking > 0 {
+                state.waking -= 1;
+                state.awake -= 1;
+            }
+        }
+    }
+
+    fn run(&self) {
+        let mut state = self.state();
+        loop {
+            let sleeps = |state: &mut PoolState| state.waking == 0 && !state.is_closed;
+            let woken = self.work.wait_while(state, sleeps);
+            state = woken.expect("a panic ends the process");
+            if state.is_closed {
+                return;
+            }
+            state.waking -= 1;
+            while let Some(command) = state.queue.pop_front() {
+                let begun = Instant::now();
+                state.begun = begun;
+                drop(state);
+                let completion = (self.read)(command);
+                let took = begun.elapsed().min(BLOCKED);
+                if self.results.blocking_send(completion).is_err() {
+                    // The node stops.
+                    return;
+                }
+                state = self.state();
+                state.mean = (state.mean * (SAMPLES - 1) + took) / SAMPLES;
+            }
+            state.awake -= 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{
+        RwLock,
+        atomic::{AtomicUsize, Ordering},
+    };
+
+    use bytes::Bytes;
+    use quorate_core::storage::{Table, Ticket};
+
+    use super::*;
+
+    /// Reads with a ticket from this number on hang.
+    const HANGING: u64 = 1_000;
+
+    /// A disk whose reads hang while `gate` is locked for writing.
+    #[derive(Default)]
+    struct Disk {
+        gate: RwLock<()>,
+        hanging: AtomicUsize,
+    }
+
+    fn readers(disk: &Arc<Disk>) -> (Readers, mpsc::Receiver<Completion>) {
+        let disk = disk.clone();
+        Readers::new(move |command| {
+            let ticket = command.ticket();
+            if ticket.0 >= HANGING {
+                disk.hanging.fetch_add(1, Ordering::SeqCst);
+                drop(disk.gate.read());
+            }
+            let value = Ok(None);
+            Completion::Read { ticket, value }
+        })
+    }
+
+    fn reads(tickets: std::ops::Range<u64>, background: bool) -> Vec<Command> {
+        let read = |ticket| Command::Read {
+            ticket: Ticket(ticket),
+            table: Table::Objects,
+            key: Bytes::new(),
+            background,
+        };
+        tickets.map(read).collect()
+    }
+
+    /// Calls the readers as the host does after each input, until `is_done`.
+    fn drive(readers: &Readers, mut is_done: impl FnMut() -> bool) {
+        while !is_done() {
+            readers.submit(Vec::new());
+            thread::sleep(BLOCKED);
+        }
+    }
+
+    fn completed(
+        readers: &Readers,
+        results: &mut mpsc::Receiver<Completion>,
+        count: usize,
+    ) -> Vec<u64> {
+        let mut tickets = Vec::new();
+        drive(readers, || {
+            tickets
+                .extend(std::iter::from_fn(|| results.try_recv().ok()).map(|done| done.ticket().0));
+            tickets.len() >= count
+        });
+        tickets.sort_unstable();
+        tickets
+    }
+
+    #[test]
+    fn a_read_that_hangs_holds_up_no_other() {
+        let disk = Arc::default();
+        let (readers, mut results) = readers(&disk);
+        let gate = disk.gate.write();
+        readers.submit(reads(HANGING..HANGING + 1, false));
+        readers.submit(reads(0..500, false));
+        assert!(
+            completed(&readers, &mut results, 500)
+                .into_iter()
+                .eq(0..500)
+        );
+        drop(gate);
+        assert_eq!(completed(&readers, &mut results, 1), [HANGING]);
+    }
+
+    #[test]
+    fn background_work_leaves_all_threads_of_clients_free() {
+        let disk = Arc::default();
+        let (readers, mut results) = readers(&disk);
+        let hanging = || disk.hanging.load(Ordering::SeqCst);
+        let gate = disk.gate.write();
+        readers.submit(reads(HANGING..HANGING + 100, true));
+        drive(&readers, || hanging() == BACKGROUND_THREADS);
+        readers.submit(reads(HANGING + 100..HANGING + 200, false));
+        drive(&readers, || {
+            hanging() == BACKGROUND_THREADS + CLIENT_THREADS
+        });
+        assert_eq!(
+            readers.background.state().queue.len(),
+            100 - BACKGROUND_THREADS
+        );
+        drop(gate);
+        assert!(
+            completed(&readers, &mut results, 200)
+                .into_iter()
+                .eq(HANGING..HANGING + 200)
+        );
+    }
+}
