@@ -163,9 +163,11 @@ fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReas
     let runtime = runtime(config.threads()).map_err(ServeError::Start)?;
     let reason = runtime.block_on(Box::pin(live(
         config, booted, sockets, clock, stop, process,
-    )))?;
-    // Shutting down the runtime ends the connections that are still open.
+    )));
+    // Shutting down the runtime ends the connections that are still open. Dropping it instead would
+    // wait for a disk that hangs.
     runtime.shutdown_timeout(GOODBYE_TIMEOUT);
+    let reason = reason?;
     tracing::info!(?reason, "stopped");
     Ok(reason)
 }
@@ -282,7 +284,18 @@ async fn live(
     host.close_store();
     let _ = timeout(GOODBYE_TIMEOUT, host.close_readers()).await;
     // The completions task ends once the store's thread has flushed and dropped its end of the channel.
-    let _ = completing.await;
+    let impatient = async {
+        stop.now.cancelled().await;
+        sleep(STOP_TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        _ = completing => {}
+        () = impatient => {
+            tracing::warn!("the disk does not answer; the node stops without closing its store");
+            return Ok(ExitReason::Cut);
+        }
+    }
     let flushed = thread.join().expect("a panic ends the process");
     let flush_failure = || flushed.err().map(|error| error.to_string());
     if let Some(reason) = host.failure().or_else(flush_failure) {

@@ -50,8 +50,13 @@ fn a_node_whose_reads_hang_answers_health_checks_and_requests_and_stops() {
     for bucket in BUCKETS {
         dev.insist(&["--node", &dev.address(1), "put", bucket, "0", "new"]);
     }
-    // The hanging threads do not keep the process alive.
     dev.node("stop", 1);
+    let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
+    assert_eq!(
+        log.matches("Graceful").count(),
+        2,
+        "hanging threads must not prevent a stop: {log}"
+    );
     fs::remove_file(&flag).unwrap();
     dev.node("start", 1);
     assert_eq!(dev.ok(&["get", "locks", "0"]).values(), ["new"]);

@@ -33,7 +33,7 @@ pub struct Established {
 #[derive(Debug)]
 pub struct Session {
     n: u8,
-    redis_queues: Vec<Vec<Established>>,
+    fronts: Vec<Vec<Established>>,
     /// Per key: when one of its replicas last lost the record without knowing it.
     lost_at: Vec<Option<u64>>,
     /// Per key: when the data directory of one of its replicas was last restored to an earlier state.
@@ -64,7 +64,7 @@ impl Session {
     pub fn new(keys: usize, n: u8, lww: bool) -> Self {
         Self {
             n,
-            redis_queues: vec![Vec::new(); keys],
+            fronts: vec![Vec::new(); keys],
             lost_at: vec![None; keys],
             put_back_at: vec![None; keys],
             latest: lww.then(|| Latest::new(keys)),
@@ -78,7 +78,7 @@ impl Session {
             key,
             r,
             started,
-            front: self.redis_queues[place(key)].clone(),
+            front: self.fronts[place(key)].clone(),
             latest: self
                 .latest
                 .as_ref()
@@ -133,7 +133,7 @@ impl Session {
         }
         let key = history.op(index).key;
         let lost_at = self.lost_at[place(key)];
-        let front = &mut self.redis_queues[place(key)];
+        let front = &mut self.fronts[place(key)];
         if let Some(known) = front.iter_mut().find(|known| known.op == index) {
             let lost = lost_at.is_some_and(|lost| known.at <= lost);
             if known.w.saturating_sub(u8::from(lost)) < w {
@@ -170,7 +170,7 @@ impl Session {
             let parent = &mut history.ops[parent.at()];
             parent.replaced.get_or_insert((now, w));
         }
-        let front = &mut self.redis_queues[place(history.op(index).key)];
+        let front = &mut self.fronts[place(history.op(index).key)];
         history.ancestors(&[index], |op, parent| {
             let first = !op.settled;
             op.settled = true;
@@ -184,7 +184,7 @@ impl Session {
     pub fn collected(&mut self, history: &mut History, index: OpIndex, stamp: Option<Stamp>) {
         let key = history.op(index).key;
         history.ops[index.at()].settled = true;
-        let front = &mut self.redis_queues[place(key)];
+        let front = &mut self.fronts[place(key)];
         front.retain(|known| known.op != index);
         history.ancestors(&[index], |op, parent| {
             let first = !op.settled;

@@ -278,6 +278,11 @@ impl Fixture {
         self.settle();
     }
 
+    /// Stops withholding completions. Those withheld so far never arrive; returns their number.
+    pub(crate) fn lose_held(&mut self) -> usize {
+        self.held.take().map_or(0, |held| held.len())
+    }
+
     /// Delivers all withheld disk completions to the node, and stops withholding new ones.
     pub(crate) fn release_disk(&mut self) {
         for completion in self.held.take().into_iter().flatten() {

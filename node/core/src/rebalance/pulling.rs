@@ -115,6 +115,11 @@ impl RingChange {
             held,
             ..
         } = request;
+        // A repeated request must not start another scan: the disk is still busy with the first one.
+        let is_same = |open: &Serving| (open.to, open.id, &open.after) == (from, id, &after);
+        if self.rebalance.serving.values().any(is_same) {
+            return;
+        }
         if self.rebalance.serving.len() >= cx.limits.scans_max {
             let error = Some("limit scans is reached".to_owned());
             let (items, next) = (Vec::new(), Bytes::new());

@@ -269,13 +269,16 @@ impl Replica {
             return self.refuse(caller, location, Limit::StoreQueueBytes);
         }
         let bytes = job.foreign_bytes();
-        if bytes > 0 && self.queued_bytes > limits.store_bytes_max / QUEUED_SHARE {
-            return self.refuse(caller, location, Limit::StoreQueueBytes);
-        }
+        let queued_max = limits.store_bytes_max / QUEUED_SHARE;
+        let may_wait = bytes == 0 || self.queued_bytes <= queued_max;
         if let Some(entry) = self.entries.get_mut(&location) {
             if entry.loading {
                 if entry.queue.len() >= limits.key_queue_max {
                     return self.refuse(caller, location, Limit::KeyQueue);
+                }
+                // One key whose read hangs must leave room for the others.
+                if !may_wait || (bytes > 0 && entry.queued_bytes > queued_max / 2) {
+                    return self.refuse(caller, location, Limit::StoreQueueBytes);
                 }
                 entry.queue.push_back((caller, job));
                 entry.queued_bytes += bytes;
@@ -301,6 +304,7 @@ impl Replica {
                 Box::new(ActiveKey::cached(held)),
                 Some((caller, job)),
             ),
+            None if !may_wait => self.refuse(caller, location, Limit::StoreQueueBytes),
             None => {
                 self.load_key(tickets, location.clone(), caller.is_background(&job));
                 self.queued_bytes += bytes;

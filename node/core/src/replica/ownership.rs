@@ -29,6 +29,20 @@ impl Replica {
         self.entries.keys()
     }
 
+    /// True if one of this node's own records is about to be removed. A scan may still see that record.
+    pub(crate) fn is_removing(&self) -> bool {
+        let mut own = self
+            .entries
+            .iter()
+            .filter(|(location, _)| !location.is_hint());
+        own.any(|(_, entry)| {
+            let removes = |(_, job): &(_, Job)| matches!(job, Job::Drop(_) | Job::Quarantine(..));
+            let mut writes = entry.writes.iter();
+            entry.queue.iter().any(removes)
+                || writes.any(|write| matches!(write.state, Held::Absent))
+        })
+    }
+
     /// Returns the peers' write requests that this replica has accepted but not yet acknowledged.
     pub(crate) fn peers_waiting(&self) -> Vec<(NodeId, RpcId)> {
         let mut peers = Vec::new();

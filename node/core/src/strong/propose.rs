@@ -170,8 +170,10 @@ impl ProposeOp {
             is_time_confirmed: cx.cluster_time_ms().is_some(),
         };
         self.generation = cx.replica.generation(self.address.token);
+        let deadlines = writes.iter().map(|write| write.deadline);
+        self.resend
+            .set_due(deadlines.fold(cx.now.mono + cx.limits.timeout_max, Instant::min));
         self.phase = ProposalPhase::Applying(writes);
-        self.resend.set_due(cx.now.mono + cx.limits.timeout_max);
         cx.submit(self.key, &self.address, Job::Propose(Box::new(proposal)));
     }
 
@@ -614,6 +616,13 @@ impl Operation for ProposeOp {
     }
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if matches!(self.phase, ProposalPhase::Applying(_))
+            && self.resend.is_due(cx.now.mono)
+            && cx.replica.withdraw(&self.address, self.key)
+        {
+            // The disk has not read the record by the first deadline. The other writes are proposed again.
+            self.take_back();
+        }
         self.expire(cx);
         let is_idle = match &self.phase {
             ProposalPhase::Accepting { writes, .. } => writes.is_empty(),

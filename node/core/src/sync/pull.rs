@@ -138,6 +138,11 @@ impl PullOp {
     /// Reads this node's records in the range of the next page. The source can then leave out those
     /// that are identical.
     fn compare(&mut self, cx: &mut Cx<'_>) {
+        if cx.replica.is_removing() {
+            // The cleanup of an earlier ring change may delete a record after the scan has seen it.
+            self.held.clear();
+            return self.ask(cx);
+        }
         let Range { first, last, .. } = self.range;
         scan(cx, Purpose::Comparison(self.key), first, last, &self.after);
         self.step = PullStep::Comparing;

@@ -74,6 +74,8 @@ impl PushOp {
     }
 
     fn end(&self, cx: &mut Cx<'_>) -> Flow {
+        // The deletion may still wait for the disk, and this node may own the key again by then.
+        cx.replica.withdraw(&self.address, self.key);
         cx.out.tell(News::Pushed(self.key));
         Flow::Over
     }
@@ -81,6 +83,9 @@ impl PushOp {
 
 impl Operation for PushOp {
     fn wait(&self) -> Flow {
+        if self.dropping {
+            return Flow::Until(self.deadline);
+        }
         Flow::Until(self.resend.due().min(self.deadline))
     }
 

@@ -1,8 +1,8 @@
 //! Reads the engine from any thread, and reports damage to the maintenance thread (keeper).
 
 use std::{
-    fmt,
-    sync::{Arc, PoisonError, RwLock, RwLockWriteGuard},
+    fmt, mem,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard, Weak},
 };
 
 use bytes::Bytes;
@@ -20,9 +20,16 @@ use crate::engine::{Bounds, Page};
 pub struct FjallReader {
     /// Every read holds this lock until it ends. None if reopening the database has failed.
     keyspace: Arc<RwLock<Option<Keyspace>>>,
-
+    reads: Arc<Mutex<OpenReads>>,
     pub(super) gaps: Arc<RwLock<Vec<Gap>>>,
     pub(super) orders: Arc<Orders>,
+}
+
+/// The reads in progress, in batches by their start. Each read holds a reference to its batch.
+#[derive(Default)]
+struct OpenReads {
+    current: Arc<()>,
+    earlier: Vec<Weak<()>>,
 }
 
 impl fmt::Debug for FjallReader {
@@ -35,7 +42,7 @@ impl FjallReader {
     pub(super) fn new(keyspace: Keyspace) -> Self {
         Self {
             keyspace: Arc::new(RwLock::new(Some(keyspace))),
-
+            reads: Arc::default(),
             gaps: Arc::default(),
             orders: Arc::default(),
         }
@@ -95,6 +102,20 @@ impl FjallReader {
         self.orders.state().compaction.clone()
     }
 
+    /// Returns a test of whether all reads that are in progress now have ended. It holds up no read.
+    pub(super) fn present_reads(&self) -> impl Fn() -> bool + use<> {
+        let mut reads = self.reads();
+        let batch = Arc::downgrade(&mem::take(&mut reads.current));
+        reads.earlier.push(batch);
+        reads.earlier.retain(|batch| batch.strong_count() > 0);
+        let present = reads.earlier.clone();
+        move || present.iter().all(|batch| batch.strong_count() == 0)
+    }
+
+    fn reads(&self) -> MutexGuard<'_, OpenReads> {
+        self.reads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Waits for the end of all reads, and keeps new ones waiting.
     pub(super) fn exclude_reads(&self) -> RwLockWriteGuard<'_, Option<Keyspace>> {
         self.keyspace
@@ -103,6 +124,7 @@ impl FjallReader {
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&Keyspace) -> T) -> Result<T, Unreadable> {
+        let _batch = self.reads().current.clone();
         let keyspace = self.keyspace.read().unwrap_or_else(PoisonError::into_inner);
         keyspace.as_ref().map(read).ok_or_else(|| Unreadable {
             reason: "the store did not open again".to_owned(),

@@ -30,6 +30,8 @@ use super::{
     writer::SharedWriter,
 };
 
+/// How many milliseconds the keeper waits for reads that may still need replaced values.
+const READS_AWAITED_MS: u32 = 5_000;
 /// To estimate an SSTable's reclaimable space, one entry is checked for every so many bytes.
 const SAMPLE_BYTES: u64 = 8 << 10;
 /// The longest wait for the memtable to be written.
@@ -185,8 +187,16 @@ impl Space<'_> {
     fn oldest_reader(&self) -> SpaceResult<SeqNo> {
         let writer = self.writer.lock();
         let (db, _) = writer.open.as_ref().ok_or("the store is closed")?;
-        let _no_reads = writer.reader.exclude_reads();
-        Ok(db.visible_seqno())
+        let (oldest, have_ended) = (db.visible_seqno(), writer.reader.present_reads());
+        // Commits and new reads go on meanwhile, because a read may hang.
+        drop(writer);
+        for _ in 0..READS_AWAITED_MS {
+            if have_ended() {
+                return Ok(oldest);
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        Err("a read of the disk does not end".into())
     }
 
     fn keyspace(&self) -> SpaceResult<Keyspace> {

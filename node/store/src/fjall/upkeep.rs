@@ -301,3 +301,20 @@ fn the_nodes_own_state_is_mended_from_memory_or_reported_as_lost() {
         assert!(get(&engine, 9) == Ok(Some(value(9, 2))));
     }
 }
+
+#[test]
+fn waiting_for_a_read_that_hangs_holds_up_no_commit_and_no_other_read() {
+    let dir = TempDir::new().unwrap();
+    let (mut engine, _) = FjallEngine::open(dir.path(), options()).unwrap();
+    let reader = engine.reader();
+    let waits = reader.read(|_| {
+        let waits = [reader.present_reads(), reader.present_reads()];
+        engine
+            .commit(&[put(1, "new".into())], Persist::Now)
+            .unwrap();
+        assert_eq!(reader.get(Table::Objects, &key(1)), Ok(Some("new".into())));
+        assert!(waits.iter().all(|have_ended| !have_ended()));
+        waits
+    });
+    assert!(waits.unwrap().iter().all(|have_ended| have_ended()));
+}

@@ -282,6 +282,68 @@ fn a_former_owner_deletes_a_record_when_all_owners_have_it() {
 }
 
 #[test]
+fn a_node_that_owns_a_record_again_does_not_claim_it_while_its_deletion_waits() {
+    let (mut fixture, key) = former_owner();
+    fixture.node.shared.replica.forget_cached();
+    fixture.holds_reads = true;
+    fixture.hold_disk();
+    for (to, id) in fixture.copies() {
+        fixture.durable(to, id);
+    }
+    // Only the read before the deletion hangs.
+    assert_eq!(fixture.lose_held(), 1);
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3]));
+    let token = fixture.place(&key).token;
+    let partitions = fixture.config().ring.partitions();
+    let its_first = *partitions.tokens(partitions.of(Token::new(token))).start();
+    let mut claimed = Vec::new();
+    for _ in 0..20 {
+        for (from, (id, first, held)) in pulls(&mut fixture) {
+            claimed.extend((first == its_first).then_some(held.len()));
+            let message = RingMessage::Page {
+                after: Bytes::new(),
+                next: Bytes::new(),
+                items: Vec::new(),
+                error: None,
+                share: 0,
+                generations: Vec::new(),
+            };
+            fixture.answer(from, Message::Ring { id, message });
+        }
+        fixture.pass(300);
+    }
+    assert_eq!(claimed, [0, 0, 0], "each old owner must send the record");
+}
+
+#[test]
+fn a_repeated_request_for_a_page_starts_no_second_scan() {
+    let mut fixture = Fixture::new(3);
+    fixture.hold_disk();
+    for _ in 0..3 {
+        let message = RingMessage::Pull(PullRequest {
+            epoch: fixture.config().epoch,
+            after: Bytes::new(),
+            first: 0,
+            last: u64::MAX,
+            held: Vec::new(),
+        });
+        fixture.hear(
+            2,
+            Message::Ring {
+                id: RpcId(1),
+                message,
+            },
+        );
+    }
+    fixture.release_disk();
+    let said = said(&mut fixture);
+    let pages = said
+        .iter()
+        .filter(|(_, message)| matches!(message, RingMessage::Page { .. }));
+    assert_eq!(pages.count(), 1);
+}
+
+#[test]
 fn a_change_can_be_taken_back_until_reads_follow_it() {
     let mut fixture = Fixture::new(3);
     let config = moving(&fixture.config(), &[1, 2, 3, 4]);

@@ -186,3 +186,27 @@ fn while_a_node_is_rebuilt_what_it_has_does_not_count() {
     let (state, suspect, _) = fetch(&mut fixture, &key, None);
     assert_eq!((state, suspect), (ReplicaState::Absent, true));
 }
+
+#[test]
+fn copies_that_wait_for_one_hanging_read_are_limited_and_leave_room_for_other_keys() {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.limits.store_bytes_max = 8_000;
+    let value = "v".repeat(600);
+    let deliver = |fixture: &mut Fixture, key: &str| {
+        let record = fixture.record(key, &value);
+        copy(fixture, key, record, None)
+    };
+    fixture.holds_reads = true;
+    fixture.hold_disk();
+    let verdicts = [(); 3].map(|()| deliver(&mut fixture, "hangs"));
+    assert_eq!(
+        verdicts,
+        [
+            None,
+            None,
+            Some(Verdict::Overloaded(Limit::StoreQueueBytes))
+        ]
+    );
+    assert_eq!(fixture.lose_held(), 1);
+    assert_eq!(deliver(&mut fixture, "other"), Some(Verdict::Durable));
+}

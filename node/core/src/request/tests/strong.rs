@@ -299,3 +299,18 @@ fn a_state_from_a_later_epoch_is_not_collected() {
         fixture.adopt(&later);
     }
 }
+
+#[test]
+fn a_proposal_that_waits_for_a_hanging_read_ends_with_its_deadline() {
+    let (mut fixture, key) = first_owner();
+    fixture.holds_reads = true;
+    fixture.hold_disk();
+    fixture.put(&key, |write| {
+        (write.bucket, write.timeout_ms) = ("strong".to_owned(), 1_000)
+    });
+    assert_eq!(fixture.lose_held(), 1);
+    let address = locate(&fixture, &key).0;
+    assert!(fixture.node.parts.operations.proposer(&address).is_some());
+    fixture.pass(1_100);
+    assert!(fixture.node.parts.operations.proposer(&address).is_none());
+}

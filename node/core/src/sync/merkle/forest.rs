@@ -40,6 +40,9 @@ const PAGE_ITEMS: usize = 256;
 /// Maximum number of bytes in one page of a store scan.
 const PAGE_BYTES: usize = 256 << 10;
 
+/// The most keys that may be written during one scan.
+const TOUCHED_MAX: usize = 32_768;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reason {
     /// The leaf has never been scanned.
@@ -315,6 +318,8 @@ impl Forest {
             && leaf < scan.span.end
         {
             scan.touched.insert(address.clone(), new);
+            // A page that hangs must not fill the memory. The scan begins again later.
+            self.scan.take_if(|scan| scan.touched.len() > TOUCHED_MAX);
         }
         if self.frontier <= leaf {
             return;
