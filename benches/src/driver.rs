@@ -6,9 +6,10 @@
 
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
+pub(crate) mod http;
 pub(crate) mod quorate;
-#[cfg(feature = "redis")]
 pub(crate) mod redis;
+mod tcp;
 
 use std::{fmt::Debug, future::Future, str::FromStr};
 
@@ -50,22 +51,30 @@ pub(crate) struct ReadValues<C> {
     pub(crate) context: Option<C>,
 }
 
-/// A store to measure.
+/// A store to measure, and the interface through which the clients use it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum TargetStore {
-    /// The Quorate cluster that the client profile names.
+    /// The Quorate cluster that the client profile names, through the client library.
     Quorate,
-    /// One Redis server.
-    Redis(Servers),
+    /// The HTTP ports of Quorate nodes.
+    Http(Servers),
+    /// Servers that speak the Redis protocol: Redis, Valkey or Quorate nodes.
+    Redis {
+        servers: Servers,
+        /// If given, `WAITAOF` follows each write, and waits for this many replicas.
+        waitaof: Option<u8>,
+    },
     /// The members of one etcd cluster.
     Etcd(Servers),
 }
 
-/// The addresses and process ids of a Redis server or an etcd cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The servers of a store. The clients spread evenly over their addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Servers {
     /// Addresses as `HOST:PORT`.
     pub(crate) addresses: Vec<String>,
+    /// The password of Redis, or a bearer token of Quorate.
+    pub(crate) password: Option<String>,
     /// Process ids, if the store runs on this machine.
     pub(crate) pids: Vec<u32>,
 }
@@ -75,7 +84,8 @@ impl TargetStore {
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Quorate => "quorate",
-            Self::Redis(_) => "redis",
+            Self::Http(_) => "http",
+            Self::Redis { .. } => "redis",
             Self::Etcd(_) => "etcd",
         }
     }
@@ -89,29 +99,63 @@ impl FromStr for TargetStore {
             return Ok(Self::Quorate);
         }
         let wrong = || {
-            format!("{text:?} is none of quorate, redis://HOST:PORT and etcd://HOST:PORT,HOST:PORT")
+            "expected quorate, http://:TOKEN@HOST:PORT, redis://[:PASSWORD@]HOST:PORT or etcd://HOST:PORT"
+                .to_owned()
         };
-        let (kind, rest) = text.split_once("://").ok_or_else(wrong)?;
-        let (addresses, pids) = rest.split_once("?pid=").unwrap_or((rest, ""));
-        let pids = pids.split(',').filter(|pid| !pid.is_empty());
-        let servers = Servers {
+        let (scheme, password, rest) = split_url(text).ok_or_else(wrong)?;
+        let (addresses, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let mut servers = Servers {
             addresses: addresses.split(',').map(str::to_owned).collect(),
-            pids: pids
-                .map(|pid| pid.parse().map_err(|_| format!("{pid:?} is no process id")))
-                .collect::<Result<_, _>>()?,
+            password: password.map(str::to_owned),
+            pids: Vec::new(),
         };
-        if servers
-            .addresses
-            .iter()
-            .any(|address| !address.contains(':'))
-        {
+        let has_port = |address: &String| address.contains(':') && !address.contains('@');
+        if !servers.addresses.iter().all(has_port) {
             return Err(wrong());
         }
-        match kind {
-            "redis" if servers.addresses.len() == 1 => Ok(Self::Redis(servers)),
-            "etcd" => Ok(Self::Etcd(servers)),
+        let mut waitaof = None;
+        for parameter in query.split_terminator('&') {
+            let unknown =
+                || format!("{parameter:?} is neither pid=P,... nor, for redis, waitaof=REPLICAS");
+            match parameter.split_once('=') {
+                Some(("pid", pids)) => {
+                    let pids: Result<_, _> = pids.split_terminator(',').map(str::parse).collect();
+                    servers.pids = pids.map_err(|_| unknown())?;
+                }
+                Some(("waitaof", replicas)) if scheme == "redis" => {
+                    waitaof = Some(replicas.parse().map_err(|_| unknown())?);
+                }
+                _ => return Err(unknown()),
+            }
+        }
+        match (scheme, password) {
+            ("http", Some(_)) => Ok(Self::Http(servers)),
+            ("redis", _) => Ok(Self::Redis { servers, waitaof }),
+            ("etcd", None) => Ok(Self::Etcd(servers)),
             _ => Err(wrong()),
         }
+    }
+}
+
+/// Splits `SCHEME://[:PASSWORD@]REST` into its three parts. The password may contain any character.
+fn split_url(text: &str) -> Option<(&str, Option<&str>, &str)> {
+    let (scheme, rest) = text.split_once("://")?;
+    Some(
+        match rest
+            .strip_prefix(':')
+            .and_then(|rest| rest.rsplit_once('@'))
+        {
+            Some((password, rest)) => (scheme, Some(password), rest),
+            None => (scheme, None, rest),
+        },
+    )
+}
+
+/// Returns a word of the command line. If it names a store, the password is replaced with `PASSWORD`.
+pub(crate) fn without_password(word: &str) -> String {
+    match split_url(word) {
+        Some((scheme, Some(_), rest)) => format!("{scheme}://:PASSWORD@{rest}"),
+        _ => word.to_owned(),
     }
 }
 
@@ -122,22 +166,41 @@ mod tests {
     #[test]
     fn targets_have_addresses_and_processes() {
         assert_eq!("quorate".parse(), Ok(TargetStore::Quorate));
-        let etcd: TargetStore = "etcd://a:1,b:2?pid=7,8".parse().unwrap();
+        let servers = Servers {
+            addresses: vec!["a:1".to_owned(), "b:2".to_owned()],
+            password: None,
+            pids: vec![7, 8],
+        };
+        let etcd = TargetStore::Etcd(servers.clone());
+        assert_eq!("etcd://a:1,b:2?pid=7,8".parse(), Ok(etcd));
+        let valkey = TargetStore::Redis {
+            servers: Servers {
+                password: Some("p@s?s".to_owned()),
+                ..servers
+            },
+            waitaof: Some(1),
+        };
         assert_eq!(
-            etcd,
-            TargetStore::Etcd(Servers {
-                addresses: vec!["a:1".to_owned(), "b:2".to_owned()],
-                pids: vec![7, 8],
-            })
+            "redis://:p@s?s@a:1,b:2?waitaof=1&pid=7,8".parse(),
+            Ok(valkey)
         );
         for wrong in [
             "redis",
-            "redis://a:1,b:2",
             "redis://a",
+            "redis://user:password@a:1",
+            "http://a:1",
             "x://a:1",
             "etcd://a:1?pid=x",
+            "etcd://a:1?waitaof=1",
         ] {
             assert!(wrong.parse::<TargetStore>().is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_password_is_hidden_whatever_it_contains() {
+        let hidden = without_password("--also=redis://:s@e://c@a:1?pid=7");
+        assert_eq!(hidden, "--also=redis://:PASSWORD@a:1?pid=7");
+        assert_eq!(without_password("etcd://a:1"), "etcd://a:1");
     }
 }

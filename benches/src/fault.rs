@@ -3,13 +3,9 @@
 //! Times count from the start of the measurement. `quorate dev node` carries out each fault, so a
 //! restarted node keeps its identity.
 
-use std::{
-    env,
-    path::{Path, PathBuf},
-    process::Command,
-    str::FromStr,
-    time::Duration,
-};
+use std::{path::Path, process::Command, str::FromStr, time::Duration};
+
+use crate::machine::quorate;
 
 /// The subcommands of `quorate dev node`, which are also the actions that a fault may name.
 const ACTIONS: [&str; 5] = ["kill", "start", "stop", "pause", "resume"];
@@ -102,15 +98,6 @@ impl NodeFault {
         }
         let text = String::from_utf8_lossy(&output.stderr);
         Err(text.lines().last().unwrap_or("it failed").to_owned())
-    }
-}
-
-/// Returns the path of the `quorate` binary beside this one, or else the one in `PATH`.
-fn quorate() -> PathBuf {
-    let beside = env::current_exe().map(|own| own.with_file_name("quorate"));
-    match beside {
-        Ok(path) if path.exists() => path,
-        _ => PathBuf::from("quorate"),
     }
 }
 

@@ -19,10 +19,8 @@ use tokio::{
 
 #[cfg(feature = "etcd")]
 use crate::driver::etcd::Etcd;
-#[cfg(feature = "redis")]
-use crate::driver::redis::Redis;
 use crate::{
-    driver::{Driver, TargetStore, quorate::Quorate},
+    driver::{Driver, TargetStore, http::Http, quorate::Quorate, redis::Redis},
     keys::KeyChooser,
     ledger::Ledger,
     live::{Live, progress_bar},
@@ -66,8 +64,11 @@ async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport
             let dir = cluster_dir(run, &profile_path(run)?);
             (Processes::beside(&dir), dir)
         }
-        TargetStore::Redis(servers) | TargetStore::Etcd(servers) => {
-            (Processes::of(&servers.pids), PathBuf::from("."))
+        TargetStore::Http(servers)
+        | TargetStore::Redis { servers, .. }
+        | TargetStore::Etcd(servers) => {
+            let dir = run.dir.clone().unwrap_or_else(|| PathBuf::from("."));
+            (Processes::of(&servers.pids), dir)
         }
     };
     match target {
@@ -75,9 +76,12 @@ async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport
             let driver = Quorate::connect(&profile_path(run)?, run).await?;
             run_with_driver(run, target, driver, processes, &dir).await
         }
-        #[cfg(feature = "redis")]
-        TargetStore::Redis(servers) => {
-            let driver = Redis::connect(&servers.addresses[0]).await?;
+        TargetStore::Http(servers) => {
+            let driver = Http::connect(servers, &run.bucket).await?;
+            run_with_driver(run, target, driver, processes, &dir).await
+        }
+        TargetStore::Redis { servers, waitaof } => {
+            let driver = Redis::connect(servers, *waitaof).await?;
             run_with_driver(run, target, driver, processes, &dir).await
         }
         #[cfg(feature = "etcd")]
@@ -85,19 +89,15 @@ async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport
             let driver = Etcd::connect(&servers.addresses, run.clients).await?;
             run_with_driver(run, target, driver, processes, &dir).await
         }
-        #[cfg(not(feature = "redis"))]
-        TargetStore::Redis(_) => Err(missing_feature(target)),
         #[cfg(not(feature = "etcd"))]
-        TargetStore::Etcd(_) => Err(missing_feature(target)),
+        TargetStore::Etcd(_) => Err(no_etcd_driver()),
     }
 }
 
-#[cfg(not(all(feature = "redis", feature = "etcd")))]
-fn missing_feature(target: &TargetStore) -> ErrorBody {
-    let message = format!(
-        "built without {0}: cargo run --release -p quorate-bench --features {0}",
-        target.name()
-    );
+/// Returns the error of a build without the feature `etcd`.
+pub(crate) fn no_etcd_driver() -> ErrorBody {
+    let message = "this build has no driver for etcd: install `protoc`, and build with `--features \
+                   quorate-bench/etcd`";
     ErrorBody::new(ErrorCode::InvalidArgument, message)
 }
 
@@ -124,7 +124,7 @@ fn profile_path(run: &RunOptions) -> Result<PathBuf, ErrorBody> {
     }
 }
 
-fn internal(error: impl ToString) -> ErrorBody {
+pub(crate) fn internal(error: impl ToString) -> ErrorBody {
     ErrorBody::new(ErrorCode::Internal, error.to_string())
 }
 
@@ -272,11 +272,13 @@ async fn measure<D: Driver>(
         report.push(second);
     }
     pace.stop();
+    // The clock stops before the last operations end. Fewer and fewer clients work meanwhile, and a
+    // store that batches its work may be slow to answer those.
+    report.seconds = begin.elapsed().as_secs_f64();
     report.not_started = pace.behind();
     while let Some(ended) = working.join_next().await {
         ended.map_err(internal)?;
     }
-    report.seconds = begin.elapsed().as_secs_f64();
     let rest = sampler.second(shared, &pace, processes);
     drop(sampler);
     report.push(rest);

@@ -5,7 +5,7 @@
 //! measured. The usage of a restarted node is added to that of its previous process.
 
 use std::{
-    fs,
+    env, fs,
     io::{self, Write as _},
     path::{Path, PathBuf},
     thread,
@@ -14,7 +14,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::traffic::Traffic;
+use crate::{driver::without_password, traffic::Traffic};
 
 /// Kernel clock ticks per second; the same on every common Linux.
 const TICKS_PER_SECOND: u64 = 100;
@@ -209,9 +209,23 @@ fn line<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     found.map(str::trim)
 }
 
-/// Returns the command line of this process, quoted for a shell.
+/// Returns true if the process runs. A zombie does not.
+pub(crate) fn is_running(pid: u32) -> bool {
+    resident(Path::new(&format!("/proc/{pid}"))).is_some()
+}
+
+/// Returns the path of the `quorate` binary beside this one, or else the one in `PATH`.
+pub(crate) fn quorate() -> PathBuf {
+    let beside = env::current_exe().map(|own| own.with_file_name("quorate"));
+    match beside {
+        Ok(path) if path.exists() => path,
+        _ => PathBuf::from("quorate"),
+    }
+}
+
+/// Returns the command line of this process without its passwords, quoted for a shell.
 pub(crate) fn command_line() -> String {
-    let words: Vec<String> = std::env::args().collect();
+    let words: Vec<String> = env::args().map(|word| without_password(&word)).collect();
     // Quoting fails only for a NUL byte, which no argument can contain.
     shlex::try_join(words.iter().map(String::as_str)).unwrap_or_default()
 }

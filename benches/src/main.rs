@@ -1,8 +1,8 @@
 //! `quorate-bench`: puts load on a cluster, and measures its speed.
 //!
 //! The load is a closed loop (each client has one operation in progress) or an open loop at a given
-//! rate. All acknowledged writes are remembered, and `--verify` checks them at the end. With
-//! optional features, the same generator measures other stores.
+//! rate. All acknowledged writes are remembered, and `--verify` checks them at the end. The
+//! same generator measures other stores, and `peers` starts them for a comparison.
 
 mod compare;
 mod driver;
@@ -15,6 +15,7 @@ mod load;
 mod machine;
 mod options;
 mod pace;
+mod peers;
 mod report;
 mod stats;
 mod terminal;
@@ -26,8 +27,9 @@ mod worker;
 use std::{process::ExitCode, time::Duration};
 
 use clap::Parser as _;
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::ErrorBody;
 
+use load::internal;
 use options::{BenchCli, BenchCommand, RunOptions};
 
 #[global_allocator]
@@ -37,6 +39,7 @@ fn main() -> ExitCode {
     let outcome = match BenchCli::parse().verb {
         BenchCommand::Run(options) => run(*options),
         BenchCommand::Compare(options) => compare::run(&options).map(|()| true),
+        BenchCommand::Peers(options) => block_on(peers::run(&options)),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
@@ -50,15 +53,19 @@ fn main() -> ExitCode {
 
 /// Runs the load. Returns false if a value was lost, duplicated or resurrected.
 fn run(options: RunOptions) -> Result<bool, ErrorBody> {
-    let internal = |error: std::io::Error| ErrorBody::new(ErrorCode::Internal, error.to_string());
-    let options = options.checked()?;
+    let report = block_on(load::run(&options.checked()?))?;
+    report.publish().map_err(internal)?;
+    Ok(report.is_clean())
+}
+
+/// Runs a future on this thread.
+fn block_on<T>(work: impl Future<Output = Result<T, ErrorBody>>) -> Result<T, ErrorBody> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(internal)?;
-    let report = runtime.block_on(load::run(&options))?;
+    let outcome = runtime.block_on(work);
     // Give background tasks a moment to close their connections.
     runtime.shutdown_timeout(Duration::from_millis(100));
-    report.publish().map_err(internal)?;
-    Ok(report.is_clean())
+    outcome
 }

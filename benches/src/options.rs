@@ -3,7 +3,7 @@
 use std::{path::PathBuf, str::FromStr, time::Duration};
 
 use bytesize::ByteSize;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use humantime::parse_duration;
 use quorate_wire::{ErrorBody, ErrorCode};
 
@@ -23,6 +23,11 @@ pub(crate) enum BenchCommand {
     Run(Box<RunOptions>),
     /// Show how two runs differ, and whether the difference exceeds chance.
     Compare(CompareOptions),
+    /// Start Quorate, etcd and Valkey in turn, put the same load on each, and print one table.
+    ///
+    /// Needs `etcd` and `valkey-server` in PATH, and `quorate` there or beside this program. Takes about
+    /// five minutes; `--rounds 1` takes one.
+    Peers(PeersOptions),
 }
 
 /// The mix of operations. The letters are those of YCSB.
@@ -153,7 +158,8 @@ pub(crate) struct RunOptions {
     /// Directory of the `quorate dev` cluster; by default the profile's directory.
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
-    /// Store to measure: quorate, `redis://[:PASSWORD@]HOST:PORT` or `etcd://HOST:PORT,...`.
+    /// Store to measure: quorate, `http://:TOKEN@HOST:PORT,...`, `redis://[:PASSWORD@]HOST:PORT,...` or
+    /// `etcd://HOST:PORT,...`. With `redis://...?waitaof=1`, each write waits for the disk of one replica.
     #[arg(long, default_value = "quorate")]
     pub(crate) target: TargetStore,
     /// Another store to measure afterwards with the same load, and to compare; repeatable. Append
@@ -166,6 +172,86 @@ pub(crate) struct RunOptions {
     /// Where to write the figures as JSON, `-` for stdout.
     #[arg(long)]
     pub(crate) json: Option<PathBuf>,
+}
+
+/// The options of `quorate-bench peers`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct PeersOptions {
+    /// How often each store is started and measured; the table shows the medians.
+    #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..))]
+    pub(crate) rounds: u32,
+    /// Length of each measurement; a round has fourteen.
+    #[arg(long, default_value = "2s", value_parser = parse_duration)]
+    pub(crate) duration: Duration,
+    /// How long the same load runs before each measurement.
+    #[arg(long, default_value = "500ms", value_parser = parse_duration)]
+    pub(crate) warm_up: Duration,
+    /// Number of clients; each has at most one operation in progress.
+    #[arg(long, default_value_t = 64)]
+    pub(crate) clients: usize,
+    /// Number of records; they are written before the measurements start.
+    #[arg(long, default_value_t = 10_000)]
+    pub(crate) records: usize,
+    /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put draws a size.
+    #[arg(long, default_value = "100")]
+    pub(crate) value_bytes: Sizes,
+    /// Stores to leave out, separated by commas.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    pub(crate) without: Vec<Product>,
+    /// Directory on the disk to measure. The stores' data is kept below it, and deleted afterwards.
+    #[arg(long, default_value = ".")]
+    pub(crate) dir: PathBuf,
+    /// The first of nine ports on 127.0.0.1 for the stores.
+    #[arg(long, default_value_t = 9400, value_parser = value_parser!(u16).range(1..=65_000))]
+    pub(crate) base_port: u16,
+}
+
+/// A store that `quorate-bench peers` can start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Product {
+    Quorate,
+    Etcd,
+    Valkey,
+}
+
+impl Product {
+    /// Returns the name of the store, as its makers write it.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Quorate => "Quorate",
+            Self::Etcd => "etcd",
+            Self::Valkey => "Valkey",
+        }
+    }
+}
+
+impl PeersOptions {
+    /// Returns the options of one measurement, or an error if they are out of range.
+    pub(crate) fn run(&self, workload: OpMix) -> Result<RunOptions, ErrorBody> {
+        let run = RunOptions {
+            profile: None,
+            workload,
+            bucket: "bench".to_owned(),
+            records: self.records,
+            inserts_max: 0,
+            value_bytes: self.value_bytes,
+            key_dist: None,
+            clients: self.clients,
+            rate: None,
+            duration: self.duration,
+            warm_up: self.warm_up,
+            r: None,
+            w: None,
+            verify: false,
+            fault: None,
+            dir: None,
+            target: TargetStore::Quorate,
+            also: Vec::new(),
+            report: None,
+            json: None,
+        };
+        run.checked()
+    }
 }
 
 /// The options of `quorate-bench compare`.
@@ -258,7 +344,7 @@ mod tests {
         let cli = BenchCli::try_parse_from([&["quorate-bench", "run"], args].concat()).unwrap();
         match cli.verb {
             BenchCommand::Run(run) => run.checked(),
-            BenchCommand::Compare(_) => panic!("a run was asked for"),
+            BenchCommand::Compare(_) | BenchCommand::Peers(_) => panic!("a run was asked for"),
         }
     }
 

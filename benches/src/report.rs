@@ -153,7 +153,7 @@ impl RunReport {
     }
 
     #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
-    fn per_op(&self, time: Duration) -> f64 {
+    pub(crate) fn per_op(&self, time: Duration) -> f64 {
         time.as_secs_f64() * 1e6 / self.total.ops().max(1) as f64
     }
 
@@ -166,7 +166,7 @@ impl RunReport {
     }
 
     #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
-    fn rate(&self) -> f64 {
+    pub(crate) fn rate(&self) -> f64 {
         self.total.ops() as f64 / self.seconds
     }
 
@@ -177,7 +177,7 @@ impl RunReport {
         self.not_started > usual.max(self.run.clients as u64)
     }
 
-    fn cpu_us_per_op(&self) -> Option<f64> {
+    pub(crate) fn cpu_us_per_op(&self) -> Option<f64> {
         let all = self.used.iter().map(|usage| usage.cpu).sum();
         (!self.used.is_empty()).then(|| self.per_op(all))
     }

@@ -34,7 +34,12 @@ pub(crate) fn count(count: u64) -> String {
 
 /// Formats operations per second: `12,500 op/s`.
 pub(crate) fn rate(per_second: f64) -> String {
-    format!("{} op/s", HumanFloatCount(per_second.round()))
+    format!("{} op/s", rounded(per_second))
+}
+
+/// Formats a number without decimals, and with separators: `12,500`.
+pub(crate) fn rounded(number: f64) -> String {
+    HumanFloatCount(number.round()).to_string()
 }
 
 /// Formats bytes: `100 B`, `64.0 KiB`.

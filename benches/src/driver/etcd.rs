@@ -1,7 +1,7 @@
 //! Drives etcd over gRPC, with the crate `etcd-client`.
 //!
 //! Reads are linearizable, which is etcd's default. A write that follows a read is a transaction,
-//! and fails if the key has changed since that read.
+//! and fails if the key has changed since that read. All other writes are plain puts.
 
 use std::{
     fmt,
@@ -14,8 +14,8 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 use crate::driver::{Driver, ReadValues};
 
-/// Number of clients that share one HTTP/2 connection.
-const CLIENTS_PER_CONNECTION: usize = 16;
+/// Number of clients that share one HTTP/2 connection. More connections cost etcd more processor time.
+const CLIENTS_PER_CONNECTION: usize = 32;
 
 /// Connections to the members of an etcd cluster. Requests use them round-robin.
 pub(crate) struct Etcd {
@@ -30,11 +30,11 @@ impl fmt::Debug for Etcd {
 }
 
 impl Etcd {
-    /// Opens enough connections for `clients`, and at least one to every member.
+    /// Opens enough connections for `clients`, and equally many to every member.
     pub(crate) async fn connect(addresses: &[String], clients: usize) -> Result<Self, ErrorBody> {
         let count = clients
             .div_ceil(CLIENTS_PER_CONNECTION)
-            .max(addresses.len());
+            .next_multiple_of(addresses.len());
         let mut connections = Vec::with_capacity(count);
         for address in addresses.iter().cycle().take(count) {
             let refused = |error: etcd_client::Error| {
@@ -42,14 +42,28 @@ impl Etcd {
                 ErrorBody::new(ErrorCode::Unavailable, message)
             };
             let mut client = Client::connect([address], None).await.map_err(refused)?;
-            // The crate connects lazily. Send a request now, so that a wrong address fails at once.
-            client.status().await.map_err(refused)?;
+            // The crate connects lazily. A read shows that the member is there, and has a leader.
+            client.get("probe", None).await.map_err(refused)?;
             connections.push(client);
         }
         Ok(Self {
             connections,
             turn: AtomicUsize::new(0),
         })
+    }
+
+    /// Returns the index of the leader among the addresses that were given to [`connect`](Self::connect).
+    pub(crate) async fn leader(mut self) -> Result<usize, ErrorBody> {
+        for (index, connection) in self.connections.iter_mut().enumerate() {
+            let status = connection.status().await.map_err(unknown_outcome)?;
+            if status
+                .header()
+                .is_some_and(|own| own.member_id() == status.leader())
+            {
+                return Ok(index);
+            }
+        }
+        Err(ErrorBody::new(ErrorCode::Unavailable, "etcd has no leader"))
     }
 
     fn next_connection(&self) -> etcd_client::KvClient {

@@ -1,78 +1,69 @@
-//! Drives a Redis server with `GET` and `SET`, with the crate `redis`.
+//! Drives servers that speak the Redis protocol, version 2, with `GET` and `SET`.
 //!
-//! Each connection has one command in progress, as with most Redis clients, so nothing is
-//! pipelined. An answered `SET` is durable only if the server runs with `appendfsync always`.
+//! Redis and Valkey answer a `SET` before any replica has it. With `waitaof`, a write also waits until
+//! the primary and that many replicas have synced it. `WAITAOF` goes out in the same packet as the
+//! `SET`, so it adds no round trip. It blocks its connection, which no other client shares.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{
+    io::{self, Write as _},
+    str,
+};
 
 use bytes::Bytes;
 use quorate_wire::{ErrorBody, ErrorCode};
-use redis::{
-    AsyncConnectionConfig, Client, Cmd, FromRedisValue, IntoConnectionInfo as _, RedisError,
-    aio::MultiplexedConnection, cmd, io::tcp::TcpSettings,
+
+use crate::driver::{
+    Driver, ReadValues, Servers,
+    tcp::{TcpConnection, TcpPool},
 };
 
-use crate::driver::{Driver, ReadValues};
+/// The timeout of one `WAITAOF`, in milliseconds.
+///
+/// A replica reports its sync only when a later `WAITAOF` asks for it, or else once a second. If all
+/// clients wait, nobody asks. So the driver waits briefly and asks again, which spares the store that stall.
+const WAIT_MS: &str = "20";
+/// The most `WAITAOF` commands for one write. They last five seconds or more, as Quorate's timeout does.
+const WAITS_MAX: usize = 250;
 
-/// A pool of connections to one Redis server.
+/// A client of servers that speak the Redis protocol.
 #[derive(Debug)]
 pub(crate) struct Redis {
-    client: Client,
-    /// Connections without a command in progress. The pool grows to the number of concurrent calls.
-    idle: Mutex<Vec<MultiplexedConnection>>,
+    pool: TcpPool,
+    password: Option<String>,
+    waitaof: Option<u8>,
 }
 
 impl Redis {
-    /// Connects to `HOST:PORT` or `:PASSWORD@HOST:PORT`, and checks that the server answers.
-    pub(crate) async fn connect(address: &str) -> Result<Self, ErrorBody> {
-        let without_delay = TcpSettings::default().set_nodelay(true);
-        let client = format!("redis://{address}")
-            .into_connection_info()
-            .and_then(|info| Client::open(info.set_tcp_settings(without_delay)))
-            .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()))?;
+    /// Checks that every server answers.
+    pub(crate) async fn connect(servers: &Servers, waitaof: Option<u8>) -> Result<Self, ErrorBody> {
         let redis = Self {
-            client,
-            idle: Mutex::default(),
+            pool: TcpPool::new(&servers.addresses),
+            password: servers.password.clone(),
+            waitaof,
         };
-        redis.call::<()>(&cmd("PING")).await?;
+        for _ in &servers.addresses {
+            let mut connection = redis.open().await?;
+            let [_pong] = call(&mut connection, &command(&[b"PING"])).await?;
+            redis.pool.idle().push(connection);
+        }
         Ok(redis)
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<MultiplexedConnection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    async fn open(&self) -> Result<TcpConnection, ErrorBody> {
+        let mut connection = self.pool.open().await?;
+        if let Some(password) = &self.password {
+            let [_ok] = call(&mut connection, &command(&[b"AUTH", password.as_bytes()])).await?;
+        }
+        Ok(connection)
     }
 
-    async fn open(&self) -> Result<MultiplexedConnection, ErrorBody> {
-        // The crate's timeouts would turn a stall into errors, and so hide it from the latencies.
-        let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(None)
-            .set_response_timeout(None);
-        let opened = self
-            .client
-            .get_multiplexed_async_connection_with_config(&config);
-        opened.await.map_err(|error| {
-            let address = self.client.get_connection_info().addr();
-            let message = format!("no connection to Redis at {address}: {error}");
-            ErrorBody::new(ErrorCode::Unavailable, message)
-        })
-    }
-
-    async fn call<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, ErrorBody> {
-        let idle = self.idle().pop();
-        let mut connection = match idle {
-            Some(connection) => connection,
-            None => self.open().await?,
-        };
-        let answer = command.query_async(&mut connection).await;
-        // An error with a code is a reply of the server. Any other error may have broken the connection.
-        let is_broken = answer.as_ref().is_err_and(|error| error.code().is_none());
-        let code = if is_broken {
-            ErrorCode::UnknownOutcome
-        } else {
-            self.idle().push(connection);
-            ErrorCode::Unavailable
-        };
-        answer.map_err(|error: RedisError| ErrorBody::new(code, format!("Redis: {error}")))
+    /// Takes a connection from the pool. The caller gives it back if its operation succeeds.
+    async fn connection(&self) -> Result<TcpConnection, ErrorBody> {
+        let idle = self.pool.idle().pop();
+        match idle {
+            Some(connection) => Ok(connection),
+            None => self.open().await,
+        }
     }
 }
 
@@ -80,9 +71,20 @@ impl Driver for Redis {
     type Context = ();
 
     async fn read(&self, key: &str) -> Result<ReadValues<()>, ErrorBody> {
-        let value: Option<Bytes> = self.call(cmd("GET").arg(key)).await?;
+        let mut connection = self.connection().await?;
+        let values = match call(&mut connection, &command(&[b"GET", key.as_bytes()])).await? {
+            [RespReply::Text(value)] => vec![value],
+            [RespReply::Nil] => Vec::new(),
+            [other] => {
+                return Err(ErrorBody::new(
+                    ErrorCode::Internal,
+                    format!("GET answered {other:?}"),
+                ));
+            }
+        };
+        self.pool.idle().push(connection);
         Ok(ReadValues {
-            values: value.into_iter().collect(),
+            values,
             context: None,
         })
     }
@@ -93,11 +95,175 @@ impl Driver for Redis {
         value: Bytes,
         _: Option<&()>,
     ) -> Result<Option<()>, ErrorBody> {
-        self.call::<()>(cmd("SET").arg(key).arg(&value[..])).await?;
+        let mut connection = self.connection().await?;
+        let set = command(&[b"SET", key.as_bytes(), &value]);
+        match self.waitaof {
+            Some(replicas) => set_and_wait(&mut connection, &set, replicas).await?,
+            None => drop(call::<1>(&mut connection, &set).await?),
+        }
+        self.pool.idle().push(connection);
         Ok(None)
     }
 
     async fn close(&self) {
-        self.idle().clear();
+        self.pool.idle().clear();
+    }
+}
+
+/// Sends a `SET`, and waits until the primary and `replicas` replicas have synced it.
+async fn set_and_wait(
+    connection: &mut TcpConnection,
+    set: &[u8],
+    replicas: u8,
+) -> Result<(), ErrorBody> {
+    let wait = command(&[
+        b"WAITAOF",
+        b"1",
+        replicas.to_string().as_bytes(),
+        WAIT_MS.as_bytes(),
+    ]);
+    let [_ok, mut synced] = call(connection, &[set, &wait].concat()).await?;
+    let mut waits = 1;
+    while !synced.is_synced_on(replicas) {
+        if waits == WAITS_MAX {
+            let message = format!("WAITAOF 1 {replicas} timed out: the write is on too few disks");
+            return Err(ErrorBody::new(ErrorCode::UnknownOutcome, message));
+        }
+        [synced] = call(connection, &wait).await?;
+        waits += 1;
+    }
+    Ok(())
+}
+
+/// Sends `N` encoded commands, and returns their replies. An error reply fails the call.
+async fn call<const N: usize>(
+    connection: &mut TcpConnection,
+    commands: &[u8],
+) -> Result<[RespReply; N], ErrorBody> {
+    let parse = |mut bytes: &[u8]| RespReply::parse_many(&mut bytes, N);
+    let replies = connection.exchange(commands, parse).await?;
+    for (earlier, reply) in replies.iter().enumerate() {
+        if let RespReply::Error(text) = reply {
+            let code = if earlier > 0 || text.starts_with("UNKNOWN") {
+                ErrorCode::UnknownOutcome
+            } else {
+                ErrorCode::Unavailable
+            };
+            return Err(ErrorBody::new(
+                code,
+                format!("{} answered: {text}", connection.address),
+            ));
+        }
+    }
+    Ok(replies
+        .try_into()
+        .expect("as many replies as were asked for"))
+}
+
+/// Encodes a command.
+fn command(words: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(words.iter().map(|word| word.len() + 16).sum());
+    // Writing to a vector cannot fail.
+    let _ = write!(bytes, "*{}\r\n", words.len());
+    for word in words {
+        let _ = write!(bytes, "${}\r\n", word.len());
+        bytes.extend_from_slice(word);
+        bytes.extend_from_slice(b"\r\n");
+    }
+    bytes
+}
+
+/// The reply to a command.
+#[derive(Debug, PartialEq, Eq)]
+enum RespReply {
+    Text(Bytes),
+    Nil,
+    Integer(i64),
+    Array(Vec<Self>),
+    Error(String),
+}
+
+impl RespReply {
+    /// Takes a reply from the front of `bytes`. Returns `None` if the reply is incomplete.
+    fn parse(bytes: &mut &[u8]) -> io::Result<Option<Self>> {
+        let Some(end) = bytes.windows(2).position(|pair| pair == b"\r\n") else {
+            return Ok(None);
+        };
+        let line = str::from_utf8(&bytes[..end]).map_err(io::Error::other)?;
+        *bytes = &bytes[end + 2..];
+        Ok(match line.split_at_checked(1) {
+            Some(("+", text)) => Some(Self::Text(Bytes::copy_from_slice(text.as_bytes()))),
+            Some(("-", text)) => Some(Self::Error(text.to_owned())),
+            Some((":", number)) => Some(Self::Integer(number.parse().map_err(io::Error::other)?)),
+            Some(("$", "-1")) => Some(Self::Nil),
+            Some(("$", length)) => {
+                let value = bytes.split_off(..length.parse().map_err(io::Error::other)?);
+                let with_end = value.filter(|_| bytes.split_off(..2).is_some());
+                with_end.map(|value| Self::Text(Bytes::copy_from_slice(value)))
+            }
+            Some(("*", count)) => {
+                Self::parse_many(bytes, count.parse().map_err(io::Error::other)?)?.map(Self::Array)
+            }
+            _ => {
+                return Err(io::Error::other(format!(
+                    "{line:?} is not the Redis protocol"
+                )));
+            }
+        })
+    }
+
+    fn parse_many(bytes: &mut &[u8], count: usize) -> io::Result<Option<Vec<Self>>> {
+        (0..count)
+            .map(|_| Self::parse(bytes).transpose())
+            .collect::<Option<_>>()
+            .transpose()
+    }
+
+    /// Returns true if this reply to `WAITAOF` counts the primary, and at least `replicas` replicas.
+    fn is_synced_on(&self, replicas: u8) -> bool {
+        let Self::Array(counts) = self else {
+            return false;
+        };
+        matches!(counts[..], [Self::Integer(1), Self::Integer(synced)] if synced >= replicas.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_count_only_when_they_are_whole() {
+        let bytes = b"$-1\r\n*2\r\n:1\r\n:0\r\n-NO way\r\n$4\r\na\r\nb\r\n";
+        for length in 0..bytes.len() {
+            assert_eq!(
+                RespReply::parse_many(&mut &bytes[..length], 4).unwrap(),
+                None
+            );
+        }
+        let want = vec![
+            RespReply::Nil,
+            RespReply::Array(vec![RespReply::Integer(1), RespReply::Integer(0)]),
+            RespReply::Error("NO way".to_owned()),
+            RespReply::Text(Bytes::from_static(b"a\r\nb")),
+        ];
+        assert_eq!(
+            RespReply::parse_many(&mut &bytes[..], 4).unwrap(),
+            Some(want)
+        );
+        assert!(RespReply::parse(&mut &b"HTTP/1.1 400\r\n"[..]).is_err());
+    }
+
+    #[test]
+    fn a_write_needs_the_primary_and_enough_replicas() {
+        let is_synced = |primary, replicas| {
+            RespReply::Array(vec![
+                RespReply::Integer(primary),
+                RespReply::Integer(replicas),
+            ])
+            .is_synced_on(1)
+        };
+        assert!(is_synced(1, 1) && is_synced(1, 2));
+        assert!(!is_synced(1, 0) && !is_synced(0, 2));
     }
 }

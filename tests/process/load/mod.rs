@@ -1,8 +1,12 @@
 //! Runs the load generator against a real cluster, and checks its results.
 
-use quorate_harness::{Dev, words};
+use std::net::SocketAddr;
+
+use quorate_harness::{Dev, Ports, words};
+use serde_json::Value;
 
 mod churn;
+mod peers;
 
 #[test]
 fn a_second_of_load_loses_nothing() {
@@ -95,6 +99,50 @@ fn an_open_loop_keeps_its_rate_while_a_node_is_killed_and_new_records_come() {
 }
 
 #[test]
+fn the_http_and_redis_ports_are_measured_and_no_report_has_their_token() {
+    let dev = Dev::start();
+    let token = dev.token();
+    let ports = |port: fn(&Ports, u16) -> SocketAddr| {
+        [1, 2, 3]
+            .map(|number| port(&dev.ports, number).to_string())
+            .join(",")
+    };
+    let http = format!("http://:{token}@{}", ports(Ports::http));
+    let redis = format!("--also=redis://:{token}@{}", ports(Ports::redis));
+    let load = "run --workload a --clients 8 --records 50 --duration 1s --verify --bucket default \
+                --report out.html --target";
+    let (figures, text) = dev.figures(load, &[&http, &redis]);
+    for (run, target) in [(&figures, "http"), (&figures["also"][0], "redis")] {
+        assert_eq!(run["target"], target);
+        assert!(run["ops"].as_u64() > Some(0), "{text}");
+        for wrong in ["lost", "stale", "duplicated", "resurrected"] {
+            assert_eq!(run[wrong], 0, "{target}: {wrong}");
+        }
+    }
+    // The HTTP driver sends contexts, so its writes leave no siblings.
+    assert_eq!(
+        dev.ok(&["get", "default", "r000000000"]).json["siblings"][1],
+        Value::Null
+    );
+    let page = std::fs::read_to_string(dev.dir.path().join("out.html")).unwrap();
+    for report in [figures.to_string(), text, page] {
+        assert!(!report.contains(&token), "{report}");
+    }
+    for (scheme, port, refusal) in [
+        ("http", dev.ports.http(1), "token"),
+        ("redis", dev.ports.redis(1), "WRONGPASS"),
+    ] {
+        let target = format!("{scheme}://:wrong@{port}");
+        let output = dev.bench(&["run", "--workload", "put", "--target", &target]);
+        assert!(!output.status.success(), "{output:?}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains(refusal),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
 fn two_runs_are_compared() {
     let dev = Dev::start();
     for (name, workload) in [("a.json", "get"), ("b.json", "put")] {
@@ -103,7 +151,7 @@ fn two_runs_are_compared() {
         assert_eq!(output.status.code(), Some(0));
     }
     let output = dev.bench(&words("compare a.json b.json --output json"));
-    let compared: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let compared: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(compared["metrics"][0]["metric"], "ops/s");
     assert_eq!(compared["metrics"][0]["verdict"], "too few samples");
     let output = dev.bench(&words("compare a.json missing.json"));

@@ -1,0 +1,194 @@
+//! Drives Quorate through its HTTP ports, with HTTP/1.1 on connections that stay open.
+//!
+//! A write sends the context of the last answer, as a program without the client library should. The
+//! driver does not retry, and does not know which nodes hold a key.
+
+use std::{
+    io::{self, Write as _},
+    str,
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use quorate_wire::{ErrorBody, ErrorCode};
+use serde_json::Value;
+
+use crate::driver::{Driver, ReadValues, Servers, tcp::TcpPool};
+
+const HEADERS_MAX: usize = 32;
+
+/// A client of one bucket, which must exist.
+#[derive(Debug)]
+pub(crate) struct Http {
+    pool: TcpPool,
+    token: String,
+    bucket: String,
+}
+
+impl Http {
+    /// Checks that every server answers a read.
+    pub(crate) async fn connect(servers: &Servers, bucket: &str) -> Result<Self, ErrorBody> {
+        let http = Self {
+            pool: TcpPool::new(&servers.addresses),
+            token: servers.password.clone().unwrap_or_default(),
+            bucket: bucket.to_owned(),
+        };
+        for _ in &servers.addresses {
+            http.read("probe").await?;
+            // Without an idle connection, the next read goes to the next server.
+            http.close().await;
+        }
+        Ok(http)
+    }
+
+    async fn request(
+        &self,
+        method: &str,
+        key: &str,
+        context: Option<&String>,
+        body: &[u8],
+    ) -> Result<HttpAnswer, ErrorBody> {
+        let idle = self.pool.idle().pop();
+        let mut connection = match idle {
+            Some(connection) => connection,
+            None => self.pool.open().await?,
+        };
+        let (bucket, token, host) = (&self.bucket, &self.token, &connection.address);
+        let mut request = Vec::with_capacity(512 + body.len());
+        // Writing to a vector cannot fail. The load generator's keys need no percent-encoding.
+        let _ = write!(
+            request,
+            "{method} /kv/{bucket}/{key} HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {token}\r\n"
+        );
+        if let Some(context) = context {
+            let _ = write!(request, "x-quorate-context: {context}\r\n");
+        }
+        let _ = write!(request, "content-length: {}\r\n\r\n", body.len());
+        request.extend_from_slice(body);
+        let answer = connection.exchange(&request, HttpAnswer::parse).await?;
+        if answer.keeps_alive {
+            self.pool.idle().push(connection);
+        }
+        Ok(answer)
+    }
+}
+
+impl Driver for Http {
+    type Context = String;
+
+    async fn read(&self, key: &str) -> Result<ReadValues<String>, ErrorBody> {
+        let answer = self.request("GET", key, None, &[]).await?;
+        let values = match answer.status {
+            200 => vec![answer.body],
+            300 | 404 => answer.siblings().ok_or_else(|| answer.error())?,
+            _ => return Err(answer.error()),
+        };
+        Ok(ReadValues {
+            values,
+            context: answer.context,
+        })
+    }
+
+    async fn write(
+        &self,
+        key: &str,
+        value: Bytes,
+        context: Option<&String>,
+    ) -> Result<Option<String>, ErrorBody> {
+        let answer = self.request("PUT", key, context, &value).await?;
+        match answer.status {
+            200..300 => Ok(answer.context),
+            _ => Err(answer.error()),
+        }
+    }
+
+    async fn close(&self) {
+        self.pool.idle().clear();
+    }
+}
+
+/// The parts of a node's answer that the driver needs.
+#[derive(Debug)]
+struct HttpAnswer {
+    status: u16,
+    context: Option<String>,
+    keeps_alive: bool,
+    body: Bytes,
+}
+
+impl HttpAnswer {
+    /// Returns the answer in `bytes`, or `None` if it is incomplete.
+    fn parse(bytes: &[u8]) -> io::Result<Option<Self>> {
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut head = httparse::Response::new(&mut headers);
+        let httparse::Status::Complete(head_bytes) = head.parse(bytes).map_err(io::Error::other)?
+        else {
+            return Ok(None);
+        };
+        let header = |name: &str| {
+            let found = head
+                .headers
+                .iter()
+                .find(|header| header.name.eq_ignore_ascii_case(name));
+            str::from_utf8(found?.value).ok()
+        };
+        let length = header("content-length").and_then(|length| length.parse().ok());
+        let length: usize =
+            length.ok_or_else(|| io::Error::other("the answer has no content-length"))?;
+        Ok(bytes[head_bytes..].get(..length).map(|body| Self {
+            status: head.code.unwrap_or_default(),
+            context: header("x-quorate-context").map(str::to_owned),
+            keeps_alive: header("connection") != Some("close"),
+            body: Bytes::copy_from_slice(body),
+        }))
+    }
+
+    fn json(&self) -> Value {
+        serde_json::from_slice(&self.body).unwrap_or_default()
+    }
+
+    /// Returns the values in a JSON body: none for an absent key, or several. An error has no such list.
+    fn siblings(&self) -> Option<Vec<Bytes>> {
+        let value = |sibling: &Value| match sibling["value"].as_str() {
+            Some(text) => Some(Bytes::from(text.to_owned())),
+            None => STANDARD
+                .decode(sibling["value_base64"].as_str()?)
+                .ok()
+                .map(Bytes::from),
+        };
+        self.json()["siblings"]
+            .as_array()?
+            .iter()
+            .map(value)
+            .collect()
+    }
+
+    /// Returns the error in the body, or else one that names the status.
+    fn error(&self) -> ErrorBody {
+        serde_json::from_value(self.json()["error"].take()).unwrap_or_else(|_| {
+            let message = format!("an unexpected answer with the HTTP status {}", self.status);
+            ErrorBody::new(ErrorCode::Internal, message)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_counts_only_when_it_is_whole() {
+        let body = r#"{"siblings":[{"value":"a"},{"value_base64":"/w=="}]}"#;
+        let head = format!(
+            "HTTP/1.1 300 X\r\nX-Quorate-Context: c\r\ncontent-length: {}",
+            body.len()
+        );
+        let bytes = format!("{head}\r\n\r\n{body}").into_bytes();
+        for length in 0..bytes.len() {
+            assert!(HttpAnswer::parse(&bytes[..length]).unwrap().is_none());
+        }
+        let answer = HttpAnswer::parse(&bytes).unwrap().unwrap();
+        assert_eq!((answer.status, answer.context.as_deref()), (300, Some("c")));
+        assert_eq!(answer.siblings().unwrap(), [&b"a"[..], b"\xff"]);
+    }
+}

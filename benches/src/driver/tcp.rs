@@ -1,0 +1,98 @@
+//! TCP connections for the drivers of HTTP and Redis.
+//!
+//! A connection carries one operation at a time, as with most clients of these protocols. It has no
+//! task and no queue of its own, because the load generator competes with the servers for the
+//! processor. It has no timeout, because a timeout would hide a stall from the latencies.
+
+use std::{
+    io,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use quorate_wire::{ErrorBody, ErrorCode};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+
+/// The least free room in the buffer for each read from a socket.
+const READ_BYTES: usize = 4_096;
+
+/// The connections to the servers of a store. Their number grows to that of the concurrent operations.
+#[derive(Debug)]
+pub(super) struct TcpPool {
+    addresses: Vec<String>,
+    opened: AtomicUsize,
+    idle: Mutex<Vec<TcpConnection>>,
+}
+
+impl TcpPool {
+    pub(super) fn new(addresses: &[String]) -> Self {
+        Self {
+            addresses: addresses.to_vec(),
+            opened: AtomicUsize::new(0),
+            idle: Mutex::default(),
+        }
+    }
+
+    /// Gives access to the connections without an operation in progress.
+    pub(super) fn idle(&self) -> MutexGuard<'_, Vec<TcpConnection>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Opens a connection to the next server, round-robin.
+    pub(super) async fn open(&self) -> Result<TcpConnection, ErrorBody> {
+        let turn = self.opened.fetch_add(1, Ordering::Relaxed);
+        let address = &self.addresses[turn % self.addresses.len()];
+        let refused = |error: io::Error| {
+            let message = format!("no connection to {address}: {error}");
+            ErrorBody::new(ErrorCode::Unavailable, message)
+        };
+        let stream = TcpStream::connect(address).await.map_err(refused)?;
+        stream.set_nodelay(true).map_err(refused)?;
+        Ok(TcpConnection {
+            address: address.clone(),
+            stream,
+            received: Vec::new(),
+        })
+    }
+}
+
+/// A connection to one server.
+#[derive(Debug)]
+pub(super) struct TcpConnection {
+    pub(super) address: String,
+    stream: TcpStream,
+    received: Vec<u8>,
+}
+
+impl TcpConnection {
+    /// Sends a request, and reads until `parse` finds the whole answer. After an error, the connection
+    /// must not be used again.
+    pub(super) async fn exchange<T>(
+        &mut self,
+        request: &[u8],
+        parse: impl Fn(&[u8]) -> io::Result<Option<T>>,
+    ) -> Result<T, ErrorBody> {
+        self.received.clear();
+        let answer = async {
+            self.stream.write_all(request).await?;
+            loop {
+                self.received.reserve(READ_BYTES);
+                if self.stream.read_buf(&mut self.received).await? == 0 {
+                    return Err(io::Error::other("the server closed the connection"));
+                }
+                if let Some(answer) = parse(&self.received)? {
+                    return Ok(answer);
+                }
+            }
+        };
+        answer.await.map_err(|error| {
+            let message = format!("no answer from {}: {error}", self.address);
+            ErrorBody::new(ErrorCode::UnknownOutcome, message)
+        })
+    }
+}

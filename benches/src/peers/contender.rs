@@ -1,0 +1,59 @@
+//! The stores and interfaces that are compared, and which of them is the peer of which.
+
+use crate::options::Product;
+
+/// A store, with the interface through which the clients use it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Contender {
+    Siblings,
+    Strong,
+    /// The clients spread over all members.
+    Etcd,
+    /// All clients use the leader, so the other members forward nothing.
+    EtcdLeader,
+    Http,
+    RedisPort,
+    Valkey,
+}
+
+impl Contender {
+    /// The order of a round, in which each contender runs close to its peer.
+    pub(super) const ALL: [Self; 7] = [
+        Self::Siblings,
+        Self::Strong,
+        Self::Etcd,
+        Self::EtcdLeader,
+        Self::Http,
+        Self::RedisPort,
+        Self::Valkey,
+    ];
+
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::Siblings => "Quorate, QUIC, siblings",
+            Self::Strong => "Quorate, QUIC, strong",
+            Self::Etcd => "etcd, all members",
+            Self::EtcdLeader => "etcd, leader only",
+            Self::Http => "Quorate, HTTP, siblings",
+            Self::RedisPort => "Quorate, Redis port, strong",
+            Self::Valkey => "Valkey",
+        }
+    }
+
+    pub(super) fn product(self) -> Product {
+        match self {
+            Self::Siblings | Self::Strong | Self::Http | Self::RedisPort => Product::Quorate,
+            Self::Etcd | Self::EtcdLeader => Product::Etcd,
+            Self::Valkey => Product::Valkey,
+        }
+    }
+
+    /// Returns the store that a user would pick instead of this interface of Quorate.
+    pub(super) fn peer(self) -> Option<Product> {
+        match self {
+            Self::Siblings | Self::Strong | Self::Http => Some(Product::Etcd),
+            Self::RedisPort => Some(Product::Valkey),
+            Self::Etcd | Self::EtcdLeader | Self::Valkey => None,
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Collects the figures of all rounds, and formats them as a Markdown table.
+//!
+//! Each figure is the median of the rounds, so one disturbed round does not move it. A ratio is that of
+//! two medians. Its range comes from the ratios within each round, whose two sides ran close in time.
+//! If a peer was measured in two ways, the faster one counts.
+
+use std::fmt::Write as _;
+
+use super::contender::Contender;
+use crate::{
+    options::{OpMix, Product},
+    report::RunReport,
+    units,
+};
+
+const HEADER: &str = "\
+| op | store | op/s | p50 | p99 | processor per op: servers | clients | failed \
+| rate ÷ peer's | servers' processor ÷ peer's |
+|---|---|--:|--:|--:|--:|--:|--:|---|---|
+";
+
+/// The figures of one measurement. Times are in microseconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RoundFigures {
+    rate: f64,
+    p50: f64,
+    p99: f64,
+    /// Processor time per operation, of all servers together.
+    servers_cpu: f64,
+    /// Processor time per operation, of the load generator.
+    clients_cpu: f64,
+    /// Number of errors and of stale reads.
+    failed: u64,
+    is_clean: bool,
+}
+
+impl RoundFigures {
+    /// Takes the figures from the report of a run that had only puts, or only gets.
+    #[expect(clippy::cast_precision_loss, reason = "latencies far below 2^52")]
+    pub(super) fn of(report: &RunReport) -> Self {
+        let latencies = report.total.latencies().next();
+        let latency = |at| latencies.map_or(f64::NAN, |(_, all)| all.value_at_quantile(at) as f64);
+        Self {
+            rate: report.rate(),
+            p50: latency(0.5),
+            p99: latency(0.99),
+            servers_cpu: report.cpu_us_per_op().unwrap_or(f64::NAN),
+            clients_cpu: report.per_op(report.own_cpu),
+            failed: report.total.errors() + report.total.stale,
+            is_clean: report.is_clean(),
+        }
+    }
+}
+
+/// All measurements of a comparison, in the order in which they were made.
+#[derive(Debug, Default)]
+pub(super) struct Standings(Vec<(OpMix, Contender, RoundFigures)>);
+
+impl Standings {
+    pub(super) fn add(&mut self, workload: OpMix, contender: Contender, figures: RoundFigures) {
+        self.0.push((workload, contender, figures));
+    }
+
+    /// Returns true if no value was duplicated or resurrected.
+    pub(super) fn is_clean(&self) -> bool {
+        self.0.iter().all(|(.., figures)| figures.is_clean)
+    }
+
+    pub(super) fn markdown(&self) -> String {
+        let mut text = HEADER.to_owned();
+        for workload in [OpMix::Put, OpMix::Get] {
+            for cells in Contender::ALL
+                .into_iter()
+                .filter_map(|contender| self.row(workload, contender))
+            {
+                let _ = writeln!(text, "| {} |", cells.join(" | "));
+            }
+        }
+        text
+    }
+
+    fn rounds(&self, workload: OpMix, contender: Contender) -> Vec<RoundFigures> {
+        let own = self
+            .0
+            .iter()
+            .filter(|(mix, who, _)| (*mix, *who) == (workload, contender));
+        own.map(|(.., figures)| *figures).collect()
+    }
+
+    /// Returns the rounds of a store's contender with the highest rate, or `None` if the store was left out.
+    fn fastest(&self, workload: OpMix, product: Product) -> Option<Vec<RoundFigures>> {
+        let rate = |rounds: &[RoundFigures]| median(rounds, |round| round.rate);
+        Contender::ALL
+            .into_iter()
+            .filter(|contender| contender.product() == product)
+            .map(|contender| self.rounds(workload, contender))
+            .filter(|rounds| !rounds.is_empty())
+            .max_by(|a, b| rate(a).total_cmp(&rate(b)))
+    }
+
+    /// Returns the cells of a row, or `None` if the contender was left out.
+    fn row(&self, workload: OpMix, contender: Contender) -> Option<[String; 10]> {
+        let own = self.rounds(workload, contender);
+        let ratio = |figure: Figure| {
+            let peer = contender.peer()?;
+            let theirs = self.fastest(workload, peer)?;
+            let ratios = own
+                .iter()
+                .zip(&theirs)
+                .map(|(own, theirs)| figure(own) / figure(theirs));
+            let (low, high) = (ratios.clone().reduce(f64::min)?, ratios.reduce(f64::max)?);
+            let ratio = median(&own, figure) / median(&theirs, figure);
+            Some(format!(
+                "{ratio:.2} × {} ({low:.2} to {high:.2})",
+                peer.name()
+            ))
+        };
+        (!own.is_empty()).then(|| {
+            [
+                workload.name(),
+                contender.label().to_owned(),
+                units::rounded(median(&own, |round| round.rate)),
+                units::time(median(&own, |round| round.p50)),
+                units::time(median(&own, |round| round.p99)),
+                units::time(median(&own, |round| round.servers_cpu)),
+                units::time(median(&own, |round| round.clients_cpu)),
+                units::count(own.iter().map(|round| round.failed).sum()),
+                ratio(|round| round.rate).unwrap_or_default(),
+                ratio(|round| round.servers_cpu).unwrap_or_default(),
+            ]
+        })
+    }
+}
+
+/// Selects one figure of a round.
+type Figure = fn(&RoundFigures) -> f64;
+
+/// Returns the median of a figure. There is at least one round.
+fn median(rounds: &[RoundFigures], figure: Figure) -> f64 {
+    let mut all: Vec<f64> = rounds.iter().map(figure).collect();
+    all.sort_unstable_by(f64::total_cmp);
+    f64::midpoint(all[(all.len() - 1) / 2], all[all.len() / 2])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_has_medians_all_failures_and_ratios_to_its_fastest_peer() {
+        let round = |rate, servers_cpu| RoundFigures {
+            rate,
+            servers_cpu,
+            failed: 1,
+            ..RoundFigures::default()
+        };
+        let mut standings = Standings::default();
+        for (ours, theirs) in [(9_000.0, 3_000.0), (1_000.0, 2_000.0), (8_000.0, 1_000.0)] {
+            standings.add(OpMix::Put, Contender::Strong, round(ours, 100.0));
+            standings.add(OpMix::Put, Contender::Etcd, round(theirs, 400.0));
+            standings.add(OpMix::Put, Contender::EtcdLeader, round(1_500.0, 200.0));
+            standings.add(OpMix::Put, Contender::RedisPort, round(ours, 100.0));
+        }
+        let row = standings.row(OpMix::Put, Contender::Strong).unwrap();
+        assert_eq!([&row[2], &row[5], &row[7]], ["8,000", "100 µs", "3"]);
+        assert_eq!(
+            row[8..],
+            ["4.00 × etcd (0.50 to 8.00)", "0.25 × etcd (0.25 to 0.25)"]
+        );
+        let without_peer = standings.row(OpMix::Put, Contender::RedisPort).unwrap();
+        assert_eq!(without_peer[8..], ["", ""]);
+        assert_eq!(standings.markdown().lines().count(), 2 + 4);
+    }
+}

@@ -1,0 +1,101 @@
+//! Runs `quorate-bench peers` without the other stores. `tests/external/peers` runs it with them.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Read as _},
+    net::{TcpListener, TcpStream},
+    process::{Command, Stdio},
+};
+
+use quorate_harness::{Dev, quorate_bench, signal, words};
+
+/// Returns a comparison that uses the directory of `place`, and its HTTP ports.
+fn peers(place: &Dev, line: &str) -> Command {
+    let port = place.ports.http(1).port();
+    let mut command = place.program(quorate_bench());
+    command.args(words(&format!(
+        "peers --clients 4 --records 20 --warm-up 0s --base-port {port} {line}"
+    )));
+    command
+}
+
+#[track_caller]
+fn assert_nothing_is_left(place: &Dev) {
+    assert!((1..=9).all(|number| TcpStream::connect(place.ports.http(number)).is_err()));
+    let names = fs::read_dir(place.dir.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name());
+    assert_eq!(names.filter(|name| name != "state").count(), 0);
+}
+
+#[test]
+fn every_interface_gets_a_row_for_puts_and_for_gets() {
+    let place = Dev::idle();
+    let output = peers(&place, "--without etcd,valkey --rounds 1 --duration 200ms")
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let table = String::from_utf8(output.stdout).unwrap();
+    for op in ["put", "get"] {
+        for interface in [
+            "QUIC, siblings",
+            "QUIC, strong",
+            "HTTP, siblings",
+            "Redis port, strong",
+        ] {
+            let start = format!("| {op} | Quorate, {interface} | ");
+            let row = table.lines().find_map(|line| line.strip_prefix(&start));
+            let cells: Vec<_> = row.expect(&table).split(" | ").collect();
+            assert_ne!(cells[0], "0", "the rate: {table}");
+            assert_eq!(cells[5], "0", "the failures: {table}");
+        }
+    }
+    assert!(
+        table.contains(concat!("Quorate ", env!("CARGO_PKG_VERSION"))),
+        "{table}"
+    );
+    assert_nothing_is_left(&place);
+}
+
+#[test]
+fn an_interrupt_stops_the_servers_and_deletes_their_data() {
+    let place = Dev::idle();
+    let mut command = peers(&place, "--without etcd,valkey --duration 1h");
+    let mut child = command
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut progress = BufReader::new(child.stderr.take().unwrap());
+    let is_measuring = (&mut progress)
+        .lines()
+        .any(|line| line.unwrap().contains("op/s"));
+    assert!(is_measuring);
+    signal(child.id(), "INT");
+    let mut rest = String::new();
+    progress.read_to_string(&mut rest).unwrap();
+    assert_eq!(child.wait().unwrap().code(), Some(1), "{rest}");
+    assert!(rest.contains("interrupted"), "{rest}");
+    assert_nothing_is_left(&place);
+}
+
+#[test]
+fn a_missing_program_and_a_taken_port_are_named() {
+    let place = Dev::idle();
+    let _taken = TcpListener::bind(place.ports.http(2)).unwrap();
+    for (line, advice) in [
+        ("--without etcd", "`valkey-server` cannot be run"),
+        ("--without valkey", "--without etcd"),
+        ("--without etcd,valkey", "--base-port"),
+    ] {
+        let output = peers(&place, line)
+            .env("PATH", "/nowhere")
+            .output()
+            .unwrap();
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains(advice),
+            "{output:?}"
+        );
+    }
+}
