@@ -28,7 +28,9 @@ async fn acquire(locks: &Bucket, name: &str, holder: String) -> Result<u64> {
             // This worker may hold the lock already. The same operation finds that out.
             Retry::SameOperation(id) => attempt = attempt.op_id(id),
             Retry::AfterPause => {}
-            _ if error.code() == ErrorCode::Conflict => attempt = new.clone(),
+            Retry::Never | Retry::AfterReading if error.code() == ErrorCode::Conflict => {
+                attempt = new.clone();
+            }
             Retry::Never | Retry::AfterReading | _ => return Err(error),
         }
         tokio::time::sleep(PAUSE).await;

@@ -34,9 +34,9 @@ const KEYS_MAX: usize = 10_000;
 ///   that replaced them;
 /// - *monotonic reads*: a get returns everything that an earlier get of the session returned, or
 ///   later versions that replaced it;
-/// - *writes follow reads*: a put or delete replaces the values that the session has read or
-///   written, and no others. If a write finds a sibling that the session has not read, later puts
-///   replace nothing until the session reads the key.
+/// - *writes follow reads*: a put replaces the values that the session has read or written, and no
+///   others. If a write finds a sibling that the session has not read, later puts replace nothing until
+///   the session reads the key. A [delete](crate::Bucket::delete) may also remove unread values.
 ///
 /// This is true for every r and w, even 1, and through failures and ring changes. A get that cannot
 /// guarantee it fails with [`Stale`](ErrorCode::Stale). With a sloppy quorum, a write may be stored only

@@ -87,7 +87,9 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
             let mut put = self.put.clone();
             put.request.value = Some((self.merge)(&got.siblings)?);
             let checked = put.clone().if_match(&got.context);
-            let mut result = checked.timeout(left()).send().await;
+            // With w = 1 the check needs every replica, so leave time for a write without it.
+            let share = if put.request.w == Some(1) { 2 } else { 1 };
+            let mut result = checked.timeout(left() / share).send().await;
             let is_unchecked =
                 matches!(&result, Err(error) if error.code() == ErrorCode::Unavailable);
             if is_unchecked && got.version.is_none() && left() > began.elapsed() {

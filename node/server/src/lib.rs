@@ -286,24 +286,40 @@ async fn live(
     // The completions task ends once the store's thread has flushed and dropped its end of the channel.
     let impatient = async {
         stop.now.cancelled().await;
-        sleep(STOP_TIMEOUT).await;
+        // A process that goes on needs its data directory back.
+        sleep(if process == ProcessUse::Own {
+            GOODBYE_TIMEOUT
+        } else {
+            STOP_TIMEOUT
+        })
+        .await;
     };
-    tokio::select! {
+    let closed = async {
+        let _ = completing.await;
+        // All writes are on disk now. The engine only waits for its own threads, whose reads may hang.
+        let ended = async {
+            while !thread.is_finished() {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        timeout(STOP_TIMEOUT, ended).await.is_ok()
+    };
+    let is_closed = tokio::select! {
         biased;
-        _ = completing => {}
-        () = impatient => {
-            tracing::warn!("the disk does not answer; the node stops without closing its store");
-            return Ok(ExitReason::Cut);
-        }
+        is_closed = closed => is_closed,
+        () = impatient => false,
+    };
+    if !is_closed {
+        tracing::warn!("the disk is slow or hangs; the node stops without closing its store");
     }
-    let flushed = thread.join().expect("a panic ends the process");
-    let flush_failure = || flushed.err().map(|error| error.to_string());
+    let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
+    let flush_failure = || flushed?.err().map(|error| error.to_string());
     if let Some(reason) = host.failure().or_else(flush_failure) {
         let error = ServeError::store(&config.data_dir, &reason);
         tracing::error!("{error}");
         return Err(error);
     }
-    Ok(reason)
+    Ok(if is_closed { reason } else { ExitReason::Cut })
 }
 
 fn endpoint(config: &NodeConfig, booted: &Booted, udp: UdpSocket) -> Result<Endpoint, ServeError> {

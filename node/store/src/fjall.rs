@@ -162,9 +162,10 @@ impl FjallEngine {
         Ok((engine, opened))
     }
 
-    /// A read-only handle for other threads.
+    /// A read-only handle for other threads. If the operating system fails one of its reads, it repeats the
+    /// read until that succeeds, or the keeper has replaced the file.
     pub fn reader(&self) -> FjallReader {
-        self.reader.clone()
+        self.reader.clone().patient()
     }
 
     /// Starts the maintenance thread (keeper), and loads the `Meta` table. Stores `loss`, the reason for

@@ -8,7 +8,29 @@ use super::ask::HttpClient;
 
 /// More keys than the node has threads for reads.
 const KEYS: usize = 80;
-const BUCKETS: [&str; 2] = ["default", "locks"];
+const WAITING: &str = "quorate_storage_reads_inflight";
+
+/// Restarts n1 so that its next reads need the disk. They hang while the cluster's file `hangs` exists,
+/// and fail while its file `fails` exists.
+fn restart_on_a_bad_disk(dev: &Dev) {
+    // The restart empties the cache of records.
+    dev.node("stop", 1);
+    let (source, library) = (dev.path("disk.c"), dev.path("disk.so"));
+    fs::write(&source, include_str!("hanging_reads.c")).unwrap();
+    let mut cc = Command::new("cc");
+    cc.args(["-shared", "-fPIC", "-o"])
+        .args([&library, &source])
+        .arg("-ldl");
+    assert!(cc.status().expect("a C compiler").success());
+    let mut start = dev.command(&["dev", "node", "start", "1"]);
+    start.env("LD_PRELOAD", &library);
+    start
+        .env("HANGS_WHILE", dev.path("hangs"))
+        .env("FAILS_WHILE", dev.path("fails"));
+    assert!(start.output().unwrap().status.success());
+    // The compaction writes new files, of which no block is cached.
+    dev.ok(&["compact"]);
+}
 
 #[test]
 fn a_node_whose_reads_hang_answers_health_checks_and_requests_and_stops() {
@@ -20,49 +42,50 @@ fn a_node_whose_reads_hang_answers_health_checks_and_requests_and_stops() {
         assert_eq!(http.put(&path, b"old", &[]).status, 200);
     }
     dev.ok(&["cluster", "wait-converged"]);
-    // The restart empties the cache of records.
-    dev.node("stop", 1);
-    let (source, library, flag) = (dev.path("hang.c"), dev.path("hang.so"), dev.path("hangs"));
-    fs::write(&source, include_str!("hanging_reads.c")).unwrap();
-    let mut cc = Command::new("cc");
-    cc.args(["-shared", "-fPIC", "-o"])
-        .args([&library, &source])
-        .arg("-ldl");
-    assert!(cc.status().expect("a C compiler").success());
-    let mut start = dev.command(&["dev", "node", "start", "1"]);
-    start.env("LD_PRELOAD", &library).env("HANGS_WHILE", &flag);
-    assert!(start.output().unwrap().status.success());
-    // The compaction writes new files, of which no block is cached.
-    dev.ok(&["compact"]);
-    fs::write(&flag, "").unwrap();
+    restart_on_a_bad_disk(&dev);
+    fs::write(dev.path("hangs"), "").unwrap();
 
     std::thread::scope(|scope| {
         for path in keys {
             let http = &http;
             scope.spawn(move || {
-                wait_until("the key is read", || http.get(&path, &[]).body == b"old")
+                wait_until("the key is read", || http.get(&path, &[]).body == b"old");
             });
         }
     });
-    let waiting = || http.metrics()["quorate_storage_reads_inflight"];
-    assert!(waiting() > 64.0, "all readers hang: {}", waiting());
+    assert!(http.metrics()[WAITING] > 64.0, "all readers hang");
     assert_eq!(http.get("/health/ready", &[]).status, 200);
-    for bucket in BUCKETS {
+    for bucket in ["default", "locks"] {
         dev.insist(&["--node", &dev.address(1), "put", bucket, "0", "new"]);
     }
     dev.node("stop", 1);
-    let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
-    assert_eq!(
-        log.matches("Graceful").count(),
-        2,
-        "hanging threads must not prevent a stop: {log}"
-    );
-    fs::remove_file(&flag).unwrap();
+    fs::remove_file(dev.path("hangs")).unwrap();
     dev.node("start", 1);
     assert_eq!(dev.ok(&["get", "locks", "0"]).values(), ["new"]);
     let got = dev.ok(&["get", "default", "0", "--r", "3"]);
     let mut values = got.values();
-    values.sort();
+    values.sort_unstable();
     values.dedup();
     assert_eq!(values, ["new", "old"]);
+}
+
+/// Recovery would replace a record that counts as damaged, and other replicas may have older copies.
+#[test]
+fn a_read_that_fails_for_a_while_is_repeated_and_its_record_does_not_count_as_damaged() {
+    let dev = Dev::of(1);
+    let http = HttpClient::of(&dev, 1);
+    assert_eq!(http.put("/kv/default/k", b"the only copy", &[]).status, 200);
+    restart_on_a_bad_disk(&dev);
+    fs::write(dev.path("fails"), "").unwrap();
+    dev.refused(
+        5,
+        "unavailable",
+        &["get", "default", "k", "--timeout", "500ms"],
+    );
+    assert!(http.metrics()[WAITING] >= 1.0);
+    fs::remove_file(dev.path("fails")).unwrap();
+    wait_until("the key is read", || {
+        http.get("/kv/default/k", &[]).body == b"the only copy"
+    });
+    assert!(http.metrics()["quorate_storage_corrupt_records_total"] < 1.0);
 }

@@ -12,7 +12,7 @@
 //!
 //! The damaged file stays in the data directory, under another name.
 
-use std::{collections::BTreeSet, error::Error, fs, ops::RangeInclusive};
+use std::{collections::BTreeSet, error::Error, fs, ops::RangeInclusive, thread, time::Duration};
 
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace, Slice};
@@ -32,6 +32,8 @@ use crate::engine::Persist;
 
 /// The error number of a sector that the disk cannot read.
 const EIO: i32 = 5;
+/// For how many seconds the disk must fail to read a file before its bad sectors count as lost.
+const BAD_SECTOR_SECONDS: u32 = 20;
 
 /// A range of fjall keys whose entries in a damaged SSTable may be lost.
 type Lost = RangeInclusive<Slice>;
@@ -52,9 +54,21 @@ pub(super) fn mend(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dy
         .cloned()
         .collect();
     files.sort_by_key(|file| !file.metadata.key_range.contains_key(suspect));
-    let Some(file) = files.into_iter().find(|file| is_damaged(file, suspect)) else {
+    let Some(file) = files
+        .into_iter()
+        .find(|file| check(file, suspect).is_err_and(|error| loss(error).is_ok()))
+    else {
         return Ok(false);
     };
+    let orders = writer.lock().reader.orders.clone();
+    // A disk that is briefly detached fails in the same way as a bad sector, so wait and see.
+    for _ in 0..BAD_SECTOR_SECONDS {
+        match check(&file, suspect) {
+            Err(error) if !is_bad_sector(&error) => break,
+            Err(_) if !orders.state().stop => thread::sleep(Duration::from_secs(1)),
+            Err(_) | Ok(()) => return Ok(false),
+        }
+    }
     let (draft, lost) = salvage(&drafts, &file)?;
     drop((file, keyspace, db));
 
@@ -87,23 +101,25 @@ pub(super) fn mend(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dy
     Ok(true)
 }
 
-fn is_damaged(file: &File, suspect: &[u8]) -> bool {
-    let read = || {
-        file.scan()?.try_for_each(|entry| entry.map(drop))?;
-        // A scan reads neither the index nor the Bloom filter, so also look keys up. A large filter has
-        // many blocks, and each lookup reads only one of them.
-        let get = |key: &[u8]| file.get(key, SeqNo::MAX, Builder::get_hash(key)).map(drop);
-        file.iter()
-            .try_for_each(|entry| get(&entry?.key.user_key))?;
-        get(suspect)
-    };
-    read().map_err(loss).is_err_and(|loss| loss.is_ok())
+/// Reads every part of an SSTable, and returns the first error.
+fn check(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
+    file.scan()?.try_for_each(|entry| entry.map(drop))?;
+    // A scan reads neither the index nor the Bloom filter, so also look keys up. A large filter has
+    // many blocks, and each lookup reads only one of them.
+    let get = |key: &[u8]| file.get(key, SeqNo::MAX, Builder::get_hash(key)).map(drop);
+    file.iter()
+        .try_for_each(|entry| get(&entry?.key.user_key))?;
+    get(suspect)
+}
+
+fn is_bad_sector(error: &lsm_tree::Error) -> bool {
+    matches!(error, lsm_tree::Error::Io(io) if io.raw_os_error() == Some(EIO))
 }
 
 /// Returns `Ok` if the error means that bytes are lost for good, and `Err` if another attempt may
 /// succeed.
 fn loss(error: lsm_tree::Error) -> fjall::Result<()> {
-    let is_bad_sector = matches!(&error, lsm_tree::Error::Io(io) if io.raw_os_error() == Some(EIO));
+    let is_bad_sector = is_bad_sector(&error);
     let error = fjall::Error::Storage(error);
     if is_bad_sector || is_damage(&error) {
         Ok(())
@@ -122,6 +138,14 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
         return Ok((draft, Vec::new()));
     }
     let keys = &file.metadata.key_range;
+    let blocks = file.metadata.data_block_count;
+    if blocks > 1
+        && (0..blocks)
+            .zip(file.iter())
+            .all(|(_, entry)| entry.is_err_and(|error| is_bad_sector(&error)))
+    {
+        return Err("the disk reads no block of a file; it must be replaced".into());
+    }
     let (mut lost, mut previous, mut errors, mut is_lost) =
         (Vec::new(), keys.min().clone(), 0, false);
     let mut failure = None;
@@ -137,7 +161,7 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
         }
         Err(Ok(())) => {
             (is_lost, errors) = (true, errors + 1);
-            (errors <= file.metadata.data_block_count).then_some(None)
+            (errors <= blocks).then_some(None)
         }
         Err(Err(error)) => {
             failure = Some(error);

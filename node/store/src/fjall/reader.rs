@@ -3,6 +3,8 @@
 use std::{
     fmt, mem,
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard, Weak},
+    thread,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -12,8 +14,14 @@ use quorate_core::{
     storage::{Table, Unreadable, gap::Gap},
 };
 
-use super::{database::prefixed, orders::Orders};
+use super::{
+    database::{is_damage, prefixed},
+    orders::Orders,
+};
 use crate::engine::{Bounds, Page};
+
+/// The pause before a failed read is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// A handle for reads, also while the writer commits. Clones share everything.
 #[derive(Clone)]
@@ -21,6 +29,8 @@ pub struct FjallReader {
     /// Every read holds this lock until it ends. None if reopening the database has failed.
     keyspace: Arc<RwLock<Option<Keyspace>>>,
     reads: Arc<Mutex<OpenReads>>,
+    /// True if this handle repeats the reads that the operating system has failed.
+    is_patient: bool,
     pub(super) gaps: Arc<RwLock<Vec<Gap>>>,
     pub(super) orders: Arc<Orders>,
 }
@@ -43,17 +53,22 @@ impl FjallReader {
         Self {
             keyspace: Arc::new(RwLock::new(Some(keyspace))),
             reads: Arc::default(),
+            is_patient: false,
             gaps: Arc::default(),
             orders: Arc::default(),
         }
+    }
+
+    pub(super) const fn patient(mut self) -> Self {
+        self.is_patient = true;
+        self
     }
 
     /// Reads one key, like [`Engine::get`](crate::Engine::get).
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
         let full_key = &prefixed(table as u8, key)[..];
 
-        let value = self.read(|keyspace| keyspace.get(full_key))?;
-        let value = value.map_err(|error| self.suspect(full_key, &error))?;
+        let value = self.read_at(full_key, |keyspace| keyspace.get(full_key))?;
         if value.is_none() && table == Table::Objects {
             let gaps = self.gaps.read().unwrap_or_else(PoisonError::into_inner);
             gaps.iter().try_for_each(|gap| gap.check_absent(key))?;
@@ -72,8 +87,9 @@ impl FjallReader {
         } else {
             prefixed(table as u8, &bounds.end)
         };
-        let page = self.read(|keyspace| page(keyspace.range(&start[..]..&end[..]), bounds))?;
-        page.map_err(|error| self.suspect(&start, &error))
+        self.read_at(&start, |keyspace| {
+            page(keyspace.range(&start[..]..&end[..]), bounds)
+        })
     }
 
     /// Returns the disk space in use, like [`Engine::disk_bytes`](crate::Engine::disk_bytes).
@@ -131,11 +147,26 @@ impl FjallReader {
         })
     }
 
-    fn suspect(&self, key: &[u8], error: &fjall::Error) -> Unreadable {
-        self.orders
-            .change(|state| state.suspect = Some(key.to_vec()));
-        Unreadable {
-            reason: error.to_string(),
+    /// Runs a read that begins at `key`, and tells the keeper if it fails.
+    fn read_at<T>(
+        &self,
+        key: &[u8],
+        read: impl Fn(&Keyspace) -> fjall::Result<T>,
+    ) -> Result<T, Unreadable> {
+        loop {
+            let error = match self.read(&read)? {
+                Ok(found) => return Ok(found),
+                Err(error) => error,
+            };
+            self.orders
+                .change(|state| state.suspect = Some(key.to_vec()));
+            // The node overwrites an unreadable record with the copies of other replicas, which may be
+            // older. So an error that may pass must look like a slow disk, not like damage.
+            if is_damage(&error) || !self.is_patient {
+                let reason = error.to_string();
+                return Err(Unreadable { reason });
+            }
+            thread::sleep(RETRY_PAUSE);
         }
     }
 }
