@@ -119,8 +119,8 @@ fn the_configuration_in_the_chapter_works() {
     let config = NodeConfig::parse(text, Path::new("/etc/quorate")).unwrap();
     config.validate().unwrap();
     let known = [
-        "advertise = \"10.0.0.9:7400\"\ndurability = \"interval\"\ninterval_ms = 5\n",
-        "disk_free_min = 1\n",
+        "advertise = \"10.0.0.9:7400\"\ndurability = \"interval\"\nsync_interval = \"5ms\"\n",
+        "disk_free_min = \"1GiB\"\n",
     ];
     let more = format!("{}{text}", known.concat());
     NodeConfig::parse(&more, Path::new("/etc/quorate"))

@@ -8,7 +8,7 @@
 //! All integers are little-endian: length of the body (u32), kind (u16), flags (u8), version (u8),
 //! request id (u64).
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, io};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::Serialize;
@@ -186,9 +186,28 @@ pub fn append<T: Serialize + ?Sized>(
 ) -> Result<(), EncodeError> {
     or_undo(out, |out, start| {
         out.put_bytes(0, HEADER_BYTES);
-        rmp_serde::encode::write_named(&mut out.writer(), body)?;
+        rmp_serde::encode::write_named(&mut BodyWriter(out), body)?;
         put_header(out, start, kind, id)
     })
+}
+
+/// Appends a body to its buffer. After a large value it leaves room for the remaining fields, which would
+/// otherwise double the buffer, and copy the value again.
+struct BodyWriter<'a>(&'a mut BytesMut);
+
+impl io::Write for BodyWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        const ROOM: usize = 4 << 10;
+        if bytes.len() > ROOM {
+            self.0.reserve(bytes.len() + ROOM);
+        }
+        self.0.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Calls `append` with `out` and the length of `out`. If `append` fails, truncates `out` to that length.
@@ -303,6 +322,12 @@ impl FrameReader {
     #[must_use]
     pub fn is_at_boundary(&self) -> bool {
         self.input.is_empty() && self.head_filled == 0
+    }
+
+    /// The length of the body that is arriving, once its header has been read.
+    #[must_use]
+    pub fn awaited(&self) -> Option<usize> {
+        self.header.map(|header| header.length as usize)
     }
 
     /// The next complete frame; `None` until more bytes are fed. After an error, the stream cannot

@@ -8,8 +8,10 @@ words! {
     pub enum Limit {
         /// The node has its maximum of requests in progress.
         RequestsInFlight = "requests_in_flight",
-        /// The writes in progress on the node have reached their limit in bytes.
+        /// The values of the requests in progress on the node have reached their limit in bytes.
         RequestBytesInFlight = "request_bytes_in_flight",
+        /// The answers that clients have not received yet have reached their limit in bytes.
+        AnswerBytes = "answer_bytes",
         /// Too many bytes wait to be written to the disk.
         StoreQueueBytes = "store_queue_bytes",
         /// Too many operations wait for one key.
@@ -57,8 +59,6 @@ words! {
         Connections = "connections",
         /// The node has its maximum of busy HTTP connections.
         HttpConnections = "http_connections",
-        /// The bodies of the HTTP requests in progress have reached their limit in bytes.
-        HttpBodyBytes = "http_body_bytes",
         /// The node has its maximum of HTTP clients that stream `/events`.
         HttpEventStreams = "http_event_streams",
         /// An HTTP batch has too many operations.
@@ -67,8 +67,6 @@ words! {
         BatchAnswerBytes = "batch_answer_bytes",
         /// The node has its maximum of Redis connections.
         RedisConnections = "redis_connections",
-        /// Incomplete Redis commands and transactions have reached their memory limit.
-        RedisBytes = "redis_bytes",
         /// The client library's unfinished operations have reached their memory limit.
         ClientOperations = "client_operations",
         /// Too many bytes wait in the client library to be sent to one node.

@@ -18,6 +18,8 @@ const ARGUMENTS_MAX: i64 = 1 << 20;
 const LINE_MAX: usize = 64 << 10;
 /// Longest argument, in bytes.
 pub const ARGUMENT_BYTES_MAX: usize = 64 << 20;
+/// A longer word takes its buffer with it. Otherwise an idle connection would keep that memory.
+const OWN_BUFFER_BYTES: usize = 8 << 10;
 /// The largest command, in bytes and in arguments, of a client that has not authenticated.
 const STRANGER_BYTES_MAX: usize = 16 << 10;
 const STRANGER_ARGUMENTS_MAX: i64 = 10;
@@ -60,6 +62,13 @@ impl Parser {
         self.held + self.buffer.len()
     }
 
+    /// Returns the bytes that are missing of the word that is arriving.
+    #[must_use]
+    pub fn missing(&self) -> usize {
+        let whole = self.length.map_or(0, |length| length + 2);
+        whole.saturating_sub(self.buffer.len())
+    }
+
     /// Returns the next command, or `None` if more bytes are needed.
     ///
     /// # Errors
@@ -92,6 +101,9 @@ impl Parser {
             }
             let word = self.buffer.split_to(length).freeze();
             self.buffer.advance(2);
+            if length > OWN_BUFFER_BYTES && self.buffer.len() < length {
+                self.buffer = BytesMut::from(&self.buffer[..]);
+            }
             self.length = None;
             if let Some((left, words)) = &mut self.open {
                 *left -= 1;

@@ -11,10 +11,10 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use quinn::{Connection, Endpoint, Incoming, VarInt};
+use quinn::{Connection, Endpoint, Incoming, ServerConfig, VarInt};
 use quorate_client::{
-    tls::{Alpn, Identity, Role as CertificateRole, TlsError, peer_identity},
-    transport::close,
+    tls::{Alpn, Credentials, Identity, Role as CertificateRole, TlsError, peer_identity},
+    transport::{self, close},
 };
 use quorate_core::message::{Principal, Role};
 use quorate_ring::NodeId;
@@ -23,23 +23,42 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
+    budget::MemoryBudget,
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, code},
     host::Host,
+    intake::{Intake, set_window},
     join,
-    lane::Lane,
+    lane::{Lane, LaneError},
+    pool::BytePool,
 };
 
-/// The maximum number of connections, from clients and peers together.
-const CONNECTIONS_MAX: usize = 8_192;
 /// With this many handshakes in progress, new clients must first prove their address.
 const HANDSHAKES_BEFORE_RETRY: usize = 64;
-/// The most bytes of answers that may wait for a client. Beyond that, the server closes the connection.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// While more bytes of answers than this wait for a client, the server does not read its requests.
-const ANSWER_BYTES_PAUSE: usize = 4 << 20;
+/// The most connections, and the most bytes of their packets, that wait to be accepted.
+const INCOMING_MAX: usize = 4_096;
+const INCOMING_BYTES_MAX: u64 = 4 << 20;
+/// A client may fill this part of the memory for answers. So one that does not read leaves room for others.
+const CLIENT_PARTS: usize = 2;
 /// The maximum number of concurrent streams of a client.
 const CLIENT_STREAMS_MAX: u32 = 64;
 const PEER_STREAMS_MAX: u32 = 8;
+
+/// Returns the QUIC settings for accepted connections. Each begins with the smallest window, because a
+/// window cannot be taken back once it is granted.
+pub(super) fn server_config(
+    credentials: &Credentials,
+    budget: MemoryBudget,
+) -> Result<ServerConfig, TlsError> {
+    let mut settings = transport::server();
+    let window = VarInt::try_from(budget.client_window(usize::MAX));
+    settings.receive_window(window.unwrap_or(VarInt::MAX));
+    let mut config = credentials.server_config()?;
+    config
+        .transport_config(Arc::new(settings))
+        .max_incoming(INCOMING_MAX)
+        .incoming_buffer_size_total(INCOMING_BYTES_MAX);
+    Ok(config)
+}
 
 /// Accepts QUIC connections from clients and peers.
 #[derive(Clone)]
@@ -96,7 +115,9 @@ impl QuicAcceptor {
             let Some(incoming) = incoming else {
                 return;
             };
-            if CONNECTIONS_MAX <= self.connections.load(Ordering::Relaxed) {
+            if self.host.buffers.budget.quic_connections()
+                <= self.connections.load(Ordering::Relaxed)
+            {
                 self.host.metrics.refused(Limit::Connections);
                 incoming.refuse();
                 continue;
@@ -192,6 +213,8 @@ impl QuicAcceptor {
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
         link.note_back();
         let _caller = Counted::new(&self.host.callers);
+        let peers = self.host.callers.load(Ordering::Relaxed);
+        set_window(connection, self.host.buffers.budget.peer_window(peers));
         self.host.metrics.connected("peer", 1);
         self.spawn_peer_lane(connection, id, control);
         loop {
@@ -256,10 +279,11 @@ impl QuicAcceptor {
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         self.host.metrics.connected("client", 1);
-        let lane = self.spawn_client_lane(connection, &principal, send, frames);
+        let pool = self.host.buffers.answers.part(CLIENT_PARTS);
+        let lane = self.spawn_client_lane(connection, &principal, &pool, send, frames);
         self.host.clients.add(&lane);
         while let Ok((send, recv)) = connection.accept_bi().await {
-            self.spawn_client_lane(connection, &principal, send, Frames::new(recv));
+            self.spawn_client_lane(connection, &principal, &pool, send, Frames::new(recv));
         }
         self.host.metrics.connected("client", -1);
         Ok(())
@@ -269,40 +293,35 @@ impl QuicAcceptor {
         &self,
         connection: &Connection,
         principal: &Arc<Principal>,
+        pool: &Arc<BytePool>,
         mut send: quinn::SendStream,
-        mut requests: Frames,
+        requests: Frames,
     ) -> Arc<Lane> {
-        let lane = Arc::new(Lane::new(ANSWER_BYTES_MAX));
+        let lane = Arc::new(Lane::new(pool.clone()));
         lane.open();
         let writer = lane.clone();
         let gone = connection.clone();
         self.tasks.spawn(async move {
             tokio::select! {
                 biased;
-                _ = writer.write_to(&mut send) => {}
-                () = writer.given_up() => {
+                error = writer.write_to(&mut send) => if matches!(error, LaneError::Stalled) {
                     gone.close(code(close::PROTOCOL), b"answers are not read");
-                }
+                },
                 _ = gone.closed() => {}
             }
             writer.close();
         });
-        let (host, answers) = (self.host.clone(), lane.clone());
-        let principal = principal.clone();
-        let connection = connection.clone();
+        let intake = Intake {
+            host: self.host.clone(),
+            connection: connection.clone(),
+            principal: principal.clone(),
+            answers: lane.clone(),
+        };
+        let (budget, connections) = (self.host.buffers.budget, self.connections.clone());
         self.tasks.spawn(async move {
-            let mut frames = Vec::new();
-            let ended = loop {
-                match requests.receive(&mut frames).await {
-                    Ok(true) => host.requests(&mut frames, &answers, &principal),
-                    Ok(false) => break None,
-                    Err(error) => break Some(error),
-                }
-                if answers.backlog() > ANSWER_BYTES_PAUSE {
-                    answers.wait_for_backlog(ANSWER_BYTES_PAUSE).await;
-                }
-            };
-            close_if_garbage(&connection, ended);
+            let window = || budget.client_window(connections.load(Ordering::Relaxed));
+            let ended = intake.run(requests, window).await;
+            close_if_garbage(&intake.connection, ended.err());
         });
         lane
     }
@@ -311,7 +330,7 @@ impl QuicAcceptor {
 /// Closes the whole connection if a stream did not contain valid frames.
 fn close_if_garbage(connection: &Connection, ended: Option<ReceiveError>) {
     match ended {
-        Some(error @ (ReceiveError::Frame(_) | ReceiveError::Torn)) => {
+        Some(error @ (ReceiveError::Frame(_) | ReceiveError::Torn | ReceiveError::Stalled)) => {
             let address = connection.remote_address();
             tracing::info!(%address, %error, "connection closed: invalid frames");
             connection.close(code(close::PROTOCOL), error.to_string().as_bytes());

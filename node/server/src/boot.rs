@@ -8,7 +8,7 @@
 mod beginning;
 pub(super) mod record;
 
-use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::{net::SocketAddr, path::Path, sync::Arc};
 
 use quorate_client::{tls::Credentials, transport::EndpointKeys};
 use quorate_core::{
@@ -24,6 +24,7 @@ use quorate_store::{Durability, Engine, FjallEngine, FjallOptions, Opened, Persi
 
 use self::{beginning::read, record::MembershipFile};
 use super::{
+    budget::{MemoryBudget, available_memory},
     clock::Clock,
     cut::Cut,
     error::ServeError,
@@ -42,6 +43,7 @@ const CONTEXT_KEY_PURPOSE: &str = "quorate 2026 context mac";
 pub(super) struct Booted {
     pub(super) node: Node,
     pub(super) engine: FjallEngine,
+    pub(super) budget: MemoryBudget,
     pub(super) credentials: Arc<Credentials>,
     pub(super) ring: Arc<Ring>,
     /// Asks other members to admit this node. `None` if the node knows no member's address.
@@ -55,6 +57,8 @@ pub(super) struct Booted {
 /// Builds the node from its configuration and data directory, without starting its network tasks.
 pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeError> {
     config.validate()?;
+    let budget = MemoryBudget::new(config.memory.map(|size| size.0), available_memory())
+        .map_err(|problem| ServeError::config(&problem))?;
     let credentials = credentials(config)?;
     let cluster = credentials.identity().cluster;
     let secret = cluster_key(&config.tls.cluster_key)?;
@@ -68,7 +72,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         through: through(config),
         cut: Cut::of(config),
     };
-    let (mut engine, opened) = FjallEngine::open(&config.data_dir, store_options(config)?)?;
+    let (mut engine, opened) = FjallEngine::open(&config.data_dir, store_options(config, budget)?)?;
     report(&config.data_dir, &opened);
     let mut record = MembershipFile::read(config, cluster);
     let known = beginning::find(config, &mut engine, cluster, &asker, &record)?;
@@ -99,13 +103,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         context_key: ContextKey::new(blake3::derive_key(CONTEXT_KEY_PURPOSE, &secret)),
         identity,
         durable_writes: config.store_durability() == Durability::Sync,
-        limits: Limits {
-            scrub_bytes_per_second: config.scrub_bytes_per_second,
-            tombstone_age: Duration::from_secs(config.tombstone_age_seconds),
-            hint_bytes_max: usize::try_from(config.hint_bytes_max).unwrap_or(usize::MAX),
-            drain_grace: Duration::from_secs(config.drain_grace_seconds),
-            ..Limits::default()
-        },
+        limits: limits(config, budget),
         gossip: pace(config),
         seed: u64::from_le_bytes(random()?),
     };
@@ -116,6 +114,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
     Ok(Booted {
         node,
         engine,
+        budget,
         credentials,
         ring,
         asker: (!asker.through.is_empty()).then_some(asker),
@@ -126,14 +125,24 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
     })
 }
 
-fn store_options(config: &NodeConfig) -> Result<FjallOptions, ServeError> {
-    let defaults = FjallOptions::default();
+fn limits(config: &NodeConfig, budget: MemoryBudget) -> Limits {
+    Limits {
+        scrub_bytes_per_second: config.scrub_per_second.0,
+        tombstone_age: config.tombstone_age.0,
+        hint_bytes_max: usize::try_from(config.hint_space.0).unwrap_or(usize::MAX),
+        drain_grace: config.drain_grace.0,
+        ..budget.limits()
+    }
+}
+
+fn store_options(config: &NodeConfig, budget: MemoryBudget) -> Result<FjallOptions, ServeError> {
+    let defaults = budget.store_options();
     // The store's cache of open tables gets half of the file descriptors. Connections and compactions
     // need the rest.
     let files = usize::try_from(process::raise_open_files()? / 2).unwrap_or(usize::MAX);
     Ok(FjallOptions {
         open_files_max: defaults.open_files_max.min(files),
-        disk_low_bytes: config.disk_free_min,
+        disk_low_bytes: config.disk_free_min.0,
         ..defaults
     })
 }

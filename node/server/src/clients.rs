@@ -37,7 +37,7 @@ impl Clients {
         let lanes = self.0.lock().expect("a panic ends the process");
         for lane in lanes.iter().filter_map(Weak::upgrade) {
             // Skip clients that are gone or whose send buffer is full.
-            let _ = lane.push(|buffer| {
+            let _ = lane.offer(|buffer| {
                 buffer.extend_from_slice(&frame);
                 Ok(())
             });
@@ -48,13 +48,14 @@ impl Clients {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pool::BytePool;
     use quorate_wire::RingReply;
 
     #[test]
     fn everyone_who_is_there_is_told_and_nobody_else_is_remembered() {
         let clients = Clients::default();
         let lane = || {
-            let lane = Arc::new(Lane::new(1 << 20));
+            let lane = Arc::new(Lane::new(BytePool::new(1 << 20)));
             lane.open();
             lane
         };
@@ -64,7 +65,7 @@ mod tests {
             clients.add(&lane());
         }
         clients.tell(&Response::Ring(RingReply::default()));
-        assert!(stays.backlog() > 0);
+        assert!(stays.take().is_some());
         assert!(clients.0.lock().unwrap().len() < 10);
     }
 }

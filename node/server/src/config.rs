@@ -6,17 +6,22 @@
 //!
 //! This module does no IO: the caller reads the file.
 
+mod units;
+
 use std::{
     collections::BTreeSet,
     fmt,
     net::SocketAddr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use quorate_core::{cluster::buckets, versions::RECENT_WINDOW_MS};
 use quorate_ring::{Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, Partitions};
 use quorate_store::Durability;
 use serde::{Deserialize, Serialize};
+
+pub use self::units::{SizeSetting, TimeSetting};
 
 /// The number of databases that Redis clients can select.
 pub(crate) const REDIS_DATABASES: u32 = 16;
@@ -54,10 +59,13 @@ pub struct NodeConfig {
     /// `localhost`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub http_allowed_hosts: Vec<String>,
-    /// How many seconds a stopped or drained node continues to serve requests, while
+    /// How long a stopped or drained node continues to serve requests, while
     /// `/health/ready` already returns 503.
-    #[serde(default = "drain_grace_seconds")]
-    pub drain_grace_seconds: u64,
+    #[serde(default = "drain_grace")]
+    pub drain_grace: TimeSetting,
+    /// The memory that the node may use. The default is half of what the machine or its cgroup allows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<SizeSetting>,
     /// The data directory.
     #[serde(default = "default_data_dir")]
     pub data_dir: PathBuf,
@@ -70,25 +78,25 @@ pub struct NodeConfig {
     /// Whether the node acknowledges a write before or after syncing it to disk.
     #[serde(default)]
     pub durability: DurabilityMode,
-    /// Milliseconds between disk syncs, if `durability` is `interval`.
+    /// The time between disk syncs, if `durability` is `interval`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub interval_ms: Option<u64>,
-    /// The free disk space, in bytes, below which the node accepts no new data. Deletes and
+    pub sync_interval: Option<TimeSetting>,
+    /// The free disk space below which the node accepts no new data. Deletes and
     /// messages between replicas continue, down to the store's own reserve of 512 MiB.
     #[serde(default = "disk_free_min")]
-    pub disk_free_min: u64,
-    /// The maximum number of bytes per second that the scrub (the check of all stored records) reads.
-    #[serde(default = "scrub_bytes_per_second")]
-    pub scrub_bytes_per_second: u64,
-    /// The minimum age of a tombstone, in seconds, before garbage collection may delete it. The age
-    /// does not affect correctness, since all owners have to agree to the deletion. At least 900 (15
-    /// minutes), because nodes remember operation ids for that long.
-    #[serde(default = "tombstone_age_seconds")]
-    pub tombstone_age_seconds: u64,
-    /// The maximum size of the hints for other nodes, in bytes. Each hint counts as 256 bytes more
+    pub disk_free_min: SizeSetting,
+    /// The most that the scrub (the check of all stored records) reads in a second.
+    #[serde(default = "scrub_per_second")]
+    pub scrub_per_second: SizeSetting,
+    /// The minimum age of a tombstone before garbage collection may delete it. The age does not affect
+    /// correctness, since all owners have to agree to the deletion. At least 15 minutes, because nodes
+    /// remember operation ids for that long.
+    #[serde(default = "tombstone_age")]
+    pub tombstone_age: TimeSetting,
+    /// The maximum size of the hints for other nodes, on disk. Each hint counts as 256 bytes more
     /// than its content. Beyond the maximum, other nodes have to serve as fallbacks.
-    #[serde(default = "hint_bytes_max")]
-    pub hint_bytes_max: u64,
+    #[serde(default = "hint_space")]
+    pub hint_space: SizeSetting,
     /// The number of threads that serve requests, 1 to 256. The default is one less than the number of
     /// cores, which leaves one to the store, and at most 8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -122,29 +130,29 @@ pub struct NodeConfig {
 }
 
 /// The default is twice the store's own reserve, so that deletes and repairs still have room.
-const fn disk_free_min() -> u64 {
-    1 << 30
+const fn disk_free_min() -> SizeSetting {
+    SizeSetting(1 << 30)
 }
 
 /// The default reads a terabyte in a day and a half, and puts almost no load on a disk.
-const fn scrub_bytes_per_second() -> u64 {
-    8 << 20
+const fn scrub_per_second() -> SizeSetting {
+    SizeSetting(8 << 20)
 }
 
 /// The default allows two or three health checks of a load balancer, and is shorter than the time
 /// after which supervisors kill a process.
-const fn drain_grace_seconds() -> u64 {
-    10
+const fn drain_grace() -> TimeSetting {
+    TimeSetting(Duration::from_secs(10))
 }
 
 /// The default frees disk space soon, and still leaves time to investigate what was deleted.
-const fn tombstone_age_seconds() -> u64 {
-    3_600
+const fn tombstone_age() -> TimeSetting {
+    TimeSetting(Duration::from_hours(1))
 }
 
 /// The default holds the writes that a node may miss in a night, and does not fill a disk.
-const fn hint_bytes_max() -> u64 {
-    1 << 30
+const fn hint_space() -> SizeSetting {
+    SizeSetting(1 << 30)
 }
 
 /// Whether a node acknowledges a write before or after syncing it to disk.
@@ -154,7 +162,7 @@ pub enum DurabilityMode {
     /// Acknowledges after the disk sync. The default: the other modes can lose acknowledged writes.
     #[default]
     Sync,
-    /// Acknowledges at once, and syncs to disk every `interval_ms`.
+    /// Acknowledges at once, and syncs to disk every `sync_interval`.
     Interval,
     /// Acknowledges at once, and syncs to disk only at a clean stop.
     Memory,
@@ -370,12 +378,13 @@ impl NodeConfig {
                 problems.push(format!("{field} = {address:?} is not IP:PORT"));
             }
         }
-        match (self.durability, self.interval_ms) {
-            (DurabilityMode::Interval, None | Some(0)) => {
-                problems.push("durability = \"interval\" needs interval_ms above 0".to_owned());
+        match (self.durability, self.sync_interval) {
+            (DurabilityMode::Interval, None | Some(TimeSetting(Duration::ZERO))) => {
+                problems.push("durability = \"interval\" needs sync_interval above 0".to_owned());
             }
             (DurabilityMode::Sync | DurabilityMode::Memory, Some(_)) => {
-                problems.push("interval_ms has no effect without durability = \"interval\"".into());
+                problems
+                    .push("sync_interval has no effect without durability = \"interval\"".into());
             }
             (DurabilityMode::Interval, Some(_))
             | (DurabilityMode::Sync | DurabilityMode::Memory, None) => {}
@@ -387,12 +396,11 @@ impl NodeConfig {
                 self.cluster.partitions
             ));
         }
-        if self.tombstone_age_seconds < RECENT_WINDOW_MS / 1_000 {
+        let (age, least) = (self.tombstone_age, Duration::from_millis(RECENT_WINDOW_MS));
+        if age.0 < least {
             problems.push(format!(
-                "tombstone_age_seconds = {} is less than {}, the time for which retries are \
-                 recognised",
-                self.tombstone_age_seconds,
-                RECENT_WINDOW_MS / 1_000
+                "tombstone_age = \"{age}\" is less than {}, the time for which retries are recognised",
+                TimeSetting(least)
             ));
         }
         if self.cluster.replicas_max == 0 {
@@ -510,9 +518,11 @@ impl NodeConfig {
 
     /// Converts the durability setting to the store's type.
     #[must_use]
-    pub const fn store_durability(&self) -> Durability {
-        match (self.durability, self.interval_ms) {
-            (DurabilityMode::Interval, Some(ms)) => Durability::Interval { ms },
+    pub fn store_durability(&self) -> Durability {
+        match (self.durability, self.sync_interval) {
+            (DurabilityMode::Interval, Some(TimeSetting(time))) => Durability::Interval {
+                ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+            },
             (DurabilityMode::Sync | DurabilityMode::Interval, _) => Durability::Sync,
             (DurabilityMode::Memory, _) => Durability::Memory,
         }
@@ -561,8 +571,8 @@ mod tests {
         assert_eq!(config.data_dir, Path::new("/etc/quorate/data"));
         assert_eq!(config.tls.ca, Path::new("/etc/quorate/tls/ca.pem"));
         assert_eq!(config.cluster.partitions, 256);
-        assert_eq!(config.disk_free_min, 1 << 30);
-        assert_eq!(config.scrub_bytes_per_second, 8 << 20);
+        assert_eq!(config.disk_free_min.0, 1 << 30);
+        assert_eq!(config.scrub_per_second.0, 8 << 20);
         assert_eq!(config.store_durability(), Durability::Sync);
     }
 
@@ -574,6 +584,25 @@ mod tests {
         ] {
             let error = NodeConfig::parse(&text, Path::new("")).unwrap_err();
             assert!(error.to_string().contains("unknown field"), "{error}");
+        }
+    }
+
+    #[test]
+    fn sizes_and_times_need_units() {
+        let with = |line: &str| NodeConfig::parse(&format!("{line}\n{TEXT}"), Path::new(""));
+        let config = with("memory = \"1.5GiB\"\ndrain_grace = \"1m 30s\"").unwrap();
+        assert_eq!(config.memory, Some(SizeSetting(3 << 29)));
+        assert_eq!(config.drain_grace.0, Duration::from_secs(90));
+        for (line, advice) in [
+            ("memory = 8", "for example \"8MiB\" or \"8GiB\""),
+            ("memory = \"8\"", "8 needs a unit"),
+            ("memory = \"much\"", "not a size"),
+            ("memory = \"-1GiB\"", "not a size"),
+            ("drain_grace = 10", "for example \"10ms\" or \"10s\""),
+            ("drain_grace = true", "not a duration"),
+        ] {
+            let error = with(line).unwrap_err().to_string();
+            assert!(error.contains(line) && error.contains(advice), "{error}");
         }
     }
 

@@ -8,9 +8,12 @@ use quorate_wire::{
     DecodeError, ErrorBody, ErrorCode, Frame, FrameError, FrameReader, Hello, HelloError,
     HelloReply, Response, decode_body, frame, frame::kind,
 };
+use tokio::time::timeout;
 
 /// The maximum time for a TLS handshake, and for the exchange of hello frames after it.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A stream that makes no progress for this long, while it occupies memory, loses its connection.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum number of chunks read from a stream at once. Each is about a packet.
 const CHUNKS_MAX: usize = 64;
 
@@ -28,6 +31,17 @@ pub(super) enum ReceiveError {
     Frame(#[from] FrameError),
     #[error("the stream ended within a frame")]
     Torn,
+    #[error("a frame has not continued for {STALL_TIMEOUT:?}")]
+    Stalled,
+}
+
+/// What a stream has delivered.
+pub(super) enum Arrived {
+    /// At least one complete frame.
+    Frames,
+    /// The header of a large frame, whose body has this length.
+    Header(usize),
+    End,
 }
 
 /// Why the exchange of hellos failed.
@@ -72,23 +86,58 @@ impl Frames {
     ///
     /// Cancel-safe: no data that was read is lost.
     pub(super) async fn receive(&mut self, frames: &mut Vec<Frame>) -> Result<bool, ReceiveError> {
-        loop {
-            while let Some(frame) = self.reader.next_frame()? {
-                frames.push(frame);
+        let arrived = self.receive_up_to(usize::MAX, frames).await?;
+        Ok(matches!(arrived, Arrived::Frames))
+    }
+
+    /// Like [`receive`](Self::receive), but does not wait for a body of more than `bytes`.
+    pub(super) async fn receive_up_to(
+        &mut self,
+        bytes: usize,
+        frames: &mut Vec<Frame>,
+    ) -> Result<Arrived, ReceiveError> {
+        while !self.complete(frames)? {
+            if let Some(length) = self.reader.awaited().filter(|length| bytes < *length) {
+                return Ok(Arrived::Header(length));
             }
-            if !frames.is_empty() {
-                return Ok(true);
+            if !self.read().await? {
+                return Ok(Arrived::End);
             }
-            let Some(count) = self.stream.read_chunks(&mut self.chunks).await? else {
-                return if self.reader.is_at_boundary() {
-                    Ok(false)
-                } else {
-                    Err(ReceiveError::Torn)
-                };
-            };
-            for chunk in &mut self.chunks[..count] {
-                self.reader.feed(std::mem::take(chunk));
+        }
+        Ok(Arrived::Frames)
+    }
+
+    /// Waits for the frame whose header has arrived. Appends it, and every complete frame behind it.
+    pub(super) async fn receive_body(
+        &mut self,
+        frames: &mut Vec<Frame>,
+    ) -> Result<(), ReceiveError> {
+        while !self.complete(frames)? {
+            let read = timeout(STALL_TIMEOUT, self.read()).await;
+            read.map_err(|_| ReceiveError::Stalled)??;
+        }
+        Ok(())
+    }
+
+    /// Appends the complete frames. Returns false if there is none.
+    fn complete(&mut self, frames: &mut Vec<Frame>) -> Result<bool, FrameError> {
+        while let Some(frame) = self.reader.next_frame()? {
+            frames.push(frame);
+        }
+        Ok(!frames.is_empty())
+    }
+
+    /// Waits for further bytes. Returns false if the stream ends between two frames.
+    async fn read(&mut self) -> Result<bool, ReceiveError> {
+        match self.stream.read_chunks(&mut self.chunks).await? {
+            Some(count) => {
+                for chunk in &mut self.chunks[..count] {
+                    self.reader.feed(std::mem::take(chunk));
+                }
+                Ok(true)
             }
+            None if self.reader.is_at_boundary() => Ok(false),
+            None => Err(ReceiveError::Torn),
         }
     }
 

@@ -20,6 +20,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use quorate_client::tls::{Alpn, Credentials, Expiry, TlsError};
 use quorate_core::{
     cluster::pending::Welcome,
@@ -42,10 +43,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    buffers::Buffers,
     clients::Clients,
     clock::Clock,
-    codec::{answer, cancelled, decode_message, decode_request},
-    lane::Lane,
+    codec::{ClientBatch, answer, cancelled, decode_message, decode_request},
     link::Link,
     metrics::{ClusterState, Metrics, Op, Snapshot},
     process,
@@ -70,6 +71,7 @@ pub(super) struct Host {
     readers: Readers,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
+    pub(super) buffers: Buffers,
     pub(super) recent_events: RecentEvents,
     pub(super) clients: Clients,
     /// The number of connections from other nodes to this one.
@@ -131,7 +133,7 @@ struct OpenRequest {
 /// The receiver of an answer.
 enum Recipient {
     Lane {
-        lane: Arc<Lane>,
+        batch: Arc<ClientBatch>,
         frame: u64,
     },
     Task(oneshot::Sender<Response>),
@@ -141,9 +143,11 @@ enum Recipient {
 
 impl Recipient {
     /// Returns true if the request arrived on the client stream `of`, with a frame id in `frames`.
-    fn is_among(&self, of: &Arc<Lane>, frames: &BTreeMap<u64, usize>) -> bool {
+    fn is_among(&self, of: &ClientBatch, frames: &BTreeMap<u64, usize>) -> bool {
         match self {
-            Self::Lane { lane, frame } => Arc::ptr_eq(lane, of) && frames.contains_key(frame),
+            Self::Lane { batch, frame } => {
+                Arc::ptr_eq(&batch.lane, &of.lane) && frames.contains_key(frame)
+            }
             Self::Task(_) | Self::Nobody => false,
         }
     }
@@ -181,6 +185,7 @@ pub(super) struct HostParts {
     pub(super) dialler: Dialler,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
+    pub(super) buffers: Buffers,
     pub(super) cluster: u128,
     pub(super) name: String,
     pub(super) disk: DiskSpace,
@@ -200,12 +205,19 @@ impl Dialler {
         credentials.expect("a panic ends the process").clone()
     }
 
-    fn link(&self, member: &Member) -> Result<Link, TlsError> {
+    fn link(&self, member: &Member, buffers: &Buffers) -> Result<Link, TlsError> {
         let (name, address) = (member.name.clone(), member.address.clone());
         let credentials = self.credentials();
         let dial = credentials.client_config(Alpn::Peer, Some(&name))?;
         let cluster = credentials.identity().cluster;
-        Ok(Link::new(name, address, dial, self.hello.clone(), cluster))
+        Ok(Link::new(
+            name,
+            address,
+            dial,
+            self.hello.clone(),
+            cluster,
+            &buffers.peers,
+        ))
     }
 }
 
@@ -248,6 +260,7 @@ impl Host {
             readers: parts.readers,
             clock: parts.clock,
             metrics: parts.metrics,
+            buffers: parts.buffers,
             recent_events: RecentEvents::default(),
             clients: Clients::default(),
             callers: Arc::default(),
@@ -298,11 +311,12 @@ impl Host {
     fn send(&self, outgoing: Outgoing, now: Instant) {
         match outgoing {
             Outgoing::Message(link, class, message) => link.send(class, &message, &self.metrics),
-            Outgoing::Answer(OpenRequest { asker, op, since }, response) => match asker {
+            Outgoing::Answer(OpenRequest { asker, op, since }, mut response) => match asker {
                 Recipient::Nobody => self.metrics.cancelled(op, now.since(since)),
-                Recipient::Lane { lane, frame } => {
+                Recipient::Lane { batch, frame } => {
+                    self.buffers.check(&mut response, &self.metrics);
                     self.metrics.served(op, &response, now.since(since));
-                    answer(&lane, frame, &response);
+                    answer(&batch.lane, frame, &response);
                 }
                 Recipient::Task(task) => {
                     self.metrics.served(op, &response, now.since(since));
@@ -314,26 +328,27 @@ impl Host {
     }
 
     /// Passes the requests of one client to the node, in the order of their arrival.
-    pub(super) fn requests(&self, frames: &mut Vec<Frame>, lane: &Arc<Lane>, from: &Principal) {
+    pub(super) fn requests(
+        &self,
+        frames: &mut Vec<Frame>,
+        batch: &Arc<ClientBatch>,
+        from: &Principal,
+    ) {
         let cancelled = cancelled(frames);
         let mut requests = Vec::with_capacity(frames.len());
-        for (at, frame) in frames.drain(..).enumerate() {
-            // A request that is cancelled in the same batch is neither started nor answered.
-            let is_cancelled = cancelled.get(&frame.id).is_some_and(|last| at < *last);
-            if !is_cancelled && frame.kind != kind::CANCEL {
-                requests.extend(decode_request(&frame, lane).map(|request| (frame.id, request)));
-            }
+        for frame in frames.drain(..).filter(|frame| frame.kind != kind::CANCEL) {
+            requests.extend(decode_request(&frame, &batch.lane).map(|request| (frame.id, request)));
         }
         self.input(|inner, now| {
             for (frame, request) in requests {
-                let lane = lane.clone();
-                inner.begin(now, Recipient::Lane { lane, frame }, from, request);
+                let batch = batch.clone();
+                inner.begin(now, Recipient::Lane { batch, frame }, from, request);
                 self.carry_out(inner);
             }
             if !cancelled.is_empty() {
                 let mut ids = BTreeSet::new();
                 for (id, waiting) in &mut inner.waiting {
-                    if waiting.asker.is_among(lane, &cancelled) {
+                    if waiting.asker.is_among(batch, &cancelled) {
                         waiting.asker = Recipient::Nobody;
                         ids.insert(RequestId(*id));
                     }
@@ -353,6 +368,23 @@ impl Host {
             id,
             answer,
         }
+    }
+
+    /// Like [`ask`](Self::ask), but a get first waits for the memory that its answer will need.
+    pub(super) async fn ask_paced(
+        self: &Arc<Self>,
+        request: Request,
+        from: &Principal,
+    ) -> Result<Response, oneshot::error::RecvError> {
+        if let Request::Get(_) = request {
+            let ask = || self.ask(request, from);
+            return self.buffers.get(&self.metrics, ask).await;
+        }
+        if let Request::Put(write) = &request {
+            self.buffers
+                .observe(write.value.as_ref().map_or(0, Bytes::len));
+        }
+        self.ask(request, from).await
     }
 
     /// Cancels a request because no task waits for its answer.
@@ -476,7 +508,7 @@ impl Host {
         if known.is_some_and(|link| link.leads_to_member(member)) {
             return;
         }
-        match self.dialler.link(member) {
+        match self.dialler.link(member, &self.buffers) {
             Ok(link) => {
                 let link = Arc::new(link);
                 if let Some(old) = inner.links.insert(member.id, link.clone()) {

@@ -1,35 +1,41 @@
-//! A lane is a bounded buffer of outgoing frames for one QUIC stream.
+//! A lane is a buffer of outgoing frames for one QUIC stream.
 //!
-//! Senders encode frames directly into the buffer. One writer takes everything that has gathered,
-//! and passes it to the stream at once. A frame that does not fit is refused, and the caller
-//! decides what that means.
+//! Senders encode frames directly into the buffer. One writer takes what has gathered, and passes it to
+//! the stream in chunks. A chunk counts towards the lane's pool until the other side has acknowledged
+//! it. The caller decides what a full pool means.
 
-use std::sync::{Mutex, MutexGuard};
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::{Arc, Mutex, MutexGuard},
+};
 
 use bytes::{Bytes, BytesMut};
 use quinn::{SendStream, WriteError};
 use quorate_wire::EncodeError;
-use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
+use tokio::{sync::Notify, time::timeout};
 
-/// The buffer grows by this much at a time, so that a busy lane seldom allocates.
-const BUFFER_BYTES: usize = 32 << 10;
+use super::{frames::STALL_TIMEOUT, pool::BytePool};
+
+/// The first size of a chunk.
+const FIRST_BYTES: usize = 4 << 10;
+/// A chunk of this size takes no further frame. So memory returns piece by piece, and growing a chunk
+/// copies little.
+const CHUNK_BYTES: usize = 32 << 10;
 
 /// Frames that wait for their stream.
 #[derive(Debug)]
 pub(super) struct Lane {
     state: Mutex<LaneState>,
     filled: Notify,
-    emptied: Notify,
-    given_up: CancellationToken,
-    bytes_max: usize,
+    pub(super) pool: Arc<BytePool>,
 }
 
 #[derive(Debug, Default)]
 struct LaneState {
+    complete: VecDeque<Bytes>,
+    /// The chunk that takes new frames.
     buffer: BytesMut,
-    /// Bytes that the writer has taken and the stream has not accepted yet.
-    taken: usize,
     open: bool,
 }
 
@@ -38,26 +44,44 @@ struct LaneState {
 pub(super) enum PushError {
     /// No QUIC stream is attached to the buffer.
     Closed,
-    /// The buffer is full.
+    /// The lane's pool is full.
     Full,
     /// The message cannot be encoded as a frame.
     Encode(EncodeError),
 }
 
+/// Why a lane's writer has ended.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LaneError {
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error("the other side has read nothing for {STALL_TIMEOUT:?}")]
+    Stalled,
+}
+
 impl Lane {
     /// Creates a send buffer that is not attached to a QUIC stream yet.
-    pub(super) fn new(bytes_max: usize) -> Self {
+    pub(super) fn new(pool: Arc<BytePool>) -> Self {
         Self {
             state: Mutex::default(),
             filled: Notify::new(),
-            emptied: Notify::new(),
-            given_up: CancellationToken::new(),
-            bytes_max,
+            pool,
         }
     }
 
     fn state(&self) -> MutexGuard<'_, LaneState> {
         self.state.lock().expect("a panic ends the process")
+    }
+
+    /// Like [`push`](Self::push), but refuses the frames if the lane's pool is full.
+    pub(super) fn offer(
+        &self,
+        encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
+    ) -> Result<(), PushError> {
+        if self.pool.is_full() {
+            return Err(PushError::Full);
+        }
+        self.push(encode)
     }
 
     /// Appends the frames that `encode` writes to the send buffer, and wakes the writer task.
@@ -69,14 +93,15 @@ impl Lane {
         if !state.open {
             return Err(PushError::Closed);
         }
-        if self.bytes_max <= state.buffer.len() + state.taken {
-            return Err(PushError::Full);
-        }
-        if state.buffer.capacity() == state.buffer.len() {
-            state.buffer.reserve(BUFFER_BYTES);
-        }
         let idle = state.buffer.is_empty();
+        if idle {
+            state.buffer.reserve(FIRST_BYTES);
+        }
         encode(&mut state.buffer).map_err(PushError::Encode)?;
+        if CHUNK_BYTES <= state.buffer.len() {
+            let chunk = self.finish(&mut state.buffer);
+            state.complete.push_back(chunk);
+        }
         drop(state);
         if idle {
             self.filled.notify_one();
@@ -84,58 +109,24 @@ impl Lane {
         Ok(())
     }
 
-    /// The number of bytes that the stream has not accepted yet.
-    pub(super) fn backlog(&self) -> usize {
-        let state = self.state();
-        state.buffer.len() + state.taken
-    }
-
-    /// Waits until at most `bytes` are waiting to be sent, or the buffer is closed.
-    pub(super) async fn wait_for_backlog(&self, bytes: usize) {
-        loop {
-            let emptied = self.emptied.notified();
-            {
-                let state = self.state();
-                if !state.open || state.buffer.len() + state.taken <= bytes {
-                    return;
-                }
-            }
-            emptied.await;
-        }
-    }
-
     /// Writes the buffered frames to `stream` until a write fails. Only one writer may run at a time.
-    pub(super) async fn write_to(&self, stream: &mut SendStream) -> WriteError {
-        self.state().open = true;
+    pub(super) async fn write_to(&self, stream: &mut SendStream) -> LaneError {
+        self.open();
         loop {
-            let chunk = self.take();
-            if chunk.is_empty() {
+            let Some(chunk) = self.take() else {
                 self.filled.notified().await;
                 continue;
-            }
-            if let Err(error) = stream.write_chunk(chunk).await {
+            };
+            if let Err(error) = write(stream, chunk).await {
                 self.close();
                 return error;
             }
-            self.state().taken = 0;
-            self.emptied.notify_waiters();
         }
     }
 
     /// Discards the buffered frames, and refuses further frames until there is a stream again.
     pub(super) fn close(&self) {
         *self.state() = LaneState::default();
-        self.emptied.notify_waiters();
-    }
-
-    /// Tells the connection's task to close the connection, because the other side reads too slowly.
-    pub(super) fn give_up(&self) {
-        self.given_up.cancel();
-    }
-
-    /// Waits until [`give_up`](Self::give_up) asks for the connection to be closed.
-    pub(super) async fn given_up(&self) {
-        self.given_up.cancelled().await;
     }
 
     /// Makes the buffer accept frames, even before the writer task has started.
@@ -143,10 +134,27 @@ impl Lane {
         self.state().open = true;
     }
 
-    fn take(&self) -> Bytes {
+    /// Removes the oldest chunk.
+    pub(super) fn take(&self) -> Option<Bytes> {
         let mut state = self.state();
-        state.taken = state.buffer.len();
-        state.buffer.split().freeze()
+        let oldest = state.complete.pop_front();
+        oldest.or_else(|| (!state.buffer.is_empty()).then(|| self.finish(&mut state.buffer)))
+    }
+
+    /// Turns the buffer into a chunk. An idle lane then holds no memory.
+    fn finish(&self, buffer: &mut BytesMut) -> Bytes {
+        let lease = self.pool.charge(buffer.capacity());
+        lease.attach(mem::take(buffer).freeze())
+    }
+}
+
+async fn write(stream: &mut SendStream, chunk: Bytes) -> Result<(), LaneError> {
+    let mut rest = [chunk];
+    loop {
+        let written = timeout(STALL_TIMEOUT, stream.write_chunks(&mut rest)).await;
+        if written.map_err(|_| LaneError::Stalled)??.chunks == 1 {
+            return Ok(());
+        }
     }
 }
 
@@ -154,32 +162,36 @@ impl Lane {
 mod tests {
     use super::*;
 
-    fn push(lane: &Lane, bytes: &[u8]) -> Result<(), PushError> {
-        lane.push(|buffer| {
+    fn offer(lane: &Lane, bytes: &[u8]) -> Result<(), PushError> {
+        lane.offer(|buffer| {
             buffer.extend_from_slice(bytes);
             Ok(())
         })
     }
 
     #[test]
-    fn frames_pack_until_the_lane_is_full() {
-        let lane = Lane::new(4);
-        assert!(matches!(push(&lane, b"ab"), Err(PushError::Closed)));
+    fn frames_pack_and_fill_the_lane_until_they_are_acknowledged() {
+        let lane = Lane::new(BytePool::new(CHUNK_BYTES));
+        assert!(matches!(offer(&lane, b"ab"), Err(PushError::Closed)));
         lane.open();
-        push(&lane, b"ab").unwrap();
-        push(&lane, b"cd").unwrap();
-        assert!(matches!(push(&lane, b"ef"), Err(PushError::Full)));
-        assert_eq!(lane.take(), &b"abcd"[..]);
-        assert!(matches!(push(&lane, b"ef"), Err(PushError::Full)));
+        offer(&lane, b"ab").unwrap();
+        offer(&lane, b"cd").unwrap();
+        assert_eq!(lane.take().unwrap(), &b"abcd"[..]);
+        offer(&lane, &vec![0; CHUNK_BYTES]).unwrap();
+        assert!(matches!(offer(&lane, b"ef"), Err(PushError::Full)));
+        let unacknowledged = lane.take();
+        assert!(matches!(offer(&lane, b"ef"), Err(PushError::Full)));
+        drop(unacknowledged);
+        offer(&lane, b"ef").unwrap();
     }
 
     #[test]
     fn a_closed_lane_forgets() {
-        let lane = Lane::new(4);
+        let lane = Lane::new(BytePool::new(CHUNK_BYTES));
         lane.open();
-        push(&lane, b"ab").unwrap();
+        offer(&lane, &vec![0; CHUNK_BYTES]).unwrap();
         lane.close();
-        assert_eq!(lane.backlog(), 0);
-        assert!(matches!(push(&lane, b"cd"), Err(PushError::Closed)));
+        assert_eq!((lane.take(), lane.pool.used()), (None, 0));
+        assert!(matches!(offer(&lane, b"cd"), Err(PushError::Closed)));
     }
 }

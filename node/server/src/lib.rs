@@ -21,6 +21,8 @@
 
 mod accept;
 mod boot;
+mod budget;
+mod buffers;
 mod clients;
 mod clock;
 mod codec;
@@ -31,11 +33,13 @@ mod files;
 mod frames;
 mod host;
 mod http;
+mod intake;
 mod join;
 mod lane;
 mod link;
 mod listener;
 mod metrics;
+mod pool;
 mod process;
 mod random;
 mod readers;
@@ -43,6 +47,7 @@ mod recent_events;
 mod redis;
 mod reload;
 mod report;
+mod resident;
 mod store_thread;
 pub mod telemetry;
 pub mod text;
@@ -76,6 +81,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use self::{
     accept::QuicAcceptor,
     boot::{Booted, record::MembershipFile},
+    buffers::Buffers,
     clock::Clock,
     cut::Cut,
     frames::code,
@@ -256,6 +262,9 @@ async fn live(
     let tasks = TaskTracker::new();
     let ended = CancellationToken::new();
     if process == ProcessUse::Own {
+        let buffers = &host.buffers;
+        let pools = [buffers.requests.clone(), buffers.answers.clone()];
+        resident::watch(buffers.budget.total(), pools).map_err(ServeError::Start)?;
         tasks.spawn(signals(stop.clone()));
         if let Some(file) = config.file.clone() {
             let reload = Reload {
@@ -272,6 +281,7 @@ async fn live(
     let (completing, thread) = server.spawn(&tasks, &ended);
     tracing::info!(
         name = config.name,
+        memory = text::size(host.buffers.budget.total() as u64),
         listen = config.listen,
         http = config.http,
         threads = config.threads(),
@@ -332,7 +342,7 @@ fn endpoint(config: &NodeConfig, booted: &Booted, udp: UdpSocket) -> Result<Endp
     };
     Endpoint::new_with_abstract_socket(
         booted.keys.endpoint_config(),
-        Some(booted.credentials.server_config()?),
+        Some(accept::server_config(&booted.credentials, booted.budget)?),
         socket,
         Arc::new(TokioRuntime),
     )
@@ -367,7 +377,7 @@ fn assemble(
         credentials: booted.credentials.into(),
         links,
     };
-    let metrics = Metrics::new(&config.name);
+    let metrics = Metrics::new(&config.name, booted.budget.total());
     let durability = config.store_durability();
     let (commands, store) = store_thread::start(booted.engine, durability, metrics.syncs.clone())
         .map_err(ServeError::Start)?;
@@ -380,11 +390,12 @@ fn assemble(
         dialler,
         clock,
         metrics,
+        buffers: Buffers::new(booted.budget),
         cluster,
         name: config.name.clone(),
         disk: DiskSpace {
             dir: config.data_dir.clone(),
-            free_min: config.disk_free_min,
+            free_min: config.disk_free_min.0,
             is_low: AtomicBool::new(false),
         },
     }));

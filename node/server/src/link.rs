@@ -5,11 +5,11 @@
 //! messages would only delay new ones. The link does not decide whether the peer is alive.
 
 use std::{
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use quinn::{Connection, Endpoint};
 use quorate_client::{
     tls::TlsError,
@@ -28,14 +28,14 @@ use super::{
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
     lane::{Lane, PushError},
     metrics::Metrics,
+    pool::BytePool,
 };
 
 /// The size of the send buffer for control messages, which are small and few.
 const CONTROL_BYTES_MAX: usize = 4 << 20;
-/// The size of the send buffer for requests. If a slow peer fills it, requests use other replicas.
-const DATA_BYTES_MAX: usize = 32 << 20;
-/// The size of the send buffer for records that background work copies to the peer.
-const BULK_BYTES_MAX: usize = 16 << 20;
+/// The lanes for requests and for background copies may each fill this part of the memory for all peers.
+/// So one slow peer leaves room for the others. If it fills its lane, requests use other replicas.
+const LANE_PARTS: usize = 3;
 /// A larger data message uses the bulk stream, so that small messages need not wait behind it.
 const LARGE_BYTES: usize = 128 << 10;
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
@@ -80,6 +80,7 @@ impl Link {
         config: quinn::ClientConfig,
         hello: Hello,
         cluster: u128,
+        peers: &Arc<BytePool>,
     ) -> Self {
         Self {
             name,
@@ -87,9 +88,9 @@ impl Link {
             config: Mutex::new(config),
             hello,
             cluster,
-            control: Lane::new(CONTROL_BYTES_MAX),
-            data: Lane::new(DATA_BYTES_MAX),
-            bulk: Lane::new(BULK_BYTES_MAX),
+            control: Lane::new(BytePool::new(CONTROL_BYTES_MAX)),
+            data: Lane::new(peers.part(LANE_PARTS)),
+            bulk: Lane::new(peers.part(LANE_PARTS)),
             connection: Mutex::new(None),
             failure: Mutex::new(None),
             back: Notify::new(),
@@ -141,16 +142,20 @@ impl Link {
             Class::Bulk => (&self.bulk, "bulk"),
         };
         let mut large = None;
-        let pushed = lane.push(|buffer| {
+        let pushed = lane.offer(|buffer| {
             let start = buffer.len();
             wire::append(message, buffer)?;
             if class == Class::Data && LARGE_BYTES < buffer.len() - start {
-                large = Some(buffer.split_off(start));
+                // The earlier frames are copied, so that they do not keep the large buffer alive.
+                let mut frame = std::mem::take(buffer);
+                buffer.extend_from_slice(&frame[..start]);
+                frame.advance(start);
+                large = Some(frame);
             }
             Ok(())
         });
         let pushed = match large {
-            Some(frame) => self.bulk.push(|buffer| {
+            Some(frame) => self.bulk.offer(|buffer| {
                 buffer.unsplit(frame);
                 Ok(())
             }),
@@ -192,7 +197,7 @@ impl Link {
     }
 
     fn send_control(&self, frame: &Bytes, metrics: &Metrics) {
-        let pushed = self.control.push(|buffer| {
+        let pushed = self.control.offer(|buffer| {
             buffer.extend_from_slice(frame);
             Ok(())
         });

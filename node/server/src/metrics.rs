@@ -208,7 +208,9 @@ fn latency() -> Histogram {
     Histogram::new(exponential_buckets(0.000_1, 2.0, 18))
 }
 
-fn register_build(registry: &mut Registry, name: &str) {
+fn register_constants(registry: &mut Registry, name: &str, memory: usize) {
+    let budget: Gauge = single(registry, "memory_budget_bytes", "The setting `memory`");
+    budget.set(i64::try_from(memory).unwrap_or(i64::MAX));
     let info = vec![
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
         ("node", name.to_owned()),
@@ -217,9 +219,9 @@ fn register_build(registry: &mut Registry, name: &str) {
 }
 
 impl Metrics {
-    pub(super) fn new(name: &str) -> Self {
+    pub(super) fn new(name: &str, memory: usize) -> Self {
         let mut registry = Registry::with_prefix("quorate");
-        register_build(&mut registry, name);
+        register_constants(&mut registry, name, memory);
         let served = requests(&mut registry);
         let syncs = latency();
         registry.register_with_unit(
@@ -441,7 +443,7 @@ mod tests {
 
     #[test]
     fn served_requests_are_counted_by_op_and_outcome() {
-        let metrics = Metrics::new("n1");
+        let metrics = Metrics::new("n1", 1 << 30);
         let took = Duration::from_millis(1);
         metrics.served(Op::Get, &Response::Got(GetReply::default()), took);
         let error = ErrorBody::overloaded(Limit::RequestsInFlight, "no");

@@ -32,7 +32,6 @@ pub(super) fn raise_open_files() -> Result<u64, ServeError> {
 /// The metrics in the text format of Prometheus.
 pub(super) fn text() -> String {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let files = fs::read_dir("/proc/self/fd").map(Iterator::count);
     let mut out = String::new();
     if let Some(ticks) = cpu_ticks(&stat) {
@@ -40,7 +39,7 @@ pub(super) fn text() -> String {
         let value = format!("{whole}.{hundredths:02}");
         sample(&mut out, "process_cpu_seconds", "counter", "_total", &value);
     }
-    if let Some(bytes) = resident_bytes(&status) {
+    if let Some(bytes) = resident() {
         let value = bytes.to_string();
         sample(
             &mut out,
@@ -75,11 +74,16 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     Some(user.parse::<u64>().ok()? + system.parse::<u64>().ok()?)
 }
 
-fn resident_bytes(status: &str) -> Option<u64> {
+/// The resident memory of this process, in bytes.
+pub(super) fn resident() -> Option<usize> {
+    resident_bytes(&fs::read_to_string("/proc/self/status").ok()?)
+}
+
+fn resident_bytes(status: &str) -> Option<usize> {
     let line = status
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    let kib: usize = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib * 1024)
 }
 

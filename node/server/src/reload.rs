@@ -16,6 +16,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    accept::server_config,
     error::ServeError,
     files::{LoadError, credentials, load_config, redis_tls},
     host::Host,
@@ -72,7 +73,7 @@ impl Reload {
         if credentials.identity().cluster != self.host.cluster {
             return Err(Unusable::OtherCluster);
         }
-        let server = credentials.server_config()?;
+        let server = server_config(&credentials, self.host.buffers.budget)?;
         let redis = redis_tls(&config)?;
         self.host.renew(Arc::new(credentials))?;
         self.redis_tls.send_replace(redis);

@@ -237,6 +237,7 @@ impl Engine for FjallEngine {
     fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
         self.write(|writer| {
             writer.check_space(writes)?;
+            writer.replace_full_memtable()?;
             writer.commit(writes, persist)
         })
     }

@@ -145,7 +145,7 @@ fn a_single_node_with_a_full_disk_says_so_and_takes_deletes() {
     dev.node("stop", 1);
     let config = dev.path("node1/node.toml");
     let text = fs::read_to_string(&config).unwrap();
-    fs::write(&config, format!("disk_free_min = {}\n{text}", i64::MAX)).unwrap();
+    fs::write(&config, format!("disk_free_min = \"1000PiB\"\n{text}")).unwrap();
     dev.node("start", 1);
     wait_until("a put is refused for lack of space", || {
         dev.run(&["put", "locks", "k", "v"]).json["error"]["limit"] == "disk_full"

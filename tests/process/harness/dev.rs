@@ -111,8 +111,17 @@ impl Dev {
 
     /// Returns the resident memory of a node, in bytes.
     pub fn memory(&self, number: u16) -> usize {
+        self.status_bytes(number, "VmRSS:")
+    }
+
+    /// Returns the most resident memory that a node has had since its start, in bytes.
+    pub fn peak_memory(&self, number: u16) -> usize {
+        self.status_bytes(number, "VmHWM:")
+    }
+
+    fn status_bytes(&self, number: u16, label: &str) -> usize {
         let status = self.proc_file(number, "status");
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let line = status.lines().find_map(|line| line.strip_prefix(label));
         let kib = line.unwrap().trim().strip_suffix(" kB").unwrap();
         kib.parse::<usize>().unwrap() << 10
     }

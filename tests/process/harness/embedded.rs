@@ -119,7 +119,7 @@ impl EmbeddedCluster {
         }
         let text = format!(
             "name = \"{}\"\nlisten = \"{}\"\nhttp = \"{}\"\n\
-             drain_grace_seconds = 0\nthreads = 3\n\
+             memory = \"512MiB\"\ndrain_grace = \"0s\"\nthreads = 3\n\
              [tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\n\
              cluster_key = \"cluster.key\"\n\
              [cluster]\nname = \"test\"\n{members}",

@@ -6,6 +6,7 @@ use quorate_harness::{Dev, Ports, words};
 use serde_json::Value;
 
 mod churn;
+mod memory;
 mod peers;
 
 #[test]

@@ -122,7 +122,7 @@ async fn three_nodes_store_a_value_and_any_of_them_returns_it() {
 async fn a_node_that_drains_is_not_ready_and_serves_until_its_grace_period_is_over() {
     let cluster = EmbeddedCluster::new(1);
     let mut config = cluster.config(0);
-    config.drain_grace_seconds = 3_600;
+    config.drain_grace.0 = std::time::Duration::from_hours(1);
     config.http_allowed_hosts = vec!["db-1.example".to_owned()];
     let node = EmbeddedNode::start(config);
     let mut client = cluster.client(0, Role::Admin).await;

@@ -17,7 +17,7 @@ use rustc_hash::FxBuildHasher;
 use super::{held::Stored, location::Location};
 use crate::storage::RecordKey;
 
-/// Approximate memory of a cached record, in addition to its encoded bytes.
+/// Approximate memory of a cached record, in addition to its key and its encoded bytes.
 const RECORD_BYTES: usize = 1_200;
 /// A record is not cached if it is larger than the cache's capacity divided by this number.
 const SHARE: usize = 16;
@@ -110,13 +110,13 @@ impl RecordCache {
     /// Caches a record, and replaces the previous one at that location.
     pub(super) fn keep(&mut self, location: &Location, stored: &Arc<Stored>) {
         let stored = Some(Arc::clone(stored));
-        let size = size(stored.as_ref());
+        let size = size(&location.key, stored.as_ref());
         if size * SHARE > self.bytes_max {
             return self.forget(location);
         }
         let cache_key = cache_key(location);
         if let Some(kept) = self.records.get_mut(&cache_key) {
-            self.bytes -= self::size(kept.stored.as_ref());
+            self.bytes -= self::size(&kept.key, kept.stored.as_ref());
             if kept.is_at(location) {
                 kept.stored = stored;
             } else {
@@ -136,7 +136,7 @@ impl RecordCache {
     /// Removes a record from the cache.
     pub(super) fn forget(&mut self, location: &Location) {
         if let Some(kept) = self.kept(location) {
-            let gone = size(kept.stored.take().as_ref()) - size(None);
+            let gone = kept.stored.take().map_or(0, |stored| stored.bytes.len());
             self.bytes -= gone;
         }
     }
@@ -148,13 +148,13 @@ impl RecordCache {
         if std::mem::take(&mut kept.used) {
             self.hand.push_back(cache_key);
         } else if let Some(gone) = self.records.remove(&cache_key) {
-            self.bytes -= size(gone.stored.as_ref());
+            self.bytes -= size(&gone.key, gone.stored.as_ref());
         }
     }
 }
 
-fn size(stored: Option<&Arc<Stored>>) -> usize {
-    RECORD_BYTES + stored.map_or(0, |stored| stored.bytes.len())
+fn size(key: &RecordKey, stored: Option<&Arc<Stored>>) -> usize {
+    RECORD_BYTES + key.key.len() + stored.map_or(0, |stored| stored.bytes.len())
 }
 
 #[cfg(test)]
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(cache.find(&location(1)).unwrap().bytes, "new");
         cache.forget(&location(1));
         assert!(cache.find(&location(1)).is_none());
-        assert_eq!((cache.bytes, cache.hand.len()), (RECORD_BYTES, 1));
+        assert_eq!((cache.bytes, cache.hand.len()), (RECORD_BYTES + 1, 1));
         cache.keep(&location(1), &stored(b"again"));
         assert_eq!(cache.find(&location(1)).unwrap().bytes, "again");
         assert_eq!(cache.hand.len(), 1);
@@ -214,7 +214,7 @@ mod tests {
         cache.keep(&other, &stored(b"another"));
         assert!(cache.find(&location(1)).is_none());
         assert_eq!(cache.find(&other).unwrap().bytes, "another");
-        assert_eq!(cache.bytes, RECORD_BYTES + 7);
+        assert_eq!(cache.bytes, RECORD_BYTES + 5 + 7);
         assert_eq!(cache.hand.len(), 1);
     }
 

@@ -18,7 +18,10 @@ use super::{
     job::Job,
     location::Location,
 };
-use crate::storage::{RecordKey, Table, Write, format::Record};
+use crate::{
+    runtime::limits::Limits,
+    storage::{RecordKey, Table, Write, format::Record},
+};
 
 /// Overhead of a hint, in bytes, counted in addition to its record and key.
 const HINT_BYTES: usize = 256;
@@ -47,6 +50,7 @@ pub(crate) struct HintIndex {
     /// Total bytes of the hint writes that the store has not completed.
     in_flight: usize,
     bytes_max: usize,
+    count_max: usize,
     pub(super) complete: bool,
 }
 
@@ -70,12 +74,13 @@ pub(super) fn receipt() -> Write {
 }
 
 impl HintIndex {
-    pub(super) const fn new(bytes_max: usize) -> Self {
+    pub(super) const fn new(limits: &Limits) -> Self {
         Self {
             owners: BTreeMap::new(),
             bytes: 0,
             in_flight: 0,
-            bytes_max,
+            bytes_max: limits.hint_bytes_max,
+            count_max: limits.hints_max,
             complete: false,
         }
     }
@@ -153,7 +158,7 @@ impl HintIndex {
 
         let known = owed
             .keys
-            .entry(key.clone())
+            .entry(key.detached())
             .or_insert(IndexedHint { bytes: 0, since_ms });
         let before = std::mem::replace(&mut known.bytes, bytes);
         owed.bytes = owed.bytes - before + bytes;
@@ -199,13 +204,15 @@ impl HintIndex {
         }
     }
 
+    fn is_full(&self) -> bool {
+        self.bytes + self.in_flight >= self.bytes_max || self.count() >= self.count_max
+    }
+
     /// Returns the resource limit for which the node must refuse this job on a hint, if any.
-    pub(super) const fn refuses(&self, job: &Job) -> Option<Limit> {
+    pub(super) fn refuses(&self, job: &Job) -> Option<Limit> {
         match job {
             Job::Merge(_) | Job::Coordinate(_) if !self.complete => Some(Limit::HintIndex),
-            Job::Merge(_) | Job::Coordinate(_) if self.bytes + self.in_flight >= self.bytes_max => {
-                Some(Limit::HintBytes)
-            }
+            Job::Merge(_) | Job::Coordinate(_) if self.is_full() => Some(Limit::HintBytes),
             Job::Merge(_)
             | Job::Coordinate(_)
             | Job::Read

@@ -129,7 +129,7 @@ impl Replica {
             durable_writes,
             entries: BTreeMap::new(),
             cache: RecordCache::new(limits.recent_bytes_max),
-            hints: HintIndex::new(limits.hint_bytes_max),
+            hints: HintIndex::new(limits),
             tickets: <_>::default(),
             store_bytes: 0,
             queued_bytes: 0,

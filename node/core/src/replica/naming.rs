@@ -76,7 +76,7 @@ impl Replica {
     /// Clears all caches and indexes. No data may be left in the store, and no job in progress.
     pub(crate) fn forget_all(&mut self, limits: &Limits) {
         self.cache = RecordCache::new(limits.recent_bytes_max);
-        self.hints = HintIndex::new(limits.hint_bytes_max);
+        self.hints = HintIndex::new(limits);
         self.damages = Damages::new(limits.damages_max);
         self.damaged.clear();
     }

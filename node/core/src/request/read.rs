@@ -306,6 +306,12 @@ impl ReadOp {
 
     /// Records the answer of a node. `counts` says whether it may count towards the quorum.
     fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: FetchedCopy, counts: bool) -> Flow {
+        if let (ReadFor::Client { origin, .. }, FetchedCopy::Full(stored)) =
+            (&mut self.reader, &known)
+            && let Err(error) = cx.hold_for(origin, stored)
+        {
+            return self.end(cx, Err(error));
+        }
         let counts = counts || self.take_as_fallback(cx, node);
         self.asked
             .insert(node, FetchState::Answered { known, counts });

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_gossip::{Instant, State};
 use quorate_ring::{NodeId, NodeUuid, Token};
-use quorate_wire::{Limit, Response};
+use quorate_wire::{ErrorBody, Limit, Response};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
@@ -19,7 +19,7 @@ use crate::{
     message::{Class, Message, RpcId, gc::GcMessage, ring::RingMessage},
     node::options::Options,
     quorum::Nodes,
-    replica::{Caller, Held, Job, Location, OpKey, Refusal, Replica},
+    replica::{Caller, Held, Job, Location, OpKey, Refusal, Replica, Stored},
     request::read_repair::Repairs,
     runtime::{
         api::{Moment, Output, RequestId},
@@ -151,6 +151,33 @@ impl Cx<'_> {
     /// The client requests in progress.
     pub(crate) const fn load(&self) -> OpenRequests {
         *self.load
+    }
+
+    /// Counts a large record that a get has read as part of its request, until the reply.
+    ///
+    /// # Errors
+    ///
+    /// If the requests in progress hold too much already. The get must then end with this error.
+    pub(crate) fn hold_for(
+        &mut self,
+        origin: &mut Origin,
+        record: &Stored,
+    ) -> Result<(), ErrorBody> {
+        let size = record.bytes.len();
+        if let Origin::Client { bytes, .. } = origin
+            && size > self.limits.full_max as usize
+        {
+            // A get's own records do not count here, so that one of any size can be read.
+            if self.load.bytes - *bytes >= self.limits.request_bytes_max {
+                let limit = Limit::RequestBytesInFlight;
+                self.out.event(Event::Refused { limit });
+                let message = format!("limit {limit} is reached on this node");
+                return Err(ErrorBody::overloaded(limit, message));
+            }
+            *bytes += size;
+            self.load.bytes += size;
+        }
+        Ok(())
     }
 
     /// Replies to a client or a peer. A client's request no longer counts towards the limits.

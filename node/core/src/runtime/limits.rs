@@ -1,7 +1,7 @@
 //! Defines every limit of a node.
 //!
 //! A refusal reports the name of the limit it met, given here in parentheses, so that an operator
-//! can find it.
+//! can find it. The server derives the limits that concern memory from the setting `memory`.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ pub struct Limits {
     /// Client requests in progress (`requests_in_flight`). Beyond a few thousand, more concurrency
     /// only adds latency.
     pub requests_max: usize,
-    /// Bytes of keys and values of client writes in progress (`request_bytes_in_flight`).
+    /// Bytes of the client writes in progress, and of the large records that gets have read
+    /// (`request_bytes_in_flight`).
     pub request_bytes_max: usize,
     /// Keys with work in progress at this replica (`replica_keys`). Bounds the memory that peers
     /// can occupy.
@@ -28,9 +29,10 @@ pub struct Limits {
     /// Read repairs in progress (`repairs`). Beyond that, the repair is left to the key's next read.
     pub repairs_max: usize,
     /// Bytes of hints kept for other replicas (`hint_bytes`), counting 256 extra for each. Beyond
-    /// that, another node has to act as the fallback. The index of hints needs about as much memory
-    /// as these extra bytes.
+    /// that, another node has to act as the fallback.
     pub hint_bytes_max: usize,
+    /// Hints kept for other replicas (`hint_bytes`). Each needs about 250 bytes of memory.
+    pub hints_max: usize,
     /// Recoveries of damaged records in progress (`recoveries`).
     pub recoveries_max: usize,
     /// Damaged records being tracked (`damages`). Beyond that, the oldest is dropped, and found
@@ -103,6 +105,7 @@ impl Default for Limits {
             key_queue_max: 4_096,
             repairs_max: 1_024,
             hint_bytes_max: 1 << 30,
+            hints_max: 1 << 22,
             recoveries_max: 64,
             damages_max: 4_096,
             scans_max: 64,

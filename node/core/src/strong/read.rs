@@ -265,6 +265,12 @@ impl StrongReadOp {
     }
 
     fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: OwnerState) -> Flow {
+        if let (Some(stored), None) = (&known.stored, &self.forward)
+            && let Err(error) = cx.hold_for(&mut self.origin, stored)
+        {
+            cx.reply(self.origin, Response::Error(error));
+            return Flow::Over;
+        }
         // Ignore a local read that was submitted before this operation started over, if this node
         // is no longer asked.
         if self.asked.contains(&node) {

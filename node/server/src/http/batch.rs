@@ -9,17 +9,15 @@ use std::{collections::VecDeque, sync::Arc};
 use axum::{
     extract::{Request, State},
     http::StatusCode,
-    response::{IntoResponse as _, Response},
+    response::Response,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use quorate_client::{Context, OpId};
 use quorate_core::message::Principal;
-use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, GetRequest, Limit, Update, Version, WriteRequest,
-};
+use quorate_wire::{Condition, ErrorBody, ErrorCode, GetRequest, Limit, Update, WriteRequest};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::{
     refusal::{HttpError, status},
@@ -28,7 +26,9 @@ use super::{
     write::{client_is_there, new_op_id, receive},
 };
 use crate::{
+    buffers::bytes_of,
     host::PendingResponse,
+    pool::ByteLease,
     text::{hex, parse_duration},
     view,
     view::{
@@ -114,7 +114,10 @@ pub(super) async fn run(State(web): WebState, request: Request) -> Result<Respon
     let timeout_ms = target::timeout_ms(batch.timeout.as_deref())?;
     client_is_there(&web).await;
     let mut waiting = VecDeque::new();
-    let mut results = Results::default();
+    let mut results = Results {
+        all: Vec::new(),
+        held: web.host.buffers.answers.charge(0),
+    };
     for operation in batch.operations {
         if waiting.len() == UNDER_WAY_MAX
             && let Some(oldest) = waiting.pop_front()
@@ -126,18 +129,19 @@ pub(super) async fn run(State(web): WebState, request: Request) -> Result<Respon
     for begun in waiting {
         results.push(&web, begun).await;
     }
-    Ok(axum::Json(json!({ "results": results.all })).into_response())
+    let all = Map::from_iter([("results".to_owned(), results.all.into())]);
+    Ok(web.json(&all.into()))
 }
 
-#[derive(Default)]
 struct Results {
     all: Vec<Value>,
-    bytes: usize,
+    /// The memory of the values in `all`.
+    held: ByteLease,
 }
 
 impl Results {
     async fn push(&mut self, web: &Web, begun: Begun) {
-        let answer = match begun.answer {
+        let mut answer = match begun.answer {
             // A request remains without an answer only if the node stops.
             Ok(answer) => answer.await.unwrap_or_else(|_| {
                 let message = "the node stopped before it knew the outcome";
@@ -145,17 +149,19 @@ impl Results {
             }),
             Err(error) => quorate_wire::Response::Error(error),
         };
+        web.host.buffers.check(&mut answer, &web.host.metrics);
         let (bucket, key) = (&begun.bucket, &begun.key);
         let (status, mut json) = match answer {
             quorate_wire::Response::Got(reply) => {
-                self.bytes += bytes_of(&reply.siblings);
-                if self.bytes > ANSWER_BYTES_MAX {
+                let bytes = bytes_of(&reply.siblings);
+                if self.held.bytes() + bytes > ANSWER_BYTES_MAX {
                     web.host.metrics.refused(Limit::BatchAnswerBytes);
                     failed(ErrorBody::overloaded(
                         Limit::BatchAnswerBytes,
                         "limit batch_answer_bytes is reached: ask for this key in another batch",
                     ))
                 } else {
+                    self.held.grow(bytes);
                     let status = match reply.siblings.len() {
                         0 => StatusCode::NOT_FOUND,
                         1 => StatusCode::OK,
@@ -195,11 +201,6 @@ impl Results {
         }
         self.all.push(json);
     }
-}
-
-fn bytes_of(siblings: &[Version]) -> usize {
-    let values = siblings.iter().filter_map(|version| version.value.as_ref());
-    values.map(Bytes::len).sum()
 }
 
 fn failed(error: ErrorBody) -> (StatusCode, Value) {

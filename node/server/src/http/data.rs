@@ -61,7 +61,7 @@ pub(super) async fn get(
     let wanted = ResponseFormat::of(headers);
     let as_json = |status: StatusCode| {
         let json = view::json(ReadView::new(&target.bucket, &key, &got));
-        (status, axum::Json(json)).into_response()
+        (status, web.json(&json)).into_response()
     };
     let mut response = match got.siblings.as_slice() {
         [] => as_json(StatusCode::NOT_FOUND),
@@ -70,7 +70,7 @@ pub(super) async fn get(
         _ if headers.get(EXPECT).is_some_and(|expect| expect == "one") => {
             as_json(StatusCode::PRECONDITION_FAILED)
         }
-        many if wanted == ResponseFormat::Multipart => multipart(many),
+        many if wanted == ResponseFormat::Multipart => multipart(web, many),
         _ => as_json(StatusCode::MULTIPLE_CHOICES),
     };
     let headers = response.headers_mut();
@@ -149,7 +149,7 @@ fn single(version: &Version) -> Response {
     response
 }
 
-fn multipart(versions: &[Version]) -> Response {
+fn multipart(web: &Web, versions: &[Version]) -> Response {
     let mut hash = blake3::Hasher::new();
     for version in versions {
         hash.update(version.value.as_deref().unwrap_or_default());
@@ -174,7 +174,7 @@ fn multipart(versions: &[Version]) -> Response {
     (
         StatusCode::MULTIPLE_CHOICES,
         [(header::CONTENT_TYPE, kind)],
-        body,
+        web.host.buffers.hold(body.into()),
     )
         .into_response()
 }

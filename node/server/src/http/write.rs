@@ -18,7 +18,7 @@ use quorate_client::{Context, OpId};
 use quorate_core::message::Principal;
 use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Update, WriteRequest, frame};
 use serde::Deserialize;
-use tokio::{sync::OwnedSemaphorePermit, task::yield_now, time::timeout};
+use tokio::{task::yield_now, time::timeout};
 
 use super::{
     data::seen,
@@ -28,7 +28,9 @@ use super::{
     web::Web,
 };
 use crate::{
+    buffers::{no_memory, reserve_in_time},
     error::ServeError,
+    pool::{ByteLease, SMALL_BYTES},
     random::random,
     text::{hex, parse_duration},
     view,
@@ -206,16 +208,6 @@ fn context(headers: &HeaderMap) -> Result<(Option<Bytes>, Condition), HttpError>
     }
 }
 
-/// Reserves memory for more bytes of request bodies.
-fn reserve(web: &Web, bytes: usize) -> Result<OwnedSemaphorePermit, HttpError> {
-    let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-    let held = web.body_bytes.clone().try_acquire_many_owned(bytes);
-    held.map_err(|_| {
-        web.host.metrics.refused(Limit::HttpBodyBytes);
-        HttpError::overloaded(Limit::HttpBodyBytes)
-    })
-}
-
 fn too_long() -> HttpError {
     let message = format!("a body has at most {BODY_BYTES_MAX} bytes");
     HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "invalid_argument", &message)
@@ -223,16 +215,14 @@ fn too_long() -> HttpError {
 }
 
 /// Receives the body of a request, and reserves memory for it.
-pub(super) async fn receive(
-    web: &Web,
-    request: Request,
-) -> Result<(Bytes, OwnedSemaphorePermit), HttpError> {
+pub(super) async fn receive(web: &Web, request: Request) -> Result<(Bytes, ByteLease), HttpError> {
     let length = request.headers().get(header::CONTENT_LENGTH);
     let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
-    if length.is_some_and(|length: usize| length > BODY_BYTES_MAX) {
+    let length = length.unwrap_or(BODY_BYTES_MAX);
+    if length > BODY_BYTES_MAX {
         return Err(too_long());
     }
-    let received = timeout(BODY_TIMEOUT, collect(web, request.into_body())).await;
+    let received = timeout(BODY_TIMEOUT, collect(web, request.into_body(), length)).await;
     received.unwrap_or_else(|_| {
         let message = "the body took too long to arrive; nothing was applied";
         let refusal = HttpError::new(StatusCode::REQUEST_TIMEOUT, "unavailable", message);
@@ -240,9 +230,16 @@ pub(super) async fn receive(
     })
 }
 
-/// Reserves memory for the bytes that have arrived, not for the length that a client announces.
-async fn collect(web: &Web, mut body: Body) -> Result<(Bytes, OwnedSemaphorePermit), HttpError> {
-    let mut held = reserve(web, 0)?;
+/// Reserves the memory for all of a body at once: bodies that waited for the rest of theirs would block
+/// each other. It does so only when the first bytes have arrived, so an announcement alone costs nothing.
+async fn collect(
+    web: &Web,
+    mut body: Body,
+    length: usize,
+) -> Result<(Bytes, ByteLease), HttpError> {
+    let pool = &web.host.buffers.requests;
+    let refuse = || HttpError::from(no_memory(Limit::RequestBytesInFlight, &web.host.metrics));
+    let mut held = None;
     let mut whole = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|_| HttpError::bad("the body ended early"))?;
@@ -253,9 +250,13 @@ async fn collect(web: &Web, mut body: Body) -> Result<(Bytes, OwnedSemaphorePerm
         if BODY_BYTES_MAX < whole.len() + data.len() {
             return Err(too_long());
         }
-        held.merge(reserve(web, data.len())?);
+        if held.is_none() && SMALL_BYTES < whole.len() + data.len() {
+            held = Some(reserve_in_time(pool, length).await.ok_or_else(refuse)?);
+            whole.reserve(length.saturating_sub(whole.len()));
+        }
         whole.extend_from_slice(&data);
     }
+    let held = held.unwrap_or_else(|| pool.charge(whole.len()));
     Ok((whole.freeze(), held))
 }
 

@@ -14,14 +14,14 @@ use std::{
 };
 
 use bytes::BytesMut;
-use quorate_redis::resp::{Encoder, Parser, Reply, held_by};
+use quorate_redis::resp::{Encoder, Parser, Reply, Words, held_by};
 use quorate_wire::Limit;
 use tokio::{
     io::{
         AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, WriteHalf, copy, sink, split,
     },
-    sync::{OwnedSemaphorePermit, mpsc},
-    time::timeout,
+    sync::mpsc,
+    time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -29,20 +29,23 @@ use super::{
     front::{Front, Stranger},
     session::{PendingReply, RedisSession},
 };
+use crate::{
+    buffers::reserve_in_time,
+    frames::STALL_TIMEOUT,
+    pool::{ByteLease, SMALL_BYTES},
+};
 
 /// The maximum number of commands of one connection that wait for their replies.
 const PIPELINE_MAX: usize = 256;
 /// Replies are collected into one write up to this size.
-const WRITE_BYTES: usize = 64 << 10;
+const WRITE_BYTES: usize = 16 << 10;
 /// A client that accepts no data for this time is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a closing connection still reads and discards input; `LINGER_BYTES` limits how much.
 const LINGER: Duration = Duration::from_millis(200);
 const LINGER_BYTES: u64 = 4 << 20;
-/// The bytes that a connection may buffer without reserving them from the node-wide memory budget.
-const FREE_BYTES: usize = 64 << 10;
-/// The maximum bytes of unanswered commands, or of their estimated replies, on one connection.
-const AHEAD_BYTES: usize = 16 << 20;
+/// The memory of a command in progress, in addition to its words.
+const COMMAND_BYTES: usize = 1 << 10;
 /// The estimated size of a reply, until real replies have been seen.
 const ANSWER_BYTES: usize = 1 << 20;
 
@@ -66,14 +69,15 @@ where
     let mut ahead = 0;
     let mut session = RedisSession::new(front.clone(), answering);
     let mut parser = Parser::default();
-    let mut large: Option<OwnedSemaphorePermit> = None;
+    let mut large = None;
     'connection: loop {
         loop {
             match parser.command() {
-                Ok(Some(words)) => {
-                    ahead += held_by(&words);
+                Ok(Some(mut words)) => {
+                    ahead += hold(front, &mut words) + COMMAND_BYTES;
+                    large = None;
                     let answers = session.waiting() * answer_bytes.load(Ordering::Relaxed);
-                    if ahead.max(answers) > AHEAD_BYTES {
+                    if ahead.max(answers) > front.window() {
                         if session.settle().await.is_err() {
                             break 'connection;
                         }
@@ -95,24 +99,9 @@ where
                 }
             }
         }
-        let excess = (parser.held() + session.held()).saturating_sub(FREE_BYTES);
-        if excess == 0 {
-            large = None;
-        } else if large
-            .as_ref()
-            .is_none_or(|held| held.num_permits() < excess)
-        {
-            // Reserve twice the present need, so that a growing command rarely has to reserve again.
-            drop(large.take());
-            let wanted = u32::try_from(excess * 2).unwrap_or(u32::MAX);
-            let Ok(permit) = front.bytes.clone().try_acquire_many_owned(wanted) else {
-                front.host.metrics.refused(Limit::RedisBytes);
-                let message = "TRYAGAIN too many large commands arrive at the same time";
-                let error = Reply::Error(message.to_owned());
-                let _ = session.answer(PendingReply::Ready(error)).await;
-                break;
-            };
-            large = Some(permit);
+        if let Err(error) = make_room(front, &mut parser, session.held(), &mut large).await {
+            let _ = session.answer(PendingReply::Ready(error)).await;
+            break;
         }
         // Biased: stopping comes first. Reading is cancel-safe.
         let read = tokio::select! {
@@ -121,6 +110,7 @@ where
             () = gone.cancelled() => break,
             () = replaced(stranger.as_ref()) => break,
             read = reader.read_buf(parser.buffer()) => read,
+            () = stalled(large.is_some()) => break,
         };
         if !matches!(read, Ok(1..)) {
             break;
@@ -132,6 +122,63 @@ where
     // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
     if stranger.is_none() {
         let _ = timeout(LINGER, copy(&mut reader.take(LINGER_BYTES), &mut sink())).await;
+    }
+}
+
+/// Counts a large command as memory until it has run. Returns its size.
+fn hold(front: &Front, words: &mut Words) -> usize {
+    let bytes = held_by(words);
+    if SMALL_BYTES < bytes
+        && let Some(largest) = words.iter_mut().max_by_key(|word| word.len())
+    {
+        let lease = front.host.buffers.requests.charge(bytes);
+        *largest = lease.attach(std::mem::take(largest));
+    }
+    bytes
+}
+
+/// Reserves the memory for a large command that is arriving, and for the `queued` bytes of a transaction.
+async fn make_room(
+    front: &Front,
+    parser: &mut Parser,
+    queued: usize,
+    held: &mut Option<ByteLease>,
+) -> Result<(), Reply> {
+    let (pool, missing) = (&front.host.buffers.requests, parser.missing());
+    let needed = parser.held() + missing + queued;
+    // An announced length alone reserves nothing.
+    if needed - missing <= SMALL_BYTES || held.as_ref().is_some_and(|held| needed <= held.bytes()) {
+        return Ok(());
+    }
+    if !parser.trusted {
+        return Err(Reply::error(
+            "Protocol error: unauthenticated request is too big",
+        ));
+    }
+    if pool.max() < needed {
+        return Err(Reply::error(
+            "the command or transaction is too large for the node's memory",
+        ));
+    }
+    // Connections that kept their memory while they wait for more would block each other.
+    *held = None;
+    // A command with many words should seldom have to reserve again.
+    *held = reserve_in_time(pool, needed + (needed - missing) / 2).await;
+    if held.is_none() {
+        front.host.metrics.refused(Limit::RequestBytesInFlight);
+        let message = "TRYAGAIN too many large commands arrive at the same time";
+        return Err(Reply::Error(message.to_owned()));
+    }
+    parser.buffer().reserve(missing);
+    Ok(())
+}
+
+/// Waits until a silent client has kept reserved memory for too long. Never returns if it has none.
+async fn stalled(has_memory: bool) {
+    if has_memory {
+        sleep(STALL_TIMEOUT).await;
+    } else {
+        pending::<()>().await;
     }
 }
 
@@ -189,6 +236,10 @@ async fn write<S: AsyncWrite>(
         }
         if !send(&mut writer, &mut buffer).await {
             return;
+        }
+        // An idle connection keeps no large buffer.
+        if buffer.capacity() >= WRITE_BYTES {
+            buffer = BytesMut::new();
         }
     }
     let _ = timeout(WRITE_TIMEOUT, writer.shutdown()).await;

@@ -15,11 +15,6 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::keys::KeyQueues;
 use crate::{host::Host, token::Tokens};
 
-/// The maximum number of connections (limit `redis_connections`).
-const CONNECTIONS_MAX: usize = 10_000;
-/// The maximum bytes of large, incompletely received commands and transactions, over all connections.
-const BYTES_MAX: usize = 256 << 20;
-
 /// The settings of the Redis interface.
 pub(crate) struct RedisSettings {
     /// The TLS acceptor for Redis clients. A reload of the certificates replaces it.
@@ -39,7 +34,6 @@ pub(crate) struct Front {
     pub(super) stop: CancellationToken,
     pub(super) connections: Arc<Semaphore>,
     pub(super) strangers: Strangers,
-    pub(super) bytes: Arc<Semaphore>,
     sessions: AtomicU64,
 }
 
@@ -51,6 +45,7 @@ impl Front {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
+        let connections = host.buffers.budget.redis_connections();
         Self {
             keys: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
             host,
@@ -58,9 +53,8 @@ impl Front {
             tls,
             tasks,
             stop,
-            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            connections: Arc::new(Semaphore::new(connections)),
             strangers: Strangers::default(),
-            bytes: Arc::new(Semaphore::new(BYTES_MAX)),
             sessions: AtomicU64::new(0),
         }
     }
@@ -70,6 +64,12 @@ impl Front {
         let token = std::str::from_utf8(token).ok()?.trim();
         let now = self.host.clock.now().wall_ms / 1_000;
         self.tokens.principal(token, now).ok()
+    }
+
+    /// The most bytes of unanswered commands, or of their estimated replies, on one connection.
+    pub(super) fn window(&self) -> usize {
+        let budget = self.host.buffers.budget;
+        budget.client_window(budget.redis_connections() - self.connections.available_permits())
     }
 
     pub(super) fn next_session(&self) -> u64 {

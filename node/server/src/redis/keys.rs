@@ -99,7 +99,7 @@ impl KeyQueues {
     }
 
     async fn ask_as(&self, user: &Principal, request: Request) -> Result<Response, ErrorBody> {
-        match self.host.ask(request, user).await {
+        match self.host.ask_paced(request, user).await {
             Ok(Response::Error(error)) => Err(error),
             Ok(response) => Ok(response),
             Err(_) => {

@@ -32,9 +32,8 @@ pub(super) const TABLE_BYTES: u64 = 32 * MIB;
 pub struct FjallOptions {
     /// The size of the block cache. 48 MiB.
     pub cache_bytes: u64,
-    /// The size at which a memtable is written to disk. 16 MiB, because about five are in memory at
-    /// once: the engine frees one only when the next is full, and each running compaction keeps
-    /// another. The engine stores this size when it is created, and ignores it later.
+    /// The size at which a memtable is written to disk. 16 MiB. Two are in memory at once, and each
+    /// running compaction may keep two more.
     pub memtable_bytes_max: u64,
     /// The maximum size of all journals together. It also bounds the time to reopen. 256 MiB.
     pub journal_bytes_max: u64,
@@ -82,8 +81,9 @@ pub(super) fn open(
             let compaction = Leveled::default()
                 .with_l0_threshold(MEMTABLES_PER_COMPACTION)
                 .with_table_target_size(TABLE_BYTES);
+            // fjall would keep this size for ever, so the writer replaces full memtables itself.
             KeyspaceCreateOptions::default()
-                .max_memtable_size(options.memtable_bytes_max)
+                .max_memtable_size(u64::MAX)
                 .compaction_strategy(Arc::new(compaction))
         })?;
         Ok((db, keyspace))

@@ -113,6 +113,25 @@ fn reopened(dir: &TempDir, engine: FjallEngine) -> FjallEngine {
 }
 
 #[test]
+fn the_size_of_memtables_may_change_at_each_start() {
+    let dir = tempfile::tempdir().unwrap();
+    for (memtable_bytes_max, holds_all) in [(1 << 30, true), (50_000, false), (1 << 30, true)] {
+        let options = FjallOptions {
+            memtable_bytes_max,
+            ..options()
+        };
+        let (mut engine, _) = FjallEngine::open(dir.path(), options).unwrap();
+        for number in 0..20 {
+            let writes = versions(number..number + 1, 1);
+            engine.commit(&writes, Persist::Later).unwrap();
+        }
+        let size = |keyspace: &Keyspace| keyspace.tree.active_memtable().size();
+        let size = engine.reader.read(size).unwrap();
+        assert_eq!(size > 10 * VALUE_BYTES as u64, holds_all, "{size}");
+    }
+}
+
+#[test]
 fn space_comes_back_without_further_writes() {
     let (_dir, mut engine, table) = filled(options());
     let deletes: Vec<Write> = (0..KEYS).map(delete).collect();

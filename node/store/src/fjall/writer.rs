@@ -7,10 +7,12 @@ use std::{
     collections::BTreeMap,
     fmt, io,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    thread,
+    time::Duration,
 };
 
 use bytes::Bytes;
-use fjall::{Database, Keyspace, PersistMode, Slice};
+use fjall::{AbstractTree as _, Database, Keyspace, PersistMode, Slice};
 use quorate_core::storage::{
     Table, Unreadable, Write,
     gap::Gap,
@@ -30,6 +32,9 @@ use crate::{
 /// A record may grow by this much on a full disk, so that deletes still work: a tombstone has a larger
 /// clock, and may replace a tiny value. Deleting a strong key first adds a Paxos vote.
 const GROWTH_BYTES_MAX: usize = 256;
+
+/// How often the writer checks whether a memtable has been written to disk.
+const FLUSH_POLL: Duration = Duration::from_millis(1);
 
 /// The only writer of an engine. The commit thread and the maintenance thread share it under a mutex.
 pub(super) struct Writer {
@@ -102,6 +107,25 @@ impl Writer {
             Persist::Now => self.write_mark(),
             Persist::Later => Ok(()),
         }
+    }
+
+    /// Starts to write the memtable to disk if it is full. Waits for the previous one first, so that
+    /// memtables do not pile up in memory.
+    pub(super) fn replace_full_memtable(&mut self) -> Result<(), Halt> {
+        let Some((_, keyspace)) = &self.open else {
+            return Ok(());
+        };
+        if keyspace.tree.active_memtable().size() < self.options.memtable_bytes_max {
+            return Ok(());
+        }
+        while keyspace.sealed_memtable_count() > 0 {
+            if self.is_poisoned() {
+                return Err(Halt::Poisoned);
+            }
+            thread::sleep(FLUSH_POLL);
+        }
+        let replaced = keyspace.rotate_memtable().map(drop);
+        replaced.map_err(|error| self.halt("replacing a memtable", &error))
     }
 
     /// Makes every earlier commit durable.

@@ -81,6 +81,26 @@ fn a_digest_confirms_the_local_record() {
 }
 
 #[test]
+fn a_get_is_refused_while_other_gets_hold_too_many_large_records() {
+    let mut fixture = Fixture::new(3);
+    let large = "x".repeat(10_000).leak();
+    let held = put(None, &mut minter(9), 1, &[], Some(large));
+    fixture.plant("cart", record(&fixture.place("cart"), held.clone()));
+    fixture.node.shared.cluster.limits.request_bytes_max = 1;
+    // Both gets are admitted before the size of the record is known.
+    fixture.holds_reads = true;
+    fixture.hold_disk();
+    let [first, second] = [(); 2].map(|()| fixture.get("cart", 2));
+    fixture.release_disk();
+    assert_eq!(fixture.code(second), "overloaded");
+    let (from, id) = fetches(&mut fixture)[0];
+    let state = present(&fixture, "cart", &held);
+    fixture.answer(from, fetched(id, state));
+    assert_eq!(fixture.got(first).siblings.len(), 1);
+    assert_eq!(fixture.node.shared.load.bytes, 0);
+}
+
+#[test]
 fn a_read_begins_again_only_if_its_own_slot_is_collected() {
     let mut fixture = Fixture::new(3);
     fixture.get("cart", 2);

@@ -236,7 +236,8 @@ impl DevDirectory {
             "name = \"n{number}\"\nlisten = \"127.0.0.1:{quic}\"\n\
              http = \"127.0.0.1:{http}\"\nredis = \"127.0.0.1:{redis}\"\n\
              data_dir = \"data\"\nzone = \"{zone}\"\n\
-             drain_grace_seconds = 0\ndev_cut_file = \"../{cut}\"\n{before}\n[tls]\n\
+             memory = \"512MiB\"\ndrain_grace = \"0s\"\n\
+             dev_cut_file = \"../{cut}\"\n{before}\n[tls]\n\
              ca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\nkey = \"tls/node.key\"\n\
              cluster_key = \"tls/cluster.key\"\n{after}"
         );

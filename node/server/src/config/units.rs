@@ -1,0 +1,64 @@
+//! Sizes and times in `node.toml`. Both need a unit, because a bare number is easily misread.
+
+use std::{fmt, time::Duration};
+
+use bytesize::ByteSize;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+use toml::Value;
+
+use crate::text::parse_duration;
+
+/// A number of bytes, written like `"512MiB"` or `"8GiB"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SizeSetting(pub u64);
+
+/// A whole number of milliseconds, written like `"5ms"`, `"10s"` or `"1h"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimeSetting(pub Duration);
+
+/// Reads a text that ends in a unit. `units` are shown as examples if it has none.
+fn with_unit<'de, D: Deserializer<'de>>(from: D, units: [&str; 2]) -> Result<String, D::Error> {
+    let value = Value::deserialize(from)?;
+    let text = value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned);
+    if text.trim().parse::<f64>().is_ok() {
+        let [one, other] = units.map(|unit| format!("\"{text}{unit}\""));
+        let message = format!("{text} needs a unit and quotes, for example {one} or {other}");
+        return Err(D::Error::custom(message));
+    }
+    Ok(text)
+}
+
+impl<'de> Deserialize<'de> for SizeSetting {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let text = with_unit(from, ["MiB", "GiB"])?;
+        let size = text.parse().map(|ByteSize(bytes)| Self(bytes));
+        size.map_err(|_| D::Error::custom(format!("{text:?} is not a size like 512MiB or 8GiB")))
+    }
+}
+
+impl<'de> Deserialize<'de> for TimeSetting {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let text = with_unit(from, ["ms", "s"])?;
+        parse_duration(&text).map(Self).map_err(D::Error::custom)
+    }
+}
+
+impl Serialize for SizeSetting {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(&format_args!("{}B", self.0))
+    }
+}
+
+impl Serialize for TimeSetting {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(self)
+    }
+}
+
+impl fmt::Display for TimeSetting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        humantime::format_duration(self.0).fmt(f)
+    }
+}
