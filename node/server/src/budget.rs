@@ -15,9 +15,9 @@ const MIB: usize = 1 << 20;
 
 /// The smallest budget. The copies of a few values of the largest size have to fit.
 const TOTAL_MIN: usize = 256 * MIB;
-/// The memory that does not depend on the budget: the program, its stacks, the Merkle trees, HTTP
+/// The memory that does not depend on the budget: the program, its threads, the Merkle trees, HTTP
 /// connections, and the blocks that compactions and scans read.
-const FIXED_BYTES: usize = 64 * MIB;
+const FIXED_BYTES: usize = 80 * MIB;
 /// The memtables in memory: one is filled, one is written to disk, and compactions keep older ones.
 const MEMTABLES: usize = 4;
 

@@ -22,6 +22,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const THRIFT: Duration = Duration::from_secs(5);
 /// What remains of a pool when memory is critical. It suffices for the requests with small values.
 const SPARE_BYTES: usize = 1 << 20;
+/// With less of the budget left, the process takes no further huge pages. Those that are partly used waste
+/// tens of MiB.
+const HUGE_PAGES_ROOM: usize = 256 << 20;
 
 /// Starts a thread that runs until the process ends.
 ///
@@ -46,6 +49,11 @@ pub(super) fn watch(budget: usize, pools: [Arc<BytePool>; 2]) -> io::Result<()> 
         loop {
             // Reading fails while the process has no file descriptor left, and without `/proc`.
             let bytes = resident().unwrap_or(0);
+            if budget.saturating_sub(bytes) < HUGE_PAGES_ROOM {
+                // A system that refuses this has no such pages.
+                #[cfg(target_os = "linux")]
+                let _ = nix::sys::prctl::set_thp_disable(true);
+            }
             if bytes > large {
                 if was_large.replace(Instant::now()).is_none() {
                     set(thrifty);
