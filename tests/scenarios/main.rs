@@ -15,6 +15,7 @@
 //! | both sides of a cut | `cuts` |
 //! | paths that few seeds reach | `rare_paths` |
 //! | large values | `reads` |
+//! | what a write sends | `deltas` |
 //! | strong keys while members join, leave, and are lost | `strong` |
 //! | 8, 30 | no story: oracles W4 and W5 in every run, planted bug `merge_by_overwrite` |
 //! | 20, 22, 49 | real files: the store's conformance suite, golden files |
@@ -40,6 +41,7 @@ mod buckets;
 mod clients;
 mod clocks;
 mod cuts;
+mod deltas;
 mod gc;
 mod hints;
 mod identity;

@@ -17,6 +17,7 @@ fn during<T>(story: &mut Story, what: impl FnOnce(&mut Story) -> T) -> (T, Diges
     let answers = DigestCounts {
         whole: after.whole - before.whole,
         digest: after.digest - before.digest,
+        known: after.known - before.known,
         bytes: after.bytes - before.bytes,
     };
     (result, answers)

@@ -459,6 +459,9 @@ impl World {
             ),
             ("answered_whole", self.answers.whole),
             ("answered_with_digest", self.answers.digest),
+            ("answered_as_known", self.answers.known),
+            ("deltas", self.writes.delta),
+            ("deltas_without_base", self.writes.base_missing),
             (
                 "slow_commits",
                 self.processes.iter().map(|p| p.disk.slow_commits()).sum(),

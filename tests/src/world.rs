@@ -52,6 +52,7 @@ use crate::{
         health::Health,
         messages::MessageOracle,
         observe::{
+            deltas::DeltaCounts,
             digests::DigestCounts,
             hints::{AskedFallbacks, HintCounts},
         },
@@ -223,6 +224,8 @@ pub struct World {
     pub refusals: u64,
     /// Counts full answers and digests of replicas.
     pub answers: DigestCounts,
+    /// Counts the whole records and the deltas that replicas are sent.
+    pub writes: DeltaCounts,
     /// Counts hints.
     pub kept: HintCounts,
     /// The fallbacks that were asked to keep hints.
@@ -321,6 +324,7 @@ impl World {
             deaths: 0,
             refusals: 0,
             answers: DigestCounts::default(),
+            writes: DeltaCounts::default(),
             kept: HintCounts::default(),
             asked: AskedFallbacks::default(),
             message_oracle: MessageOracle::default(),
@@ -693,6 +697,7 @@ impl World {
         };
         self.check_asked(from, to, &message);
         self.answers.note(&message);
+        self.writes.note(&message);
         let receiver = &self.processes[to];
         if self.processes[from].links.get(&receiver.id) != Some(&receiver.address) {
             // No process listens at that address.

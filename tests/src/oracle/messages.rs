@@ -190,7 +190,7 @@ impl World {
             } => self.receipt(node, machine.view().config(), to, *id),
             Message::Replicate { .. } => self.sends(node, machine.view().config(), what),
             Message::Fetched {
-                state: ReplicaState::Present(_),
+                state: ReplicaState::Present(_) | ReplicaState::Known,
                 ..
             } => self.has_quarantined(node, machine.view().config(), "shows a record"),
             Message::Gc {
@@ -315,7 +315,7 @@ impl World {
         let (Some(number), true) = (number, owners.contains(&self.processes[node].id)) else {
             return Ok(());
         };
-        let Ok(sent) = format::decode(key, record) else {
+        let Ok((sent, _)) = format::decode_with_base(key, record) else {
             return Ok(());
         };
         let clock = sent.container.clock();

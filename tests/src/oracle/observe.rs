@@ -3,6 +3,7 @@
 //! An answer is checked when the node gives it, even if it never reaches the client: a node must
 //! stand by every answer.
 
+pub mod deltas;
 pub mod digests;
 mod gc;
 pub mod hints;

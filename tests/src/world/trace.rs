@@ -78,10 +78,12 @@ pub fn fingerprint(message: &Message) -> u64 {
         Message::Forwarded { id, .. } => name(2, *id, &[]),
         Message::Replicate { id, record, .. } => name(3, *id, record),
         Message::Replicated { id, .. } => name(4, *id, &[]),
+        Message::BaseMissing { id, key } => name(34, *id, &key.key),
         Message::Fetch { id, key, .. } => name(5, *id, &key.key),
         Message::Fetched { id, state, .. } => match state {
             ReplicaState::Absent => name(6, *id, &[]),
             ReplicaState::Present(record) => name(7, *id, record),
+            ReplicaState::Known => name(35, *id, &[]),
             ReplicaState::Unreadable => name(8, *id, &[]),
         },
         Message::Scan(ScanRequest { id, .. }) => name(9, *id, &[]),

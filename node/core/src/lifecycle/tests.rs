@@ -211,6 +211,7 @@ fn during_a_quarantine_no_record_is_sent() {
         epoch: fixture.config().epoch,
         key: place,
         full_max: None,
+        known: None,
     };
     fixture.hear(2, fetch);
     let verdicts = fixture.take(|message| match message {

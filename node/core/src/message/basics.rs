@@ -50,6 +50,8 @@ pub enum ReplicaState {
     Absent,
     /// The replica's record, in the format of `storage::format`.
     Present(Bytes),
+    /// The replica's record is the one that the `Fetch` named as `known`.
+    Known,
     /// The replica's record fails its checksum, so the key counts as neither present nor absent.
     Unreadable,
 }

@@ -56,7 +56,7 @@ pub enum Message {
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
-        /// The record to merge, in the format of `storage::format`.
+        /// The record to merge or the delta of a write, in the format of `storage::format`.
         record: Bytes,
         /// The sender's write generation when it read or minted the record.
         generation: u64,
@@ -68,6 +68,14 @@ pub enum Message {
         /// Whether the record is stored, and how durably.
         verdict: Verdict,
     },
+    /// The answer to a `Replicate` or an `Accept` with a delta whose base the replica does not include.
+    /// Nothing was stored. It asks for the whole record.
+    BaseMissing {
+        /// From the request.
+        id: RpcId,
+        /// The record's key. The write may have ended when this answer arrives.
+        key: RecordKey,
+    },
     /// Asks a replica for its record of a key.
     Fetch {
         /// Carried back in [`Message::Fetched`].
@@ -78,6 +86,9 @@ pub enum Message {
         key: RecordKey,
         /// If the values exceed this many bytes, the replica may leave them out. None asks for a full read.
         full_max: Option<u32>,
+        /// The XXH3 hash of a record that the sender has. A replica with the same bytes does not send them.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        known: Option<u64>,
     },
     /// The answer to a `Fetch`.
     Fetched {

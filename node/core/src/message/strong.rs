@@ -36,7 +36,7 @@ pub enum StrongMessage {
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
-        /// The proposed state, as a record in the format of `storage::format`.
+        /// The proposed state, as a record or a delta in the format of `storage::format`.
         record: Bytes,
         /// The sender's write generation when it made or read the state.
         generation: u64,

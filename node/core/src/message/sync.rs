@@ -204,7 +204,9 @@ impl TreeMessage {
             Self::Pulled { records } => {
                 let records = records.iter().map(|(at, state, _)| match state {
                     ReplicaState::Present(bytes) => place(at) + 8 + bytes.len(),
-                    ReplicaState::Absent | ReplicaState::Unreadable => place(at) + 4,
+                    ReplicaState::Absent | ReplicaState::Known | ReplicaState::Unreadable => {
+                        place(at) + 4
+                    }
                 });
                 records.sum()
             }

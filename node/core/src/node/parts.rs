@@ -26,7 +26,7 @@ use crate::{
     },
     node::view::View,
     rebalance::change::RingChange,
-    replica::{Caller, Done, Location},
+    replica::{Caller, Done, Job, Location, Omissions},
     request::{
         begin::{begin, begin_forwarded, check_role},
         forward::ForwardDedup,
@@ -155,9 +155,16 @@ impl Parts {
                     operations.answer(id, |op| op.on_replicated(&mut shared.cx(), from, verdict));
                 }
             }
+            Message::BaseMissing { id, key } => {
+                cx.submit_for(Caller::Lagging(from, id), &key, Job::ReadLatest);
+            }
             Message::Fetch {
-                id, key, full_max, ..
-            } => serve::fetch(cx, from, id, &key, full_max),
+                id,
+                key,
+                full_max,
+                known,
+                ..
+            } => serve::fetch(cx, from, id, &key, Omissions { full_max, known }),
             Message::Fetched {
                 id,
                 state,
@@ -541,8 +548,11 @@ impl Parts {
             Caller::Op(key) => cx.out.notify(key, Notice::Local(done)),
             Caller::Peer(node, id) => serve::stored(cx, node, id, address, done),
             Caller::Proposer(node, id) => strong::serve::voted(cx, node, id, address, done),
-            Caller::Reader(node, id, full_max) => {
-                serve::read(cx, node, id, full_max, address, done);
+            Caller::Reader(node, id, omissions) => {
+                serve::read(cx, node, id, omissions, address, done);
+            }
+            Caller::Lagging(node, id) => {
+                serve::catch_up(cx, &mut self.operations, node, id, address, &done);
             }
         }
     }

@@ -119,6 +119,7 @@ impl RingChange {
             Message::Forward(_)
             | Message::Forwarded { .. }
             | Message::Replicated { .. }
+            | Message::BaseMissing { .. }
             | Message::Fetched { .. }
             | Message::Scanned { .. }
             | Message::Status { .. }

@@ -1,10 +1,13 @@
 //! Builds the answer to another node's read of a record.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::{
     Replica,
     held::{Held, Stored},
+    job::Omissions,
 };
 use crate::{
     message::{Message, ReplicaState, RpcId},
@@ -14,7 +17,18 @@ use crate::{
     },
 };
 
+/// A reader names its own record only if that remembers this many operations. A shorter list is not
+/// worth hashing the record on both nodes.
+const KNOWN_OPS_MIN: usize = 8;
+
 impl Replica {
+    /// Returns a cached record that a read of this key should name, so that replicas with the same bytes
+    /// need not send them. It may be outdated: it is used only if a replica answers that it has these bytes.
+    pub(crate) fn known(&self, key: &RecordKey) -> Option<Arc<Stored>> {
+        let stored = self.cache.peek(&key.into())?;
+        (stored.record.container.remembered() >= KNOWN_OPS_MIN).then(|| Arc::clone(stored))
+    }
+
     /// Builds the answer to a peer's read. The answer omits the values (a digest) if they exceed
     /// `full_max` bytes. A suspect record, which may lack writes, is always sent whole: it does not
     /// count towards the quorum, but the reader needs its values. `accepted` says whether this replica
@@ -24,7 +38,7 @@ impl Replica {
         id: RpcId,
         key: &RecordKey,
         held: &Held,
-        full_max: Option<u32>,
+        Omissions { full_max, known }: Omissions,
         accepted: bool,
     ) -> Message {
         let doubtful = !self.counts;
@@ -32,6 +46,9 @@ impl Replica {
         let (state, suspect) = match held {
             Held::Absent => (ReplicaState::Absent, doubtful),
             Held::Unreadable => (ReplicaState::Unreadable, true),
+            Held::Present(stored) if known.is_some_and(|known| known == stored.fingerprint()) => {
+                (ReplicaState::Known, doubtful || stored.record.suspect)
+            }
             Held::Present(stored) => {
                 let suspect = doubtful || stored.record.suspect;
                 digest = !suspect && full_max.is_some_and(|max| is_larger(stored, max));

@@ -4,6 +4,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use quorate_wire::Limit;
+use smallvec::SmallVec;
 
 use super::{
     Replica, admission,
@@ -11,7 +12,10 @@ use super::{
     job::{ActiveKey, Caller, Done, Intent, Refusal, Waits},
     location::Location,
 };
-use crate::versions::{Coordinated, ExpiredLimits, coordinate, receive};
+use crate::{
+    storage::format,
+    versions::{Coordinated, ExpiredLimits, OpId, coordinate, receive},
+};
 
 impl Replica {
     pub(super) fn coordinate(
@@ -66,12 +70,17 @@ impl Replica {
         let rest = seen.and_then(|local| local.without_spent(intent.write.now_ms, kept));
         let is_known = seen.is_some_and(|local| local.knows(intent.write.op).is_some());
         let retry = is_known.then(|| intent.write.clone());
+        let mut named = SmallVec::<[OpId; 2]>::from_slice(&intent.write.context.seen);
+        named.push(intent.write.op);
         match coordinate(rest.as_ref().or(seen), &mut self.minter, intent.write) {
             Coordinated::Minted {
                 dot,
                 container,
                 rule,
             } => {
+                // The owners are unlikely to include what a fallback holds.
+                let before = seen.filter(|_| !location.is_hint());
+                let delta = before.map(|before| container.since(before, &named));
                 entry.latest = hold(&location.key, container, suspect);
                 let Held::Present(stored) = &entry.latest else {
                     unreachable!("just put there")
@@ -80,6 +89,9 @@ impl Replica {
                     dot: Some(dot),
                     rule,
                     stored: Arc::clone(stored),
+                    delta: delta.and_then(|delta| {
+                        format::encode_delta(&location.key, delta, stored.bytes.len())
+                    }),
                 };
                 Ok((done, Waits::ForNextWrite))
             }
@@ -102,6 +114,7 @@ impl Replica {
                     dot: None,
                     rule: None,
                     stored: Arc::clone(stored),
+                    delta: None,
                 };
                 let waits = if changed {
                     Waits::ForNextWrite

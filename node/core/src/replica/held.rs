@@ -5,6 +5,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     storage::{
@@ -28,6 +29,11 @@ impl Stored {
     pub(crate) const fn new(record: Record, bytes: Bytes) -> Self {
         let sum = OnceLock::new();
         Self { record, bytes, sum }
+    }
+
+    /// Returns the hash by which a reader names a record that it has.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        xxh3_64(&self.bytes)
     }
 
     /// True if the record was decoded from the same bytes.

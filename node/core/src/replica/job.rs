@@ -16,7 +16,7 @@ use super::{
 use crate::{
     message::{RpcId, gc::Goal},
     storage::{Ticket, format::Record},
-    versions::{Container, Dot, ReceiveError, Rule, VersionWrite, strong::Round},
+    versions::{Clock, Container, Dot, ReceiveError, Rule, VersionWrite, strong::Round},
 };
 
 /// Identifies an operation that this node coordinates. Its requests to peers carry it in their [`RpcId`].
@@ -52,8 +52,10 @@ pub(crate) struct RecordChange {
 pub(crate) enum Caller {
     Op(OpKey),
     Peer(NodeId, RpcId),
-    /// A peer's read, with the size above which the answer omits the values (`full_max`).
-    Reader(NodeId, RpcId, Option<u32>),
+    /// A peer's read, and what the answer may leave out.
+    Reader(NodeId, RpcId, Omissions),
+    /// A peer that lacks the base of a delta, and gets the whole record instead.
+    Lagging(NodeId, RpcId),
     /// An anti-entropy task: a comparison of Merkle trees, started by this node or by a peer.
     Tree(u64),
     /// A peer that hands off a hint to this node, which merges the hint.
@@ -68,6 +70,14 @@ pub(crate) enum Caller {
     Proposer(NodeId, RpcId),
     /// No recipient: a repair in the background.
     Nobody,
+}
+
+/// What the answer to a peer's read may leave out. [`Message::Fetch`](crate::message::Message::Fetch)
+/// describes the fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Omissions {
+    pub(crate) full_max: Option<u32>,
+    pub(crate) known: Option<u64>,
 }
 
 impl Caller {
@@ -92,6 +102,7 @@ impl Caller {
             }
             Self::Op(_)
             | Self::Reader(..)
+            | Self::Lagging(..)
             | Self::Tree(_)
             | Self::Receipt(..)
             | Self::Inquiry(_)
@@ -162,9 +173,9 @@ pub(crate) enum Job {
     Gc(GcRequest),
     /// Paxos phase 1 on a strong key: promises to ignore rounds below this one.
     Promise(Round),
-    /// Paxos phase 2 on a strong key: accepts a proposed state. The number is the write generation under
-    /// which the proposer made the state.
-    Accept(Container, u64),
+    /// Paxos phase 2 on a strong key: accepts a proposed state. The clock is its base, as in [`Merge`]. The
+    /// number is the write generation under which the proposer made the state.
+    Accept(Container, Clock, u64),
     /// Applies operations to a strong key.
     Propose(Box<Proposal>),
     /// Recovers the damaged record of a strong key. All other owners have promised the Paxos round, and
@@ -176,6 +187,8 @@ pub(crate) enum Job {
 #[derive(Debug)]
 pub(crate) struct Merge {
     pub(crate) incoming: Container,
+    /// If `incoming` is the outline of a delta, the clock that the local state must include. Else empty.
+    pub(crate) base: Clock,
     /// The encoded record of `incoming`. It is stored unchanged if the merge adds nothing to it.
     pub(crate) bytes: Option<Bytes>,
     /// The damage that this merge repairs. Set if `incoming` contains the state of every other
@@ -193,11 +206,22 @@ impl Merge {
     pub(crate) fn of(record: Record, bytes: Bytes, generation: u64) -> Self {
         Self {
             incoming: record.container,
+            base: Clock::new(),
             // A suspect record's bytes cannot be stored as they are: that flag describes the sender's copy.
             bytes: (!record.suspect).then_some(bytes),
             recovers: None,
             generation,
             may_vote: false,
+        }
+    }
+
+    /// Turns this into the merge of a delta, unless `base` is empty. The bytes of a delta are never stored.
+    pub(crate) fn upon(self, base: Clock) -> Self {
+        let bytes = self.bytes.filter(|_| base.is_empty());
+        Self {
+            base,
+            bytes,
+            ..self
         }
     }
 }
@@ -221,6 +245,8 @@ pub(crate) enum Refusal {
     EqualDotsDiffer,
     /// The state to merge was read before tombstones in its token range were collected. Read it again.
     OldGeneration,
+    /// The local state does not include the base of a delta. Send the whole record.
+    BaseMissing,
     Limit(Limit),
 }
 
@@ -253,6 +279,8 @@ pub(crate) enum Done {
         dot: Option<Dot>,
         rule: Option<Rule>,
         stored: Arc<Stored>,
+        /// The encoded delta, if it is worth sending instead of the record.
+        delta: Option<Bytes>,
     },
     Stored {
         durable: bool,
@@ -395,7 +423,7 @@ impl Job {
         match self {
             Self::Merge(merge) | Self::MergeSynced(merge) => Some(merge.generation),
             Self::Coordinate(intent) if intent.base.is_some() => Some(intent.generation),
-            Self::Accept(_, generation) => Some(*generation),
+            Self::Accept(_, _, generation) => Some(*generation),
             Self::Propose(proposal) => match &proposal.prepared {
                 Some((_, _, generation)) => Some(*generation),
                 None => None,

@@ -66,7 +66,8 @@ pub(crate) use self::{
     held::{Held, Stored},
     hints::HintSum,
     job::{
-        Caller, Done, GcRequest, Intent, Job, Merge, OpKey, Precondition, RecordChange, Refusal,
+        Caller, Done, GcRequest, Intent, Job, Merge, Omissions, OpKey, Precondition, RecordChange,
+        Refusal,
     },
     location::Location,
     vote::{Agreed, Proposal, Voted},
@@ -600,8 +601,8 @@ impl Replica {
                 let voted = self.promise(entry, location, round);
                 self.vote(location, caller, voted)
             }
-            Job::Accept(state, _) => {
-                let voted = self.accept(entry, location, state);
+            Job::Accept(state, base, _) => {
+                let voted = self.accept(entry, location, state, &base);
                 self.vote(location, caller, voted)
             }
             Job::Propose(proposal) => match self.propose(entry, location, *proposal) {
@@ -656,9 +657,13 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
-        merge: Merge,
+        mut merge: Merge,
     ) -> Waits {
         let local = entry.latest.container();
+        if !merge.incoming.complete(&merge.base, local) {
+            self.refuse_for(caller, location.clone(), Refusal::BaseMissing);
+            return Waits::No;
+        }
         if merge.incoming.strong().is_some() || local.is_some_and(|held| held.strong().is_some()) {
             return self.copy(entry, location, merge);
         }

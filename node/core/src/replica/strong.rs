@@ -23,9 +23,13 @@ use super::{
     vote::{Agreed, Proposal, Voted},
 };
 use crate::{
-    storage::{RecordKey, format::KeyVote, generations::slot_of},
+    storage::{
+        RecordKey,
+        format::{self, KeyVote},
+        generations::slot_of,
+    },
     versions::{
-        Actor, Container, LeaseExhausted, Stamp,
+        Actor, Clock, Container, LeaseExhausted, Stamp,
         strong::{Ballot, Round, apply},
     },
 };
@@ -135,24 +139,28 @@ impl Replica {
         Ok((Voted::Promised(Arc::clone(stored)), changed))
     }
 
-    /// Paxos phase 2: accepts a proposed state, unless a higher round was promised.
+    /// Paxos phase 2: accepts a proposed state, unless a higher round was promised. `base` is empty unless
+    /// `incoming` is the outline of a delta.
     pub(super) fn accept(
         &self,
         entry: &mut ActiveKey,
         location: &Location,
-        incoming: Container,
+        mut incoming: Container,
+        base: &Clock,
     ) -> Result<(Voted, bool), Refusal> {
         let held = self.votable(entry, location).ok_or(Refusal::Unreadable)?;
         let proposed = incoming.ballot().ok_or(Refusal::PreconditionFailed)?;
         if proposed.round < held.bound {
             return Ok((Voted::Refused(held.bound), false));
         }
-        // The replica may hold a later state of the same round.
-        let later = held.container.ballot().filter(|ours| proposed < *ours);
+        // The replica may already hold this state, or a later one of the same round.
+        let later = held.container.ballot().filter(|ours| proposed <= *ours);
         let state = if later.is_some() {
             held.container
-        } else {
+        } else if incoming.complete(base, Some(&held.container)) {
             incoming
+        } else {
+            return Err(Refusal::BaseMissing);
         };
         let vote = Some(KeyVote {
             promised: proposed.round,
@@ -209,6 +217,7 @@ impl Replica {
         let next = next
             .or_else(|| is_prepared.then(|| apply::renewed(&base, ballot, floor, proposal.now_ms)));
         let changed = next.is_some();
+        let delta = next.as_ref().map(|next| next.since(&base, &[]));
         // If the operations changed nothing, the proposer asks the other owners to accept the present
         // state.
         if let Some(next) = next {
@@ -223,8 +232,11 @@ impl Replica {
         };
         let stored = Arc::clone(stored);
         let ballot = stored.record.container.ballot().unwrap_or(ballot);
+        let delta =
+            delta.and_then(|delta| format::encode_delta(&location.key, delta, stored.bytes.len()));
         let done = Done::Strong(Agreed::Proposed {
             stored,
+            delta,
             answers,
             known,
         });

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_ring::RingEpoch;
 
 use super::held::Stored;
@@ -53,6 +54,8 @@ pub(crate) enum Agreed {
     /// `known` has the ballot hashes of the operations that the record remembered before.
     Proposed {
         stored: Arc<Stored>,
+        /// The encoded delta, if it is worth sending instead of the record.
+        delta: Option<Bytes>,
         answers: Vec<OpAnswer>,
         known: Arc<[u64]>,
     },

@@ -140,6 +140,8 @@ pub(crate) struct ReadOp {
     /// only like a fallback's (see `take_as_fallback`).
     fallbacks: Vec<NodeId>,
     asked: BTreeMap<NodeId, FetchState>,
+    /// A record that replicas need not send, because this node has it.
+    known: Option<Arc<Stored>>,
     phase: ReadPhase,
     /// When the read asks one more node if answers are still lacking, regardless of the hedging budget.
     late: Instant,
@@ -200,6 +202,7 @@ impl ReadOp {
             rules,
             fallbacks: Vec::new(),
             asked: BTreeMap::new(),
+            known: None,
             phase: ReadPhase::Gathering,
             late: deadline,
             wake: deadline,
@@ -213,6 +216,7 @@ impl ReadOp {
         };
         op.damage = cx.replica.damage(&op.address);
         op.own_suspect = op.is_recovery();
+        op.known = cx.replica.known(&op.address).filter(|_| !op.is_recovery());
         cx.peers.hedging.read();
         if !op.ask_first(cx) {
             return Err(cx
@@ -300,6 +304,7 @@ impl ReadOp {
             epoch: cx.cluster.ring.epoch(),
             key: self.address.clone(),
             full_max: (!full).then_some(cx.limits.full_max),
+            known: self.known.as_deref().map(Stored::fingerprint),
         };
         cx.out.send(node, Class::Data, message);
     }

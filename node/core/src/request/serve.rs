@@ -5,9 +5,10 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
+use super::read_repair::RepairRecord;
 use crate::{
     message::{Class, Message, RpcId, Verdict},
-    replica::{Caller, Done, Job, Merge, Refusal},
+    replica::{Caller, Done, Held, Job, Merge, Omissions, Refusal},
     runtime::{context::Cx, event::Event, operation::Operations},
     storage::{RecordKey, format},
 };
@@ -18,13 +19,13 @@ pub(crate) fn fetch(
     from: NodeId,
     id: RpcId,
     key: &RecordKey,
-    full_max: Option<u32>,
+    omissions: Omissions,
 ) {
-    let caller = Caller::Reader(from, id, full_max);
+    let caller = Caller::Reader(from, id, omissions);
     cx.submit_for(caller, key, Job::Read);
 }
 
-/// Merges a record that another node has sent.
+/// Merges a record or a delta that another node has sent.
 pub(crate) fn store(
     cx: &mut Cx<'_>,
     from: NodeId,
@@ -33,9 +34,9 @@ pub(crate) fn store(
     record: Bytes,
     generation: u64,
 ) {
-    match format::decode(key, &record) {
-        Ok(decoded) => {
-            let job = Job::Merge(Merge::of(decoded, record, generation));
+    match format::decode_with_base(key, &record) {
+        Ok((decoded, base)) => {
+            let job = Job::Merge(Merge::of(decoded, record, generation).upon(base));
             cx.submit_for(Caller::Peer(from, id), key, job);
         }
         Err(_) => {
@@ -66,6 +67,10 @@ pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, address: &RecordK
             cx.tell_behind(node, address.token);
             replicated(id, Verdict::Overloaded(Limit::WriteGeneration))
         }
+        Done::Refused(Refusal::BaseMissing) => Message::BaseMissing {
+            id,
+            key: address.clone(),
+        },
         Done::Refused(refusal) => {
             if refusal == Refusal::EqualDotsDiffer {
                 cx.out.event(Event::EqualDotsDiffer {
@@ -80,19 +85,60 @@ pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, address: &RecordK
     cx.out.send(node, Class::Data, message);
 }
 
+/// Sends the whole record to a replica that lacks the base of a delta. `done` is the read of this node's
+/// latest record. An older one would not do on a busy key: the deltas that follow build on the latest.
+pub(crate) fn catch_up(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    node: NodeId,
+    id: RpcId,
+    address: &RecordKey,
+    done: &Done,
+) {
+    // A record in a directory that is not accepted, or on a former owner, may hold a deleted value.
+    let is_current = cx.may_acknowledge() && cx.cluster.belongs_here(address);
+    let latest = if let Done::Read(Held::Present(stored)) = done
+        && is_current
+    {
+        Some(&**stored)
+    } else {
+        None
+    };
+    let mut is_awaited = false;
+    operations.answer(id, |op| {
+        is_awaited = true;
+        op.on_base_missing(cx, node, latest)
+    });
+    // The write has usually reached its quorum without this replica, which must not stay behind.
+    if let Some(latest) = latest
+        && !is_awaited
+        && cx.cluster.belongs_to(node, address)
+    {
+        let record = RepairRecord {
+            address,
+            merged: &latest.record.container,
+            bytes: &latest.bytes,
+            generation: cx.replica.generation(address.token),
+        };
+        let patience = cx.patience(node);
+        cx.repairs
+            .start(cx.cluster, cx.out, node, record, None, patience);
+    }
+}
+
 /// Sends this node's copy to the peer that reads it.
 pub(crate) fn read(
     cx: &mut Cx<'_>,
     node: NodeId,
     id: RpcId,
-    full_max: Option<u32>,
+    omissions: Omissions,
     address: &RecordKey,
     done: Done,
 ) {
     let message = match done {
         Done::Read(held) => {
             let accepted = cx.has_accepted(address, &held);
-            cx.replica.fetched(id, address, &held, full_max, accepted)
+            cx.replica.fetched(id, address, &held, omissions, accepted)
         }
         Done::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });

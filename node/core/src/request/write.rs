@@ -1,8 +1,10 @@
 //! The coordinator's side of a put or delete: decides when a write is acknowledged.
 //!
-//! The coordinator creates the new version in its local record, and sends the whole state to the
-//! other replicas while its own disk still syncs. It answers when enough distinct replicas have the
-//! state on disk. If there is no quorum by the deadline, the outcome is *unknown* as soon as the
+//! The coordinator creates the new version in its local record, and sends it to the other replicas
+//! while its own disk still syncs. The first message to an owner may be a delta; all others have the whole
+//! record. The coordinator answers when enough distinct replicas have the state on disk.
+//!
+//! If there is no quorum by the deadline, the outcome is *unknown* as soon as the
 //! version may exist anywhere; a write is *not applied* only if it failed before the version was
 //! created. `fallback` chooses the nodes that replace replicas which are down or silent.
 //!
@@ -317,28 +319,35 @@ impl WriteOp {
     /// Resends the freshly read local record to the silent replicas, if it still includes the write. If it
     /// does not, garbage collection or quarantine has removed the write, and there is nothing new to send.
     fn refreshed(&mut self, cx: &mut Cx<'_>, held: &Held) -> Flow {
-        let generation = cx.replica.generation(self.write.address.token);
-        if let (WritePhase::Replicating { dot, stored, sent }, Held::Present(latest)) =
-            (&mut self.phase, held)
+        if let Held::Present(latest) = held
+            && self.take_latest(cx, latest)
         {
-            let (container, before) = (&latest.record.container, &stored.record.container);
-            // If the write had been applied before, it has no new dot.
-            let is_in = dot.map_or_else(
-                || {
-                    container.knows(self.write.op).is_some()
-                        || container.clock().dominates(before.clock())
-                },
-                |dot| container.clock().covers(dot),
-            );
-            if is_in {
-                *sent = (latest.bytes.clone(), generation);
-                let waiting: Vec<NodeId> = self.waiting.keys().copied().collect();
-                for node in waiting {
-                    self.send(cx, node);
-                }
+            for node in self.waiting.keys() {
+                self.send(cx, *node);
             }
         }
         self.wait()
+    }
+
+    /// Makes the local record, which was read just now, the one to send. False if it lacks the write.
+    fn take_latest(&mut self, cx: &Cx<'_>, latest: &Stored) -> bool {
+        let WritePhase::Replicating { dot, stored, sent } = &mut self.phase else {
+            return false;
+        };
+        let (container, before) = (&latest.record.container, &stored.record.container);
+        // If the write had been applied before, it has no new dot.
+        let is_in = dot.map_or_else(
+            || {
+                container.knows(self.write.op).is_some()
+                    || container.clock().dominates(before.clock())
+            },
+            |dot| container.clock().covers(dot),
+        );
+        if is_in {
+            let generation = cx.replica.generation(self.write.address.token);
+            *sent = (latest.bytes.clone(), generation);
+        }
+        is_in
     }
 
     /// Emits a warning event if the key has many siblings.
@@ -354,23 +363,24 @@ impl WriteOp {
         }
     }
 
-    /// Sends the record to every owner that has not stored it yet.
-    fn replicate(&mut self, cx: &mut Cx<'_>) {
+    /// Sends the record, or else its `delta`, to every owner that has not stored it yet.
+    fn replicate(&mut self, cx: &mut Cx<'_>, delta: Option<&Bytes>) {
         for node in self.quorum.voters().collect::<Nodes>() {
             if node == cx.cluster.me || self.stored.contains(&node) {
                 continue;
             }
             // Send the record even to an owner that seems out of reach, because it may be back. Its
             // fallback is asked at once, so the write loses no time.
-            self.dispatch(cx, node);
+            self.expect(cx, node);
+            self.send_as(cx, node, delta);
             if self.write.sloppy && !cx.cluster.reaches(node) {
                 self.is_away(cx, node);
             }
         }
     }
 
-    /// Sends the record to one node, and starts the timers for resending and for a fallback.
-    fn dispatch(&mut self, cx: &mut Cx<'_>, node: NodeId) {
+    /// Starts to wait for one node's copy, with timers for resending and for a fallback.
+    fn expect(&mut self, cx: &Cx<'_>, node: NodeId) {
         let wait = cx.patience(node);
         let sent = cx.now.mono;
         // Leave enough time for a fallback.
@@ -385,17 +395,23 @@ impl WriteOp {
             limit: None,
         };
         self.waiting.insert(node, copy);
-        self.send(cx, node);
     }
 
     fn send(&self, cx: &mut Cx<'_>, node: NodeId) {
+        self.send_as(cx, node, None);
+    }
+
+    /// Sends the record to a node, or to an owner its `delta`.
+    fn send_as(&self, cx: &mut Cx<'_>, node: NodeId, delta: Option<&Bytes>) {
         let WritePhase::Replicating { sent, .. } = &self.phase else {
             return;
         };
         let ((bytes, generation), address) = (sent, &self.write.address);
         let id = self.key.rpc(self.round);
         let message = match self.fallbacks.get(&node) {
-            None => cx.cluster.replicate(address, id, bytes, *generation),
+            None => cx
+                .cluster
+                .replicate(address, id, delta.unwrap_or(bytes), *generation),
             Some(owner) => fallback::store_hint(cx, address, id, *owner, bytes, *generation),
         };
         cx.out.send(node, Class::Data, message);
@@ -540,7 +556,12 @@ impl Operation for WriteOp {
                 self.wait()
             }
             Notice::Read(ReadOutcome::Failed(error)) => self.fail(cx, error),
-            Notice::Local(Done::Coordinated { dot, rule, stored }) => {
+            Notice::Local(Done::Coordinated {
+                dot,
+                rule,
+                stored,
+                delta,
+            }) => {
                 if let Some(dot) = dot {
                     cx.out.event(Event::Minted {
                         key: self.write.address.clone(),
@@ -557,7 +578,7 @@ impl Operation for WriteOp {
                 );
                 // The local disk is still syncing: replicate in parallel, to save its latency.
                 self.phase = WritePhase::Replicating { dot, stored, sent };
-                self.replicate(cx);
+                self.replicate(cx, delta.as_ref());
                 self.wait()
             }
             Notice::Local(Done::Stored { durable }) => {
@@ -600,6 +621,16 @@ impl Operation for WriteOp {
 
     fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, _: RpcId) -> Flow {
         if self.waiting.contains_key(&from) {
+            self.send(cx, from);
+        }
+        self.wait()
+    }
+
+    fn on_base_missing(&mut self, cx: &mut Cx<'_>, from: NodeId, latest: Option<&Stored>) -> Flow {
+        if self.waiting.contains_key(&from) {
+            if let Some(latest) = latest {
+                self.take_latest(cx, latest);
+            }
             self.send(cx, from);
         }
         self.wait()
@@ -701,7 +732,7 @@ impl Operation for WriteOp {
         self.round = self.round.wrapping_add(1);
         if matches!(self.phase, WritePhase::Replicating { .. }) {
             self.waiting.clear();
-            self.replicate(cx);
+            self.replicate(cx, None);
         }
         self.check(cx)
     }
@@ -827,7 +858,7 @@ impl WriteOp {
                 ErrorCode::Conflict,
                 format!("the precondition does not hold for key {key}; nothing was applied"),
             ),
-            Refusal::Unreadable | Refusal::OldGeneration => (
+            Refusal::Unreadable | Refusal::OldGeneration | Refusal::BaseMissing => (
                 ErrorCode::Unavailable,
                 format!("the coordinator's copy of key {key} is damaged and not repaired yet"),
             ),

@@ -23,7 +23,7 @@ use crate::{
         maintenance::MaintenanceMessage, ring::RingMessage, strong::StrongMessage,
         sync::TreeMessage,
     },
-    replica::OpKey,
+    replica::{OpKey, Stored},
     runtime::{
         api::RequestId,
         context::{Cx, Origin},
@@ -70,6 +70,12 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
 
     /// Handles a replica's verdict on a record that the operation has sent.
     fn on_replicated(&mut self, _: &mut Cx<'_>, _from: NodeId, _: Verdict) -> Flow {
+        self.wait()
+    }
+
+    /// Handles a replica's request for the whole record, in place of a delta that the operation has sent.
+    /// `latest` is this node's newest record of the key, if it may be sent.
+    fn on_base_missing(&mut self, _: &mut Cx<'_>, _from: NodeId, _latest: Option<&Stored>) -> Flow {
         self.wait()
     }
 

@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! magic 'Q' | version 1 | mode and flags | crc32c u32 | body
-//! body: clock | versions | recent operations | forgotten time? | state of the mode | vote?
+//! body: clock | versions | recent operations | forgotten time? | state of the mode | vote? | base?
 //! ```
+//!
+//! Only a [`Delta`] has a base. It is sent, but never stored, and [`decode`] refuses it.
 //!
 //! The checksum covers the bucket, the key, the first three bytes and the body. So it also detects
 //! a record stored under the wrong key, and damage to dots. There is only one valid encoding for
@@ -21,7 +23,7 @@ use smallvec::SmallVec;
 pub use self::strong::KeyVote;
 use super::key::RecordKey;
 use crate::versions::{
-    Actor, Clock, Container, Dot, ModeState, OpHash, OpId, RecentOp, Sibling, Stamp,
+    Actor, Clock, Container, Delta, Dot, ModeState, OpHash, OpId, RecentOp, Sibling, Stamp,
     codec::{self, Malformed, Reader},
 };
 
@@ -35,6 +37,8 @@ const FLAG_SUSPECT: u8 = 1;
 const FLAG_FORGOTTEN: u8 = 2;
 /// The body ends with the replica's [`KeyVote`].
 const FLAG_VOTE: u8 = 4;
+/// The bytes are a delta, and the body ends with its base.
+const FLAG_DELTA: u8 = 8;
 /// The upper four bits of the flags byte hold the record's mode: siblings, last write wins, or strong.
 const MODE_MASK: u8 = 0xf0;
 const MODE_SIBLINGS: u8 = 0x00;
@@ -50,6 +54,9 @@ const SIBLING_BYTES: usize = 33 + 2 + 2 + 6 + 6 + 3;
 /// Minimum and typical size of a recent operation.
 const RECENT_BYTES_MIN: usize = 8 + 4 + 1;
 const RECENT_BYTES: usize = 8 + 4 + 2;
+/// A delta is sent only if it saves this many bytes, and a fifth of the record. Otherwise the second
+/// encoding, and the risk of a missing base, cost more than it gains.
+const DELTA_SAVES_MIN: usize = 128;
 
 /// The record of a key on a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -102,14 +109,31 @@ impl From<Malformed> for CorruptRecord {
 /// Encodes a record. The checksum binds it to its bucket and key.
 #[must_use]
 pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
-    encode_with(key, record, |_| {})
+    encode_with(key, record, &Clock::new(), |_| {})
+}
+
+/// Encodes the delta of a record that has `record_bytes`. Returns `None` if the record itself should be
+/// sent, because the delta saves too little.
+#[must_use]
+pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Option<Bytes> {
+    let Delta { base, outline } = delta;
+    let bytes = bytes_likely(&outline) + codec::clock_bytes(&base);
+    let is_worth =
+        !base.is_empty() && bytes + DELTA_SAVES_MIN.max(record_bytes / 5) <= record_bytes;
+    is_worth.then(|| encode_with(key, &Record::of(outline), &base, |_| {}))
+}
+
+/// True if the header says that the bytes are a delta. Checks nothing else.
+#[must_use]
+pub fn is_delta(bytes: &[u8]) -> bool {
+    bytes.get(2).is_some_and(|flags| flags & FLAG_DELTA != 0)
 }
 
 /// Encodes a record like [`encode`], and replaces its values by slices of the result. Otherwise each
 /// value would keep alive the buffer of the request or older record that it came from.
 pub(crate) fn encode_and_share(key: &RecordKey, record: &mut Record) -> Bytes {
     let mut ends = SmallVec::<[usize; 4]>::new();
-    let bytes = encode_with(key, record, |end| ends.push(end));
+    let bytes = encode_with(key, record, &Clock::new(), |end| ends.push(end));
     for (value, end) in record.container.values_mut().zip(ends) {
         if let Some(value) = value {
             *value = bytes.slice(end - value.len()..end);
@@ -119,10 +143,15 @@ pub(crate) fn encode_and_share(key: &RecordKey, record: &mut Record) -> Bytes {
 }
 
 /// Encodes a record, and calls `ended` with the offset at which each version ends. The value is the
-/// last field of a version.
-fn encode_with(key: &RecordKey, record: &Record, mut ended: impl FnMut(usize)) -> Bytes {
+/// last field of a version. `base` is empty unless the record is the outline of a delta.
+fn encode_with(
+    key: &RecordKey,
+    record: &Record,
+    base: &Clock,
+    mut ended: impl FnMut(usize),
+) -> Bytes {
     let container = &record.container;
-    let mut out = BytesMut::with_capacity(bytes_likely(container));
+    let mut out = BytesMut::with_capacity(bytes_likely(container) + codec::clock_bytes(base));
     out.put_u8(MAGIC);
     out.put_u8(RECORD_VERSION);
     let suspect = if record.suspect { FLAG_SUSPECT } else { 0 };
@@ -150,6 +179,10 @@ fn encode_with(key: &RecordKey, record: &Record, mut ended: impl FnMut(usize)) -
     out[2] = mode | suspect | forgotten | vote;
     if let Some(vote) = record.vote {
         strong::put_vote(&mut out, vote);
+    }
+    if !base.is_empty() {
+        out[2] |= FLAG_DELTA;
+        codec::put_clock(&mut out, base);
     }
     let crc = checksum(key, &out);
     out[3..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
@@ -259,6 +292,18 @@ fn checksum(key: &RecordKey, bytes: &[u8]) -> u32 {
 ///
 /// If the bytes are not exactly what [`encode`] produces for this bucket and key.
 pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, CorruptRecord> {
+    let (record, base) = decode_with_base(key, bytes)?;
+    base.is_empty()
+        .then_some(record)
+        .ok_or(CorruptRecord::Malformed)
+}
+
+/// Decodes a record, or the outline and the base of a [`Delta`]. The base of a whole record is empty.
+///
+/// # Errors
+///
+/// If the bytes are not what [`encode`] or [`encode_delta`] produces for this bucket and key.
+pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock), CorruptRecord> {
     let Some((header, body)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Err(CorruptRecord::NotARecord);
     };
@@ -271,9 +316,6 @@ pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, CorruptRecord> {
     }
     if u32::from_le_bytes(crc) != checksum(key, bytes) {
         return Err(CorruptRecord::Checksum);
-    }
-    if flags & !(FLAG_SUSPECT | FLAG_FORGOTTEN | FLAG_VOTE | MODE_MASK) != 0 {
-        return Err(CorruptRecord::Malformed);
     }
     let mut reader = Reader::new(body);
     let clock = reader.clock()?;
@@ -290,14 +332,21 @@ pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, CorruptRecord> {
     let vote = has_vote
         .then(|| strong::read_vote(&mut reader))
         .transpose()?;
+    let base = match flags & FLAG_DELTA {
+        0 => Clock::new(),
+        _ => Some(reader.clock()?)
+            .filter(|base| !base.is_empty())
+            .ok_or(Malformed)?,
+    };
     reader.end()?;
     let container =
         Container::from_parts(mode, siblings, clock, recent, forgotten_ms).ok_or(Malformed)?;
-    Ok(Record {
+    let record = Record {
         container,
         suspect: flags & FLAG_SUSPECT != 0,
         vote,
-    })
+    };
+    Ok((record, base))
 }
 
 fn read_siblings(

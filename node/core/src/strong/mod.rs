@@ -21,6 +21,7 @@
 //! | `versions/strong.rs` | rounds, ballots, and the operations that a key remembers |
 //! | `versions/strong/apply.rs` | applies a `Command` to a state, at most once |
 //! | `versions/container/strong.rs` | the state inside a record, and how two states merge |
+//! | `versions/container/delta.rs` | what an `Accept` leaves out, and how an acceptor restores it |
 //! | `storage/format/strong.rs` | the state and the vote on disk |
 //! | `strong/read.rs` | reads, which repair or propose when the owners differ |
 //! | `strong/recover.rs` | replaces a damaged record |

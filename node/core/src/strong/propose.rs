@@ -191,7 +191,7 @@ impl ProposeOp {
         self.next_phase(cx);
         note(cx, AgreementStep::Prepared);
         cx.submit(self.key, &self.address, Job::Promise(round));
-        self.send(cx);
+        self.send(cx, None);
         self.wait()
     }
 
@@ -208,8 +208,9 @@ impl ProposeOp {
         self.resend.start(cx.now.mono);
     }
 
-    /// Sends the current phase's `Prepare` or `Accept` to the owners that have not answered.
-    fn send(&self, cx: &mut Cx<'_>) {
+    /// Sends the current phase's `Prepare` or `Accept` to the owners that have not answered. An `Accept`
+    /// has the `delta` if there is one, and else the whole state.
+    fn send(&self, cx: &mut Cx<'_>, delta: Option<&Bytes>) {
         let (answered, is_promise) = match &self.phase {
             ProposalPhase::Preparing { promised, .. } => (promised, true),
             ProposalPhase::Accepting { accepted, .. } => (accepted, false),
@@ -222,14 +223,18 @@ impl ProposeOp {
             .filter(|node| !is_promise || self.quorum.owners().contains(node))
             .collect();
         for node in missing {
-            let id = self.key.rpc(self.round);
-            if let Some(body) = self.question(cx) {
-                cx.out.send(node, Class::Data, Message::Strong { id, body });
-            }
+            self.ask(cx, node, delta);
         }
     }
 
-    fn question(&self, cx: &Cx<'_>) -> Option<StrongMessage> {
+    fn ask(&self, cx: &mut Cx<'_>, node: NodeId, delta: Option<&Bytes>) {
+        let id = self.key.rpc(self.round);
+        if let Some(body) = self.question(cx, delta) {
+            cx.out.send(node, Class::Data, Message::Strong { id, body });
+        }
+    }
+
+    fn question(&self, cx: &Cx<'_>, delta: Option<&Bytes>) -> Option<StrongMessage> {
         let epoch = cx.cluster.ring.epoch();
         let key = self.address.clone();
         match &self.phase {
@@ -241,7 +246,7 @@ impl ProposeOp {
             ProposalPhase::Accepting { stored, .. } => Some(StrongMessage::Accept {
                 epoch,
                 key,
-                record: stored.bytes.clone(),
+                record: delta.unwrap_or(&stored.bytes).clone(),
                 generation: self.generation,
             }),
             ProposalPhase::Applying(_) | ProposalPhase::Resting => None,
@@ -528,6 +533,11 @@ impl Operation for ProposeOp {
         self.wait()
     }
 
+    fn on_base_missing(&mut self, cx: &mut Cx<'_>, from: NodeId, _: Option<&Stored>) -> Flow {
+        self.ask(cx, from, None);
+        self.wait()
+    }
+
     fn on_strong(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: StrongMessage) -> Flow {
         let voted = match answer {
             StrongMessage::Promised { record, generation } => {
@@ -553,6 +563,7 @@ impl Operation for ProposeOp {
         match notice {
             Notice::Local(Done::Strong(Agreed::Proposed {
                 stored,
+                delta,
                 answers,
                 known,
             })) => {
@@ -575,7 +586,7 @@ impl Operation for ProposeOp {
                     accepted: BTreeSet::new(),
                 };
                 self.next_phase(cx);
-                self.send(cx);
+                self.send(cx, delta.as_ref());
                 self.wait()
             }
             Notice::Local(Done::Strong(Agreed::Unprepared { above, known })) => {
@@ -641,7 +652,7 @@ impl Operation for ProposeOp {
                 return self.rest(cx);
             }
             self.resend.back_off(cx.now.mono);
-            self.send(cx);
+            self.send(cx, None);
         }
         self.wait()
     }

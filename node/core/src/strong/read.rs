@@ -55,6 +55,8 @@ pub(crate) struct StrongReadOp {
     quorum: Quorum,
     asked: BTreeSet<NodeId>,
     known: BTreeMap<NodeId, OwnerState>,
+    /// A record that owners need not send, because this node has it.
+    cached: Option<Arc<Stored>>,
     /// The state that the owners are asked to accept, and the owners that have accepted it.
     repairing: Option<(Arc<Stored>, BTreeSet<NodeId>)>,
     generation: u64,
@@ -79,6 +81,7 @@ impl StrongReadOp {
             key,
             origin,
             quorum: majorities(cx, &address),
+            cached: cx.replica.known(&address),
             bucket,
             address,
             asked: BTreeSet::new(),
@@ -130,6 +133,7 @@ impl StrongReadOp {
             epoch: cx.cluster.ring.epoch(),
             key,
             full_max: (!full).then_some(cx.limits.full_max),
+            known: self.cached.as_deref().map(Stored::fingerprint),
         };
         cx.out.send(node, Class::Data, message);
     }
@@ -364,6 +368,10 @@ impl Operation for StrongReadOp {
                     self.took(cx, from, known(stored, accepted, digest))
                 }
                 Err(_) => self.wait(),
+            },
+            ReplicaState::Known => match self.cached.clone() {
+                Some(stored) => self.took(cx, from, known(stored, accepted, false)),
+                None => self.wait(),
             },
             ReplicaState::Unreadable => self.wait(),
         }

@@ -27,10 +27,10 @@ pub(crate) fn message(
             record,
             generation,
             ..
-        } => match format::decode(&key, &record) {
-            Ok(decoded) => {
+        } => match format::decode_with_base(&key, &record) {
+            Ok((decoded, base)) => {
                 let round = decoded.container.ballot().map(|ballot| ballot.round);
-                let job = Job::Accept(decoded.container, generation);
+                let job = Job::Accept(decoded.container, base, generation);
                 (key, round, job)
             }
             Err(_) => return cx.out.event(Event::DamagedMessage { from }),
@@ -60,6 +60,11 @@ pub(crate) fn voted(cx: &mut Cx<'_>, to: NodeId, id: RpcId, address: &RecordKey,
             answer(cx, to, id, voted, address);
         }
         Done::Refused(Refusal::OldGeneration) => cx.tell_behind(to, address.token),
+        Done::Refused(Refusal::BaseMissing) => {
+            let key = address.clone();
+            cx.out
+                .send(to, Class::Data, Message::BaseMissing { id, key });
+        }
         Done::Refused(Refusal::Limit(limit)) => cx.out.event(Event::Refused { limit }),
         Done::Read(_)
         | Done::Coordinated { .. }

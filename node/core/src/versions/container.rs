@@ -12,6 +12,7 @@
 //!
 //! Not decided here: who mints dots, see [`super::coordinate`].
 
+mod delta;
 mod latest;
 mod recent;
 mod siblings;
@@ -127,6 +128,16 @@ pub struct Container {
     /// Operations whose versions were superseded recently. None of them has a live version.
     recent: RecentOps,
     mode: ModeState,
+}
+
+/// What a write has added to a state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Delta {
+    /// The clock of the state before the write.
+    pub base: Clock,
+    /// The state after the write, with empty values where `base` covers the version, and with only the
+    /// new operation ids. It must be [completed](Container::complete) before it is merged.
+    pub outline: Container,
 }
 
 impl Container {

@@ -150,7 +150,7 @@ pub enum Coordinated {
     Minted {
         /// The dot of the new version.
         dot: Dot,
-        /// The new state of the key, to be stored and replicated as a whole.
+        /// The new state of the key, to be stored and replicated.
         container: Container,
         /// The rule that made the node start a new actor epoch for this write, if any.
         rule: Option<Rule>,

@@ -34,7 +34,7 @@ pub use digest::listed_digest;
 
 pub use clock::Clock;
 pub use container::{
-    Container, EqualDotsDiffer, ModeState, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN,
+    Container, Delta, EqualDotsDiffer, ModeState, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN,
     RECENT_WINDOW_MS, RecentOp, Sibling,
 };
 pub use context::{BadContext, Context, ContextKey, SEEN_MAX};

@@ -93,6 +93,15 @@ pub struct Strong {
     pub touched_ms: u64,
 }
 
+impl Strong {
+    /// Returns the remembered operations that the proposal with this ballot has added. They are the last.
+    pub(super) fn applied_under(&self, ballot: Ballot) -> &[KnownOp] {
+        let mark = ballot.mark();
+        let older = self.ops.iter().rposition(|known| known.mark != mark);
+        &self.ops[older.map_or(0, |at| at + 1)..]
+    }
+}
+
 /// An operation that a strong key remembers, with its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnownOp {

@@ -11,6 +11,8 @@ pub struct DigestCounts {
     pub whole: u64,
     /// The number of digests, which are records without values.
     pub digest: u64,
+    /// The number of answers which say that the reader has the record.
+    pub known: u64,
     /// The approximate size of all answers, in bytes.
     pub bytes: u64,
 }
@@ -22,6 +24,7 @@ impl DigestCounts {
             let present = matches!(state, ReplicaState::Present(_));
             self.whole += u64::from(present && !digest);
             self.digest += u64::from(*digest);
+            self.known += u64::from(*state == ReplicaState::Known);
             self.bytes += u64::try_from(weight(message)).expect("lengths fit 64 bits");
         }
     }

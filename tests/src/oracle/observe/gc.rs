@@ -147,8 +147,8 @@ impl World {
             };
             let name = &self.layout.record_keys[place(collected.key)];
             for record in records(&message, name, generation) {
-                let record = format::decode(name, &record);
-                if let Ok(record) = record {
+                let record = format::decode_with_base(name, &record);
+                if let Ok((record, _)) = record {
                     collected.is_nowhere(&record.container, "a message on its way")?;
                 }
             }

@@ -44,6 +44,7 @@ pub(super) fn samples() -> Vec<Message> {
         ring(),
         gc(),
         strong(),
+        savings().to_vec(),
     ]
     .concat()
 }
@@ -87,6 +88,7 @@ fn digest() -> [Message; 2] {
         epoch: RingEpoch::FIRST,
         key: key(3),
         full_max: Some(4_096),
+        known: None,
     };
     let answer = Message::Fetched {
         id: ID,
@@ -124,6 +126,7 @@ fn hot() -> Vec<Message> {
             epoch: RingEpoch::FIRST,
             key: key(3),
             full_max: None,
+            known: None,
         },
     ];
     all.extend(verdicts.map(|verdict| Message::Replicated { id: ID, verdict }));
@@ -136,6 +139,30 @@ fn hot() -> Vec<Message> {
         accepted: false,
     }));
     all
+}
+
+fn savings() -> [Message; 3] {
+    [
+        Message::BaseMissing {
+            id: ID,
+            key: key(3),
+        },
+        Message::Fetch {
+            id: ID,
+            epoch: RingEpoch::FIRST,
+            key: key(3),
+            full_max: None,
+            known: Some(7),
+        },
+        Message::Fetched {
+            id: ID,
+            state: ReplicaState::Known,
+            suspect: false,
+            digest: false,
+            generation: 0,
+            accepted: false,
+        },
+    ]
 }
 
 fn rare() -> Vec<Message> {

@@ -61,6 +61,7 @@ impl ExplainOp {
                 key: address.clone(),
                 // Only the versions are shown, not their values.
                 full_max: Some(0),
+                known: None,
             };
             cx.out.send(node, Class::Data, message);
         }
@@ -173,7 +174,10 @@ impl Operation for ExplainOp {
     fn on_fetched(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: FetchAnswer) -> Flow {
         let report = match answer.state {
             ReplicaState::Absent => report(cx, from, CopyState::Absent, None),
-            ReplicaState::Unreadable => report(cx, from, CopyState::Unreadable, None),
+            // `Known` is never the answer, because the request names no record.
+            ReplicaState::Known | ReplicaState::Unreadable => {
+                report(cx, from, CopyState::Unreadable, None)
+            }
             ReplicaState::Present(bytes) => match format::decode(&self.address, &bytes) {
                 Ok(record) => report(cx, from, CopyState::Present, Some(&record)),
                 Err(_) => report(cx, from, CopyState::Unreadable, None),

@@ -79,6 +79,10 @@ impl ReadOp {
                     }
                 }
             }
+            ReplicaState::Known => match self.known.clone() {
+                Some(stored) => self.took(cx, from, FetchedCopy::Full(stored), counts),
+                None => self.failed(cx, from),
+            },
             ReplicaState::Unreadable => self.failed(cx, from),
         }
     }

@@ -41,6 +41,7 @@ impl ReadOp {
             epoch: cx.cluster.ring.epoch(),
             key: self.address.clone(),
             full_max: Some(0),
+            known: None,
         };
         cx.out.send(node, Class::Data, message);
     }

@@ -24,7 +24,7 @@ use crate::{
         operation::{Flow, Operation as _},
     },
     storage::{format, format::Record},
-    versions::Container,
+    versions::{Clock, Container},
 };
 
 impl ReadOp {
@@ -110,6 +110,7 @@ impl ReadOp {
         }
         let job = Job::Merge(Merge {
             incoming: merged.clone(),
+            base: Clock::new(),
             bytes: Some(bytes.clone()),
             recovers: self.damage.filter(|_| recovery),
             generation: self.generation,

@@ -45,6 +45,7 @@ fn read(fixture: &mut Fixture, key: &str) {
             epoch: fixture.config().epoch,
             key: place,
             full_max: Some(4_096),
+            known: None,
         },
     );
 }

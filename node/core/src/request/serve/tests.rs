@@ -56,6 +56,7 @@ fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaSta
         epoch: fixture.config().epoch,
         key: place,
         full_max,
+        known: None,
     };
     fixture.hear(2, fetch);
     let answers = fixture.take(|message| match message {

@@ -128,6 +128,7 @@ fn about_cart(fixture: &mut Fixture, record: Option<Bytes>) {
             epoch,
             key,
             full_max: None,
+            known: None,
         },
     };
     fixture.hear(2, message);

@@ -79,7 +79,8 @@ impl WriteOp {
     fn ask_fallback(&mut self, cx: &mut Cx<'_>, holder: NodeId, owner: NodeId) {
         cx.out.event(Event::FallbackUsed { owner, holder });
         self.fallbacks.insert(holder, owner);
-        self.dispatch(cx, holder);
+        self.expect(cx, holder);
+        self.send(cx, holder);
     }
 
     /// Asks the next fallback after `holder` has refused the hint, if the hint is still needed.

@@ -20,6 +20,7 @@ use crate::{
 const GOLDEN: &str = include_str!("../../../../../tests/fixtures/format-v1/record.hex");
 const GOLDEN_LATEST: &str = include_str!("../../../../../tests/fixtures/format-v1/latest.hex");
 const GOLDEN_STRONG: &str = include_str!("../../../../../tests/fixtures/format-v1/strong.hex");
+const GOLDEN_DELTA: &str = include_str!("../../../../../tests/fixtures/format-v1/delta.hex");
 const BUCKET: u64 = 7;
 static KEY: RecordKey = RecordKey::new(0, BucketId(BUCKET), Bytes::from_static(b"key"));
 
@@ -125,6 +126,33 @@ fn a_record_keeps_its_bytes_for_ever() {
         assert_eq!(hex(&bytes), golden.trim_end());
         assert_eq!(decode(&KEY, &bytes), Ok(record));
     }
+}
+
+#[test]
+fn a_delta_keeps_its_bytes_for_ever_and_is_never_taken_for_a_record() {
+    let mut minter = sample::minter(1);
+    let large = sample::put(None, &mut minter, 1, &[], Some(&"large".repeat(100)));
+    let both = sample::put(Some(&large), &mut minter, 2, &[], Some("small"));
+    let delta = both.since(&large, &[]);
+    let whole = encode(&KEY, &Record::of(both));
+    let bytes = encode_delta(&KEY, delta.clone(), whole.len()).unwrap();
+    assert_eq!(hex(&bytes), GOLDEN_DELTA.trim_end());
+    assert!(is_delta(&bytes) && !is_delta(&whole));
+    assert_eq!(decode(&KEY, &bytes), Err(CorruptRecord::Malformed));
+    assert_eq!(
+        encode_delta(&KEY, delta.clone(), bytes.len() + 100),
+        None,
+        "it saves too little"
+    );
+    assert_eq!(
+        decode_with_base(&KEY, &bytes),
+        Ok((Record::of(delta.outline), delta.base))
+    );
+    let no_base = sealed(FLAG_DELTA, &[0; 4]);
+    assert_eq!(
+        decode_with_base(&KEY, &no_base),
+        Err(CorruptRecord::Malformed)
+    );
 }
 
 #[test]

@@ -196,7 +196,7 @@ impl PendingAnswer {
                 };
                 let size = match &state {
                     ReplicaState::Present(bytes) => bytes.len(),
-                    ReplicaState::Absent | ReplicaState::Unreadable => 0,
+                    ReplicaState::Absent | ReplicaState::Known | ReplicaState::Unreadable => 0,
                 };
                 // The peer asks again for records that do not fit. A single record always fits.
                 if records.is_empty() || *bytes + size <= PARCEL_BYTES_MAX {

@@ -83,6 +83,15 @@ impl RecentOps {
             return false;
         }
         let ours = mem::take(&mut self.ops);
+        if ours.len() <= 2 && ours.len() < theirs.len() {
+            // These are the ids of a delta. Copying the long list is faster than walking it.
+            self.ops.reserve(ours.len() + theirs.len());
+            self.ops.extend_from_slice(theirs);
+            for known in ours {
+                self.remember(known);
+            }
+            return true;
+        }
         self.ops.reserve(ours.len() + theirs.len());
         let mut theirs = theirs.iter().peekable();
         let mut changed = false;

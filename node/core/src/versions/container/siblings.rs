@@ -64,7 +64,7 @@ impl Container {
     }
 
     /// The index of the version with this dot.
-    fn position(&self, dot: Dot) -> Option<usize> {
+    pub(super) fn position(&self, dot: Dot) -> Option<usize> {
         let found = self.siblings.binary_search_by_key(&dot, |(held, _)| *held);
         found.ok()
     }

@@ -2,6 +2,7 @@
 
 mod codec;
 mod contexts;
+mod deltas;
 mod digest;
 mod examples;
 mod expiry;

@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use super::sample;
 use crate::versions::{
-    Container, Context, Coordinated, EPOCH_LEASE, Minter, OpId, coordinate, receive,
+    Container, Context, Coordinated, Delta, EPOCH_LEASE, Minter, OpId, Sibling, coordinate, receive,
 };
 
 pub(super) const REPLICAS: usize = 3;
@@ -24,6 +24,7 @@ pub(super) enum Step {
     Put { replica: usize, client: usize },
     Read { replica: usize, client: usize },
     Send { from: usize, to: usize },
+    SendDelta { to: usize, back: usize },
     Lose { replica: usize },
     Restart { replica: usize },
     Retry { replica: usize, back: usize },
@@ -37,6 +38,7 @@ fn ordinary() -> impl Strategy<Value = Step> {
         4 => (replica(), client()).prop_map(|(replica, client)| Step::Put { replica, client }),
         4 => (replica(), client()).prop_map(|(replica, client)| Step::Read { replica, client }),
         4 => (replica(), replica()).prop_map(|(from, to)| Step::Send { from, to }),
+        4 => (replica(), 0..3_usize).prop_map(|(to, back)| Step::SendDelta { to, back }),
     ]
 }
 
@@ -82,6 +84,8 @@ pub(super) struct World {
     /// Every write with its context and its past.
     writes: Vec<(OpId, Context, Events)>,
     past: BTreeMap<OpId, Events>,
+    /// The delta of every new version, with all that its coordinator knew afterwards.
+    deltas: Vec<(Delta, Events)>,
 }
 
 impl World {
@@ -94,6 +98,7 @@ impl World {
             read: vec![(Context::default(), Events::new()); CLIENTS],
             writes: Vec::new(),
             past: BTreeMap::new(),
+            deltas: Vec::new(),
         };
         for step in history {
             world.step(*step);
@@ -114,6 +119,7 @@ impl World {
                 }
             }
             Step::Send { from, to } => self.send(from, to),
+            Step::SendDelta { to, back } => self.send_delta(to, back),
             Step::Lose { replica } => {
                 self.held[replica] = None;
                 self.known[replica].clear();
@@ -150,9 +156,13 @@ impl World {
         let local = self.held[replica].as_ref();
         match coordinate(local, &mut self.minters[replica], write) {
             Coordinated::Minted { container, .. } => {
-                self.held[replica] = Some(container);
                 self.known[replica].extend(past);
                 self.known[replica].insert(op);
+                if let Some(before) = local {
+                    let delta = container.since(before, &[&context.seen[..], &[op]].concat());
+                    self.deltas.push((delta, self.known[replica].clone()));
+                }
+                self.held[replica] = Some(container);
             }
             Coordinated::AlreadyApplied => {
                 let held = self.held[replica].as_mut().expect("it knows the operation");
@@ -183,6 +193,22 @@ impl World {
         self.held[to] = Some(received.container);
         let events = self.known[from].clone();
         self.known[to].extend(events);
+    }
+
+    /// Delivers one of the last deltas. If the replica can complete it, the model says that the replica
+    /// has learnt as much as from the whole state.
+    fn send_delta(&mut self, to: usize, back: usize) {
+        let Some((delta, events)) = self.deltas.iter().nth_back(back) else {
+            return;
+        };
+        let (mut state, local) = (delta.outline.clone(), self.held[to].as_ref());
+        if state.complete(&delta.base, local) {
+            let received = receive(local, state, &mut self.minters[to]).expect("no dot is reused");
+            let is_empty = |(_, version): (_, &Sibling)| version.value.as_deref() == Some(b"");
+            assert!(!received.container.siblings().any(is_empty));
+            self.held[to] = Some(received.container);
+            self.known[to].extend(events);
+        }
     }
 
     /// The writes that are live at a replica according to the model.

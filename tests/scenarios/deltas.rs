@@ -1,0 +1,262 @@
+//! A write sends what is new: deltas, and whole records for replicas that lack their base.
+
+use bytes::Bytes;
+use quorate_core::storage::format;
+use quorate_sim::{
+    clients::history::Seen,
+    oracle::observe::{deltas::DeltaCounts, digests::DigestCounts},
+    story::Story,
+};
+use quorate_wire::{GetRequest, Request, Response, Update, WriteRequest};
+
+const KEY: u32 = 0;
+const SMALL: usize = 100;
+const LARGE: usize = 100_000;
+const STRONG: &str = "counters";
+
+fn owners(story: &Story) -> [usize; 3] {
+    [0, 1, 2].map(|place| story.owner(KEY, place))
+}
+
+/// Runs `what`, and counts the writes to replicas until these have answered.
+fn during<T>(story: &mut Story, what: impl FnOnce(&mut Story) -> T) -> (T, DeltaCounts) {
+    story.wait(50);
+    story.world.writes = DeltaCounts::default();
+    let result = what(story);
+    story.wait(50);
+    (result, story.world.writes)
+}
+
+/// Returns the numbers of deltas, of missing bases, and of whole records.
+const fn kinds(sent: DeltaCounts) -> [u64; 3] {
+    [sent.delta, sent.base_missing, sent.whole]
+}
+
+/// Replaces the key's value `times` times. Returns the last context.
+fn overwrite(story: &mut Story, node: usize, mut seen: Option<Seen>, times: usize) -> Option<Seen> {
+    for _ in 0..times {
+        seen = Some(story.put_large(node, KEY, seen, SMALL).1.seen());
+    }
+    seen
+}
+
+fn are_equal(story: &Story) -> bool {
+    let [a, b, c] = owners(story).map(|node| story.world.stored(node, KEY));
+    a == b && b == c
+}
+
+#[test]
+#[expect(clippy::print_stdout, reason = "who measures wants to see it")]
+fn a_small_sibling_does_not_send_the_large_one() {
+    let mut story = Story::begin(1);
+    let [a, ..] = owners(&story);
+    let (large, _) = story.put_large(a, KEY, None, LARGE);
+    let ((small, _), sent) = during(&mut story, |story| story.put_large(a, KEY, None, SMALL));
+    println!(
+        "{sent:?}, stored: {:?}",
+        story.world.stored(a, KEY).map(|bytes| bytes.len())
+    );
+    assert_eq!(kinds(sent), [2, 0, 0]);
+    assert!(sent.bytes < 2 * (SMALL + 200), "{sent:?}");
+    assert!(are_equal(&story));
+    assert_eq!(story.get(a, KEY, 3).ops(), [large, small]);
+    story.end();
+}
+
+#[test]
+#[expect(clippy::print_stdout, reason = "who measures wants to see it")]
+fn what_a_put_sends_does_not_grow_with_the_past_of_its_key() {
+    let mut story = Story::begin(2);
+    let [a, ..] = owners(&story);
+    let mut seen = None;
+    for (before, expected) in [(1, [0, 0, 2]), (62, [2, 0, 0]), (1_000, [2, 0, 0])] {
+        seen = overwrite(&mut story, a, seen, before);
+        let sent;
+        (seen, sent) = during(&mut story, |story| overwrite(story, a, seen, 1));
+        println!(
+            "{sent:?}, stored: {:?}",
+            story.world.stored(a, KEY).map(|bytes| bytes.len())
+        );
+        assert_eq!(kinds(sent), expected);
+        assert!(sent.bytes < 2 * (SMALL + 200), "{sent:?}");
+        assert!(are_equal(&story));
+    }
+    story.world.answers = DigestCounts::default();
+    story.get(a, KEY, 3);
+    let answers = story.world.answers;
+    assert_eq!(
+        (answers.known, answers.whole),
+        (2, 0),
+        "reads send no ids either"
+    );
+    story.end();
+}
+
+/// Returns a busy key whose third owner has missed the last writes, and the last context.
+fn with_a_replica_behind(seed: u64) -> (Story, Option<Seen>) {
+    let mut story = Story::begin(seed);
+    let [a, _, c] = owners(&story);
+    let seen = overwrite(&mut story, a, None, 30);
+    story.wait(50);
+    story.world.network.set_cut(a, c, true);
+    let seen = overwrite(&mut story, a, seen, 3);
+    story.world.network.mend();
+    (story, seen)
+}
+
+#[test]
+fn a_replica_that_lacks_the_base_gets_the_record_also_after_the_write_has_ended() {
+    let (mut story, seen) = with_a_replica_behind(3);
+    let [a, _, c] = owners(&story);
+    let (seen, sent) = during(&mut story, |story| {
+        story.world.network.clog(a, c, story.world.now + 30_000_000);
+        overwrite(story, a, seen, 1)
+    });
+    assert_eq!(kinds(sent), [2, 1, 1]);
+    assert!(are_equal(&story), "it has the ids that it missed");
+    let (_, sent) = during(&mut story, |story| overwrite(story, a, seen, 1));
+    assert_eq!(kinds(sent), [2, 0, 0]);
+    story.end();
+}
+
+#[test]
+fn a_write_that_needs_a_replica_without_the_base_sends_it_the_record() {
+    let (mut story, seen) = with_a_replica_behind(4);
+    let [a, b, c] = owners(&story);
+    story.world.network.set_cut(a, b, true);
+    let (_, sent) = during(&mut story, |story| overwrite(story, a, seen, 1));
+    assert_eq!(kinds(sent), [2, 1, 1]);
+    assert_eq!(story.world.stored(a, KEY), story.world.stored(c, KEY));
+    story.end();
+}
+
+#[test]
+fn a_delta_replaces_the_duplicate_of_a_write_that_its_sender_never_saw() {
+    let mut story = Story::begin(5);
+    let [a, b, c] = owners(&story);
+    let (large, _) = story.put_large(a, KEY, None, LARGE);
+    story.wait(50);
+    // The third owner applies a write, which its client then repeats at the first.
+    story.world.isolate(c);
+    let twice = story.prepare(KEY, false, None, quorate_wire::Condition::None);
+    story.start(c, twice);
+    story.wait(5);
+    let seen = story.send(a, twice).seen();
+    assert_eq!(story.world.history.op(twice).dots.len(), 2);
+    let (kept, _) = story.put_large(a, KEY, None, LARGE);
+    // The next write replaces the first two values, and reaches the second owner as a delta.
+    let ((last, _), sent) = during(&mut story, |story| story.put(a, KEY, Some(seen)));
+    assert!(sent.delta > 0, "{sent:?}");
+    story.world.crash(a, None);
+    story.world.network.mend();
+    assert!(large < kept);
+    assert_eq!(story.get(b, KEY, 2).ops(), [kept, last]);
+    story.end();
+}
+
+/// A strong counter, and the owner that proposes its increments.
+struct Counter {
+    story: Story,
+    owners: Vec<usize>,
+    ops: u128,
+}
+
+impl Counter {
+    fn increment(&mut self, node: usize, op: u128) -> Option<i64> {
+        let put = Request::Put(WriteRequest {
+            bucket: STRONG.to_owned(),
+            key: "visits".into(),
+            value: Some(Bytes::from_static(b"1")),
+            update: Update::Increment,
+            op_id: Bytes::copy_from_slice(&op.to_be_bytes()),
+            timeout_ms: 2_000,
+            ..WriteRequest::default()
+        });
+        match self.story.ask(node, put, 2_000) {
+            Some(Response::Written(reply)) => reply.number,
+            answer => panic!("{answer:?}"),
+        }
+    }
+
+    /// Adds one `times` times, and counts what that sends.
+    fn count(&mut self, times: usize) -> DeltaCounts {
+        self.story.world.writes = DeltaCounts::default();
+        for _ in 0..times {
+            self.ops += 1;
+            self.increment(self.owners[0], self.ops);
+        }
+        self.story.wait(50);
+        self.story.world.writes
+    }
+
+    /// Returns the records of the first and of the third owner.
+    fn records(&self) -> [Bytes; 2] {
+        [self.owners[0], self.owners[2]].map(|node| {
+            let records = self.story.world.processes[node].disk.objects();
+            let (_, bytes) = records
+                .and_then(|mut all| all.pop())
+                .expect("it has the key");
+            assert!(!format::is_delta(&bytes));
+            bytes
+        })
+    }
+}
+
+#[test]
+#[expect(clippy::print_stdout, reason = "who measures wants to see it")]
+fn a_strong_write_sends_only_its_own_operations() {
+    let mut story = Story::begin(6);
+    story.fill_bucket(0, STRONG, 3, 0);
+    let mut counter = Counter {
+        story,
+        owners: Vec::new(),
+        ops: 1,
+    };
+    counter.increment(0, 1);
+    counter.story.wait(50);
+    let disks = counter
+        .story
+        .world
+        .processes
+        .iter()
+        .map(|node| node.disk.objects());
+    let holders = disks
+        .enumerate()
+        .filter(|(_, all)| all.as_ref().is_some_and(|all| !all.is_empty()));
+    counter.owners = holders.map(|(node, _)| node).collect();
+    counter.count(100);
+
+    let sent = counter.count(1);
+    let [first, third] = counter.records();
+    println!("{sent:?}, stored: {}", first.len());
+    assert_eq!(kinds(sent), [2, 0, 0]);
+    assert!(sent.bytes < 2 * 200, "{sent:?}");
+    assert_eq!(first, third);
+
+    let c = counter.owners[2];
+    counter.story.world.isolate(c);
+    counter.count(3);
+    counter.story.world.network.mend();
+    assert_eq!(kinds(counter.count(1)), [2, 1, 1]);
+    let [first, third] = counter.records();
+    assert_eq!(first, third, "it has the operations that it missed");
+    assert_eq!(
+        counter.increment(c, 103),
+        Some(103),
+        "a retry gets its first answer"
+    );
+
+    counter.story.world.answers = DigestCounts::default();
+    let get = Request::Get(GetRequest {
+        bucket: STRONG.to_owned(),
+        key: "visits".into(),
+        timeout_ms: 2_000,
+        ..GetRequest::default()
+    });
+    counter.story.wait(50);
+    let got = counter.story.ask(c, get, 2_000);
+    assert!(matches!(got, Some(Response::Got(got)) if got.version == Some(106)));
+    let answers = counter.story.world.answers;
+    assert!(answers.known > 0 && answers.whole == 0, "{answers:?}");
+    counter.story.end();
+}
