@@ -7,7 +7,7 @@ use quorate_sim::{
     oracle::observe::{deltas::DeltaCounts, digests::DigestCounts},
     story::Story,
 };
-use quorate_wire::{GetRequest, Request, Response, Update, WriteRequest};
+use quorate_wire::{Condition, GetRequest, Request, Response, Update, WriteRequest};
 
 const KEY: u32 = 0;
 const SMALL: usize = 100;
@@ -92,15 +92,14 @@ fn what_a_put_sends_does_not_grow_with_the_past_of_its_key() {
     story.end();
 }
 
-/// Returns a busy key whose third owner has missed the last writes, and the last context.
+/// Returns a busy key whose third owner is cut off and has missed the last writes, and the last context.
 fn with_a_replica_behind(seed: u64) -> (Story, Option<Seen>) {
     let mut story = Story::begin(seed);
     let [a, _, c] = owners(&story);
     let seen = overwrite(&mut story, a, None, 30);
     story.wait(50);
-    story.world.network.set_cut(a, c, true);
+    story.world.isolate(c);
     let seen = overwrite(&mut story, a, seen, 3);
-    story.world.network.mend();
     (story, seen)
 }
 
@@ -109,6 +108,7 @@ fn a_replica_that_lacks_the_base_gets_the_record_also_after_the_write_has_ended(
     let (mut story, seen) = with_a_replica_behind(3);
     let [a, _, c] = owners(&story);
     let (seen, sent) = during(&mut story, |story| {
+        story.world.network.mend();
         story.world.network.clog(a, c, story.world.now + 30_000_000);
         overwrite(story, a, seen, 1)
     });
@@ -123,34 +123,37 @@ fn a_replica_that_lacks_the_base_gets_the_record_also_after_the_write_has_ended(
 fn a_write_that_needs_a_replica_without_the_base_sends_it_the_record() {
     let (mut story, seen) = with_a_replica_behind(4);
     let [a, b, c] = owners(&story);
-    story.world.network.set_cut(a, b, true);
-    let (_, sent) = during(&mut story, |story| overwrite(story, a, seen, 1));
+    let (_, sent) = during(&mut story, |story| {
+        story.world.network.mend();
+        story.world.isolate(b);
+        overwrite(story, a, seen, 1)
+    });
     assert_eq!(kinds(sent), [2, 1, 1]);
     assert_eq!(story.world.stored(a, KEY), story.world.stored(c, KEY));
     story.end();
 }
 
 #[test]
-fn a_delta_replaces_the_duplicate_of_a_write_that_its_sender_never_saw() {
+fn a_delta_tells_which_operations_it_replaces_even_if_no_replica_saw_them() {
     let mut story = Story::begin(5);
     let [a, b, c] = owners(&story);
-    let (large, _) = story.put_large(a, KEY, None, LARGE);
-    story.wait(50);
-    // The third owner applies a write, which its client then repeats at the first.
     story.world.isolate(c);
-    let twice = story.prepare(KEY, false, None, quorate_wire::Condition::None);
-    story.start(c, twice);
-    story.wait(5);
-    let seen = story.send(a, twice).seen();
-    assert_eq!(story.world.history.op(twice).dots.len(), 2);
-    let (kept, _) = story.put_large(a, KEY, None, LARGE);
-    // The next write replaces the first two values, and reaches the second owner as a delta.
-    let ((last, _), sent) = during(&mut story, |story| story.put(a, KEY, Some(seen)));
-    assert!(sent.delta > 0, "{sent:?}");
+    story.put_large(a, KEY, None, LARGE);
+    // Only the third owner applies this write. Somebody reads it there, and replaces it at the first.
+    let replaced = story.prepare(KEY, false, None, Condition::None);
+    story.start(c, replaced);
+    story.wait(50);
+    let seen = story.get(c, KEY, 1).seen();
+    let (_, sent) = during(&mut story, |story| story.put(a, KEY, Some(seen)));
+    assert_eq!(sent.delta, 2);
+    assert_eq!(story.world.stored(a, KEY), story.world.stored(b, KEY));
     story.world.crash(a, None);
-    story.world.network.mend();
-    assert!(large < kept);
-    assert_eq!(story.get(b, KEY, 2).ops(), [kept, last]);
+    story.send(b, replaced);
+    assert_eq!(
+        story.world.history.op(replaced).dots.len(),
+        1,
+        "minted once"
+    );
     story.end();
 }
 

@@ -86,7 +86,11 @@ impl Caller {
         match self {
             // Of the operations, transfers merge records, and cleanups remove them.
             Self::Op(_) => matches!(job, Job::Merge(_) | Job::Drop(_) | Job::Quarantine(..)),
-            Self::Peer(..) | Self::Reader(..) | Self::Inquiry(_) | Self::Proposer(..) => false,
+            Self::Peer(..)
+            | Self::Reader(..)
+            | Self::Lagging(..)
+            | Self::Inquiry(_)
+            | Self::Proposer(..) => false,
             Self::Tree(_) | Self::Holder(..) | Self::Receipt(..) | Self::Gc(_) | Self::Nobody => {
                 true
             }
@@ -407,7 +411,7 @@ impl Job {
     pub(super) fn foreign_bytes(&self) -> usize {
         let (Self::Merge(Merge { incoming, .. })
         | Self::MergeSynced(Merge { incoming, .. })
-        | Self::Accept(incoming, _)) = self
+        | Self::Accept(incoming, ..)) = self
         else {
             return 0;
         };

@@ -1,0 +1,108 @@
+//! Builds the errors that a failed write returns to its client.
+
+use quorate_wire::{ErrorBody, ErrorCode, Limit};
+
+use super::{WriteOp, WritePhase};
+use crate::{
+    cluster::{hybrid_clock, show_key},
+    replica::Refusal,
+    runtime::context::Cx,
+};
+
+impl WriteOp {
+    /// Returns the error for a deadline that passed after the version was created.
+    pub(super) fn late(&self, cx: &Cx<'_>) -> ErrorBody {
+        let key = show_key(&self.write.address.key);
+        let troubles = self.waiting.iter().map(|(node, copy)| {
+            let why = copy.limit.map_or("silent", Limit::as_str);
+            format!("{}: {why}", cx.cluster.name(*node))
+        });
+        let troubles = troubles.collect::<Vec<_>>().join(", ");
+        let (count, w) = (self.stored.len() + self.hinted.len(), self.quorum.needed());
+        let lack = if count < w {
+            let all = self.quorum.owners().len();
+            format!("{count} of {all} replicas of key {key} confirmed in time, w={w} needed")
+        } else {
+            // Fallbacks do not count for pw, and a ring change needs a quorum in both rings.
+            format!("{count} nodes confirmed key {key} in time, but too few of its own replicas")
+        };
+        let message = if troubles.is_empty() {
+            format!("{lack}. The write may appear later")
+        } else {
+            format!("{lack} ({troubles}). The write may appear later")
+        };
+        let mut error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
+        error.stored_on = cx.cluster.names(self.everywhere());
+        error
+    }
+
+    /// Returns the error for a deadline that passed before a version was created.
+    pub(super) fn not_begun(&self) -> ErrorBody {
+        let key = show_key(&self.write.address.key);
+        let message = match self.phase {
+            WritePhase::Asking(_) => format!("too few replicas of key {key} answered in time"),
+            WritePhase::Minting(_) | WritePhase::Replicating { .. } => {
+                format!("the time was up before this node came to key {key}")
+            }
+        };
+        let message = format!("{message}; nothing was applied");
+        ErrorBody::new(ErrorCode::Unavailable, message)
+    }
+
+    /// Returns the error for a version that the local replica refused to create.
+    pub(super) fn refused(&self, refusal: &Refusal) -> ErrorBody {
+        let key = show_key(&self.write.address.key);
+        let (code, message) = match refusal {
+            Refusal::Limit(limit) => {
+                let message = hybrid_clock::explain(*limit).map_or_else(
+                    || format!("limit {limit} is reached; nothing was applied, try later"),
+                    |why| format!("{why}; nothing was applied, try later"),
+                );
+                return ErrorBody::overloaded(*limit, message);
+            }
+            Refusal::OpIdReused => (
+                ErrorCode::OpIdReused,
+                format!("this operation id wrote something else to key {key}; use a new one"),
+            ),
+            Refusal::TooOld => (
+                ErrorCode::UnknownOutcome,
+                format!(
+                    "key {key} was written so often since this write was first sent that it is \
+                     not known any more whether it was applied; read the key"
+                ),
+            ),
+            Refusal::TooManySiblings(count) => (
+                ErrorCode::TooManySiblings,
+                format!(
+                    "key {key} has {count} siblings; read it and write with the context you get, \
+                     which merges them"
+                ),
+            ),
+            Refusal::SiblingsTooLarge {
+                held,
+                bytes,
+                bytes_max,
+            } => (
+                ErrorCode::TooManySiblings,
+                format!(
+                    "key {key} has siblings of {held} bytes together, and {bytes} more would be over \
+                     the limit of {bytes_max}; read it and write with the context you get, which \
+                     merges them"
+                ),
+            ),
+            Refusal::PreconditionFailed => (
+                ErrorCode::Conflict,
+                format!("the precondition does not hold for key {key}; nothing was applied"),
+            ),
+            Refusal::Unreadable | Refusal::OldGeneration | Refusal::BaseMissing => (
+                ErrorCode::Unavailable,
+                format!("the coordinator's copy of key {key} is damaged and not repaired yet"),
+            ),
+            Refusal::EqualDotsDiffer => (
+                ErrorCode::Internal,
+                format!("replicas of key {key} hold different values under one dot"),
+            ),
+        };
+        ErrorBody::new(code, message)
+    }
+}
