@@ -28,8 +28,8 @@ fn during<T>(story: &mut Story, what: impl FnOnce(&mut Story) -> T) -> (T, Delta
 }
 
 /// Returns the numbers of deltas, of missing bases, and of whole records.
-const fn kinds(sent: DeltaCounts) -> [u64; 3] {
-    [sent.delta, sent.base_missing, sent.whole]
+const fn kinds(writes: DeltaCounts) -> [u64; 3] {
+    [writes.delta, writes.base_missing, writes.whole]
 }
 
 /// Replaces the key's value `times` times. Returns the last context.
@@ -51,13 +51,13 @@ fn a_small_sibling_does_not_send_the_large_one() {
     let mut story = Story::begin(1);
     let [a, ..] = owners(&story);
     let (large, _) = story.put_large(a, KEY, None, LARGE);
-    let ((small, _), sent) = during(&mut story, |story| story.put_large(a, KEY, None, SMALL));
+    let ((small, _), writes) = during(&mut story, |story| story.put_large(a, KEY, None, SMALL));
     println!(
-        "{sent:?}, stored: {:?}",
+        "{writes:?}, stored: {:?}",
         story.world.stored(a, KEY).map(|bytes| bytes.len())
     );
-    assert_eq!(kinds(sent), [2, 0, 0]);
-    assert!(sent.bytes < 2 * (SMALL + 200), "{sent:?}");
+    assert_eq!(kinds(writes), [2, 0, 0]);
+    assert!(writes.bytes < 2 * (SMALL + 200), "{writes:?}");
     assert!(are_equal(&story));
     assert_eq!(story.get(a, KEY, 3).ops(), [large, small]);
     story.end();
@@ -71,14 +71,14 @@ fn what_a_put_sends_does_not_grow_with_the_past_of_its_key() {
     let mut seen = None;
     for (before, expected) in [(1, [0, 0, 2]), (62, [2, 0, 0]), (1_000, [2, 0, 0])] {
         seen = overwrite(&mut story, a, seen, before);
-        let sent;
-        (seen, sent) = during(&mut story, |story| overwrite(story, a, seen, 1));
+        let writes;
+        (seen, writes) = during(&mut story, |story| overwrite(story, a, seen, 1));
         println!(
-            "{sent:?}, stored: {:?}",
+            "{writes:?}, stored: {:?}",
             story.world.stored(a, KEY).map(|bytes| bytes.len())
         );
-        assert_eq!(kinds(sent), expected);
-        assert!(sent.bytes < 2 * (SMALL + 200), "{sent:?}");
+        assert_eq!(kinds(writes), expected);
+        assert!(writes.bytes < 2 * (SMALL + 200), "{writes:?}");
         assert!(are_equal(&story));
     }
     story.world.answers = DigestCounts::default();
@@ -107,15 +107,15 @@ fn with_a_replica_behind(seed: u64) -> (Story, Option<Seen>) {
 fn a_replica_that_lacks_the_base_gets_the_record_also_after_the_write_has_ended() {
     let (mut story, seen) = with_a_replica_behind(3);
     let [a, _, c] = owners(&story);
-    let (seen, sent) = during(&mut story, |story| {
+    let (seen, writes) = during(&mut story, |story| {
         story.world.network.mend();
         story.world.network.clog(a, c, story.world.now + 30_000_000);
         overwrite(story, a, seen, 1)
     });
-    assert_eq!(kinds(sent), [2, 1, 1]);
+    assert_eq!(kinds(writes), [2, 1, 1]);
     assert!(are_equal(&story), "it has the ids that it missed");
-    let (_, sent) = during(&mut story, |story| overwrite(story, a, seen, 1));
-    assert_eq!(kinds(sent), [2, 0, 0]);
+    let (_, writes) = during(&mut story, |story| overwrite(story, a, seen, 1));
+    assert_eq!(kinds(writes), [2, 0, 0]);
     story.end();
 }
 
@@ -123,12 +123,12 @@ fn a_replica_that_lacks_the_base_gets_the_record_also_after_the_write_has_ended(
 fn a_write_that_needs_a_replica_without_the_base_sends_it_the_record() {
     let (mut story, seen) = with_a_replica_behind(4);
     let [a, b, c] = owners(&story);
-    let (_, sent) = during(&mut story, |story| {
+    let (_, writes) = during(&mut story, |story| {
         story.world.network.mend();
         story.world.isolate(b);
         overwrite(story, a, seen, 1)
     });
-    assert_eq!(kinds(sent), [2, 1, 1]);
+    assert_eq!(kinds(writes), [2, 1, 1]);
     assert_eq!(story.world.stored(a, KEY), story.world.stored(c, KEY));
     story.end();
 }
@@ -144,8 +144,8 @@ fn a_delta_tells_which_operations_it_replaces_even_if_no_replica_saw_them() {
     story.start(c, replaced);
     story.wait(50);
     let seen = story.get(c, KEY, 1).seen();
-    let (_, sent) = during(&mut story, |story| story.put(a, KEY, Some(seen)));
-    assert_eq!(sent.delta, 2);
+    let (_, writes) = during(&mut story, |story| story.put(a, KEY, Some(seen)));
+    assert_eq!(writes.delta, 2);
     assert_eq!(story.world.stored(a, KEY), story.world.stored(b, KEY));
     story.world.crash(a, None);
     story.send(b, replaced);
@@ -229,11 +229,11 @@ fn a_strong_write_sends_only_its_own_operations() {
     counter.owners = holders.map(|(node, _)| node).collect();
     counter.count(100);
 
-    let sent = counter.count(1);
+    let writes = counter.count(1);
     let [first, third] = counter.records();
-    println!("{sent:?}, stored: {}", first.len());
-    assert_eq!(kinds(sent), [2, 0, 0]);
-    assert!(sent.bytes < 2 * 200, "{sent:?}");
+    println!("{writes:?}, stored: {}", first.len());
+    assert_eq!(kinds(writes), [2, 0, 0]);
+    assert!(writes.bytes < 2 * 200, "{writes:?}");
     assert_eq!(first, third);
 
     let c = counter.owners[2];

@@ -26,7 +26,7 @@ use crate::{
     },
     node::view::View,
     rebalance::change::RingChange,
-    replica::{Caller, Done, Job, Location, Omissions},
+    replica::{Caller, Done, Location, Omissions},
     request::{
         begin::{begin, begin_forwarded, check_role},
         forward::ForwardDedup,
@@ -155,9 +155,7 @@ impl Parts {
                     operations.answer(id, |op| op.on_replicated(&mut shared.cx(), from, verdict));
                 }
             }
-            Message::BaseMissing { id, key } => {
-                cx.submit_for(Caller::Lagging(from, id), &key, Job::ReadLatest);
-            }
+            Message::BaseMissing { id, key } => serve::base_missing(cx, from, id, &key),
             Message::Fetch {
                 id,
                 key,
@@ -184,11 +182,7 @@ impl Parts {
                 operations.answer(id, |op| op.on_fetched(cx, from, answer));
             }
             Message::Scan(request) => self.listings.start(cx, from, request),
-            Message::Status { id } => {
-                let status = Box::new(self.view(shared).status());
-                let report = Message::StatusReport { id, status };
-                shared.out.send(from, Class::Control, report);
-            }
+            Message::Status { id } => self.report_status(shared, from, id),
             Message::StatusReport { id, status } => {
                 operations.answer(id, |op| op.on_status(cx, from, *status));
             }
@@ -233,6 +227,12 @@ impl Parts {
             Message::HeartbeatAnswer { id, wall_ms } => cx.hear_clock(from, id, wall_ms),
             Message::Gossip(message) => shared.cluster.hear_gossip(from, message),
         }
+    }
+
+    fn report_status(&self, shared: &mut Shared, to: NodeId, id: RpcId) {
+        let status = Box::new(self.view(shared).status());
+        let report = Message::StatusReport { id, status };
+        shared.out.send(to, Class::Control, report);
     }
 
     /// Answers a maintenance request about this node, or routes a maintenance answer to its operation.

@@ -85,8 +85,13 @@ pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, address: &RecordK
     cx.out.send(node, Class::Data, message);
 }
 
-/// Sends the whole record to a replica that lacks the base of a delta. `done` is the read of this node's
-/// latest record. An older one would not do on a busy key: the deltas that follow build on the latest.
+/// Starts to read this node's latest record for a replica that lacks the base of a delta. An older record
+/// would not do on a busy key: the deltas that follow build on the latest.
+pub(crate) fn base_missing(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &RecordKey) {
+    cx.submit_for(Caller::Lagging(from, id), key, Job::ReadLatest);
+}
+
+/// Sends the whole record to a replica that lacks the base of a delta. `done` is the read of that record.
 pub(crate) fn catch_up(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
