@@ -306,11 +306,61 @@ fn a_proposal_that_waits_for_a_hanging_read_ends_with_its_deadline() {
     fixture.holds_reads = true;
     fixture.hold_disk();
     fixture.put(&key, |write| {
-        (write.bucket, write.timeout_ms) = ("strong".to_owned(), 1_000)
+        (write.bucket, write.timeout_ms) = ("strong".to_owned(), 1_000);
     });
     assert_eq!(fixture.lose_held(), 1);
     let address = locate(&fixture, &key).0;
     assert!(fixture.node.parts.operations.proposer(&address).is_some());
     fixture.pass(1_100);
     assert!(fixture.node.parts.operations.proposer(&address).is_none());
+}
+
+#[test]
+fn a_read_shows_a_value_that_expires_while_the_owners_agree_on_it() {
+    let (mut fixture, key) = first_owner();
+    let record = write(&mut fixture, &key, Some(100));
+    let get = get(&mut fixture, &key);
+    for _ in 0..2 {
+        show(&mut fixture, ReplicaState::Absent, false, false);
+    }
+    // A refusal of the repair makes this node propose the state again.
+    let (from, (id, _)) = questions(&mut fixture).remove(0);
+    let promised = decode(&fixture, &key, &record).ballot().unwrap().round;
+    let body = StrongMessage::Refused { promised };
+    fixture.answer(from, Message::Strong { id, body });
+    fixture.pass(150);
+    agree(&mut fixture, &key);
+    assert_eq!(fixture.got(get).siblings.len(), 1);
+}
+
+#[test]
+fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
+    let (mut writer, key) = first_owner();
+    let record = write(&mut writer, &key, None);
+    let round = decode(&writer, &key, &record).ballot().unwrap().round;
+    let higher = Round {
+        stamp: Stamp::next(round.stamp),
+        ..round
+    };
+    let accepted = [round, higher].map(|round| {
+        let (mut fixture, _) = first_owner();
+        let (id, epoch, address) = (RpcId(1), fixture.config().epoch, locate(&fixture, &key).0);
+        let body = StrongMessage::Prepare {
+            epoch,
+            key: address.clone(),
+            round,
+        };
+        fixture.hear(2, Message::Strong { id, body });
+        let copy = fixture
+            .node
+            .shared
+            .cluster
+            .replicate(&address, id, &record, 0);
+        fixture.hear(3, copy);
+        let stored = &fixture.table(Table::Objects)[0].1;
+        let stored = format::decode(&address, stored).unwrap();
+        assert!(stored.container.ballot().is_some());
+        stored.vote.unwrap().accepted
+    });
+    assert_eq!(accepted, [true, false]);
 }

@@ -149,3 +149,27 @@ fn a_new_version_is_reported_with_its_own_stamp() {
         "both were written in one millisecond"
     );
 }
+
+/// Another coordinator may have applied the write meanwhile, and a later write may have replaced it.
+#[test]
+fn a_write_that_has_waited_long_for_its_read_keeps_its_timestamp() {
+    let mut fixture = with_bucket("lww");
+    let slow = fixture.put("cart", |write| {
+        (write.bucket, write.sloppy) = ("lww".to_owned(), Some(false));
+    });
+    fixture.pass(1_100);
+    let later = Bytes::from_static(b"later");
+    fixture.put("cart", |write| {
+        (write.bucket, write.w) = ("lww".to_owned(), Some(1));
+        write.value = Some(later.clone());
+    });
+    for _ in 0..5 {
+        for (from, id) in fetches(&mut fixture) {
+            fixture.answer(from, fetched(id, ReplicaState::Absent));
+        }
+        for (from, id) in fixture.copies() {
+            fixture.durable(from, id);
+        }
+    }
+    assert_eq!(fixture.written(slow).siblings[0].value, Some(later));
+}
