@@ -11,6 +11,7 @@ use crate::{
         ring::{Item, PullRequest},
     },
     node::fixture::moving,
+    storage::generations::{Generations, slot_of},
     sync::merkle::hash::Hasher,
 };
 
@@ -354,4 +355,24 @@ fn a_change_can_be_taken_back_until_reads_follow_it() {
     fixture.adopt(&config.switched(|_| NodeUuid::ANY));
     let late = abort(&mut fixture);
     assert_eq!(fixture.code(late), "conflict");
+}
+
+/// The write generations are all that is left of keys whose tombstones were collected.
+#[test]
+fn a_new_owner_adopts_the_write_generations_of_the_old_ones() {
+    let mut fixture = Fixture::new(5);
+    let generation = Generations::next(0, fixture.config().epoch);
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    let (from, (id, first, _)) = pulls(&mut fixture).remove(0);
+    let message = RingMessage::Page {
+        after: Bytes::new(),
+        next: Bytes::new(),
+        items: Vec::new(),
+        error: None,
+        share: 0,
+        generations: vec![(slot_of(first), generation)],
+    };
+    fixture.answer(from, Message::Ring { id, message });
+    fixture.pass(1_000);
+    assert_eq!(fixture.node.shared.replica.generation(first), generation);
 }

@@ -364,3 +364,31 @@ fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
     });
     assert_eq!(accepted, [true, false]);
 }
+
+#[test]
+fn during_a_ring_change_a_write_needs_a_majority_of_the_new_owners_too() {
+    let (mut fixture, key) = first_owner();
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 4]));
+    let put = strong_put(&mut fixture, &key);
+    // Only n3 promises and accepts. With n1, that is a majority of the old owners alone.
+    for _ in 0..2 {
+        let (_, (id, question)) = questions(&mut fixture)
+            .into_iter()
+            .find(|(to, _)| *to == node(3))
+            .unwrap();
+        let body = if let StrongMessage::Accept { record, .. } = question {
+            StrongMessage::accepted(decode(&fixture, &key, &record).ballot().unwrap())
+        } else {
+            let record = record(&locate(&fixture, &key).0, Container::new());
+            StrongMessage::Promised {
+                record,
+                generation: 0,
+            }
+        };
+        fixture.hear(3, Message::Strong { id, body });
+    }
+    assert!(fixture.reply(put).is_none());
+    fixture.pass(500);
+    agree(&mut fixture, &key);
+    fixture.written(put);
+}
