@@ -41,7 +41,8 @@ fn number_from_env(name: &str, default: u64) -> u64 {
     given.map_or(default, |given| given.parse().expect("a number"))
 }
 
-/// The p99 latency of each window, in microseconds: of all quiet windows, or of all busy ones.
+/// The p99 latencies of a series of measurement windows, in microseconds. One series is taken while
+/// data moves, and one while it does not.
 #[derive(Default)]
 struct Windows {
     get: Vec<u64>,
@@ -119,7 +120,8 @@ fn is_moving(cluster: &Dev) -> bool {
 fn measure_join() {
     const VALUE: u64 = 16 << 10;
     let cluster = Dev::of(3);
-    // One node of four owns three quarters of all keys.
+    // With three replicas on four nodes, the new node receives three quarters of the records. Write
+    // enough for it to get the wanted amount.
     let records = number_from_env("QUORATE_MOVE_MIB", 1_024) * (1 << 20) / VALUE * 4 / 3;
     let fill = format!(
         "run --workload get --bucket large --records {records} --value-bytes {VALUE} --clients 64 \
@@ -139,7 +141,7 @@ fn measure_join() {
         commit_for_n4(&cluster, "join");
         while is_moving(&cluster) {
             let figures = load(&cluster, WINDOW_SECONDS);
-            // The move may have ended during the last window.
+            // Count this measurement window only if data was still moving at its end.
             if is_moving(&cluster) {
                 busy.add(&figures, "joining");
             }
@@ -168,7 +170,8 @@ fn measure_hint_delivery() {
         }
         cluster.ok(&words("dev node kill 5"));
         thread::sleep(Duration::from_secs(10));
-        // n5 owns three fifths of all keys.
+        // With three replicas on five nodes, n5 owns three fifths of the keys. Write enough records
+        // to get the wanted number of hints.
         let records = wanted * 5 / 3;
         let fill = format!(
             "run --workload get --bucket away{round} --records {records} --clients 128 \

@@ -29,7 +29,7 @@ const SAMPLES_MIN: usize = 5;
 #[derive(Debug)]
 pub(crate) struct RunComparison {
     metrics: Vec<Metric>,
-    /// True if the samples are runs, not seconds.
+    /// True if each sample is the mean of a whole run; false if each is one second of a run.
     by_runs: bool,
 }
 
@@ -255,7 +255,8 @@ pub(crate) fn bootstrap(a: &[f64], b: &[f64], independent: bool) -> Ratio {
     }
 }
 
-/// Returns the mean of a resample of the same size, drawn in blocks that wrap around.
+/// Returns the mean of one bootstrap resample. It is drawn in blocks of `block` consecutive samples,
+/// which wrap around at the end.
 fn resampled(samples: &[f64], block: usize, rng: &mut Pcg64Mcg) -> f64 {
     let mut sum = 0.0;
     let mut start = 0;
@@ -353,7 +354,8 @@ mod tests {
             let (low, high) = bootstrap(&a, &b, true).interval.unwrap();
             high < 1.0 || low > 1.0
         });
-        // A 95 % interval is expected to miss in five of a hundred pairs.
+        // Both sides have the same distribution, so a 95 % interval should report a difference for
+        // about 5 of the 100 pairs. Allow some more.
         assert!(differ.count() <= 12);
     }
 

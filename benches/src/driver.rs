@@ -18,8 +18,8 @@ use quorate_wire::ErrorBody;
 
 /// A store under load. All clients of a run share one driver, and call it concurrently.
 pub(crate) trait Driver: Debug + Send + Sync + 'static {
-    /// The data from the last answer that the next write of the key must contain, such as a causal
-    /// context; `()` if the store has none.
+    /// What a client keeps from the last answer about a key, and sends with its next write, such as a
+    /// causal context. `()` if the store needs nothing.
     type Context: Clone + Debug + Send + Sync;
 
     /// Returns all values of a key, none if it is absent. Returns an error if the store cannot

@@ -14,7 +14,7 @@ use crate::options::KeyDist;
 const THETA: f64 = 0.99;
 /// Number of ranks in the scrambled Zipfian distribution.
 const SCRAMBLED_ITEMS: u64 = 10_000_000_000;
-/// The sum of rank^-0.99 over `SCRAMBLED_ITEMS` ranks.
+/// The normalising constant of the Zipf distribution: the sum of rank^-0.99 over `SCRAMBLED_ITEMS` ranks.
 const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
 
 /// Draws record indexes. The number of records may grow between draws.

@@ -21,8 +21,8 @@ use bytes::Bytes;
 
 use crate::value;
 
-/// Most writes of unknown outcome that the ledger remembers. Beyond this, it stops counting
-/// resurrected values.
+/// The maximum number of writes with an unknown outcome that are remembered. Beyond it, the check for
+/// overwritten values that reappear is switched off.
 const UNCERTAIN_MAX: usize = 100_000;
 
 /// The highest acknowledged sequence number of each record; zero if no write was acknowledged.
@@ -30,7 +30,8 @@ const UNCERTAIN_MAX: usize = 100_000;
 pub(crate) struct Ledger {
     acknowledged: Vec<AtomicU64>,
     uncertain: Mutex<Uncertain>,
-    /// The first sequence number of this run. Lower numbers belong to earlier runs, and are not checked.
+    /// The first sequence number that this run puts into values. Lower numbers come from earlier
+    /// runs, and are not checked.
     first: u64,
 }
 
@@ -44,7 +45,7 @@ struct Uncertain {
 /// The result of checking one read against the ledger.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReadCheck {
-    /// The highest sequence number that the read returned; zero if there is no value.
+    /// The highest sequence number among the values that the read returned; zero if there is no value.
     pub(crate) newest: u64,
     pub(crate) stale: bool,
     pub(crate) duplicated: bool,
@@ -81,7 +82,8 @@ impl Ledger {
         }
     }
 
-    /// Checks a read. `known` is the highest number that was acknowledged before the read began.
+    /// Checks the values that a read returned for anomalies. `known` is the record's highest sequence
+    /// number that was acknowledged before the read began.
     pub(crate) fn check(&self, record: usize, values: &[Bytes], known: u64) -> ReadCheck {
         let numbers = || {
             values

@@ -155,7 +155,7 @@ async fn run_with_driver<D: Driver>(
         stats: Mutex::new(OpStats::new()),
     });
     let workers = load_records(&shared).await?;
-    // Discard the processor time and disk writes of loading.
+    // Reset the usage counters, so that the CPU time and disk writes of loading the records are not reported.
     processes.usage();
     measure(&shared, workers, &mut processes, dir, &mut report).await?;
     if run.verify {
@@ -237,8 +237,8 @@ async fn measure<D: Driver>(
     report: &mut RunReport,
 ) -> Result<(), ErrorBody> {
     let run = &shared.run;
-    // Reading the nodes' metrics blocks this thread, and so all clients, if a node is silent. So the
-    // first read comes before the load starts, and the warm-up repeats it only if it succeeded.
+    // Fetching the nodes' metrics blocks all load clients if a node does not answer. So fetch them
+    // once before the load starts, and again during the warm-up only if that succeeded.
     let mut traffic = processes.traffic();
     let pace = Arc::new(Pacer::new(run.rate));
     let pacer = thread::spawn({
@@ -265,7 +265,8 @@ async fn measure<D: Driver>(
         let second = sampler.second(shared, &pace, processes);
         sampler.show(&second, &events);
         if second.at <= 0.0 {
-            // Exclude the warm-up.
+            // Still warming up: take new baselines, so that the report excludes the warm-up's CPU
+            // time and traffic.
             own_cpu = machine::own_cpu();
             traffic = traffic.and_then(|_| processes.traffic());
         }
@@ -345,7 +346,7 @@ struct Sampler {
     live: Live,
     /// The end of the warm-up.
     begin: Instant,
-    /// The end of the previous interval.
+    /// The end of the previous sampling interval, which usually lasts a second.
     last: Instant,
     /// Number of fault events already shown.
     shown: usize,
@@ -367,7 +368,8 @@ impl Sampler {
             (now - self.begin).as_secs_f64()
         };
         let seconds = (now - self.last).as_secs_f64();
-        // The last second of the warm-up may end a moment late, and still belongs to it.
+        // The timer may fire slightly after the warm-up has ended. Count an interval as warm-up if
+        // most of it was.
         let is_warm_up = self.last < self.begin && at < seconds / 2.0;
         self.last = now;
         Second {

@@ -18,7 +18,7 @@ use crate::{driver::without_password, traffic::Traffic};
 
 /// Kernel clock ticks per second; the same on every common Linux.
 const TICKS_PER_SECOND: u64 = 100;
-/// Number of syncs that [`fdatasync_p50`] times.
+/// The number of disk syncs over which [`fdatasync_p50`] takes the median.
 const SYNCS: usize = 200;
 
 /// Returns the median time to append 4 KiB to a file in `dir` and sync it.

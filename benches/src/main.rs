@@ -51,7 +51,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the load. Returns false if a value was lost, duplicated or resurrected.
+/// Runs the load. Returns false if a write was lost or applied twice, or an overwritten value reappeared.
 fn run(options: RunOptions) -> Result<bool, ErrorBody> {
     let report = block_on(load::run(&options.checked()?))?;
     report.publish().map_err(internal)?;

@@ -89,7 +89,7 @@ impl Pacer {
         }
     }
 
-    /// Returns the number of due operations that have not begun.
+    /// Returns the backlog of an open loop: the number of operations that are due, but have not begun.
     pub(crate) fn behind(&self) -> u64 {
         self.open.as_ref().map_or(0, |open| {
             let given = open.given.load(Ordering::Relaxed);

@@ -49,10 +49,11 @@ impl FaultEvent {
 pub(crate) struct Second {
     /// The end of the interval, in seconds after the start of the measurement; zero or less in the warm-up.
     pub(crate) at: f64,
-    /// The length of the interval.
+    /// The length of the interval in seconds.
     pub(crate) seconds: f64,
     pub(crate) stats: OpStats,
-    /// Number of operations that were overdue at the end of the interval.
+    /// The number of operations whose scheduled start had passed, but that had not begun, at the end
+    /// of the interval.
     pub(crate) behind: u64,
     pub(crate) usage: Vec<ProcessUsage>,
     /// The machine's load average.
@@ -87,7 +88,7 @@ pub(crate) struct RunReport {
     run: RunOptions,
     pub(crate) target: &'static str,
     started: u64,
-    /// The sum of all seconds of the measurement, without the warm-up.
+    /// The latencies and counts of the whole measurement, without the warm-up.
     pub(crate) total: OpStats,
     series: Vec<Value>,
     pub(crate) seconds: f64,
@@ -147,7 +148,8 @@ impl RunReport {
         }
     }
 
-    /// Returns true if no acknowledged write is lost, and no value is duplicated or resurrected.
+    /// Returns true if no acknowledged write was lost, none was applied twice, and no overwritten
+    /// value reappeared.
     pub(crate) fn is_clean(&self) -> bool {
         self.lost.unwrap_or(0) == 0 && self.total.duplicated == 0 && self.total.resurrected == 0
     }

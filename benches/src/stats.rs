@@ -13,7 +13,8 @@ use crate::{ledger::ReadCheck, units};
 
 /// Longest latency in the histograms, in microseconds. Longer latencies are clamped to it.
 const LATENCY_US_MAX: u64 = 60_000_000;
-/// Number of points on a percentile curve from 0 to 50 %, again from 50 to 75 %, and so on.
+/// The resolution of a percentile curve: the number of points from 0 to 50 %, again from 50 to 75 %,
+/// and so on.
 const TICKS_PER_HALF: u32 = 4;
 
 /// The kind of an operation.
@@ -21,7 +22,7 @@ const TICKS_PER_HALF: u32 = 4;
 pub(crate) enum OpKind {
     Get,
     Put,
-    /// A get and a put of the same record. Both also count separately.
+    /// A read-modify-write: a get and then a put of the same record. Both also count separately.
     Change,
 }
 

@@ -8,7 +8,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 
 /// Size of a value's header: the record index and the sequence number.
 pub(crate) const VALUE_BYTES_MIN: usize = 16;
-/// The low bits of a sequence number, which count one run's writes to one record.
+/// The number of low bits in a value's sequence number that count one run's writes to the record.
 const NUMBER_BITS: u32 = 24;
 
 /// Builds a value of `size` bytes for a record and a sequence number.
@@ -18,7 +18,8 @@ pub(crate) fn make(record: usize, number: u64, size: usize) -> Bytes {
     bytes.put_u64_le(number);
     let mut word = (record as u64) << 32 ^ number;
     while bytes.len() < size {
-        // Filler that does not compress well: the multiplier of Knuth's MMIX generator.
+        // Fill the value with pseudo-random bytes, so that it does not compress. The multiplier is
+        // that of Knuth's MMIX generator.
         word = word.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let room = (size - bytes.len()).min(8);
         bytes.put_slice(&word.to_le_bytes()[..room]);

@@ -32,12 +32,12 @@ pub(crate) struct RunState<D> {
     pub(crate) names: KeyNames,
     pub(crate) ledger: Ledger,
     pub(crate) inserts: Mutex<Inserts>,
-    /// The figures of the current second.
+    /// The latencies and counts of the operations in the current second.
     pub(crate) stats: Mutex<OpStats>,
 }
 
 impl<D> RunState<D> {
-    /// Gives access to the figures of the current second.
+    /// Calls `with` on the latencies and counts of the current second.
     pub(crate) fn stats<T>(&self, with: impl FnOnce(&mut OpStats) -> T) -> T {
         with(&mut self.stats.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -58,7 +58,7 @@ impl<D> RunState<D> {
 pub(crate) struct Inserts {
     max: usize,
     next: usize,
-    /// Inserts that finished out of order, above `whole`.
+    /// The indexes of finished inserts that still have an unfinished insert before them.
     ended: BTreeSet<usize>,
     /// All inserts below this index have finished.
     whole: usize,
@@ -94,7 +94,7 @@ impl Inserts {
 pub(crate) struct OwnRecord<C> {
     pub(crate) record: usize,
     pub(crate) context: Option<C>,
-    /// The sequence number of the last value that was sent.
+    /// The sequence number in the last value that this client sent for the record.
     pub(crate) number: u64,
 }
 
@@ -168,8 +168,8 @@ impl<D: Driver> LoadClient<D> {
         let Some((newest, context)) = self.read(record, due).await else {
             return;
         };
-        // A stale read may miss this client's last write. In that case keep the context of that
-        // write, so that the next write replaces its value.
+        // Use the read's causal context only if the read saw this client's last write. After a stale
+        // read, keep that write's context, so that the next write replaces its value.
         if newest >= self.shared.ledger.acknowledged(record) && context.is_some() {
             self.owned[own].context = context;
         }

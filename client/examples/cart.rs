@@ -10,7 +10,8 @@ use quorate_client::{Bucket, Client, Profile, Result, Sibling};
 
 type Cart = BTreeSet<String>;
 
-/// Unites carts that were written concurrently. So no item is lost, though a removed one could return.
+/// Merges carts that were written concurrently into their union. No added item is lost, but a removed
+/// item may reappear.
 fn merge(siblings: impl IntoIterator<Item = Cart>) -> Cart {
     siblings.into_iter().flatten().collect()
 }
@@ -29,7 +30,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::connect(&Profile::find()?).await?;
     let carts = client.bucket("default");
 
-    // Each item has a task of its own, as if it came from another device.
+    // Add each item in its own task, to simulate concurrent writes from several devices.
     let adding = arguments.map(|item| tokio::spawn(add(carts.clone(), key.clone(), item)));
     for task in adding.collect::<Vec<_>>() {
         task.await??;

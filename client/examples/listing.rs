@@ -12,7 +12,7 @@ async fn main() -> Result<()> {
     let client = Client::connect(&Profile::find()?).await?;
     let bucket = client.bucket("default");
 
-    // The condition keeps a second run from adding siblings.
+    // `if_absent` keeps a second run of this example from adding siblings to the same keys.
     let puts = (0..1_500).map(|n| bucket.put(format!("user/{n}"), "new").if_absent());
     for result in puts.collect::<Batch<_>>().send().await {
         match result {

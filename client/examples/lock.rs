@@ -25,7 +25,8 @@ async fn acquire(locks: &Bucket, name: &str, holder: String) -> Result<u64> {
             Err(error) => error,
         };
         match error.retry() {
-            // This worker may hold the lock already. The same operation finds that out.
+            // The outcome is unknown, so this worker may already hold the lock. A retry with the same
+            // operation id returns the result of the earlier write.
             Retry::SameOperation(id) => attempt = attempt.op_id(id),
             Retry::AfterPause => {}
             Retry::Never | Retry::AfterReading if error.code() == ErrorCode::Conflict => {
@@ -39,12 +40,12 @@ async fn acquire(locks: &Bucket, name: &str, holder: String) -> Result<u64> {
 
 async fn work(locks: Bucket, worker: u32) -> Result<()> {
     let token = acquire(&locks, "report", format!("worker {worker}")).await?;
-    // A paused holder can outlast its lease. So whatever the lock protects must refuse lower tokens than
-    // it has seen.
+    // A paused holder may still act after its lease has expired. So the protected resource must
+    // refuse any fencing token that is lower than the highest it has seen.
     println!("{token} begins");
     tokio::time::sleep(PAUSE).await;
     println!("{token} ends");
-    // The condition keeps a late holder from releasing the lock of its successor.
+    // Delete only our own version: if the lease has expired, another worker may hold the lock now.
     locks.delete("report").if_version(token).send().await?;
     Ok(())
 }

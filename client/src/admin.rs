@@ -37,7 +37,7 @@ use crate::{
     ops::millis,
 };
 
-/// The operations of an operator, from [`Client::admin`].
+/// The handle for administrative operations, returned by [`Client::admin`].
 ///
 /// Queries need the role `read`; whatever changes the cluster or starts work needs `admin`. Each call has
 /// the client's timeout.
@@ -59,7 +59,7 @@ impl Client {
     }
 }
 
-/// Sends a request, and returns what the pattern takes from its answer.
+/// Sends a request, and extracts the result from the answer by matching it against the given pattern.
 macro_rules! ask {
     ($admin:expr, $request:expr, $effect:expr, $answer:pat => $result:expr) => {{
         let failed = if $effect == Effect::Read {
@@ -110,7 +110,8 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) for another n or mode.
+    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if the settings would change the number
+    /// of replicas (n) or the mode.
     pub async fn set_bucket(&self, name: &str, settings: BucketSettings) -> Result<BucketInfo> {
         let request = BucketChange::Set(settings.0).of(name);
         ask!(self, request.within(0), Effect::Idempotent, Response::Bucket(bucket) => bucket)
@@ -135,7 +136,7 @@ impl Admin {
         ask!(self, BucketRequest::List.within(0), Effect::Read, Response::Buckets(all) => all)
     }
 
-    /// Returns the state of the cluster, as one node knows it. Nodes that are down are no error.
+    /// Returns the state of the cluster, as one node knows it. Succeeds even if some nodes are down.
     ///
     /// ```no_run
     /// # async fn example(admin: quorate_client::admin::Admin) -> quorate_client::Result<()> {
@@ -159,22 +160,23 @@ impl Admin {
         ask!(self, request, Effect::Read, Response::Explained(explanation) => explanation)
     }
 
-    /// Adds a change to the staged ones. No data moves before [`commit`](Self::commit).
+    /// Stages a change of the ring, such as a join. No data moves before [`commit`](Self::commit).
     pub async fn stage(&self, change: StagedChange) -> Result<RingStatus> {
         self.change_ring(RingRequest::Stage(change)).await
     }
 
-    /// Discards all staged changes.
+    /// Discards all staged changes of the ring.
     pub async fn unstage(&self) -> Result<RingStatus> {
         self.change_ring(RingRequest::Unstage).await
     }
 
-    /// Returns what the staged changes would move.
+    /// Returns the plan for the staged ring changes: which replicas would move between which nodes.
     pub async fn plan(&self) -> Result<RingPlan> {
         ask!(self, RingRequest::Plan.within(0), Effect::Read, Response::Plan(plan) => *plan)
     }
 
-    /// Starts the plan with this digest. The data moves afterwards; see [`transfers`](Self::transfers).
+    /// Commits the staged ring changes. `digest` identifies the plan that the caller has reviewed.
+    /// The data moves afterwards; see [`transfers`](Self::transfers).
     ///
     /// # Errors
     ///
@@ -185,7 +187,7 @@ impl Admin {
             .await
     }
 
-    /// Returns to the old ring. This is possible until reads have switched to the new one.
+    /// Aborts the running ring change. This is possible only while reads still use the old ring.
     pub async fn abort(&self) -> Result<RingStatus> {
         self.change_ring(RingRequest::Abort).await
     }
@@ -222,7 +224,8 @@ impl Admin {
         ask!(self, request.within(0), Effect::Idempotent, Response::Maintenance(_) => ())
     }
 
-    /// Starts a comparison of all pairs of replicas, for one bucket or for all. It does not wait.
+    /// Starts an anti-entropy comparison of all pairs of replicas, for one bucket or for all. Returns
+    /// without waiting for the comparison to end.
     ///
     /// ```no_run
     /// # async fn example(admin: quorate_client::admin::Admin) -> quorate_client::Result<()> {
@@ -256,7 +259,7 @@ impl Admin {
         )
     }
 
-    /// Makes every node check all its stored records. It does not wait.
+    /// Starts a scrub: every node checks all its stored records for damage. Does not wait for the end.
     pub async fn start_scrub(&self) -> Result<Vec<ScrubStatus>> {
         maintain!(self, Scrub { start: true })
     }
@@ -266,7 +269,7 @@ impl Admin {
         maintain!(self, Scrub { start: false })
     }
 
-    /// Makes every node give unused disk space back. It does not wait.
+    /// Starts a compaction: every node frees its unused disk space. Does not wait for the end.
     pub async fn start_compaction(&self) -> Result<Vec<CompactionStatus>> {
         maintain!(self, Compact { start: true })
     }
@@ -282,14 +285,14 @@ impl Admin {
     }
 }
 
-/// Settings of a bucket. One that is not set gets its default in a new bucket, and stays as it is in an
-/// existing one.
+/// Settings for creating or changing a bucket. An unset setting gets its default in a new bucket, and
+/// stays unchanged in an existing bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct BucketSettings(BucketOptions);
 
 impl BucketSettings {
-    /// Returns settings of which none is set.
+    /// Returns empty settings, with no option set.
     pub fn new() -> Self {
         Self::default()
     }
@@ -331,8 +334,8 @@ impl BucketSettings {
         self
     }
 
-    /// Sets whether fallbacks may stand in for replicas, as they do by default. That keeps both sides of a
-    /// cut network serving, and lets a read miss the other side's writes.
+    /// Sets whether fallbacks may stand in for replicas, as they do by default. That keeps both sides
+    /// of a network partition available, but lets a read miss the other side's writes.
     pub const fn sloppy(mut self, sloppy: bool) -> Self {
         self.0.sloppy = Some(sloppy);
         self
@@ -357,13 +360,14 @@ impl BucketSettings {
         self
     }
 
-    /// Sets the number of siblings from which nodes log a warning; the default is 25.
+    /// Sets how many siblings a key may reach before nodes log a warning; the default is 25.
     pub const fn siblings_warn(mut self, siblings: u32) -> Self {
         self.0.siblings_warn = Some(siblings);
         self
     }
 
-    /// Sets the number of siblings from which writes without a context are refused; the default is 100.
+    /// Sets the number of siblings at which a key refuses writes without a causal context. The
+    /// default is 100.
     pub const fn siblings_max(mut self, siblings: u32) -> Self {
         self.0.siblings_max = Some(siblings);
         self

@@ -37,7 +37,7 @@ use crate::{client::ClientBuilder, error::ConnectError, profile::Profile};
 pub struct Client {
     inner: crate::Client,
     runtime: Handle,
-    /// Dropping these closes the client, also for handles that outlive it, and ends the thread.
+    /// Guards that close the client and end its IO thread when dropped, even if bucket handles still exist.
     _alive: Arc<(DropGuard, oneshot::Sender<()>)>,
 }
 
@@ -76,7 +76,7 @@ impl Client {
         self.runtime.block_on(operation)
     }
 
-    /// Turns a listing of this client into an iterator, which blocks for each page.
+    /// Turns a stream of keys into an iterator, which blocks while each page is fetched.
     pub fn iterate<S: Stream + Unpin>(&self, mut stream: S) -> impl Iterator<Item = S::Item> {
         std::iter::from_fn(move || self.wait(stream.next()))
     }

@@ -121,9 +121,9 @@ impl Bucket {
         Ok(self.put(key, to_json(value)?))
     }
 
-    /// Deletes a key. With a context or a condition, it deletes what these describe. Otherwise it reads
-    /// the key first, and deletes what it has read. A value that is written meanwhile stays, unless the
-    /// bucket keeps one value for each key. Deleting a missing key is no error.
+    /// Deletes a key. With a causal context or a condition, it deletes the versions that they select.
+    /// Otherwise it reads the key first, and deletes what it has read. A value that is written meanwhile
+    /// stays, unless the bucket keeps one value for each key. Deleting a missing key is no error.
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -165,8 +165,8 @@ impl Bucket {
     }
 
     /// Reads a key, and replaces its siblings with the result of `merge`. If the key does not exist,
-    /// `merge` gets no siblings. If another writer comes between, the update begins again, so `merge`
-    /// may run several times.
+    /// `merge` gets no siblings. If another client writes between the read and the write, the update
+    /// begins again, so `merge` may run several times.
     ///
     /// Only a strong bucket notices every other writer. With siblings, two updates may both succeed,
     /// and the next `merge` gets both results. Where the last write wins, one of them may be lost.
@@ -218,7 +218,8 @@ impl Bucket {
         let merge = move |siblings: &[Sibling]| {
             let values = siblings.iter().map(Sibling::json).collect::<Result<_>>()?;
             let json = to_json(&merge(values))?;
-            // JSON writes NaN as null, for example, which the next update could not decode.
+            // Check that the merged value can be decoded again. For example, JSON encodes NaN as
+            // null, which the next update could not read as a number.
             serde_json::from_slice::<T>(&json).map_err(|error| {
                 Error::invalid(format!(
                     "the merged value cannot be read back: {error}; nothing was applied"

@@ -24,23 +24,26 @@ use crate::{
 };
 use quorate_wire::{ErrorBody, ErrorCode, Frame, Limit, Request, Response};
 
-/// Most attempts after errors that may affect a single node only.
+/// An operation gives up after this many errors that may be specific to the node that was asked.
 const FEW: u32 = 3;
-/// The node's deadline is at most this much earlier than the client's, so that its answer can arrive.
+/// The timeout sent to a node is shorter than the client's by at most this margin, so that the node's
+/// answer arrives before the client gives up.
 const MARGIN_MAX: Duration = Duration::from_millis(100);
 
 /// What happens if an operation is sent twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// No effect, because it only reads. While one node is slow, another may be asked.
+    /// Repeating the request is harmless, because it only reads. So a second node may be asked while
+    /// the first is slow.
     Read,
-    /// No effect: the operation id, or the request itself, makes it idempotent.
+    /// Repeating the request is harmless: its operation id, or its nature, makes it idempotent.
     Idempotent,
-    /// It might be applied twice.
+    /// A repeated request might be applied twice, so it is not sent again once it may have been applied.
     Once,
 }
 
-/// The error for an answer of the wrong kind. After a write, the outcome is unknown.
+/// Returns the error for a response whose type does not match the request. For a write, this error
+/// means that the outcome is unknown.
 pub(crate) fn unexpected(response: &Response) -> ErrorBody {
     let message = format!("the node answered with message kind {}", response.kind());
     ErrorBody::new(ErrorCode::UnknownOutcome, message)
@@ -58,7 +61,7 @@ enum Try {
     Slow,
     /// The request was sent, and its outcome is unknown.
     Lost(String),
-    /// The request can never be sent.
+    /// The request cannot be sent to any node, so a retry is pointless.
     Impossible(String),
 }
 
@@ -67,7 +70,8 @@ struct Flight {
     waiting: Waiting,
     link: Arc<Link>,
     started: Instant,
-    /// Present if the latency of this request says how fast the node is.
+    /// Counts this request in the node's load. Set only for gets, puts and deletes, whose latency
+    /// reflects the speed of that node.
     counted: Option<InFlight>,
 }
 
@@ -77,22 +81,22 @@ struct Call<'a> {
     request: Request,
     effect: Effect,
     deadline: Instant,
-    /// The last tenth of the timeout. A refused write is not sent again in that time: if the deadline cut
-    /// the attempt short, a certain refusal would become an unknown outcome.
+    /// The last tenth of the timeout, in which a refused write is not retried. If the deadline
+    /// interrupted such a retry, the caller would get "outcome unknown" instead of "not applied".
     reserve: Duration,
-    /// Nodes asked since the last pause.
+    /// The nodes that this operation has tried since its last backoff pause.
     tried: SmallVec<[Arc<Link>; 2]>,
-    /// A slow read that is still open while another node is asked.
+    /// An earlier attempt of this read that is slow, and stays open while another node is asked.
     slow: Option<Flight>,
     backoff: Option<Backoff>,
     /// True if an earlier attempt may have been applied.
     ambiguous: bool,
     tries: u32,
-    /// Errors with [`Verdict::Few`] so far.
+    /// The number of errors so far that allow only a few retries on other nodes ([`Verdict::Few`]).
     few: u32,
     /// The last error that a node returned.
     answer: Option<ErrorBody>,
-    /// Why the last attempt without an answer failed.
+    /// The last failure in which no node answered, such as a lost connection.
     trouble: Option<ErrorBody>,
 }
 
@@ -113,7 +117,8 @@ pub(crate) async fn run(
         Ok(room) => Ok(Ok(room)),
         Err(_) => Box::pin(timeout_at(deadline, pool.operations.acquire_many(cost))).await,
     };
-    // The semaphore is never closed, and its total covers the cost of any operation.
+    // Acquiring can fail only by timeout: the semaphore is never closed, and has enough permits for
+    // the largest operation.
     let Ok(Ok(_room)) = room else {
         let message = "this client has too many unfinished operations";
         return Err(ErrorBody::overloaded(Limit::ClientOperations, message));
@@ -208,8 +213,8 @@ impl Call<'_> {
             .choose(route(&self.request), preference, &self.tried)
     }
 
-    /// True if the node is draining and has done nothing. Another node is asked at once, at no cost
-    /// to the retry budget.
+    /// True if the node refused the request because it is draining; the client then avoids that node.
+    /// The retry on another node is immediate, and does not use the retry budget.
     fn is_sent_away(&self, body: &ErrorBody) -> bool {
         let drains = body.limit == Some(Limit::Draining) && !self.pool.is_pinned();
         if let Some(link) = self.tried.last().filter(|_| drains) {
@@ -222,7 +227,8 @@ impl Call<'_> {
     fn refused(&mut self, body: ErrorBody) -> Option<ErrorBody> {
         let verdict = Verdict::of(body.code);
         let is_unknown = body.code == ErrorCode::UnknownOutcome;
-        // A strong key does not remember operations that are so old. That will not change.
+        // An unknown outcome that names a limit means that a key of a strong bucket no longer
+        // remembers this operation id. No retry can learn the outcome.
         let is_forgotten = is_unknown && body.limit.is_some();
         self.ambiguous |= is_unknown;
         self.few += u32::from(verdict == Verdict::Few);
@@ -261,9 +267,10 @@ impl Call<'_> {
         true
     }
 
-    /// Returns the error of the whole operation. Its outcome is unknown if that of any attempt was.
+    /// Returns the final error of the operation. If any attempt may have been applied, the error is
+    /// `UnknownOutcome`.
     fn conclude(&mut self) -> ErrorBody {
-        // A node's answer says more than a failed attempt to ask another node.
+        // Prefer an error that a node returned to a connection failure: it tells the caller more.
         let last = self.answer.take().or_else(|| self.trouble.take());
         let last = last.unwrap_or_else(|| {
             ErrorBody::new(ErrorCode::Unavailable, "no node could be asked in time")
@@ -271,7 +278,8 @@ impl Call<'_> {
         if !self.ambiguous || last.code == ErrorCode::UnknownOutcome {
             return last;
         }
-        // The node's *nothing was applied* covers its own attempt only, not the earlier ones.
+        // Remove "nothing was applied" from the message: that holds for the last attempt, but an
+        // earlier attempt may have been applied.
         let why = last.message.replace("; nothing was applied", "");
         ErrorBody {
             code: ErrorCode::UnknownOutcome,
@@ -322,19 +330,20 @@ impl Call<'_> {
         self.wait(flight).await
     }
 
-    /// Connects to a node. If the slow read is answered first, its answer ends both.
+    /// Connects to a node. If an earlier, slow attempt of this read is answered meanwhile, stops
+    /// connecting and returns that answer as `Err`.
     async fn dial(&mut self, link: &Arc<Link>) -> Result<Arc<Lane>, Try> {
         let dialling = timeout_at(self.deadline, self.pool.dial(link));
         tokio::pin!(dialling);
         let mut slow = self.slow.take();
         let dialled = match &mut slow {
             None => dialling.await,
-            // Biased: an answer is more useful than a connection.
+            // Poll the earlier attempt first: its answer makes the new connection unnecessary.
             Some(flight) => tokio::select! {
                 biased;
                 frame = flight.waiting.answer() => match (frame, slow.take()) {
                     (Some(frame), Some(flight)) => return Err(Self::received(frame, &flight)),
-                    // The slow request was lost, so this node must be asked.
+                    // The earlier attempt has lost its connection, so keep connecting to the new node.
                     _ => dialling.await,
                 },
                 dialled = &mut dialling => dialled,
@@ -351,9 +360,11 @@ impl Call<'_> {
         }
     }
 
-    /// Waits for an attempt until another node should be asked too.
+    /// Waits for the answer to an attempt. A read may return `Try::Slow` early, so that the caller
+    /// can ask a second node.
     async fn wait(&mut self, flight: Flight) -> Try {
-        // A listing is slow by nature, and a second one would read the same disks.
+        // Hedge only reads, but not key listings: they are always slow, and a second listing would
+        // read the same disks.
         let may_repeat = self.effect == Effect::Read && !matches!(self.request, Request::Keys(_));
         let alone = !may_repeat || self.pool.is_pinned() || self.slow.is_some();
         if alone {
@@ -361,7 +372,7 @@ impl Call<'_> {
         }
         let stalled_at = flight.started + flight.link.limit();
         let outcome = self.wait_until(flight, stalled_at.min(self.deadline)).await;
-        // Without another node or a budget for retries, only the deadline remains.
+        // If no other node or no retry budget is left, keep waiting for the slow attempt until the deadline.
         if matches!(outcome, Try::Slow)
             && !(self.next_link().is_some() && self.may_try_again())
             && let Some(slow) = self.slow.take()
@@ -371,7 +382,7 @@ impl Call<'_> {
         outcome
     }
 
-    /// Waits for an attempt, and for the slow one if there is one.
+    /// Waits until `until` for the answer to this attempt, or to an earlier, slow attempt of the same read.
     async fn wait_until(&mut self, mut flight: Flight, until: Instant) -> Try {
         let slow = self.slow.take();
         let (frame, flight) = match either(&mut flight, slow, until).await {
@@ -406,20 +417,20 @@ impl Call<'_> {
     }
 }
 
-/// The result of waiting.
+/// What ended a wait: the current attempt, an earlier slow attempt, or the timeout.
 enum Ended {
     This(Option<Frame>),
     Slow(Option<Frame>, Flight),
     Time,
 }
 
-/// Waits for an attempt, for an older one of the same read if there is one, and for the time.
+/// Waits for the first answer to attempt `this` or to the earlier attempt `slow`, at most until `until`.
 async fn either(this: &mut Flight, slow: Option<Flight>, until: Instant) -> Ended {
     let both = async {
         let Some(mut slow) = slow else {
             return Ended::This(this.waiting.answer().await);
         };
-        // Biased: the older request comes first. If one of them is lost, the other continues.
+        // Poll the earlier attempt first. If one attempt loses its connection, keep waiting for the other.
         tokio::select! {
             biased;
             Some(frame) = slow.waiting.answer() => Ended::Slow(Some(frame), slow),
@@ -430,8 +441,8 @@ async fn either(this: &mut Flight, slow: Option<Flight>, until: Instant) -> Ende
     timeout_at(until, both).await.unwrap_or(Ended::Time)
 }
 
-/// True if the latency says how fast the node is. Requests that involve all nodes wait for the
-/// slowest.
+/// True for requests whose latency reflects the speed of the node that was asked. Requests that
+/// involve all nodes do not: they wait for the slowest node.
 const fn is_quick(request: &Request) -> bool {
     matches!(
         request,
@@ -469,7 +480,8 @@ fn bytes_of(request: &Request) -> usize {
     }
 }
 
-/// Sets the remaining time, whether this may be a retry, and the time of the first attempt.
+/// Sets the request's timeout to `left`. In a write, also sets the retry flag and the time of the
+/// first attempt.
 fn stamp(request: &mut Request, left: Duration, again: bool, now_ms: u64) {
     let left = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
     match request {

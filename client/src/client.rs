@@ -14,7 +14,7 @@ use crate::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Longer timeouts are cut to this, so that `Duration::MAX` overflows no deadline.
+/// The upper limit of all timeouts, so that a timeout such as `Duration::MAX` cannot overflow a deadline.
 const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
 
 /// A connection to a cluster. Clones are cheap and share their connections; dropping the last clone
@@ -46,8 +46,8 @@ pub struct ClientBuilder {
 impl ClientBuilder {
     /// Sets the timeout of connecting, and the default timeout of each operation with all its retries.
     ///
-    /// The default, five seconds, outlasts the two seconds in which nodes notice a failure. With a
-    /// shorter timeout, more writes end as *unknown* when a node dies. At most 30 days count.
+    /// The default, five seconds, outlasts the two seconds in which nodes notice a failure. With a shorter
+    /// timeout, more writes end as *unknown* when a node dies. A timeout above 30 days is cut to 30 days.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout.min(TIMEOUT_MAX);
         self
@@ -119,7 +119,7 @@ impl Client {
         self.pool.close().await;
     }
 
-    /// Returns the timeout of an operation that asks for `wanted`.
+    /// Returns the timeout of an operation: `wanted` if given, else the client's default.
     pub(crate) fn timeout(&self, wanted: Option<Duration>) -> Duration {
         wanted.map_or(self.timeout, |wanted| wanted.min(TIMEOUT_MAX))
     }
@@ -130,7 +130,7 @@ impl Client {
         effect: Effect,
         timeout: Option<Duration>,
     ) -> Result<Response, ErrorBody> {
-        // The span contains neither keys nor values, which may be secret.
+        // Keep keys and values out of the tracing span, because they may be secret.
         let span = {
             let (op, bucket) = request.named();
             tracing::debug_span!("quorate", op, bucket, tries = field::Empty)

@@ -64,7 +64,8 @@ pub(crate) async fn open(
             reply,
         }),
         Err(why) => {
-            // If the node closed the connection, its reason is the better error.
+            // If the node closed the connection, report its close reason, which says more than the
+            // stream error.
             let why = connection.close_reason().map_or(why, |gone| explain(&gone));
             connection.close(close::HELLO.into(), b"");
             Err(why)

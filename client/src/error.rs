@@ -22,11 +22,12 @@ pub enum Outcome {
 pub enum Retry {
     /// The same request would fail in the same way.
     Never,
-    /// Nothing was applied, and the cause may pass.
+    /// Nothing was applied, and the cause may be temporary. Retry after a pause.
     AfterPause,
     /// Repeat the write unchanged, with this [operation id](crate::Write::op_id). It is applied once.
     SameOperation(OpId),
-    /// The change may have been applied, and repeating it could apply it twice. Read first.
+    /// The change may have been applied, and repeating it could apply it twice. Read the current
+    /// state before you retry.
     AfterReading,
 }
 
@@ -92,7 +93,8 @@ impl Error {
             ErrorCode::Stale,
         ];
         match (self.outcome(), self.op_id) {
-            // With a limit, the key has forgotten operations that are so old, and cannot tell.
+            // A retry helps only if no limit is named. A limit means that the key no longer remembers
+            // this operation id, and could not recognise the retry.
             (Outcome::Unknown, Some(id)) if self.body.limit.is_none() => Retry::SameOperation(id),
             (Outcome::Unknown, _) => Retry::AfterReading,
             (Outcome::NotApplied, _) if passing.contains(&self.code()) => Retry::AfterPause,
@@ -100,20 +102,20 @@ impl Error {
         }
     }
 
-    /// Returns the id with which the failed write can be repeated. Updates and deletes that read first
-    /// have none, since they would not send the same write again.
+    /// Returns the id with which the failed write can be repeated. `None` for an update, or a delete
+    /// that reads first: a repeat would read again, and send a different write.
     #[must_use]
     pub const fn op_id(&self) -> Option<OpId> {
         self.op_id
     }
 
-    /// Returns the limit that was reached, if one was.
+    /// Returns the resource limit that caused this error, if any.
     #[must_use]
     pub const fn limit(&self) -> Option<Limit> {
         self.body.limit
     }
 
-    /// Returns the names of the nodes that are known to have a write whose outcome is unknown.
+    /// After a write with an unknown outcome: returns the names of the nodes known to have stored it.
     #[must_use]
     pub fn stored_on(&self) -> &[String] {
         &self.body.stored_on
@@ -123,7 +125,7 @@ impl Error {
         ErrorBody::new(ErrorCode::InvalidArgument, message).into()
     }
 
-    /// A read changes nothing, so its outcome is never unknown.
+    /// Converts the error of a read. A read changes nothing, so its outcome is never reported as unknown.
     pub(crate) fn of_read(mut body: ErrorBody) -> Self {
         if body.code == ErrorCode::UnknownOutcome {
             body.code = ErrorCode::Unavailable;
@@ -164,7 +166,7 @@ pub enum ConnectError {
     /// No node of the profile answered as a member of the cluster.
     #[error("no node could be reached: {}", tried.join("; "))]
     Unreachable {
-        /// Each address, and why it failed.
+        /// Each node address that was tried, and why connecting to it failed.
         tried: Vec<String>,
     },
     /// A node refused the client, or belongs to another cluster.

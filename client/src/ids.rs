@@ -67,8 +67,8 @@ impl fmt::Debug for Context {
     }
 }
 
-/// A position in a listing. It holds no state on a node, and stays valid when the ring changes. As text,
-/// it fits into a URL.
+/// A position in a key listing. It holds no state on a node, and stays valid when the ring changes.
+/// As text, it fits into a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor(Bytes);
 
@@ -114,16 +114,15 @@ impl Cursor {
 pub struct OpId([u8; 16]);
 
 impl OpId {
-    /// An id from 16 bytes. They must be random, or derived from data that identifies the
-    /// operation. A UUID of version 7 is best for busy keys of strong buckets: from its time, a node
-    /// can tell that the operation is new.
+    /// An id from 16 bytes. They must be random, or derived from data that identifies the operation. For busy
+    /// keys of strong buckets, prefer a UUID of version 7: its time shows that the operation is new.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// A UUID of version 7, from unix milliseconds and random bytes. If the time is zero, only the
-    /// random bytes.
+    /// Builds a UUID of version 7 from a time in Unix milliseconds and random bytes. If the time is
+    /// zero, the id is just the random bytes.
     #[must_use]
     pub fn from_parts(time_ms: u64, random: [u8; 16]) -> Self {
         if time_ms == 0 {
@@ -178,16 +177,16 @@ impl FromStr for OpId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TextError {
-    /// Not a cursor.
+    /// The text is not a listing cursor.
     #[error("a cursor is text as an earlier page gave it (base64url)")]
     Cursor,
-    /// Not a context.
+    /// The text is not a causal context.
     #[error("a context is text as an earlier answer gave it (base64url)")]
     Context,
-    /// Not a session.
+    /// The text is not the saved state of a session.
     #[error("a session is text as Session::to_text gave it (base64url)")]
     Session,
-    /// Not an operation id.
+    /// The text is not an operation id.
     #[error("an operation id is a UUID: 32 hex digits")]
     OpId,
 }

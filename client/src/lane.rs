@@ -30,23 +30,25 @@ use quorate_wire::{
     frame::{append_cancel, kind},
 };
 
-/// Most bytes in the outgoing buffer. Below this limit the buffer accepts a request of any size.
+/// The outgoing buffer refuses requests once it holds this many bytes. Below that, it accepts a
+/// request of any size.
 const WAITING_BYTES_MAX: usize = 8 << 20;
-/// Most unanswered requests: more than a node accepts from all its clients together.
+/// The maximum number of unanswered requests on one connection. It exceeds what a node accepts from
+/// all its clients together.
 const REQUESTS_MAX: usize = 16_384;
 
-/// Most chunks that one read takes from the QUIC stream.
+/// The maximum number of chunks that one read takes from the QUIC stream.
 const READ_CHUNKS: usize = 32;
-/// The reading task passes answers to gets to their callers in groups of this size, smaller than a
-/// full batch. If a whole batch stayed together, client and nodes would never work at the same time.
+/// How many answers to gets the reading task delivers before it yields, so that callers can send new
+/// requests. Otherwise client and nodes would take turns instead of working at the same time.
 const GROUP_GETS: usize = 32;
-/// Most groups into which the answers from one read of the stream are split. In a busy program, each
-/// group waits for other tasks.
+/// The maximum number of groups in which the answers from one stream read are delivered. The task
+/// yields between groups, and in a busy program each yield adds delay.
 const GROUPS_MAX: usize = 4;
 /// If a node owes answers and is silent for this time, the client probes it with a small request.
 const QUIET: Duration = Duration::from_millis(200);
-/// The node counts as dead after this silence. Even a busy node's QUIC layer acknowledges the probe
-/// within a few milliseconds.
+/// A node that sends nothing for this long counts as dead. Even a busy node acknowledges the client's
+/// probe request within a few milliseconds, at the QUIC level.
 const DEAD: Duration = Duration::from_millis(700);
 
 /// Why a request was not sent.
@@ -63,7 +65,7 @@ pub(crate) enum SendError {
 #[derive(Debug)]
 struct Shared {
     out: BytesMut,
-    /// The number of requests in `out`.
+    /// The number of requests in the outgoing buffer `out`.
     unsent: usize,
     pending: Pending<oneshot::Sender<Frame>>,
     closed: bool,
@@ -125,7 +127,7 @@ impl Lane {
         &self.node
     }
 
-    /// The shortest round trip that the connection has measured.
+    /// The shortest round-trip time that QUIC has measured on this connection.
     pub(crate) fn distance(&self) -> Duration {
         self.connection.min_rtt()
     }
@@ -198,7 +200,7 @@ impl Lane {
         };
         self.connection.close(code.into(), b"");
         self.outgoing.notify_one();
-        // Dropping the senders ends the waiting requests.
+        // Dropping the answer channels tells every waiting caller that the connection is lost.
         drop(waiting);
     }
 
@@ -232,7 +234,7 @@ impl Lane {
             tracing::debug!(node = self.node, ?silence, "the node is silent, closing");
             self.close(close::REPLACED);
         } else if let Err(error) = self.send(&Request::Ring) {
-            // Any small request serves as a probe; its answer is not needed.
+            // The probe only has to provoke a QUIC acknowledgement, so ignore its answer and any failure.
             tracing::trace!(node = self.node, ?error, "cannot ask for a sign of life");
         }
     }
@@ -296,7 +298,8 @@ impl Lane {
         self.close(code);
     }
 
-    /// Finds the caller that waits for each answer.
+    /// Pairs each answer frame with the caller that waits for it. Passes rings that the node sent
+    /// unasked to `told_ring`.
     fn takers(&self, frames: &mut Vec<Frame>, told_ring: impl Fn(&str, &[u8])) -> Vec<Answer> {
         // Frames with id zero answer no request: the node sends them unasked.
         let told = frames.extract_if(.., |frame| frame.id == 0);
@@ -325,7 +328,7 @@ async fn hand_out(answers: Vec<Answer>) {
             gets = 0;
         }
         gets += usize::from(frame.kind == kind::GOT);
-        // The caller may just have given up, so the answer may be lost.
+        // Ignore a send error: the caller may just have stopped waiting for this answer.
         drop(taker.send(frame));
     }
 }

@@ -1,4 +1,5 @@
 //! The client's state for one node: its address, its connection if there is one, and its latency.
+//! This state is called a link.
 
 use std::{
     sync::{
@@ -29,7 +30,8 @@ const MEASURE_EVERY: Duration = Duration::from_millis(250);
 #[error("{message}")]
 pub(crate) struct DialError {
     pub(crate) message: String,
-    /// True if one side refused the other for a permanent reason.
+    /// True if one side refused the other for a permanent reason, such as its certificate, role or
+    /// cluster id.
     pub(crate) denied: bool,
 }
 
@@ -44,18 +46,19 @@ struct Tries {
 #[derive(Debug, Default)]
 struct Record {
     latency: Latency,
-    /// The shortest round trip of the connection, and when that was looked up.
+    /// The shortest round-trip time of the connection; `measured` is when it was last read.
     distance: Duration,
     measured: Option<Instant>,
     in_flight: usize,
-    /// When the node last answered, or when it got a request while it had no unanswered ones.
+    /// The start of the node's present silence: its last answer, or the first request sent to it
+    /// after it had answered all earlier ones.
     heard: Option<Instant>,
     /// Until this time the client avoids the node, because the node is draining.
     drains: Option<Instant>,
 }
 
 impl Record {
-    /// True if requests are unanswered, and the last answer is much longer ago than usual.
+    /// True if the node has unanswered requests, and has been silent for much longer than its usual latency.
     fn is_silent(&self, now: Instant) -> bool {
         let silence = self.heard.map(|heard| now.duration_since(heard));
         self.in_flight > 0 && silence.is_some_and(|silence| 2 * self.latency.limit() < silence)
@@ -92,7 +95,7 @@ impl Link {
         }
     }
 
-    /// The node's label in messages for people.
+    /// Returns the text by which error messages and logs name this node.
     pub(crate) fn label(&self) -> String {
         match &self.name {
             Some(name) => format!("{name} ({})", self.address),
@@ -119,7 +122,7 @@ impl Link {
         tries.failed = Some((error, now + pause));
     }
 
-    /// The error of the last connection attempt, as long as the pause before the next attempt lasts.
+    /// Returns the error of the last connection attempt during the backoff after it; otherwise `None`.
     pub(crate) fn resting(&self, now: Instant) -> Option<DialError> {
         let tries = self.tries();
         let (error, until) = tries.failed.as_ref()?;
@@ -131,7 +134,8 @@ impl Link {
         self.tries().failed.as_ref().map(|(error, _)| error.clone())
     }
 
-    /// Returns the node's state for routing. If it is not connected, asks the maintenance task to connect.
+    /// Returns the node's health, load and latency, for routing. If the node is not connected, also
+    /// asks the background maintenance task to connect.
     pub(crate) fn candidate(&self, replica: bool, now: Instant) -> Candidate {
         let unsent = self.lane.load().as_ref().and_then(|lane| lane.unsent());
         let mut record = self.record();
@@ -140,7 +144,8 @@ impl Link {
         {
             (record.distance, record.measured) = (lane.distance(), Some(now));
         }
-        // The latency of an unused node decays, but no answer is faster than the network.
+        // The latency estimate of an unused node decays towards zero, so use the network's round-trip
+        // time as its lower bound.
         let latency = record.latency.expected(now);
         let least = if latency.is_zero() {
             latency
@@ -176,7 +181,7 @@ impl Link {
         }
     }
 
-    /// Notes that the node is draining.
+    /// Records that the node has refused a request because it is draining, so that routing avoids it.
     pub(crate) fn sent_away(&self, now: Instant) {
         self.record().drains = Some(now + SENT_AWAY);
     }

@@ -47,13 +47,14 @@ const OPERATIONS_KIB: usize = 128 << 10;
 const OPERATION_KIB_MIN: usize = 4;
 /// Timeout of one connection attempt.
 const DIAL_LIMIT: Duration = Duration::from_secs(1);
-/// How long the client waits for one seed address of the profile before it also dials the next.
+/// How long the client waits for one seed address (a node listed in the profile) before it also dials
+/// the next.
 const SEED_HEAD_START: Duration = Duration::from_millis(200);
 /// Timeout of a request for the ring.
 const RING_LIMIT: Duration = Duration::from_secs(2);
-/// Interval of the maintenance of connections.
+/// How often the background task checks for silent nodes, and reconnects to lost ones.
 const MAINTENANCE_PERIOD: Duration = Duration::from_millis(50);
-/// Number of operation ids that one read of the system's random generator yields.
+/// The number of operation ids generated with one call to the system's random generator.
 const OP_IDS: usize = 64;
 
 #[derive(Debug)]
@@ -67,7 +68,7 @@ struct OpIds {
 pub(crate) struct Pool {
     credentials: Credentials,
     endpoint: Endpoint,
-    /// Links to the addresses of the profile. Used when no member of the ring can be reached.
+    /// The nodes at the addresses in the profile (the seeds). Used when no member of the ring can be reached.
     seeds: Vec<Arc<Link>>,
     pinned: Option<Arc<Link>>,
     table: ArcSwapOption<Table>,
@@ -138,7 +139,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Tries the addresses of the profile, each a little later than the previous one.
+    /// Dials the node addresses in the profile with staggered starts, and returns the first connection.
     async fn first_seed(self: Arc<Self>) -> Result<Arc<Lane>, ConnectError> {
         let mut dials = JoinSet::new();
         let mut denied = None;
@@ -228,7 +229,7 @@ impl Pool {
             Err(error) => {
                 tracing::debug!(node = link.label(), %error, "cannot connect");
                 link.failed(error.clone(), Instant::now(), self.seed());
-                // The node may have moved to another address, which other members know.
+                // The node may have a new address, so fetch the current ring from any connected node.
                 if let Some(lane) = self.any_lane() {
                     self.tracker.spawn(refresh(self.clone(), lane));
                 }
@@ -315,7 +316,7 @@ impl Pool {
         }
     }
 
-    /// Stores a connection that was dialled by address in the link of the ring member that answered.
+    /// Reuses a connection to a seed address as the connection to the ring member that answered there.
     fn adopt(&self, lane: Arc<Lane>) {
         let table = self.table.load();
         if let Some(link) = table.as_ref().and_then(|table| table.link(lane.node())) {
@@ -384,7 +385,8 @@ impl Drop for Pool {
     }
 }
 
-/// The share of [`Pool::operations`] that an operation with `bytes` of key and value takes.
+/// Returns the KiB that an operation takes from the client's memory budget, [`Pool::operations`].
+/// `bytes` is the size of its key and value.
 pub(crate) fn cost_kib(bytes: usize) -> u32 {
     let kib = OPERATION_KIB_MIN + bytes.div_ceil(1024);
     u32::try_from(kib.min(OPERATIONS_KIB)).expect("the total fits")
@@ -404,7 +406,7 @@ async fn refresh(pool: Arc<Pool>, lane: Arc<Lane>) {
     }
 }
 
-/// Maintains the connections until the client is dropped.
+/// The background task that closes silent connections and reconnects to nodes, until the client is dropped.
 async fn look_after(pool: Weak<Pool>, stop: CancellationToken) {
     let mut ticks = interval(MAINTENANCE_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -40,7 +40,7 @@ pub enum ProfileError {
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The error from reading the file.
         source: io::Error,
     },
     /// The file is not a profile.
@@ -48,7 +48,7 @@ pub enum ProfileError {
     Malformed {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The error from parsing the file as TOML.
         source: Box<toml::de::Error>,
     },
     /// The profile contains no nodes.

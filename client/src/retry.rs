@@ -65,13 +65,12 @@ impl Verdict {
     }
 }
 
-/// Retries that a client can make without any success: enough for a node that dies during a
-/// thousand requests.
+/// The size of the retry budget, in retries. It suffices if a node dies with a thousand requests in flight.
 const BUDGET_TRIES: u64 = 1024;
 /// The cost of a retry, in units of the retry budget. A success earns one unit.
 const TRY: u64 = 5;
 
-/// The budget for retries.
+/// A token bucket that limits retries: each retry takes from it, and each successful request refills it.
 #[derive(Debug)]
 pub(crate) struct Budget(AtomicU64);
 
@@ -82,8 +81,8 @@ impl Budget {
 
     /// Adds a fraction of a retry to the budget, after a successful request.
     pub(crate) fn earn(&self) {
-        // Two concurrent successes may exceed the maximum by one unit, which is harmless and needs
-        // no loop.
+        // Check and add are not atomic, so concurrent calls may slightly overfill the budget. That is
+        // harmless.
         if self.0.load(Ordering::Relaxed) < BUDGET_TRIES * TRY {
             self.0.fetch_add(1, Ordering::Relaxed);
         }

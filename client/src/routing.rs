@@ -50,35 +50,39 @@ pub(crate) struct Candidate {
     pub(crate) silent: bool,
 }
 
-/// How to choose among equally healthy candidates for a request.
+/// How to choose the node for a request among equally healthy candidates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Preference {
     /// The first candidate in the key's preference list.
     First,
-    /// The candidate with the lower expected delay, of two random ones.
+    /// Draw two random candidates, and take the one with the lower expected delay.
     Soonest,
-    /// A candidate that is not slow, and whose batch of unsent requests has room; or else like `Soonest`.
+    /// Prefer a fast node that already has unsent requests, so that this request shares their
+    /// packets. If there is none, choose as `Soonest` does.
     Batched,
 }
 
 /// A node counts as gray (connected but slow) if it is slower than the fastest node by this factor.
 const GRAY_FACTOR: u32 = 4;
-/// To count as gray, a node must also be slower than the fastest by this time. Less is noise.
+/// To count as gray (connected but slow), a node must also be slower than the fastest node by at
+/// least this time. Smaller differences are noise.
 const GRAY_MIN: Duration = Duration::from_millis(10);
-/// A node is far if its round trip is longer than that of the nearest by more than this.
+/// Routing avoids a node whose round-trip time exceeds that of the nearest node by more than this.
 const FAR_MIN: Duration = Duration::from_millis(5);
 /// The first replica coordinates a write unless the second would be faster by more than this
 /// factor.
 const MUCH_FASTER: u64 = 3;
-/// Gets join a node's batch of unsent requests up to this size. Larger batches would idle other nodes.
+/// A get prefers a node that already has unsent requests, to share their packets, up to this many
+/// requests. Larger batches would leave other nodes idle.
 const BATCH_MAX: usize = 48;
-/// Gets do not join the batch of a node that is slower than the fastest one by this factor.
+/// A get does not prefer a node for batching if that node is slower than the fastest by this factor.
 const BATCH_FACTOR: u32 = 2;
-/// Gets do not join the batch of a node with a higher latency: fewer packets would not speed it up.
+/// A get does not prefer a node for batching if the node's latency exceeds this. Saving packets would
+/// not speed up such a node.
 const BATCH_LATENCY_MAX: Duration = Duration::from_millis(20);
 
 impl Candidate {
-    /// The expected microseconds until one more request is answered.
+    /// Estimates how many microseconds this node would take to answer one more request.
     fn cost(&self) -> u64 {
         let latency = u64::try_from(self.latency.as_micros()).unwrap_or(u64::MAX >> 20);
         latency
@@ -101,7 +105,8 @@ impl Candidate {
         let class = match self.health {
             Health::Up if self.is_gray(fastest) => 4,
             Health::Up => 0,
-            // An untried replica comes before a node that would have to forward.
+            // A replica that is not connected yet ranks above a connected non-replica, which would
+            // have to forward the request.
             Health::Untried => 1,
             Health::Down => 6,
         };
@@ -164,7 +169,7 @@ pub(crate) fn pick(candidates: &[Candidate], preference: Preference, word: u64) 
     }
 }
 
-/// A number below `bound` (which must be small), from 32 random bits.
+/// Maps 32 random bits of `word` to a number below `bound`, which must be small.
 fn draw(word: u64, bound: usize) -> usize {
     let bound = u64::try_from(bound).expect("few nodes");
     usize::try_from(((word & 0xffff_ffff) * bound) >> 32).expect("below a small number")
@@ -209,7 +214,7 @@ mod tests {
         }
     }
 
-    /// How often each candidate is chosen.
+    /// Counts how often routing chooses each candidate in many random draws.
     fn picks(candidates: &[Candidate], preference: Preference) -> Vec<usize> {
         let mut counts = vec![0; candidates.len()];
         for count in 0..3000 {
@@ -291,7 +296,8 @@ mod tests {
             latency: 3 * MS,
             ..replica()
         };
-        // The near node would take four milliseconds, the far one three.
+        // Because of its queue, the near node is expected to take four milliseconds; the far node
+        // takes three.
         assert_eq!(picks(&[near, far], Preference::Soonest), [0, 3000]);
     }
 

@@ -139,12 +139,14 @@ impl Session {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the contexts that a read of this key must cover.
+    /// Returns the causal contexts that this session has seen for a key. The next read must be at
+    /// least as new as each of them.
     pub(crate) fn marks(&self, bucket: &str, key: &[u8]) -> Vec<Mark> {
         self.seen().marks(&bucket_key(bucket, key))
     }
 
-    /// Records the context in the answer to a read that was sent with `sent`.
+    /// Records the causal context that a read returned. It replaces `sent`, the contexts that the
+    /// session sent with that read.
     pub(crate) fn read(
         &self,
         bucket: &str,
@@ -159,17 +161,19 @@ impl Session {
         })
     }
 
-    /// Notes that the application has not seen the values of this context.
+    /// Records that the application never saw the values that this causal context covers, so that the
+    /// session's writes do not replace them.
     pub(crate) fn unread(&self, bucket: &str, key: &[u8], context: Option<&Bytes>) {
         self.seen().unread(&bucket_key(bucket, key), context);
     }
 
-    /// Returns false if the key has so many contexts that a read must merge them before the next write.
+    /// Returns false if the session holds so many causal contexts for the key that a read must merge
+    /// them before the next write.
     pub(crate) fn has_room(&self, bucket: &str, key: &[u8]) -> bool {
         self.seen().has_room(&bucket_key(bucket, key))
     }
 
-    /// Registers a write, until the returned guard is dropped.
+    /// Counts a write to this key as in progress, until the returned guard is dropped.
     pub(crate) fn begin(self, bucket: &str, key: &[u8]) -> Result<Writing> {
         let key = bucket_key(bucket, key);
         let Ok(context) = self.seen().register_write(&key) else {
@@ -184,12 +188,12 @@ impl Session {
     }
 }
 
-/// A write in progress.
+/// A guard for one of the session's writes that is in progress.
 #[derive(Debug)]
 pub(crate) struct Writing {
     session: Session,
     key: BucketKey,
-    /// The context of what the session had read when the write began.
+    /// The causal context of what the session had seen of the key when the write began.
     context: Option<Context>,
 }
 

@@ -27,7 +27,7 @@ pub struct Sibling {
 }
 
 impl Sibling {
-    /// Converts a version; `None` for a tombstone.
+    /// Converts a version from a node's answer to a sibling; `None` for a tombstone.
     pub(crate) fn of(version: Version) -> Option<Self> {
         let time = |ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms);
         (!version.tombstone).then(|| Self {
@@ -65,7 +65,7 @@ impl Sibling {
 pub struct Conflict {
     /// The values, in no meaningful order.
     pub siblings: Vec<Sibling>,
-    /// The context that covers all of them.
+    /// The causal context that covers all the siblings. A write with it replaces them.
     pub context: Option<Context>,
 }
 

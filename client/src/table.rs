@@ -1,4 +1,4 @@
-//! The client's copy of the ring, with a link to each member.
+//! The client's copy of the ring, with the connection state (link) of each member.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,9 +11,8 @@ use crate::{
     routing::{Candidate, Health, Preference, is_good, pick},
 };
 
-/// The first replicas of a key, among which requests are distributed: the usual n of a bucket. If a
-/// bucket has more replicas, the others are used only when these are down. If it has fewer, the
-/// node forwards the request.
+/// The client routes requests to the first three replicas of a key, the default n. Further replicas are used
+/// only when these are down. If the bucket's n is lower, a node that is not a replica forwards the request.
 const PLACEMENT: Placement = Placement::new(3);
 const REPLICAS: usize = PLACEMENT.replicas() as usize;
 
@@ -26,7 +25,7 @@ pub(crate) enum Route<'a> {
     Any,
 }
 
-/// The ring and a link to each of its members.
+/// The routing table: the ring, and the connection state (link) of each member.
 #[derive(Debug)]
 pub(crate) struct Table {
     epoch: u64,
@@ -35,7 +34,8 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// A table for `ring`. Members that keep their address keep their link from `old`.
+    /// Builds the routing table for `ring`. Members whose address is unchanged keep their connection
+    /// from `old`.
     pub(crate) fn new(ring: Ring, old: Option<&Self>) -> Self {
         let links = ring.members().iter().map(|member| {
             let known = old
@@ -71,7 +71,7 @@ impl Table {
         self.epoch
     }
 
-    /// The link to the member of this name.
+    /// Returns the connection state of the ring member with this name.
     pub(crate) fn link(&self, name: &str) -> Option<&Arc<Link>> {
         self.links.get(&NodeId::of_name(name))
     }
@@ -80,7 +80,8 @@ impl Table {
         self.links.values()
     }
 
-    /// The best node for a request among those not in `tried`; `seeds` come after all members.
+    /// Chooses the best node for a request among those not in `tried`. The `seeds` (addresses from
+    /// the profile) are a last resort.
     pub(crate) fn choose<'a>(
         &'a self,
         seeds: &'a [Arc<Link>],
@@ -107,9 +108,8 @@ impl Table {
                 known.add(self.links().filter(fresh), true, dice.now);
             }
         }
-        // Seeds are the same nodes under other addresses. Use them only if no member can be
-        // reached, and skip a seed whose address has already answered, since it would answer the
-        // same again.
+        // Seeds (the addresses in the profile) lead to ring members too, so use them only if no
+        // member can be reached. Skip a seed whose address has already answered this request.
         let asked = |seed: &Arc<Link>| {
             let mut tried = tried.iter();
             tried.any(|tried| tried.address == seed.address && tried.lane().is_some())
@@ -134,7 +134,7 @@ pub(crate) struct Dice {
     pub(crate) word: u64,
 }
 
-/// The nodes collected so far as candidates for a request, each with its link.
+/// The nodes collected so far as candidates for a request, each with its connection state.
 #[derive(Default)]
 struct Candidates<'a> {
     links: SmallVec<[&'a Arc<Link>; REPLICAS]>,

@@ -1,5 +1,5 @@
-//! What Quorate's own programs need beyond an application: the nodes' replies as they are, and the options
-//! of backups and imports. Nothing here is stable.
+//! Low-level access for Quorate's own programs: the nodes' raw replies, and the options that backups
+//! and imports need. Nothing here is stable.
 
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
@@ -16,12 +16,12 @@ use crate::{
     ops::{get::Get, keys::Keys, write::Write},
 };
 
-/// Sends a get.
+/// Sends a get, and returns the node's raw reply.
 pub async fn get(get: Get) -> Result<GetReply> {
     get.reply().await
 }
 
-/// Sends a put or a delete.
+/// Sends a put or a delete, and returns the node's raw reply.
 pub async fn write<Kind>(write: Write<Kind>) -> Result<WriteReply> {
     Ok(write.reply().await?.0)
 }
@@ -31,7 +31,7 @@ pub async fn page(keys: &Keys) -> Result<KeysReply> {
     keys.reply().await
 }
 
-/// Sends any maintenance request but `Drain`.
+/// Sends a maintenance request, which must not be `Drain`.
 pub async fn maintain(client: &Client, request: MaintenanceRequest) -> Result<MaintenanceReply> {
     let response = client.call(request.within(0), Effect::Read, None).await?;
     let Response::Maintenance(reply) = response else {
@@ -40,7 +40,7 @@ pub async fn maintain(client: &Client, request: MaintenanceRequest) -> Result<Ma
     Ok(reply)
 }
 
-/// Sends any ring request but `Plan`.
+/// Sends a request about ring changes. It must not be `Plan`, which has another type of answer.
 pub async fn change_ring(client: &Client, request: RingRequest) -> Result<RingStatus> {
     client.admin().change_ring(request).await
 }
@@ -51,28 +51,29 @@ pub fn body(error: Error) -> ErrorBody {
     *error.body
 }
 
-/// Marks a get as background work. Its reply then says which share of the time the node can spare.
+/// Marks a get as background work. The reply then says what fraction of the time the background job may work.
 pub const fn background(mut get: Get) -> Get {
     get.request.background = true;
     get
 }
 
-/// Sets an operation id that was certainly never sent, so that the coordinator asks no quorum about it.
+/// Sets an operation id that has never been sent before. The coordinator can then skip its check
+/// whether the write was already applied.
 pub const fn first_attempt<Kind>(mut write: Write<Kind>, id: OpId) -> Write<Kind> {
     write.op_id = Some(id);
     write.request.retry = false;
     write
 }
 
-/// Dates a write back to this time, in Unix milliseconds. Where the last write wins, it then replaces what
-/// its context covers, and loses against every other write since that time. Other buckets may refuse it.
+/// Backdates a write to `at_ms`, in Unix milliseconds. In a last-write-wins bucket it replaces what
+/// its context covers, but loses to every later write. Other buckets may refuse it.
 pub const fn dated<Kind>(mut write: Write<Kind>, at_ms: u64) -> Write<Kind> {
     write.request.issued_ms = at_ms;
     write
 }
 
-/// Returns the cluster's time in Unix milliseconds, or zero if no node has told it in the last minutes.
-/// Replies to writes and to [`ring`] tell it.
+/// Returns the cluster's time in Unix milliseconds, or zero if no node has reported it in the last
+/// minutes. Nodes report it in replies to writes and to [`ring`].
 #[must_use]
 pub fn time_ms(client: &Client) -> u64 {
     client.pool.clock.time_ms(Instant::now())

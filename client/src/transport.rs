@@ -17,10 +17,10 @@ pub mod close {
     pub const SHUTDOWN: u32 = 1;
     /// The role of the certificate does not permit the protocol.
     pub const ROLE: u32 = 2;
-    /// Hello failed.
+    /// The exchange of Hello messages at the start of the connection failed.
     pub const HELLO: u32 = 3;
     /// The peer sent invalid data, or a frame that is not allowed here.
     pub const PROTOCOL: u32 = 4;
-    /// The peer has a newer connection, or this one has been silent.
+    /// A newer connection will replace this one, for example because this one has been silent for too long.
     pub const REPLACED: u32 = 5;
 }

@@ -34,7 +34,7 @@ use support::{
 };
 use tokio::time::Instant;
 
-/// Long enough for any machine; no test waits for all of it.
+/// A timeout that is long enough on any machine. No test waits until it expires.
 const LONG: Duration = Duration::from_mins(1);
 
 fn handler(react: impl Fn(usize, &Request) -> Reaction + Send + Sync + 'static) -> Handler {
@@ -69,7 +69,7 @@ async fn the_ring_tells_the_time_once_the_node_knows_it() {
     let client = cluster.client(LONG).await;
     tools::ring(&client).await.unwrap();
     assert_eq!(tools::time_ms(&client), 0);
-    // A time in 1970 cannot come from the clock of this machine.
+    // Let the node report a time in 1970, which the client cannot have taken from its own clock.
     cluster.nodes[0].time_ms.store(1_000, Ordering::SeqCst);
     tools::ring(&client).await.unwrap();
     assert!((1_000..1_000_000).contains(&tools::time_ms(&client)));
@@ -430,7 +430,8 @@ fn a_client_that_ends_tells_its_nodes_and_waits_for_no_answer() {
     // other load on the machine does not matter.
     let fastest = (0..20).map(|_| once()).min().unwrap();
     assert!(fastest < Duration::from_millis(50), "{fastest:?}");
-    // If the node were not told, it would notice only after half a minute, with another reason.
+    // Check that the node received every close. Otherwise it would notice only at its idle timeout,
+    // after half a minute.
     let node = &cluster.nodes[0];
     let has_heard = async || node.ended.load(Ordering::SeqCst) >= 20;
     runtime().block_on(wait_until("all connections are closed", has_heard));

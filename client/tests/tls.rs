@@ -155,7 +155,7 @@ async fn a_certificate_of_another_authority_is_refused_by_both_sides() {
             .contains("invalid peer certificate")
     );
 
-    // This client accepts the node's authority, so the node itself must refuse.
+    // The client trusts the node's certificate authority, so any refusal must come from the node.
     let uri = foreign.identity().to_uri();
     let (certificate, key) = theirs.issue(&[uri], usages(Role::Admin), |_| {});
     let sly = credentials_of(&ours, &certificate, &key);

@@ -5,9 +5,10 @@ use std::time::Duration;
 /// Intervals, timeouts and limits of failure detection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Time between two probes; each probes one member.
+    /// The time between two probes. Each probe pings one member.
     pub probe_interval: Duration,
-    /// How long a direct ping may go unanswered before other members are asked to ping. Below the interval.
+    /// How long a direct ping may go unanswered before other members are asked to ping. Must be
+    /// shorter than `probe_interval`.
     pub probe_timeout: Duration,
     /// Number of other members (helpers) that are asked to ping a member that did not answer.
     pub indirect: usize,
@@ -16,8 +17,8 @@ pub struct Config {
     pub suspicion: Duration,
     /// Every n-th probe goes to a member that is down, to notice its return.
     pub revive_every: u32,
-    /// Highest (worst) local health score. Intervals and timeouts are multiplied by the score plus
-    /// one, so an unhealthy process is more patient. Zero disables this scaling.
+    /// The upper limit of this node's health score, which rises with signs that the node itself is
+    /// slow. Intervals and timeouts are multiplied by the score plus one. Zero disables this scaling.
     pub health_max: u32,
     /// Time between two exchanges of a page of the membership table with another member.
     pub sync_interval: Duration,

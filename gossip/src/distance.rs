@@ -10,7 +10,7 @@ use crate::time::Instant;
 /// How many round-trip times are kept per member. The estimate is the shortest of them.
 const SAMPLES: usize = 4;
 
-/// The recent round-trip times to one member.
+/// The recent round-trip times of pings to one member.
 #[derive(Debug)]
 pub(crate) struct Distance {
     /// The number of the last ping and when it was sent, until the member answers it.

@@ -59,11 +59,10 @@ struct Row {
     heard: Instant,
     /// The deadline after which this node declares the member down, if it is still suspected.
     refute_until: Instant,
-    /// True if the last probe got no answer.
+    /// True if this member did not answer its last probe. A second miss in a row makes it a suspect.
     missed: bool,
-    /// The data directory and boot counter in the member's last message. After a restart, they
-    /// differ from those in `update` until the member has raised its incarnation above that of its
-    /// previous process.
+    /// Identifies the process that sent the member's last message: its data directory id and boot counter.
+    /// After a restart this differs from `update`, until the member has raised its incarnation number.
     process: (NodeUuid, u64),
     distance: Distance,
 }
@@ -96,16 +95,16 @@ struct Probe {
     number: u64,
     sent: Instant,
     indirect: bool,
-    /// Number of members asked to ping the target that have sent neither an ack nor a nack.
+    /// The number of members that were asked to ping the target indirectly, and have not replied at all.
     missing: u32,
 }
 
-/// A probe on behalf of another member.
+/// A ping that this node sends on behalf of another member: an indirect probe in SWIM.
 #[derive(Debug)]
 struct Relay {
     for_node: NodeId,
     for_number: u64,
-    /// When to send a nack; `None` once it has been sent.
+    /// When to tell the asking member that the target has not answered (a nack); `None` once that is sent.
     nack_at: Option<Instant>,
     until: Instant,
 }
@@ -129,7 +128,7 @@ pub struct Gossip {
     next_probe: Instant,
     health: Health,
     next_sync: Instant,
-    /// The member whose row begins the next page of the membership table to send.
+    /// The membership table is sent to peers page by page. This is the first member of the next page.
     sync_from: NodeId,
     /// True if the peer answered the last page of the membership table that this node sent.
     synced: bool,
@@ -195,7 +194,7 @@ impl Gossip {
         }
     }
 
-    /// The uuid of this node's data directory, and its boot counter.
+    /// Returns what identifies this process: the id of the node's data directory, and its boot counter.
     #[must_use]
     pub const fn life(&self) -> (NodeUuid, u64) {
         (self.me.uuid, self.me.boot)
@@ -233,7 +232,8 @@ impl Gossip {
         self.rows.get(&node).map(|row| (row.update, row.since))
     }
 
-    /// The health score of this process: zero is healthy, [`Config::health_max`] is the worst.
+    /// Returns how slow this process itself seems to be (its Lifeguard score): zero is healthy,
+    /// [`Config::health_max`] is the worst.
     #[must_use]
     pub const fn health(&self) -> u32 {
         self.health.score()
@@ -306,7 +306,8 @@ impl Gossip {
         }
     }
 
-    /// Runs the probe, suspicion and sync timers that are due; early calls change nothing.
+    /// Runs the timers that are due: probes, suspicions and the exchange of membership tables.
+    /// Calling it too early does nothing.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.notice_delay(now);
         self.expire_relays(now);

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-/// The local health score, from zero (healthy) to `max` (worst).
+/// A score of how slow this process itself seems to be, from zero (healthy) to `max`. Timeouts grow with it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Health {
     score: u32,
@@ -22,7 +22,7 @@ impl Health {
         self.score
     }
 
-    /// Raises the health score by the number of signs of a local problem.
+    /// Worsens the health score by `signs`, the number of indications that this process itself is slow.
     pub(crate) fn worse(&mut self, signs: u32) {
         self.score = self.score.saturating_add(signs).min(self.max);
     }

@@ -26,9 +26,9 @@ pub struct Update {
     pub node: NodeId,
     /// Uuid of the member's data directory; zero until a message from the member has arrived.
     pub uuid: NodeUuid,
-    /// Distinguishes successive processes on one data directory.
+    /// The member's boot counter, which distinguishes successive processes on one data directory.
     pub boot: u64,
-    /// The member raises this number to refute an update.
+    /// The SWIM incarnation number. The member raises it to refute a report that it is suspect or down.
     pub incarnation: u64,
     /// Whether the member is up, suspected or down.
     pub state: State,

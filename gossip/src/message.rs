@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::Update;
 
-/// Most updates in a probe or its answer.
+/// The maximum number of membership updates piggybacked on a probe or its answer.
 pub const UPDATES_MAX: usize = 16;
 /// Most rows (one per member) in a page of the membership table.
 pub const PAGE_MAX: usize = 64;
@@ -17,9 +17,9 @@ pub const PAGE_MAX: usize = 64;
 /// A gossip message. Each contains the sender's update about itself, which shows that it is alive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// The question or answer.
+    /// The type of the message, such as a ping or an ack.
     pub kind: Kind,
-    /// The sender's update about itself.
+    /// The sender's own row of the membership table.
     pub me: Update,
     /// Updates about other members, at most [`Kind::updates_max`].
     pub updates: Vec<Update>,
@@ -39,7 +39,8 @@ pub enum Kind {
         /// The member to ping.
         target: NodeId,
     },
-    /// The answer to `PingRequest` if the target sent no ack. Shows that at least the sender is reachable.
+    /// The answer to `PingRequest` if the target sent no ack. It shows the asking node that its own
+    /// network works.
     Nack(u64),
     /// A page of the sender's membership table, from member `first` to `last`; asks for newer rows.
     Push {

@@ -113,7 +113,8 @@ proptest! {
         }
     }
 
-    /// An update is sent in a number of messages that grows with the logarithm of the members.
+    /// The number of messages that carry one membership update grows only logarithmically with the
+    /// cluster size.
     #[test]
     fn news_ride_a_bounded_number_of_times(members in 2_u64..600) {
         let mut detector = detector(1, members);

@@ -51,7 +51,7 @@ pub mod protocol {
     #![doc = include_str!("../docs/protocol.md")]
 }
 
-/// What a version promises, and what has changed.
+/// The compatibility promises of each release, and what has changed.
 pub mod releases {
     #![doc = include_str!("../docs/releases.md")]
 }

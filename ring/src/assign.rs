@@ -21,12 +21,12 @@ pub(crate) struct WeightedNode {
     pub(crate) weight: u64,
 }
 
-/// Lists of candidate indices, one per partition.
+/// The preference list of each partition, with nodes given as indices.
 pub(crate) type Lists = Vec<Vec<usize>>;
 
 struct ReplicaLoad<'a> {
     nodes: &'a [WeightedNode],
-    /// `held[k][node]`: the number of lists that have the node among their first k + 1 places.
+    /// `held[k][node]`: the number of preference lists that have the node among their first k + 1 positions.
     held: Vec<Vec<u64>>,
 }
 
@@ -50,7 +50,7 @@ impl<'a> ReplicaLoad<'a> {
         }
     }
 
-    /// Updates the load after a list has changed.
+    /// Updates the replica counts of the nodes after a preference list has changed from `before` to `after`.
     fn follow(&mut self, before: &[Option<usize>], after: &[Option<usize>]) {
         for (place, pair) in before.iter().zip(after).enumerate() {
             if let (Some(old), Some(new)) = pair
@@ -130,8 +130,8 @@ pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length
             }
         }
     }
-    // Spread over zones first. The balancing that follows neither reduces nor raises the number of
-    // zones in a list.
+    // First spread each preference list over as many zones as possible. The load balancing that
+    // follows keeps the number of zones in each list.
     for list in &mut lists {
         spread(nodes, &mut load, list);
     }

@@ -41,12 +41,12 @@ pub const BUCKETS_BYTES_MAX: usize = 1 << 20;
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// One ring is in force.
+    /// No ring change is running: one ring serves all reads and writes.
     #[default]
     Stable = 1,
-    /// New owners receive data. The old ring serves reads; writes need a quorum of both.
+    /// The new owners are receiving data. Reads use the old ring; writes need a quorum in both rings.
     Moving = 2,
-    /// The new ring serves reads; writes need a quorum of both.
+    /// All data has moved. Reads use the new ring; writes still need a quorum in both rings.
     Switched = 3,
 }
 
@@ -68,7 +68,8 @@ impl std::fmt::Display for Phase {
     }
 }
 
-/// A voting member, and the id of the data directory with which it may vote.
+/// A member that votes on the next cluster configuration, and the id of the data directory with which
+/// it may vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Voter {
     /// The member.
@@ -87,20 +88,20 @@ pub struct ClusterConfig {
     pub previous: u128,
     /// The step of a ring change.
     pub phase: Phase,
-    /// The oldest epoch whose requests may still be executed: the stable epoch from which the last
-    /// ring change began, or the epoch that began the last rebuild of a member.
+    /// Nodes refuse requests that were routed with an older epoch than this. It is the stable epoch
+    /// from which the last ring change began, or the epoch that began the last rebuild of a member.
     pub base: RingEpoch,
     /// The ring in force; during a change, the new ring.
     pub ring: Ring,
     /// The old ring during a change; in a stable configuration the previous ring, if any.
     pub old: Option<Ring>,
-    /// The voting members, ordered by node.
+    /// The members that vote on the next configuration, ordered by node id.
     pub voters: Vec<Voter>,
-    /// During a ring change, the members that are in only the old or only the new ring, ordered by
-    /// node. Strong keys need their votes in both `Moving` and `Switched`, although each is among
-    /// the `voters` in only one of these phases.
+    /// During a ring change, the members that are in only one of the two rings, ordered by node.
+    /// Paxos on the keys of strong buckets needs them in both `Moving` and `Switched`, but `voters`
+    /// has each in only one of these phases.
     pub joining_or_leaving: Vec<Voter>,
-    /// Members that the operator has declared dead: nothing waits for them.
+    /// Members that the operator has declared permanently dead. A ring change does not wait for them.
     pub dead: Vec<NodeId>,
     /// A description for people: what was agreed, and who forced it, if anybody did.
     pub note: String,
@@ -109,7 +110,7 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
-    /// The first configuration of a cluster. It names no data directories yet.
+    /// Returns the first configuration of a cluster. No data directory is registered for its members yet.
     #[must_use]
     pub fn founding(ring: Ring) -> Self {
         Self {
@@ -194,9 +195,9 @@ impl ClusterConfig {
         }
     }
 
-    /// Returns the next configuration, which marks these members for a rebuild: their earlier
-    /// acknowledgements no longer count. Requests of older epochs must be repeated, because these
-    /// members may have acknowledged them.
+    /// Returns the next configuration, which marks these members as having lost their data, so that
+    /// they are rebuilt. Requests from older epochs must then be repeated, because their quorums may
+    /// include these members.
     #[must_use]
     pub fn suspending(&self, nodes: &[NodeId], note: String) -> Self {
         let mut next = self.next(self.phase, note);
@@ -209,7 +210,7 @@ impl ClusterConfig {
         next
     }
 
-    /// Returns the next configuration, which registers these data directories for their members.
+    /// Returns the next configuration, which records the id of each given member's data directory.
     #[must_use]
     pub fn naming(&self, directories: &[Voter], note: String) -> Self {
         let mut next = self.next(self.phase, note);
@@ -237,15 +238,16 @@ impl ClusterConfig {
         voter.map(|voter| voter.uuid)
     }
 
-    /// Returns the id of the data directory with which a member votes on strong keys. Covers
-    /// joining and leaving members too.
+    /// Returns the id of the data directory with which a member takes part in Paxos on keys of strong
+    /// buckets. Covers joining and leaving members too.
     #[must_use]
     pub fn strong_directory(&self, node: NodeId) -> Option<NodeUuid> {
         let mut all = self.voters.iter().chain(&self.joining_or_leaving);
         all.find(|voter| voter.node == node).map(|voter| voter.uuid)
     }
 
-    /// True if the member is being rebuilt, so that its earlier acknowledgements do not count.
+    /// True if the member has lost its data and is being rebuilt, so that its earlier
+    /// acknowledgements do not count.
     #[must_use]
     pub fn suspends(&self, node: NodeId) -> bool {
         self.directory(node) == Some(NodeUuid::NONE)
@@ -301,14 +303,14 @@ impl ClusterConfig {
         old.owners(token, Placement::ALL) != self.ring.owners(token, Placement::ALL)
     }
 
-    /// True if a request planned under `epoch` may be executed for this token. Epochs of one ring
-    /// change are compatible for every token whose owners stay the same.
+    /// True if a request that was routed with the ring of `epoch` may still be executed for this
+    /// token. Within one ring change, older epochs stay valid for tokens whose owners do not change.
     #[must_use]
     pub fn admits(&self, epoch: RingEpoch, token: Token) -> bool {
         self.oldest(token) <= epoch
     }
 
-    /// The oldest epoch whose requests may be executed for this token.
+    /// Returns the oldest ring epoch with which a request for this token may have been routed, and still run.
     #[must_use]
     pub fn oldest(&self, token: Token) -> RingEpoch {
         if self.moved(token) {
@@ -318,8 +320,8 @@ impl ClusterConfig {
         }
     }
 
-    /// True if a node that adopts this configuration must not acknowledge unfinished writes to this
-    /// token that began in older epochs.
+    /// True if this configuration invalidates requests from all older epochs for this token. A node
+    /// that adopts it must not acknowledge such writes if they are still in progress.
     #[must_use]
     pub fn fences(&self, token: Token) -> bool {
         self.base == self.epoch || self.moved(token)
@@ -332,8 +334,8 @@ impl ClusterConfig {
         self.ring.member(id).or(old)
     }
 
-    /// Returns the members that take part in a change: those of both rings that were not declared
-    /// dead.
+    /// Returns the members that take part in a ring change: those of the old or the new ring that
+    /// were not declared dead.
     #[must_use]
     pub fn concerned(&self) -> Vec<NodeId> {
         let old = self.old.iter().flat_map(Ring::members);

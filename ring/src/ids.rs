@@ -34,7 +34,7 @@ impl NodeId {
         Self(raw)
     }
 
-    /// The number itself, for codecs.
+    /// Returns the id as a number, for encoding.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
@@ -69,7 +69,7 @@ impl NodeUuid {
         Self(raw)
     }
 
-    /// The number itself, for codecs.
+    /// Returns the id as a number, for encoding.
     #[must_use]
     pub const fn get(self) -> u128 {
         self.0
@@ -84,7 +84,8 @@ impl fmt::Debug for NodeUuid {
 
 impl fmt::Display for NodeUuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Each version in an answer contains an id, and `fmt` is slow for 128-bit numbers.
+        // Encode the hex digits by hand: `fmt` is slow for 128-bit numbers, and every version in an
+        // answer contains such an id.
         let mut text = [0; 32];
         for (pair, byte) in text.chunks_exact_mut(2).zip(self.0.to_be_bytes()) {
             pair[0] = HEX[usize::from(byte >> 4)];
@@ -96,7 +97,7 @@ impl fmt::Display for NodeUuid {
 
 const HEX: &[u8; 16] = b"0123456789abcdef";
 
-/// The number of a ring. The first ring of a cluster is epoch 1; the default is 0, for none.
+/// The version number of the ring. The first ring of a cluster has epoch 1; the default, 0, means "no ring".
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -112,7 +113,7 @@ impl RingEpoch {
         Self(raw)
     }
 
-    /// The number itself, for codecs.
+    /// Returns the epoch as a number, for encoding.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0

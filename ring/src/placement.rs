@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 pub struct Placement(u8);
 
 impl Placement {
-    /// The whole preference list. It includes the owners of every other placement.
+    /// The placement in which every node of the preference list is an owner. Every other placement is
+    /// a prefix of it.
     pub const ALL: Self = Self(u8::MAX);
 
     /// Returns the placement with this number of replicas.

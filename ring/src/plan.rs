@@ -51,7 +51,7 @@ pub enum PlanError {
 pub struct Move {
     /// The partition, as the new ring numbers it.
     pub partition: Partition,
-    /// The node that loses the replica. If the partition only gains a replica, its first old owner.
+    /// The node that loses the replica. If the partition only gains a replica, this is its first old owner.
     pub from: NodeId,
     /// The new owner.
     pub to: NodeId,
@@ -64,19 +64,21 @@ pub struct Plan {
     pub ring: Ring,
     /// Members that the operator has declared dead.
     pub dead: Vec<NodeId>,
-    /// The replicas that get new owners, for the planned placement.
+    /// The replicas that get new owners, counted for the largest replication factor in use.
     pub moves: Vec<Move>,
-    /// The number of replicas on each node before and after the change, for the planned placement.
+    /// The number of replicas on each node before and after the change, for the largest replication
+    /// factor in use.
     pub held: BTreeMap<NodeId, (u64, u64)>,
-    /// The highest load per weight, divided by the mean, before and after.
+    /// The imbalance before and after the change: the fullest node's replicas per unit of weight,
+    /// divided by the mean.
     pub balance: (f64, f64),
-    /// Replicas that move, as a fraction of all.
+    /// The fraction of all partition replicas that move to another node.
     pub moved_share: f64,
     /// A lower bound of `moved_share` for any plan that gives each node the same share of the data.
     pub minimum_share: f64,
     /// What the operator should know before committing.
     pub warnings: Vec<String>,
-    /// Identifies this plan: 12 hex digits.
+    /// A hash of this plan in 12 hex digits. The operator repeats it to commit exactly this plan.
     pub digest: String,
 }
 
@@ -87,7 +89,7 @@ impl Plan {
         is_majority(&self.dead, old)
     }
 
-    /// Plans the staged changes to a configuration's ring, for the widest placement in use.
+    /// Plans the staged changes to a configuration's ring, for the largest replication factor in use.
     ///
     /// # Errors
     ///
@@ -148,8 +150,8 @@ fn owner_count(ring: &Ring, placement: Placement) -> usize {
 
 fn outcome(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<NodeId>), PlanError> {
     let old = &config.ring;
-    // A node that has left the ring may still be declared dead, because the members wait until it
-    // has handed over its records.
+    // An operator may declare a node dead even after it has left the ring: the other members are
+    // still waiting for it to hand over its records.
     let has_left = |id: NodeId| old.member(id).is_none() && config.concerned().contains(&id);
     let mut members = old.members().to_vec();
     let mut fallbacks = BTreeMap::new();
@@ -210,14 +212,15 @@ fn outcome(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<NodeId>
             }
         }
     }
-    // A ring change does not wait for dead nodes, so such a member would be read before it has any data.
+    // Refuse a member that is also declared dead. The ring change would not wait for its transfers,
+    // so it would serve reads without any data.
     if let Some(member) = members.iter().find(|member| dead.contains(&member.id)) {
         return Err(PlanError::DeadMember(member.name.clone()));
     }
     Ok((base.successor_with(members, &fallbacks)?, dead))
 }
 
-/// The owners in `old` of a partition of `ring`.
+/// Returns the nodes that owned this partition of the new `ring` in the `old` ring.
 fn before<'a>(
     old: &'a Ring,
     ring: &Ring,
@@ -290,8 +293,8 @@ fn minimum(old: &Ring, ring: &Ring, placement: Placement) -> f64 {
         let (share, weights) = shares.get(member.zone.as_str()).copied().unwrap_or((0, 1));
         let fair = (share * u64::from(member.weight) / weights).min(most);
         let (before, after) = held.get(&member.id).copied().unwrap_or_default();
-        // A node's weight may call for more than one replica of each partition, so cap its fair
-        // share at the share that it really gets.
+        // A node's weight may call for more replicas than it can get, since it holds each partition
+        // at most once. So cap its fair number at the number that it really gets.
         fair.min(after).saturating_sub(before)
     });
     let lacks: u64 = lacks.sum();

@@ -107,7 +107,8 @@ impl Ring {
             old.map(|list| list.iter().map(place).collect()).collect();
         let nodes = candidates(&members);
         let lists = if self.places_stay(&members, fallbacks) {
-            // Every member keeps its share, so only the replicas of replaced members move.
+            // Zones and weights are unchanged, so skip rebalancing: only the replicas of replaced
+            // members move.
             let list = |list: Vec<Option<usize>>| list.into_iter().flatten().collect();
             Vec::into_iter(old).map(list).collect()
         } else {
@@ -250,7 +251,7 @@ impl Ring {
         placement: Placement,
     ) -> impl Iterator<Item = NodeId> + '_ {
         let mut seen = self.partition_owners(partition, placement).to_vec();
-        // Without this count, the iterator would search all lists for a member that cannot exist.
+        // Stop after the last member, or the iterator would scan all remaining preference lists in vain.
         let count = self.members.len() - seen.len();
         let (before, after) = self.lists.split_at(partition.0 as usize * self.length);
         let along = after.iter().chain(before).copied();

@@ -25,9 +25,9 @@ const RESIZE: &str = "*";
 pub enum Change {
     /// A node joins and gets its share of the replicas.
     Join(Member),
-    /// A node leaves, after it has transferred its replicas.
+    /// A node leaves the ring, after it has transferred its replicas.
     Leave(String),
-    /// A node is dead; nothing waits for it.
+    /// A dead node is removed from the ring, without waiting for it to transfer its replicas.
     Remove(String),
     /// A new node takes over a member's positions in the preference lists.
     Replace(String, Member),
@@ -40,8 +40,8 @@ pub enum Change {
 }
 
 impl Change {
-    /// The key of the entry for this change. A zone has its own entry, since it may change together
-    /// with the weight. The key is unique, because names of nodes contain no spaces.
+    /// Returns the map key under which this change is staged; a later change with the same key replaces it.
+    /// Zone changes have a separate key, so that a node's zone and weight can change together.
     fn subject(&self) -> String {
         let name = match self {
             Self::Zone(name, _) => return format!("{name} zone"),
@@ -73,7 +73,7 @@ impl Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct StampedChange {
     stamp: (u64, NodeId),
-    /// `None` if the change was withdrawn.
+    /// The staged change; `None` is a tombstone for a change that was withdrawn.
     change: Option<Change>,
 }
 

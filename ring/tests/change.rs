@@ -246,8 +246,8 @@ fn a_member_that_lost_its_directory_is_named_again_by_a_later_epoch_only() {
     let suspending = stable.suspending(&[node], "n0 is being rebuilt".to_owned());
     assert!(suspending.suspends(node) && !suspending.suspends(member(1).id));
     assert!(!suspending.may_vote(node, uuid(node)) && !suspending.may_vote(node, other));
-    // Requests planned before the suspension must be planned again: they may count acknowledgements
-    // that were lost.
+    // Once a member is marked for a rebuild, requests from earlier epochs must be refused: their
+    // quorums may include writes that this member has lost.
     let token = Token::new(7);
     assert!(!suspending.admits(stable.epoch, token) && suspending.fences(token));
     let next = stable.ring.successor((0..4).map(member).collect()).unwrap();
@@ -289,7 +289,7 @@ proptest! {
             }
             staged
         };
-        // Nodes that stage changes at the same time use different Lamport timestamps.
+        // Stage the second set under other node ids, so that no two entries have the same Lamport timestamp.
         let (one, two) = (make(&left), {
             let mut two = Staged::new(RingEpoch::new(1));
             for (at, by) in &right {

@@ -21,7 +21,7 @@ const ME: NodeId = NodeId::new(1);
 const PLACEMENT: Placement = Placement::new(3);
 const N: usize = PLACEMENT.replicas() as usize;
 
-/// A kind of cluster.
+/// The shape of a cluster under test: its zones and node weights.
 #[derive(Clone, Copy)]
 struct Kind {
     name: &'static str,
@@ -76,13 +76,13 @@ impl Kind {
 /// The result of several steps of growth.
 #[derive(Default)]
 struct Growth {
-    /// The highest load per weight, divided by the mean, at the end.
+    /// The imbalance after the last step: the fullest node's replicas per unit of weight, divided by
+    /// the mean.
     last: f64,
-    /// The highest load per weight over the mean in the worst step, divided by the best value
-    /// possible with these zones.
+    /// The worst imbalance of any growth step, divided by the lowest imbalance that these zones allow.
     worst: f64,
-    /// The shares of replicas that moved, summed over all steps. `minimum` sums the least possible
-    /// shares, and `worst_ratio` is the highest ratio of the two in one step.
+    /// The fraction of replicas that moved, summed over all growth steps. `minimum` is the same sum for an
+    /// ideal assignment, and `worst_ratio` is the highest ratio of actual to ideal in one step.
     moved: f64,
     minimum: f64,
     worst_ratio: f64,

@@ -49,7 +49,8 @@ fn load(ring: &Ring, n: usize) -> BTreeMap<NodeId, f64> {
     load
 }
 
-/// The highest load per weight, divided by the mean, less one partition for rounding.
+/// Returns the fullest node's replicas per unit of weight, divided by the mean. One replica is
+/// deducted first, to allow for rounding.
 fn imbalance(ring: &Ring, n: usize) -> f64 {
     let load = load(ring, n);
     let weights: f64 = ring.members().iter().map(|m| f64::from(m.weight)).sum();
@@ -58,7 +59,8 @@ fn imbalance(ring: &Ring, n: usize) -> f64 {
     (max - 1.0) / (slots / weights)
 }
 
-/// Replicas that a node holds now and did not hold before, among the first `n` places.
+/// Counts the replicas that have moved to another node, among the first `n` positions of all
+/// preference lists.
 fn moved(old: &Ring, new: &Ring, n: usize) -> usize {
     let pairs = lists(old, n).zip(lists(new, n));
     pairs

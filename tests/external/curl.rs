@@ -17,7 +17,7 @@ fn curls(document: &str) -> Vec<String> {
     let block = blocks.find(|block| block.contains("curl ")).unwrap();
     let (curls, variables): (Vec<&str>, Vec<&str>) =
         block.lines().partition(|line| line.starts_with("curl "));
-    // A stream of events never ends.
+    // Skip the command that follows the stream of events, because it would never end.
     let curls = curls
         .into_iter()
         .filter(|line| !line.starts_with("curl -N"));

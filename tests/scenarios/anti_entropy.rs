@@ -151,7 +151,8 @@ fn replicas_that_agree_send_each_other_no_key() {
     };
     let start = bytes(&story);
     story.wait(20_000);
-    // In that time, each of ten pairs of nodes compares its Merkle trees about ten times.
+    // Divide by 100 comparisons: each of the ten pairs of nodes has compared its Merkle trees about ten
+    // times.
     let each = (bytes(&story) - start) / 100;
     assert!(each < 1_024, "{each} bytes for a pair that agrees");
     story.end();

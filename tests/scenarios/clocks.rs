@@ -44,7 +44,7 @@ fn a_day_ahead_for_a_moment_stays_with_the_keys_written_in_it() {
     story.wait(10_000);
     let owners = [0, 1, 2].map(|place| story.owner(KEY, place));
     let first = story.prepare(KEY, false, None, Condition::None);
-    // Clients send the time that nodes have told them.
+    // Move the write's send time a day ahead too, because real clients take their time from the nodes.
     story.world.history.ops[first.at()].started += 24 * HOUR_MS.unsigned_abs() * 1_000_000;
     assert_eq!(story.send(owners[0], first).ops(), [first]);
     let ahead = story.world.history.op(first).stamps[0];

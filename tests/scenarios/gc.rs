@@ -260,8 +260,8 @@ fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
     story.end();
 }
 
-/// A restore from a backup sets a minimum for the versions of strong keys, far above all write
-/// generations. Garbage collection must still work, and versions must keep rising.
+/// A restore from a backup makes the version numbers of strong keys start from a very high minimum. Garbage
+/// collection of such keys must still work, and their versions must keep rising.
 #[test]
 fn versions_above_a_floor_are_collected_and_keep_rising() {
     const FLOOR: u64 = 1 << 50;

@@ -45,8 +45,8 @@ fn hints_of_all(story: &Story) -> usize {
     (0..5).map(|node| hints(story, node)).sum()
 }
 
-/// A fallback that has delivered and deleted its hint mints the key's next dot
-/// under a new epoch, so that no dot repeats.
+/// A fallback node forgets a key when it has delivered and deleted its hint. If it coordinates another write
+/// to that key, it must use a new dot epoch (actor id), so that no dot repeats.
 #[test]
 fn fallback_mints_after_handoff() {
     let mut story = Story::with(sloppy(104));
@@ -225,8 +225,8 @@ fn a_holder_that_stood_still_deletes_nothing_new() {
 /// it. A node that asks the others about a damaged record asks for hints as well.
 #[test]
 fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
-    // With this seed, the damaged key can still be listed. Otherwise only a read would notice the
-    // damage.
+    // This seed causes a kind of damage that leaves the key listable. With another kind, only a read would
+    // notice it.
     let mut options = sloppy(255);
     options.limits.recent_bytes_max = 0; // Read from the disk each time.
     let mut story = Story::with(options);

@@ -73,7 +73,8 @@ fn a_restored_backup_reissues_no_dot() {
     story.wait(5_000);
     let backup = story.world.processes[a].disk.snapshot();
     let (second, _) = story.put(a, KEY, None);
-    // A node that writes starts a new incarnation of its data directory every few seconds.
+    // Wait until the backup is recognisably old: a node that writes raises its data directory's incarnation
+    // number every few seconds.
     story.wait(5_000);
     let before = uuid(&story.world, a);
     assert!(story.world.is_recognised(a, &backup));
@@ -140,7 +141,8 @@ fn a_new_directory_that_was_opened_again_is_believed_by_who_was_away() {
     story.end();
 }
 
-/// A node that hears of a later incarnation of its data directory gives the directory a new UUID.
+/// A node learns from the others that they know a later state (incarnation) of its data directory. It must
+/// then give the directory a new UUID.
 #[test]
 fn a_node_put_back_while_nobody_hears_it_is_told_later() {
     let mut story = Story::begin(77);

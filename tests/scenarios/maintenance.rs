@@ -80,7 +80,7 @@ fn a_wish_during_a_pass_begins_anew_and_further_ones_wait() {
 /// `verify` finds each kind of difference on the right node, and nothing else.
 #[test]
 fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
-    // With this seed, the keys around the damage can still be listed.
+    // This seed causes a kind of damage that leaves the neighbouring keys listable.
     let mut story = sleepy(174);
     let owners = [0, 1, 2].map(|place| story.owner(KEY, place));
     let others: Vec<u32> = (1..200)

@@ -148,7 +148,8 @@ fn a_slow_replica_is_asked_last_and_recovers_its_place() {
     assert_ne!(state(&story, a, b), Some(State::Down), "slow is not dead");
     let worst = slowest(&mut story, 2);
     assert!(worst < 5, "b is asked last: {worst} ms");
-    // The recorded latency of b is worse than that of c now, but it is outdated.
+    // Now b is fast again and c is slow. The coordinator's latency estimate for b is still worse than for c,
+    // so it must measure b again.
     story.world.network.slow(Some(c), 20);
     let worst = slowest(&mut story, 2);
     assert!(worst < 5, "b has recovered its place: {worst} ms");

@@ -84,7 +84,8 @@ fn a_read_does_not_wait_for_a_replica_that_is_slow_for_once() {
         for _ in 0..600 {
             story.get(a, KEY, 2);
         }
-        // Usually, one of the two other replicas is not asked at all.
+        // Hold back the answers of one replica. A read with r = 2 usually asks only one other replica, so it
+        // must turn to the third in time.
         let until = story.world.now + 400_000_000;
         story.world.network.clog(b, a, until);
         let begun = story.world.now;

@@ -249,7 +249,8 @@ fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
         .expect_err("three are out of reach");
     let code = told.map(|error| error.code);
     assert_eq!(code, Some(ErrorCode::UnknownOutcome));
-    // A node that misses most others suspects itself first, so it is slow to declare them down.
+    // Wait long: a node that cannot reach most others suspects its own network, and so is slow to declare
+    // them down.
     story.wait(40_000);
     story
         .ring(3, RingRequest::Unstage)

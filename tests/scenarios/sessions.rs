@@ -27,7 +27,7 @@ fn a_reader_is_shown_nothing_older_than_what_it_has_seen() {
     let refused = story.get_within(c, KEY, 1, &seen);
     assert_eq!(refused.code(), Some(ErrorCode::Stale));
     story.world.network.mend();
-    // The next heartbeat shows that the cut has ended.
+    // Wait for the next heartbeat, from which the nodes learn that they can reach each other again.
     story.wait(1_100);
     assert_eq!(story.get_within(c, KEY, 1, &seen).ops(), [second]);
     assert_eq!(story.get_within(b, KEY, 1, &seen).ops(), [second]);
@@ -49,7 +49,7 @@ fn a_reader_that_saw_a_delete_is_not_shown_what_was_deleted() {
     let refused = story.get_within(c, KEY, 1, &seen);
     assert_eq!(refused.code(), Some(ErrorCode::Stale));
     story.world.network.mend();
-    // The next heartbeat shows that the cut has ended.
+    // Wait for the next heartbeat, from which the nodes learn that they can reach each other again.
     story.wait(1_100);
     assert!(story.get_within(c, KEY, 1, &seen).ops().is_empty());
     story.end();
@@ -89,7 +89,7 @@ fn a_write_taken_back_too_late_is_applied() {
     story.wait(20);
     story.cancel(a, serial);
     story.world.network.mend();
-    // The next heartbeat shows that the cut has ended.
+    // Wait for the next heartbeat, from which the nodes learn that they can reach each other again.
     story.wait(1_100);
     assert_eq!(story.hear(serial).ops(), [op]);
     assert_eq!(story.get(a, KEY, 3).ops(), [op]);

@@ -5,7 +5,7 @@ use quorate_wire::{Condition, KeysRequest, Request};
 
 const KEY: u32 = 0;
 
-/// Returns a story in which no node has a cache, so that every request reads the disk.
+/// Returns a simulated cluster in which no node has a cache, so that every request reads the disk.
 fn uncached(seed: u64) -> Story {
     let mut options = quorate_sim::Options::calm(seed);
     options.limits.recent_bytes_max = 0;
@@ -26,7 +26,7 @@ fn a_node_whose_reads_hang_serves_through_the_other_replicas() {
     let seen = story.get(a, KEY, 2).seen();
     let (second, answer) = story.put(a, KEY, Some(seen));
     assert_eq!(answer.ops(), [second]);
-    // The other nodes still take it for alive.
+    // Even after 20 seconds of hanging disk reads, node `a` counts as alive and serves reads.
     story.wait(20_000);
     assert_eq!(story.get(a, KEY, 2).ops(), [second]);
     story.world.resume_reads(a);
@@ -34,7 +34,8 @@ fn a_node_whose_reads_hang_serves_through_the_other_replicas() {
     story.end();
 }
 
-/// Every coordinator waits for its disk, and the write reaches all of them. It is late, not refused.
+/// While the disk reads of all replicas hang, a write waits and is not refused. It is applied once, although
+/// it has reached every replica as a possible coordinator.
 #[test]
 fn a_write_waits_for_the_first_disk_that_answers_and_is_applied_once() {
     let mut story = uncached(381);
@@ -54,8 +55,8 @@ fn a_write_waits_for_the_first_disk_that_answers_and_is_applied_once() {
     story.end();
 }
 
-/// A scan may have looked at the data before a lost block was refilled. Only the open gap tells its
-/// reader that records may be missing.
+/// A node marks the range of a lost disk block as a *gap* until it has refetched the records. The gap must
+/// stay marked while an older scan runs, because that scan may have missed these records.
 #[test]
 fn a_gap_stays_open_until_older_scans_have_ended() {
     let mut story = Story::begin(382);

@@ -228,7 +228,8 @@ fn what_was_said_before_a_second_damage_recovers_nothing() {
     story.wait(1_000);
     story.world.isolate(c);
     assert!(story.world.damage(a, KEY), "the record was there");
-    // This read begins a recovery, which b answers and c does not.
+    // This read makes node `a` ask the other replicas for its damaged record. Node `b` answers, and `c` does
+    // not.
     story.get(a, KEY, 1);
     let seen = story.get(b, KEY, 1).seen();
     let (second, answer) = story.put(b, KEY, Some(seen));

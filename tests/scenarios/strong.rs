@@ -291,8 +291,8 @@ fn the_last_member_of_two_serves_when_the_other_is_given_up() {
     logs.use_all(Phase::Stable);
 }
 
-/// A joining member loses its data directory after it has voted. With its new directory it votes
-/// under a new ring epoch, pulls all data again, and needs no rebuild after the change.
+/// A joining member loses its data directory after it has voted. The cluster must record its new directory in
+/// a new ring epoch. The member then copies all data again, and is complete when the ring change ends.
 #[test]
 fn a_joining_member_that_loses_its_directory_is_named_anew() {
     for n in [1, 3] {
@@ -322,14 +322,15 @@ fn a_joining_member_that_loses_its_directory_is_named_anew() {
 /// tombstones can be collected again.
 #[test]
 fn a_node_that_is_lost_during_a_change_is_given_up() {
-    // None of these nodes proposes the switch of reads, so each can die before it has heard of the
-    // switch.
+    // None of these nodes proposes the step that switches reads to the new ring, so each can die before it
+    // has heard of that step.
     let (stays, leaves, joins) = (3, 4, 5);
     for phase in [Phase::Moving, Phase::Switched, Phase::Stable] {
         for lost in [stays, leaves, joins] {
             let mut logs = Logs::change(9, 5, 3, &[(Stage::Leave, leaves), (Stage::Join, joins)]);
             if phase == Phase::Switched {
-                // With a fast disk, this node could be the first to adopt the switch.
+                // Slow this node's disk, so that it is not the first to adopt the phase in which reads use
+                // the new ring.
                 logs.story.world.processes[lost].disk.set_slow(true);
                 logs.wait_for_the_switch();
                 logs.story.world.processes[lost].disk.set_slow(false);

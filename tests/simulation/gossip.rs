@@ -25,7 +25,7 @@ const THIRTY_PERCENT: f64 = 0.3;
 /// Messages and bytes that each node sends per second.
 fn traffic(count: usize, loss: f64) -> (f64, f64) {
     let mut world = GossipWorld::new(count, loss, Config::lan(), 5);
-    // The first updates about all members must have spread.
+    // Let the initial gossip about all members die down before measuring.
     world.run(Duration::from_mins(4));
     let before = (world.messages, world.bytes);
     world.run(Duration::from_mins(1));
@@ -113,8 +113,8 @@ fn heavy_loss_leaves_no_live_node_down() {
     }
 }
 
-/// Starves one process in ten. Returns how often healthy nodes were suspected, and how often they were
-/// declared down.
+/// Makes one process in ten handle its messages a second or two late. Returns how often healthy nodes were
+/// suspected, and how often they were declared down.
 fn starved_processes(config: Config) -> (usize, usize) {
     const COUNT: usize = 50;
     const SLOW: usize = 5;

@@ -22,7 +22,8 @@ fn changes(seed: u64, calm: bool) -> u64 {
     };
     let harmed = options.classes.bit_rot || options.classes.silent_loss;
     if harmed || options.classes.misdirected {
-        // Skip seeds with disk damage: it hits a fixed place in each preference list, so owners must stay.
+        // Skip seeds that damage records. Damage must always hit the same replica of a key, and ring changes
+        // would move the replicas.
         return 0;
     }
     options.spare = 2;
@@ -94,7 +95,8 @@ fn a_ring_of_a_hundred_nodes_becomes_stable() {
     let loss = std::env::var("QUORATE_LOSS").map_or(0, |loss| loss.parse().expect("a number"));
     for percent in [loss] {
         let mut story = a_hundred(percent * 10_000);
-        // The first ring change adds the names of all data directories to the ring.
+        // Wait for epoch 2: the first ring change of a new cluster records the ids of the members' data
+        // directories.
         while story.config().epoch.get() < 2 || !story.is_settled() {
             story.wait(10);
         }

@@ -1,6 +1,6 @@
 //! The exhaustive search over histories, as deep as a quick test allows; `quorate-sim search` goes deeper.
 //!
-//! Without any one of the four minting rules, the search finds a shortest history that loses an
+//! Without any one of the four rules that keep dots unique, the search finds a shortest history that loses an
 //! acknowledged write. With all rules, it finds none.
 
 use quorate_core::versions::Rule;
@@ -9,7 +9,7 @@ use quorate_sim::search::{
     transition::{OwnerChange, TransitionRule},
 };
 
-/// Returns the length of the shortest history that loses a write without this rule.
+/// Returns the length of the shortest history that loses a write if this rule for unique dots is left out.
 fn lost_without(rule: Rule) -> usize {
     let reports = search::minting(9, &[rule]);
     let lost = reports.lost();

@@ -390,7 +390,7 @@ fn conclude(summary: &Summary, shrink: bool) -> ExitCode {
 const SHRINK_MAX: Duration = Duration::from_mins(1);
 
 fn say(line: &str) {
-    // An error means that nobody reads the output, which is no reason to fail.
+    // Ignore write errors: they only mean that stdout was closed, for example by `head`.
     let _ = writeln!(stdout(), "{line}");
 }
 

@@ -13,7 +13,7 @@ pub mod scratch;
 pub mod strength;
 mod table;
 
-/// Why the bugs could not be tested.
+/// Why mutation testing (planting bugs, and checking that tests find them) could not run.
 #[derive(Debug, thiserror::Error)]
 pub enum StrengthError {
     /// The sources or the copy cannot be read or written.
@@ -25,7 +25,7 @@ pub enum StrengthError {
     /// The copy of the sources with the planted bugs does not compile.
     #[error("a planted bug does not compile:\n{0}")]
     Build(String),
-    /// A test or seed (a judge) fails without any planted bug.
+    /// A test or simulator seed fails even without a planted bug, so its failures prove nothing.
     #[error("{0} fails without a planted bug")]
     Unsound(String),
     /// The caller named a bug that does not exist.

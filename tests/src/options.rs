@@ -50,7 +50,8 @@ pub struct Classes {
     pub misdirected: bool,
     /// A disk refuses writes for a while.
     pub disk_full: bool,
-    /// Disks are nearly full for a while, each at its own time. A node with such a disk coordinates no puts.
+    /// Disks are nearly full for a while, each at its own time. A node with such a disk does not act as the
+    /// coordinator of puts.
     pub disk_low: bool,
     /// Links hold messages back for a while, and then deliver them all at once.
     pub clog: bool,
@@ -59,30 +60,33 @@ pub struct Classes {
     pub odd_partitions: bool,
     /// Many requests arrive at one instant.
     pub overload: bool,
-    /// A record is damaged just when another replica has missed writes and the third is cut off.
+    /// One replica's record of a key is damaged just when the second replica has missed writes and the third
+    /// is cut off.
     pub ambush: bool,
     /// Several disks become slow, and then their machines lose power with many writes in flight.
     pub brownout: bool,
-    /// Faults are aimed at the steps of ring changes.
+    /// Faults are timed to strike just when a ring change enters a new phase.
     pub ring_steps: bool,
-    /// Messages from one node to another are late, and no node is down.
+    /// One link holds messages back for a long time, while all nodes stay up.
     pub straggler: bool,
-    /// Disks are slow when a data directory is restored, so that its node learns late that the
-    /// directory is outdated.
+    /// The other nodes' disks are slow when a node is restored from a backup, so that this node learns late
+    /// that its data is outdated.
     pub slow_restore: bool,
     /// A node loses its data directory while writes that it has acknowledged wait for another replica.
     pub disk_loss: bool,
-    /// A data directory is replaced, and its node starts twice, while another member is down.
+    /// A node gets a new data directory and restarts twice while another member is down, so that this member
+    /// misses the replacement.
     pub missed_replacement: bool,
-    /// A process dies just when the members agree that its data directory is lost.
+    /// A node crashes just when the members agree that its data directory is lost, while it sets its old
+    /// records aside.
     pub crash_in_quarantine: bool,
-    /// The node that loses its data directory is a pending member, and the loss often happens during
-    /// its join.
+    /// The node that loses its data directory is not in the ring yet, and the loss often happens while it
+    /// joins.
     pub lost_joiner: bool,
 }
 
 impl Classes {
-    /// Returns whether a quorum may be out of reach for a while.
+    /// Returns whether these fault classes can make a quorum of replicas unreachable for a while.
     #[must_use]
     pub const fn cuts_off(&self) -> bool {
         self.crash
@@ -113,25 +117,26 @@ impl Classes {
 /// Behaviour of every link between nodes. Times are in nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetOptions {
-    /// Least delay.
+    /// The minimum network delay of a message, in nanoseconds.
     pub delay_min: u64,
-    /// Mean of the exponential part of the delay.
+    /// The mean of the exponentially distributed delay that is added to `delay_min`, in nanoseconds.
     pub delay_mean: u64,
-    /// Messages with an extra delay, per million.
+    /// How many messages per million get an extra delay (tail latency).
     pub tail: u32,
-    /// Longest extra delay of such a message.
+    /// The longest extra delay (tail latency) of a message, in nanoseconds.
     pub tail_max: u64,
     /// Lost messages per million.
     pub loss: u32,
-    /// Doubled messages per million.
+    /// How many messages per million are delivered twice.
     pub duplicate: u32,
     /// Whether one message may overtake another on the same link.
     pub reorder: bool,
     /// Lost requests and lost answers of clients, per million.
     pub client_loss: u32,
-    /// Delays of the slowest link as a multiple of those of the fastest.
+    /// How many times longer messages take on the slowest link than on the fastest.
     pub spread: u64,
-    /// How long a link is busy with each message; zero for a link that is never busy.
+    /// How long each message occupies its link, in nanoseconds; later messages queue behind it. Zero means no
+    /// queueing.
     pub busy: u64,
     /// Bytes that a link carries in a second; zero for a link without a limit.
     pub bandwidth: u64,
@@ -140,21 +145,21 @@ pub struct NetOptions {
 /// Behaviour of every disk. Times are in nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskOptions {
-    /// Least time of a group commit.
+    /// The minimum duration of a group commit to the disk, in nanoseconds.
     pub sync_min: u64,
-    /// Mean of the exponentially distributed time that a commit takes beyond `sync_min`.
+    /// The mean of the exponentially distributed time that a commit takes beyond `sync_min`, in nanoseconds.
     pub sync_mean: u64,
-    /// Slow commits per million.
+    /// How many disk commits per million take extra long (tail latency).
     pub tail: u32,
-    /// Longest extra time of a slow commit.
+    /// The longest extra time that a slow disk commit takes, in nanoseconds.
     pub tail_max: u64,
     /// The most store commands in one group commit.
     pub group_max: usize,
-    /// Mean time between the end of a commit and the moment when the node learns of it; 0 for at
-    /// once.
+    /// The mean delay between the end of a disk commit and the moment when the node learns of it, in
+    /// nanoseconds. Zero means no delay.
     pub told_mean: u64,
-    /// Mean of the exponentially distributed time that a read or a page of a scan takes. Reads overtake
-    /// each other and the commits, and `tail` applies to them too.
+    /// The mean duration of a disk read or of one page of a scan, in nanoseconds; exponentially distributed.
+    /// Reads may overtake each other and commits. The share `tail` of them takes extra long.
     pub read_mean: u64,
 }
 
@@ -163,9 +168,9 @@ pub struct DiskOptions {
 pub struct WorkloadOptions {
     /// The number of clients.
     pub clients: usize,
-    /// Mean time between two operations of all clients together.
+    /// The mean time between two client operations, counted over all clients, in nanoseconds.
     pub interval: u64,
-    /// Number of keys that get half of the operations.
+    /// The number of hot keys, which together get half of all operations.
     pub hot_keys: usize,
     /// The number of keys.
     pub keys: usize,
@@ -176,11 +181,11 @@ pub struct WorkloadOptions {
     pub gets: u32,
     /// Deletes among the writes, per million.
     pub deletes: u32,
-    /// Writes that carry a context if the client has one, per million.
+    /// How many writes per million carry a causal context, if their client has one for the key.
     pub contextual: u32,
     /// Writes with a precondition, per million.
     pub conditional: u32,
-    /// Failed attempts that are repeated, per million.
+    /// How many failed requests per million the client retries.
     pub retry: u32,
     /// Acknowledged writes that are sent again, per million.
     pub needless_retry: u32,
@@ -200,7 +205,8 @@ pub struct WorkloadOptions {
     pub impatient: u32,
     /// Acknowledged writes whose operation id is used again for another write, per million.
     pub reuse: u32,
-    /// Writes that allow no fallbacks, per million; only matters in a sloppy bucket.
+    /// How many writes per million demand a strict quorum, without fallback nodes. Matters only in a bucket
+    /// with sloppy quorums.
     pub strict: u32,
     /// Writes that set `pw`, the number of replicas that must hold them, per million.
     pub primary: u32,
@@ -208,11 +214,11 @@ pub struct WorkloadOptions {
     pub mortal: u32,
     /// The longest ttl, in milliseconds.
     pub ttl_max_ms: u64,
-    /// Gets that carry the context their client has of the key, per million.
+    /// How many gets per million carry the causal context that their client last received for the key.
     pub sessions: u32,
     /// Requests that are cancelled before or just after their answer, per million.
     pub cancelled: u32,
-    /// How often a client fills a key with siblings, per million faults.
+    /// The chance, per million, that a client fills a key with siblings whenever a fault is injected.
     pub crowds: u32,
     /// The timeout of a request.
     pub timeout: Duration,
@@ -228,7 +234,7 @@ pub struct StrongOptions {
     pub keys: usize,
     /// The number of operations on a key, after which clients turn to a new key.
     pub key_life: u32,
-    /// Mean pause of a client between two operations.
+    /// The mean pause of a client between two operations, in nanoseconds.
     pub interval: u64,
     /// Timeout of a request, in milliseconds.
     pub timeout_ms: u32,
@@ -236,15 +242,15 @@ pub struct StrongOptions {
     pub deletes: u32,
     /// Puts whose values expire, per million.
     pub mortal: u32,
-    /// Attempts that a client gives up before the node does, per million.
+    /// How many requests per million the client abandons early, before the node's timeout.
     pub impatient: u32,
-    /// Attempts without an answer that are repeated, per million.
+    /// How many unanswered requests per million the client retries.
     pub retry: u32,
-    /// The longest pause before an attempt is repeated.
+    /// The longest pause of a client before it retries a request, in nanoseconds.
     pub linger: u64,
     /// Paxos votes and proposals that arrive late, per million.
     pub late: u32,
-    /// The longest extra delay of a late vote or proposal.
+    /// The longest extra delay of a late Paxos vote or proposal, in nanoseconds.
     pub late_max: u64,
     /// Operations during which the key's record is damaged, per million. The damage always strikes the
     /// same replica.
@@ -272,30 +278,30 @@ impl StrongOptions {
     };
 }
 
-/// When a node dies for good.
+/// The moment in a run at which one node dies permanently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// At a random moment.
+    /// The node dies at a random moment.
     AnyTime,
-    /// Just after a ring change has reached this step.
+    /// The node dies just after a ring change has entered this phase.
     In(Phase),
 }
 
-/// How often the nemesis strikes. Times are in nanoseconds.
+/// How often faults are injected, and how long they last. Times are in nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NemesisOptions {
-    /// Mean time between two faults.
+    /// The mean time between two injected faults, in nanoseconds.
     pub interval: u64,
-    /// Longest time a fault lasts.
+    /// The longest duration of a fault, in nanoseconds.
     pub lasts_max: u64,
 }
 
 /// How often Merkle trees are compared and audited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TreeOptions {
-    /// Approximate time between two comparisons of two replicas.
+    /// The approximate time between two Merkle tree comparisons of the same pair of replicas.
     pub interval: Duration,
-    /// Pause between two audits of a tree.
+    /// The pause between two audits, in which a node checks a Merkle tree against its stored records.
     pub audit_pause: Duration,
 }
 
@@ -305,25 +311,28 @@ pub struct TreeOptions {
 pub struct Options {
     /// The source of all random choices.
     pub seed: u64,
-    /// Simulated time with faults.
+    /// How long faults are injected before the cluster may recover, in simulated nanoseconds.
     pub duration: u64,
     /// Whether messages are encoded and decoded in transit.
     pub encode: bool,
-    /// Nodes in the founding ring.
+    /// The number of nodes in the initial ring.
     pub nodes: usize,
-    /// Pending members, which own nothing at first.
+    /// The number of additional nodes that start outside the ring, own no keys, and may join later.
     pub spare: usize,
-    /// Mean time between two ring changes; none if the ring never changes.
+    /// The mean time between two ring changes, in nanoseconds; `None` if the ring never changes.
     pub ring_interval: Option<u64>,
-    /// Mean time between two requests to drain a node; none if no node is drained.
+    /// The mean time between two requests to drain a node (take it out of service), in nanoseconds; `None` if
+    /// no node is drained.
     pub drain_interval: Option<u64>,
-    /// Mean time between two listings of keys, in nanoseconds; none if nobody lists during faults.
+    /// The mean time between two client requests to list keys, in nanoseconds. With `None`, keys are listed
+    /// only by the final check of the run.
     pub listing_interval: Option<u64>,
-    /// Mean time between changes of buckets; none if there are none.
+    /// The mean time between two requests to create, change or drop a bucket, in nanoseconds; `None` if the
+    /// run has no such requests.
     pub bucket_interval: Option<u64>,
-    /// Replicas of each key.
+    /// The number of replicas of each key (N).
     pub replicas: u8,
-    /// Classes of fault.
+    /// The classes of fault that may be injected in this run.
     pub classes: Classes,
     /// How the links behave.
     pub net: NetOptions,
@@ -335,24 +344,26 @@ pub struct Options {
     pub nemesis: NemesisOptions,
     /// How often anti-entropy runs.
     pub trees: TreeOptions,
-    /// Limits of every node.
+    /// The resource limits and timeouts with which every node is configured.
     pub limits: Limits,
-    /// Whether every ring change replaces one owner of the first partition, each place of its
-    /// preference list in turn.
+    /// Whether successive ring changes replace the replicas of the first partition one by one, in the order
+    /// of its preference list.
     pub replaces_in_turn: bool,
-    /// Shift of all wall clocks in milliseconds. No outcome may depend on it.
+    /// An offset that is added to the wall clocks of all nodes, in milliseconds. The results of the run must
+    /// not depend on it.
     pub wall_shift_ms: i64,
     /// Whether clients use the last-write-wins bucket.
     pub lww: bool,
     /// Whether the clients' bucket allows fallbacks.
     pub sloppy: bool,
-    /// Faults of whole data directories.
+    /// The enabled faults that hit a whole data directory, such as a wipe or a restore from a backup.
     pub extras: Extras,
-    /// When a node dies for good; none if all come back.
+    /// When one node dies permanently; `None` if every crashed node restarts.
     pub loss: Option<Loss>,
-    /// Clients of strong keys.
+    /// What the clients of strong (linearizable) keys do.
     pub strong: StrongOptions,
-    /// Names of the fault classes that the nemesis still chooses, but does not inject.
+    /// The names of fault classes that are still drawn but not injected. So a failing run can be simplified
+    /// without changing its other random choices.
     pub muted: Vec<&'static str>,
 }
 
@@ -376,7 +387,8 @@ impl Options {
         Self::basic(seed)
             .with_rare_faults()
             .with_load()
-            // Features come after the faults, because damage to records rules out ring changes.
+            // Choose the features after the faults, because a run that damages records must have no ring
+            // changes.
             .with_timestamps()
             .with_ring_changes()
             .with_gc()
@@ -393,7 +405,7 @@ impl Options {
             .with_replacements()
             .with_availability()
             .with_duels()
-            // These steps come last, because they apply only if the finished run allows them.
+            // These steps come last, because they depend on the options that all earlier steps have chosen.
             .without_late_retries()
             .with_full_keys()
             .with_lost_joiners()
@@ -418,8 +430,9 @@ impl Options {
         self
     }
 
-    /// Returns true if this node's wall clock may be wrong. If results depend on the time, only the
-    /// first node's clock may be, and none if the ring changes: a ring of two could not outvote it.
+    /// Returns true if faults may set this node's wall clock wrong. In runs that use timestamps, ttls or
+    /// strong keys, only node 0 qualifies, so that the other clocks outvote it. If the ring also changes, no
+    /// node qualifies, because the ring may shrink to two members.
     #[must_use]
     pub const fn may_be_wrong(&self, node: usize) -> bool {
         let needs_time = self.lww || self.workload.mortal > 0 || self.strong.clients > 0;
@@ -440,8 +453,8 @@ impl Options {
         net.loss == 0 && net.tail == 0 && net.busy == 0 && net.bandwidth == 0 && delay < 20 * MS
     }
 
-    /// Returns true if nodes have the product's limits. With smaller limits, a read may fail because of
-    /// a limit that the error does not name.
+    /// Returns true if nodes run with the default resource limits. With smaller limits, a read may fail from
+    /// overload without an error that says so.
     #[must_use]
     pub fn has_usual_limits(&self) -> bool {
         self.limits.replica_keys_max == Limits::default().replica_keys_max
@@ -457,7 +470,8 @@ impl Options {
 }
 
 impl WorkloadOptions {
-    /// Returns how long a client waits for an attempt, in nanoseconds.
+    /// Returns how long a client waits for the answer to a request, in nanoseconds: the timeout plus a
+    /// quarter.
     #[must_use]
     pub fn patience(&self) -> u64 {
         nanos(self.timeout) + nanos(self.timeout) / 4

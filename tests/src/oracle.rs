@@ -52,7 +52,7 @@ pub use self::excuses::Excuses;
 pub(crate) use self::excuses::{excuse, excuse_if};
 use crate::clients::history::OpIndex;
 
-/// A broken promise.
+/// A violation of one of the store's guarantees (*promises*), as found by an oracle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
     /// The oracle and the promise, for example `durability (P1)`.
@@ -86,12 +86,12 @@ impl fmt::Display for Broken {
 /// The verdict of an oracle.
 pub type Ruling = Result<(), Broken>;
 
-/// The versions that an answer lists, by operation.
+/// The siblings in one answer of a node, each identified by the write that created it.
 #[derive(Clone, Debug)]
 pub struct Listing {
-    /// The key.
+    /// The index of the key that the answer is about.
     pub key: u32,
-    /// When the answer was sent.
+    /// When the node sent the answer, in simulated nanoseconds.
     pub at: u64,
     /// The operation that wrote each sibling.
     pub ops: Vec<OpIndex>,

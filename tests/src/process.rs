@@ -30,7 +30,7 @@ use crate::{
     world::{clock::Clock, disk::Disk, layout, rng::Rng},
 };
 
-/// The secret under which contexts are sealed.
+/// The secret key with which simulated nodes authenticate the causal contexts that they give to clients.
 pub const CONTEXT_SECRET: [u8; 32] = [0x51; 32];
 /// The simulated cluster's id.
 pub const CLUSTER: u128 = 0x5175_6f72_6174_6500_0000_0000_0000_0001;
@@ -82,9 +82,9 @@ pub struct Process {
     pub address: String,
     /// Addresses of the other nodes, as this node knows them.
     pub links: BTreeMap<NodeId, String>,
-    /// Its clocks, which may be wrong.
+    /// The node's monotonic and wall clocks, which faults may set wrong.
     pub clock: Clock,
-    /// Its disk.
+    /// The node's simulated disk, which survives crashes.
     pub disk: Disk,
     /// The number of data directories that the node has had so far.
     pub directories: usize,
@@ -158,7 +158,8 @@ impl Process {
         .expect("the identity on this disk is our own");
         let ticket = Ticket(0);
         self.disk.commit_now(Command::Write { ticket, writes });
-        // The simulated cluster is founded with its buckets.
+        // A node whose disk has no cluster configuration yet uses the initial one, which already has the
+        // run's buckets.
         let founding =
             |key| (key == META_CONFIG_KEY).then(|| layout::founding(ring, run).to_bytes().into());
         let read =

@@ -36,9 +36,10 @@ pub struct Report {
     pub options_hash: u64,
     /// Hash of all events of the run.
     pub hash: u64,
-    /// Fingerprint of what clients learned and which dots were minted.
+    /// A hash of the answers that clients received and the dots that nodes created, to compare the results of
+    /// two runs.
     pub outcome: u64,
-    /// Simulated nanoseconds in the phases of faults and of recovery together.
+    /// The simulated duration of the run, including the recovery after the faults, in nanoseconds.
     pub simulated: u64,
     /// The number of simulated events.
     pub events: u64,
@@ -46,21 +47,21 @@ pub struct Report {
     pub operations: u64,
     /// Operations that succeeded.
     pub acknowledged: u64,
-    /// Retries.
+    /// The number of requests that clients sent again.
     pub retries: u64,
-    /// Faults by class.
+    /// The number of injected faults, by the name of their class.
     pub faults: BTreeMap<&'static str, u64>,
-    /// The cases that oracles excused.
+    /// Counts of the wrong results that oracles tolerated because a fault may explain them.
     pub excuses: Excuses,
-    /// Seconds until all replicas agreed.
+    /// Simulated seconds from the end of the faults until all replicas agreed.
     pub recovery_rounds: u64,
-    /// The promise that was broken, if one was.
+    /// The first violated guarantee; `None` if the run passed.
     pub broken: Option<Broken>,
 }
 
 const SECOND: u64 = 1_000_000_000;
 const READ_INTERVAL: u64 = 1_000_000;
-/// Expired values must be gone from the disks after so much simulated time.
+/// How long nodes may take to remove expired values from their disks, in simulated nanoseconds.
 const EXPIRY_MAX: u64 = 40 * SECOND;
 
 /// Maximum time of a listing of all keys, in simulated nanoseconds.
@@ -69,7 +70,7 @@ const LISTING_MAX: u64 = 60 * SECOND;
 /// Runs the simulation that the options describe. With `print`, it prints the trace.
 #[must_use]
 pub fn run(options: Options, print: bool) -> Report {
-    // Discard the counts that a panicked run may have left on this thread.
+    // Reset this thread's counts of tolerated results, which a run that panicked may have left behind.
     Excuses::take();
     let mut world = World::new(options, print);
     world.queue.plan(SECOND / 10, Event::Operation);
@@ -139,19 +140,20 @@ impl World {
                 Some(_) => {}
             }
         }
-        // A damaged record may appear in no listing. Only a read of its key finds it.
+        // Read every key, because anti-entropy may not see a damaged record: only a read of its key detects
+        // the damage.
         self.read_everything();
         self.read_strong()?;
         self.strong.check()?;
         self.agree()?;
-        // Nodes forget unanswered repairs after ten seconds.
+        // Wait until nodes have dropped their unanswered repair requests, which time out after ten seconds.
         self.run_until(self.now + 12 * SECOND);
         self.finish_comparing()?;
         self.expire()?;
         self.scrub_everything()?;
         self.verify_everything()?;
         self.list_everything()?;
-        // The recovery of a damaged record ends after ten seconds, even without answers.
+        // Wait until all recoveries of damaged records have ended. They time out after ten seconds.
         self.run_until(self.now + 12 * SECOND);
         self.last_words()?;
         Ok(rounds)
@@ -170,7 +172,8 @@ impl World {
             }
         }
         for node in 0..self.processes.len() {
-            // Not all strong keys are read at the end, so the audit has to find their damage.
+            // The final reads skip some strong keys. So wait until the node's own audit of its Merkle tree
+            // has found their damage.
             while self.strong.harmed.contains(&node)
                 && merkle::truth(&self.processes[node], self.now).is_err()
                 && self.broken.is_none()
@@ -178,7 +181,8 @@ impl World {
             {
                 self.run_until(self.now + SECOND);
             }
-            // A tree cannot include commits that its node has not heard of yet.
+            // Wait until the node has learned of all finished disk commits, because its Merkle tree cannot
+            // include them earlier.
             while let Some(told) = self.processes[node].disk.is_ahead(self.now)
                 && self.broken.is_none()
             {
@@ -355,7 +359,8 @@ impl World {
     }
 
     fn state(&self, node: usize, key: u32) -> String {
-        // A damaged record that no other replica knows is replaced by an empty one.
+        // Treat an empty record as no record. A node leaves one in place of a damaged record that no other
+        // replica has.
         let record = self.record(node, key);
         let record = record.filter(|record| !record.container.clock().is_empty());
         record.map_or_else(String::new, |record| {
@@ -363,7 +368,8 @@ impl World {
                 .container
                 .siblings()
                 .map(|(dot, version)| {
-                    // Each replica removes an expired value at its own time.
+                    // Ignore values with a ttl in the comparison, because each replica removes an expired
+                    // value at its own time.
                     let value = version.value.as_ref();
                     let value = value.filter(|_| version.expires_at_ms.is_none());
                     (dot, version.op, value.map(Bytes::len))

@@ -1,20 +1,19 @@
 //! Searches every short history of a small cluster for a lost write.
 //!
-//! Three primaries and one fallback hold one key. Clients write with no context, or with one that
-//! they read at any node. A write is acknowledged when two nodes have it on disk. The nodes run the
-//! product's own `coordinate` and `receive`.
+//! Three primaries and one fallback hold one key. Clients write with no context, or with one that they read
+//! at any node. A write is acknowledged when two nodes have it on disk. The nodes run the product's own
+//! `coordinate` and `receive`.
 //!
-//! The search is breadth-first over all interleavings and visits each state once, so the first
-//! counterexample is a shortest one. The families of faults (hand-off and drop, a node that loses
-//! the key, a power cut between send and fsync) are searched separately, because each alone allows
-//! a greater depth.
+//! The search is breadth-first over all interleavings and visits each state once, so the first counterexample
+//! is a shortest one. The families of faults (hand-off and drop, a node that loses the key, a power cut
+//! between send and fsync) are searched separately, because each alone allows a greater depth.
 //!
-//! *Lost* means: a write was acknowledged, a replica that had it on disk never lost it, no known
-//! write had seen it, and yet it is missing when all replicas are merged.
+//! *Lost* means: a write was acknowledged, a replica that had it on disk never lost it, no known write had
+//! seen it, and yet it is missing when all replicas are merged.
 //!
-//! A search without one of the minting rules must find a loss, and a search with all rules none.
-//! The rules are left out here, by composing the product's predicates: the product has no switch
-//! for that.
+//! A search without one of the minting rules (the rules that keep dots unique) must find a loss, and a search
+//! with all rules none. The rules are left out here, by composing the product's predicates: the product has
+//! no switch for that.
 
 mod explore;
 pub mod gc;
@@ -33,7 +32,7 @@ pub use setting::{Action, Faults, StampChoice};
 /// The results of one search, which may cover several families of faults.
 #[derive(Debug)]
 pub struct Reports {
-    /// One report for each family of faults.
+    /// One report for each family (combination) of faults that was searched.
     pub families: Vec<SearchReport>,
 }
 
@@ -57,12 +56,12 @@ impl fmt::Display for Reports {
     }
 }
 
-/// Searches all histories of up to `depth` steps without the given minting rules. If no rule is
-/// left out, it searches every family of faults, otherwise those that need the rules. Families with
-/// more states are searched some steps less deep (see [`Faults::shorter`]). All run in parallel.
+/// Searches all histories of up to `depth` steps without the given minting rules (the rules that keep dots
+/// unique). If no rule is left out, it searches every family of faults, otherwise those that need the rules.
+/// Families with more states are searched some steps less deep (see [`Faults::shorter`]). All run in
+/// parallel.
 ///
-/// With all rules and two idle cores, depth 9 takes about ten seconds, and depth 10 less than a
-/// minute.
+/// With all rules and two idle cores, depth 9 takes about ten seconds, and depth 10 less than a minute.
 ///
 /// # Panics
 ///

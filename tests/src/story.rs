@@ -20,17 +20,17 @@ use crate::{
 
 const MS: u64 = 1_000_000;
 
-/// A world without random faults, and its keys.
+/// A scripted simulation: a cluster without random faults, which a test drives step by step.
 #[derive(Debug)]
 pub struct Story {
     /// The simulated world, for scripts that need more than puts and gets.
     pub world: World,
 }
 
-/// What a story's client received.
+/// The result that a scripted test receives for a request.
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// The listed versions, by operation, and the context of the answer.
+    /// The writes whose versions the node returned, and the causal context of the answer.
     Listed(Vec<OpIndex>, Option<Seen>),
     /// An error.
     Failed(ErrorCode),
@@ -39,7 +39,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// Returns the operations listed, in order.
+    /// Returns the writes whose versions the answer contains, in order.
     ///
     /// # Panics
     ///
@@ -82,7 +82,7 @@ impl Answer {
 }
 
 impl Story {
-    /// Returns a story with five nodes that are ready.
+    /// Returns a simulated cluster of five ready nodes, for a scripted test.
     ///
     /// # Panics
     ///
@@ -92,7 +92,7 @@ impl Story {
         Self::with(Options::calm(seed))
     }
 
-    /// Returns a story with these options, after all nodes are ready.
+    /// Returns a simulated cluster with these options for a scripted test, after all nodes are ready.
     ///
     /// # Panics
     ///

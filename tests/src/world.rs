@@ -78,9 +78,9 @@ use crate::{
 pub enum Event {
     /// A message arrives.
     Deliver {
-        /// Sender.
+        /// The index of the sending node.
         from: usize,
-        /// Receiver.
+        /// The index of the receiving node.
         to: usize,
         /// The message.
         payload: Payload,
@@ -89,20 +89,22 @@ pub enum Event {
     Request(Box<Attempt>),
     /// A client receives the answer to one of its attempts, or an error.
     Hear(u64, Heard),
-    /// A node's timer fires. The second field is the start count of the process that set the timer.
+    /// A node's timer fires. The second field counts the node's starts, so that a timer from before a restart
+    /// is ignored.
     Timer(usize, u32),
-    /// A node's disk finishes a commit. The second field is the start count of the process that began
-    /// the commit.
+    /// A node's disk finishes a commit. The second field counts the node's starts, so that a commit from
+    /// before a restart is ignored.
     Disk(usize, u32),
-    /// A node's disk carries out a read or a scan. The second field is the start count of the process that
-    /// asked for it.
+    /// A node's disk carries out a read or a scan. The second field counts the node's starts, so that a read
+    /// from before a restart is ignored.
     Read(usize, u32, Box<Command>),
-    /// A node receives the results of store commands from its disk. The second field is the start count
-    /// of the process that issued the commands.
+    /// A node receives the results of store commands from its disk. The second field counts the node's
+    /// starts, so that results from before a restart are ignored.
     Told(usize, u32, Vec<Completion>),
     /// A client begins an operation.
     Operation,
-    /// A client that waits for an attempt sends the same write to a different node.
+    /// A client that still awaits the answer to a write sends the same write to a second node. The field is
+    /// the serial number of the first request.
     Again(u64),
     /// A client lists keys.
     List,
@@ -126,8 +128,8 @@ pub enum Event {
     Strong(usize),
     /// A Redis command for a strong key arrives at a node.
     Command(usize, usize, StrongOpId),
-    /// A node answers a request from its own Redis queue: the node, the start count of its process, the
-    /// key, and the response.
+    /// A node answers a request that it made for its queued Redis commands. The fields are the node, how
+    /// often it has been started, the key, and the response.
     Answer(usize, u32, usize, Box<Response>),
     /// A client no longer waits for the answer to a Redis command.
     GiveUp(StrongOpId),
@@ -142,7 +144,7 @@ pub enum Payload {
     Plain(Box<Message>),
 }
 
-/// How a fault ends.
+/// The action that ends an injected fault.
 #[derive(Debug)]
 pub enum Relief {
     /// The process starts, unless it is up.
@@ -172,17 +174,17 @@ pub struct World {
     pub queue: EventQueue<Event>,
     /// The nodes.
     pub processes: Vec<Process>,
-    /// The links.
+    /// The simulated network between the nodes.
     pub network: Network,
     /// The clients.
     pub workload: Workload,
     /// What clients did and which answers they received.
     pub history: History,
-    /// The session oracle: what reads have to see.
+    /// The oracle that tracks which writes each quorum read has to see.
     pub session: Session,
     /// The oracle for the timestamps of last-write-wins buckets.
     pub stamps: Stamps,
-    /// The causality oracle: earlier clocks of each record.
+    /// The oracle that checks that dots are unique and that vector clocks do not shrink.
     pub causality: Causality,
     /// Chooses the faults.
     pub nemesis: Nemesis,
@@ -190,11 +192,11 @@ pub struct World {
     pub trace: Trace,
     /// Which nodes own which keys.
     pub layout: Layout,
-    /// All rings so far.
+    /// Every cluster configuration that a node has adopted so far.
     pub rings: Rings,
     /// The simulated operator, who requests ring changes.
     pub operator: Operator,
-    /// The first promise that was broken.
+    /// The first violated guarantee that an oracle has found in this run.
     pub broken: Option<Broken>,
     /// Damaged records: (node, key).
     pub rotted: BTreeSet<(usize, u32)>,
@@ -202,27 +204,31 @@ pub struct World {
     pub deleted: BTreeSet<u32>,
     /// The numbers of garbage-collected records (under `true`) and of compacted clocks (under `false`).
     pub collected: BTreeMap<bool, u64>,
-    /// Per key: a clock that covers every version that was live before the key was garbage-collected.
+    /// For each garbage-collected key: a vector clock that covers the discarded versions, which must never
+    /// come back.
     pub dead_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
-    /// Nodes whose data directory was restored, copied or truncated, and is not quarantined yet.
+    /// Nodes whose data directory was restored, copied or truncated, and that have not yet set its outdated
+    /// records aside.
     pub displaced: BTreeSet<usize>,
-    /// Nodes whose data directory was ever restored, copied or truncated, or was replaced more often
-    /// than the other nodes remember.
+    /// Nodes that the cluster may rightly shut out as outdated: their data directory was at some time
+    /// restored, copied or truncated, or replaced more often than the other nodes remember.
     pub touched: BTreeSet<usize>,
-    /// Per key: the clocks that were garbage-collected. All owners held these states.
+    /// For each key: the merged vector clocks of its garbage-collected states. All replicas had held these
+    /// states.
     pub collected_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
     /// Per key: the versions that were live when its clock was last compacted, and so kept their clock
     /// entries.
     pub kept_dots: BTreeMap<u32, BTreeSet<quorate_core::versions::Dot>>,
-    /// Garbage collections for which the messages in flight have been checked.
+    /// The garbage collections for which the messages in flight have been checked already, as (key, write
+    /// generation, whether the record was deleted).
     pub checked_collections: BTreeSet<(u32, u64, bool)>,
-    /// Whether faults are on.
+    /// True while faults are injected; false in the recovery phase at the end of the run.
     pub faulty: bool,
-    /// Crashes so far.
+    /// The number of node crashes so far.
     pub deaths: u64,
-    /// How often a node reached one of its limits.
+    /// How often any node has reached one of its resource limits.
     pub refusals: u64,
-    /// Counts full answers and digests of replicas.
+    /// Counts how many answers of replicas to reads carried full records, and how many only digests.
     pub answers: DigestCounts,
     /// Counts the whole records and the deltas that replicas are sent.
     pub writes: DeltaCounts,
@@ -230,7 +236,7 @@ pub struct World {
     pub kept: HintCounts,
     /// The fallbacks that were asked to keep hints.
     pub asked: AskedFallbacks,
-    /// The message oracle.
+    /// The oracle that checks the messages that nodes send to each other.
     pub message_oracle: MessageOracle,
     /// Backups of data directories, by node.
     pub backups: BTreeMap<usize, Image>,
@@ -238,15 +244,15 @@ pub struct World {
     pub heard: Option<BTreeMap<u64, Heard>>,
     /// The events of all nodes with the index of their node, if the caller has switched this recording on.
     pub events: Option<Vec<(usize, NodeEvent)>>,
-    /// Damage that nodes have reported.
+    /// The damaged records that nodes have reported, as (node, key).
     pub reported: BTreeSet<(usize, Bytes)>,
     /// What a node last answered to `verify`.
     pub verified: Option<Verified>,
-    /// The latest page of keys.
+    /// The latest page that a node returned for a listing of keys.
     pub listed: Option<KeysReply>,
     /// The simulated operator who drains nodes.
     pub(crate) drains: Drains,
-    /// The node that dies for good.
+    /// The state of the fault in which one node dies permanently.
     pub(crate) node_loss: NodeLoss,
     /// Creates, changes and drops buckets.
     pub(crate) bucket_changes: BucketChanges,
@@ -260,7 +266,8 @@ pub struct World {
     pub(crate) health: Health,
     /// Random choices for disks that become nearly full.
     pub(crate) space: Rng,
-    /// Whether a key was filled with large values already.
+    /// Whether this run has already filled a key with large values. That is slow to simulate, so it happens
+    /// only once.
     pub(crate) has_large: bool,
     /// Random choices for faults during ring changes.
     pub(crate) turns: Rng,
@@ -529,7 +536,7 @@ impl World {
 
     /// Sends a client's request over the network to its node.
     pub fn send_request(&mut self, mut attempt: Attempt) {
-        // After the faults, clients know which node is lost for good.
+        // In the recovery phase, clients avoid the permanently dead node and ask the next one.
         if !self.faulty && self.node_loss.dead == Some(attempt.target) {
             attempt.target = (attempt.target + 1) % self.processes.len();
         }
@@ -733,7 +740,8 @@ impl World {
             Some(waiting) => {
                 self.check_counted(node, machine.view().config(), &waiting.attempt, &response);
                 self.check_strong_refusal(node, &waiting, &response);
-                // A node that was away when the ring changed does not know the owners of keys.
+                // Check availability only if the node has the newest ring: otherwise it does not know the
+                // replicas of keys.
                 let newest = self.rings.newest().epoch;
                 if machine.view().is_authoritative() && machine.view().config().epoch == newest {
                     self.check_refusal_of(node, &waiting, &response);
@@ -745,12 +753,12 @@ impl World {
     }
 }
 
-/// How long the operator waits for an answer.
+/// How long the simulated operator waits for an answer, in nanoseconds.
 const OPERATOR_BUDGET: u64 = 3_000_000_000;
 const AUDIT_INTERVAL: u64 = 1_000_000_000;
-/// How soon a client notices a refused or broken connection.
+/// How soon a client notices a refused or broken connection, in nanoseconds.
 pub(crate) const REFUSAL: u64 = 2_000_000;
-/// How long a node stays down after it stopped itself.
+/// How long a node stays down after it stopped itself, in nanoseconds.
 pub(crate) const RESTART: u64 = 1_000_000_000;
 
 const CODEC: &str = "the codec takes every message of the product, and reads what it wrote";

@@ -95,9 +95,10 @@ fn collect(dir: &Path, at: &mut Module, found: &mut BTreeMap<Module, String>) {
                 .lines()
                 .filter(|line| !line.trim_start().starts_with("//"));
             let code = code.collect::<Vec<_>>().join("\n");
-            // `pub(crate)` and `pub(super)` are not imports.
+            // A visibility such as `pub(in crate::x)` is not an import, so hide its path.
             let code = code.replace("pub(in crate::", "pub(in ");
-            // In a module within the file, `super` is the file itself.
+            // Hide indented `use super::` lines: in an inline module, `super` is the same file, so they
+            // import no other file.
             found.insert(module, code.replace("    use super::", "    use inner::"));
         }
         at.pop();

@@ -73,7 +73,8 @@ impl Driver for Quorate {
             put = put.w(w);
         }
         let written = tools::write(put).await.map_err(tools::body)?;
-        // A record has one writer, so its siblings are that writer's own unacknowledged values.
+        // Reusing this context is safe although it covers all siblings: each record has one writer,
+        // so they are that writer's own failed writes.
         Ok(Some(Context::from_bytes(written.context)))
     }
 

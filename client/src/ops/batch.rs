@@ -1,4 +1,4 @@
-//! Many operations at once.
+//! Batches: many gets or writes that are sent concurrently.
 
 use futures_util::{StreamExt as _, stream};
 
@@ -10,8 +10,8 @@ use crate::error::Result;
 
 const CONCURRENCY: usize = 64;
 
-/// Gets or writes that are sent side by side. A batch is neither atomic nor ordered: each operation is
-/// routed and retried on its own, and has its own result and timeout.
+/// Gets or writes that are sent concurrently. A batch is neither atomic nor ordered: each operation
+/// is routed and retried on its own, and has its own result and timeout.
 ///
 /// ```no_run
 /// # use quorate_client::*;
@@ -30,7 +30,7 @@ pub struct Batch<O> {
 
 /// An operation that a [`Batch`] can hold.
 pub trait Operation {
-    /// The result of a success.
+    /// What the operation returns if it succeeds.
     type Output;
 
     /// Sends the operation.
@@ -63,8 +63,8 @@ impl<O: Operation> FromIterator<O> for Batch<O> {
 }
 
 impl<O: Operation> Batch<O> {
-    /// Sets how many operations run at a time: at least 1, and 64 by default. More raise the throughput
-    /// until the nodes are busy, and after that only the latency.
+    /// Sets how many operations run at a time: at least 1, and 64 by default. A higher number raises
+    /// throughput until the nodes are saturated; beyond that it only raises latency.
     pub fn concurrency(mut self, concurrency: usize) -> Self {
         self.concurrency = concurrency.max(1);
         self
@@ -75,7 +75,7 @@ impl<O: Operation> Batch<O> {
     #[must_use = "each operation can fail"]
     pub async fn send(self) -> Vec<Result<O::Output>> {
         let numbered = stream::iter(self.operations.into_iter().enumerate());
-        // Unordered, so that one slow operation does not keep the others from starting.
+        // Let the operations complete in any order, so that a slow one does not keep others from starting.
         let sent = numbered
             .map(send_numbered)
             .buffer_unordered(self.concurrency);

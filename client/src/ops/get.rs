@@ -27,8 +27,8 @@ pub struct Got {
     pub version: Option<u64>,
     /// How many nodes answered.
     pub answered: u8,
-    /// How many of these nodes are fallbacks, which stand in for replicas that are out of reach. If there
-    /// are any, the read may have missed acknowledged writes.
+    /// How many of the answering nodes are fallbacks, which stand in for replicas that are out of
+    /// reach. If there are any, the read may have missed acknowledged writes.
     pub fallbacks: u8,
 }
 
@@ -69,7 +69,8 @@ impl Got {
 pub struct Get {
     target: Target,
     pub(crate) request: GetRequest,
-    /// True if the values do not reach the application, so a session's later puts must not replace them.
+    /// True for an internal read whose values the application never sees. Later puts of the same
+    /// session must not overwrite those values.
     is_unseen: bool,
 }
 
@@ -105,7 +106,7 @@ impl Get {
         self
     }
 
-    /// Sets the time for all attempts together, instead of the client's timeout.
+    /// Sets the timeout of the read, including all retries, instead of the client's default.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.target.timeout = Some(timeout);
         self
@@ -141,14 +142,16 @@ impl Get {
         request.seen = seen.collect();
         let reply = match ask(target, request.clone()).await {
             Err(error) if !sent.is_empty() && error.code() == ErrorCode::BadContext => {
-                // The bucket was dropped and created again, so the old versions no longer exist.
+                // The session's causal contexts are invalid because the bucket was dropped and
+                // created again. Forget them, and read again without them.
                 session.forget(bucket, &key);
                 request.seen = Vec::new();
                 ask(target, request).await?
             }
             answer => answer?,
         };
-        // Reads of a strong key never go back, so the session has nothing to remember.
+        // Only keys of strong buckets have a `version`. Their reads are linearizable, so the session
+        // need not remember a context for them.
         if reply.version.is_none() {
             let context = reply.context.clone().map(Context::from_bytes);
             session.read(bucket, &key, &sent, context.as_ref())?;

@@ -18,8 +18,8 @@ const PAGE_MAX: u32 = 1_000;
 
 /// A listing of keys, from [`Bucket::keys`](crate::Bucket::keys).
 ///
-/// A listing is no snapshot. It shows each key at most once, and may miss keys that are written or deleted
-/// meanwhile. It never asks fallbacks.
+/// A listing is not a snapshot. It shows each key at most once, and may miss keys that are written or
+/// deleted meanwhile. It never asks fallbacks.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is listed until `stream` or `page` is called"]
 pub struct Keys {
@@ -34,7 +34,7 @@ pub struct Keys {
 pub struct KeyPage {
     /// At most 1,000 keys. A page may be short or empty although more keys follow.
     pub keys: Vec<Bytes>,
-    /// Where the next page begins. Only `None` means the end.
+    /// The cursor for the next page. The listing has ended only when this is `None`.
     pub next: Option<Cursor>,
 }
 
@@ -57,14 +57,14 @@ impl Keys {
         self
     }
 
-    /// Lists at most so many keys, in the whole stream or in the one page.
+    /// Limits the number of keys: of the whole listing for `stream`, or of the single page for `page`.
     pub const fn limit(mut self, limit: u64) -> Self {
         self.limit = limit;
         self
     }
 
     /// Continues an earlier listing of this bucket from its [`KeyPage::next`]. A cursor is only a
-    /// position, so one from another bucket is not noticed.
+    /// position, so passing a cursor from another bucket causes no error.
     pub fn after(mut self, cursor: &Cursor) -> Self {
         self.request.cursor = cursor.as_bytes().clone();
         self
@@ -77,7 +77,7 @@ impl Keys {
         self
     }
 
-    /// Sets the time for each page, instead of the client's timeout.
+    /// Sets the timeout for fetching each page, instead of the client's default.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.target.timeout = Some(timeout);
         self

@@ -1,4 +1,4 @@
-//! What all builders have in common.
+//! The fields that the builders of all key operations share.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ impl Target {
     }
 }
 
-/// Converts a lifetime to milliseconds. The result is at least 1, because nodes take 0 for "for ever".
+/// Converts a time to live to milliseconds. The result is at least 1, because nodes read 0 as "never
+/// expires".
 pub(crate) fn millis(lifetime: Duration) -> u64 {
     let millis = lifetime.as_nanos().div_ceil(1_000_000);
     u64::try_from(millis).unwrap_or(u64::MAX).max(1)

@@ -62,7 +62,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         self
     }
 
-    /// Sets the time for all reads and writes together, instead of the client's timeout.
+    /// Sets the timeout of the whole update, with all its reads and writes, instead of the client's default.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.target.timeout = Some(timeout);
         self
@@ -73,9 +73,9 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
     /// # Errors
     ///
     /// Those of [a get](Get::send) and of [a put](crate::Write::send).
-    /// [`Conflict`](ErrorCode::Conflict) means that other writers came between until the timeout.
-    /// After [`UnknownOutcome`](ErrorCode::UnknownOutcome), read the key: another update might merge with
-    /// the result of this one, and so apply its change twice.
+    /// [`Conflict`](ErrorCode::Conflict) means that concurrent writes defeated every attempt until
+    /// the timeout. After [`UnknownOutcome`](ErrorCode::UnknownOutcome), read the key: another update
+    /// might merge with the result of this one, and so apply its change twice.
     pub async fn send(mut self) -> Result<Written> {
         let client = &self.target.client;
         let deadline = Instant::now() + client.timeout(self.target.timeout);
@@ -93,12 +93,13 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
             let is_unchecked =
                 matches!(&result, Err(error) if error.code() == ErrorCode::Unavailable);
             if is_unchecked && got.version.is_none() && left() > began.elapsed() {
-                // Too few replicas are within reach to check the condition. Outside strong buckets it only
-                // makes siblings rarer, so the update goes on without it.
+                // Too few replicas are reachable to check `if_match`. Outside strong buckets that
+                // check only makes siblings rarer, so write without it.
                 result = put.context(&got.context).timeout(left()).send().await;
             }
             let is_overtaken = matches!(&result, Err(error) if error.code() == ErrorCode::Conflict);
-            // A round that the deadline cuts short would turn a certain refusal into an unknown outcome.
+            // Retry a conflict only if there is time for a whole read and write. A write that the
+            // deadline interrupts would report an unknown outcome instead of a definite conflict.
             let pause = backoff.pause();
             if !is_overtaken || left() < pause + 2 * began.elapsed() {
                 return result.map_err(Error::not_repeatable);

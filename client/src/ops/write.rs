@@ -40,7 +40,7 @@ pub struct Written {
     pub durable_on: Vec<String>,
     /// The names of the nodes that had the write, also if only in memory.
     pub stored_on: Vec<String>,
-    /// How many of `stored_on` are fallbacks, which keep the write as a hint for a replica.
+    /// How many of the nodes in `stored_on` are fallbacks, which keep the write as a hint for a replica.
     pub hinted: u8,
     /// The operation id.
     pub op_id: OpId,
@@ -49,7 +49,7 @@ pub struct Written {
     /// After an [`increment`](crate::Bucket::increment): the new number.
     pub sum: Option<i64>,
     context: Context,
-    /// All values of the key, if one of them is from another write.
+    /// All siblings of the key if another write has left one of them; otherwise empty.
     conflicting: Vec<Sibling>,
 }
 
@@ -58,8 +58,8 @@ impl Written {
     ///
     /// # Errors
     ///
-    /// If the key also has values that this write had not seen. A write with the context would replace
-    /// them unread, so it comes only together with them.
+    /// If the key also has siblings from other writes. The error then holds the context together with
+    /// all siblings, so that the next write does not replace values that the caller has not read.
     pub fn context(&self) -> Result<&Context, Conflict> {
         if self.conflicting.is_empty() {
             return Ok(&self.context);
@@ -73,7 +73,7 @@ impl Written {
     fn new(reply: WriteReply, op_id: OpId, value: Option<Bytes>) -> Self {
         let mut conflicting = Vec::new();
         if has_other_values(&reply, op_id) {
-            // Nodes do not send back the value that was just written.
+            // The reply omits the value that this write sent, so fill it in from the request.
             let versions = reply.siblings.into_iter().map(|mut version| {
                 version.value = version.value.or_else(|| value.clone());
                 version
@@ -108,9 +108,10 @@ pub struct Write<Kind> {
     pub(crate) op_id: Option<OpId>,
     /// True for a delete that reads the key if it has neither a context nor a condition.
     reads_first: bool,
-    /// True if the caller has set the context, also to `None`. A session then adds none.
+    /// True if the caller has set the causal context, even to `None`. A session then does not add its own.
     has_own_context: bool,
-    /// True if one option would silently undo a condition. Such a write is refused.
+    /// True if a later builder call would silently cancel a condition such as `if_match`. `send` then
+    /// refuses the write.
     is_contradictory: bool,
     kind: PhantomData<Kind>,
 }
@@ -128,7 +129,7 @@ impl Put {
     /// Lets the value expire after this time, instead of the bucket's ttl. The time is rounded up to
     /// whole milliseconds, and zero counts as one millisecond.
     ///
-    /// Nodes refuse such a write until a majority of them has agreed on the time.
+    /// Nodes refuse a write with a ttl until a majority of them has compared their clocks.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.expiry(Some(millis(ttl)), None)
     }
@@ -155,8 +156,8 @@ impl Delete {
         Self::new(target, key, None)
     }
 
-    /// Skips the read. That saves a round trip in buckets that keep one value for each key. In a bucket
-    /// with siblings, a blind delete without a context removes nothing.
+    /// Deletes without reading the key first. That saves a round trip in buckets that keep one value
+    /// for each key. In a bucket with siblings, a blind delete without a context removes nothing.
     pub const fn blind(mut self) -> Self {
         self.reads_first = false;
         self
@@ -236,14 +237,14 @@ impl<Kind> Write<Kind> {
         self
     }
 
-    /// Sets how many nodes must have the write on disk: 1 to the bucket's n. Strong buckets refuse this
-    /// option and the next two.
+    /// Sets how many nodes must have the write on disk: 1 to the bucket's n. Strong buckets refuse
+    /// this option, as well as `pw` and `sloppy`.
     pub const fn w(mut self, w: u8) -> Self {
         self.request.w = Some(w);
         self
     }
 
-    /// Sets how many of these nodes must be replicas instead of fallbacks: 0 to n.
+    /// Sets how many of the `w` acknowledgements must come from replicas instead of fallbacks: 0 to n.
     pub const fn pw(mut self, pw: u8) -> Self {
         self.request.pw = Some(pw);
         self
@@ -266,7 +267,7 @@ impl<Kind> Write<Kind> {
         self
     }
 
-    /// Sets the time for all attempts together, instead of the client's timeout.
+    /// Sets the timeout of the write, including all retries, instead of the client's default.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.target.timeout = Some(timeout);
         self
@@ -304,7 +305,8 @@ impl<Kind> Write<Kind> {
             .as_ref()
             .is_some_and(|session| !session.has_room(bucket, key))
         {
-            // Concurrent writes have left too many contexts. A read merges them into one.
+            // The session holds too many causal contexts for this key, one for each concurrent write.
+            // A read merges them into one.
             Box::pin(self.read()).await?;
         }
         let begun = session.map(|session| session.begin(&self.target.bucket, &self.request.key));
@@ -322,7 +324,8 @@ impl<Kind> Write<Kind> {
         let sent = self.request.context.clone().map(Context::from_bytes);
         let result = self.ask().await;
         if let (Some(writing), Err(error)) = (&writing, &result) {
-            // The caller may repeat the write with this id.
+            // Remember the causal context under this operation id: if the caller repeats the failed
+            // write, it must send the same context.
             writing.context_for(error.op_id());
         }
         let (reply, op_id) = result?;
@@ -332,7 +335,7 @@ impl<Kind> Write<Kind> {
         Ok((reply, op_id))
     }
 
-    /// Reads the key, and takes the time that this needs from the write's timeout.
+    /// Reads the key before the write. The time that the read takes is deducted from the write's timeout.
     async fn read(&mut self) -> Result<GetReply> {
         let target = &mut self.target;
         let deadline = Instant::now() + target.client.timeout(target.timeout);
@@ -347,7 +350,7 @@ impl<Kind> Write<Kind> {
     async fn learn_what_to_delete(&mut self) -> Result<()> {
         let read = self.read().await?;
         if read.version.is_some() {
-            // A strong key has one value, and its delete needs no context.
+            // A key in a strong bucket has a single value, so deleting it needs no causal context.
             self.reads_first = false;
             return Ok(());
         }
@@ -365,7 +368,8 @@ impl<Kind> Write<Kind> {
         let client = &self.target.client;
         let op_id = self.op_id.unwrap_or_else(|| client.op_id());
         self.request.op_id = op_id.to_bytes();
-        // The caller does not know the context that a delete has read, and so cannot repeat it.
+        // A delete that read the key first cannot be repeated exactly: the caller never sees the
+        // causal context from that read.
         let is_repeatable = !self.reads_first;
         let request = if self.request.value.is_some() {
             Request::Put(self.request)

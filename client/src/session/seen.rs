@@ -15,21 +15,21 @@ use quorate_wire::{SeenKey, request::SEEN_MAX};
 /// A bucket and a key.
 pub(crate) type BucketKey = (String, Bytes);
 
-/// A context that later reads must cover.
+/// A causal context that the session has seen. Later reads of the key must be at least as new.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) context: Context,
-    /// True if replicas have these versions; false if perhaps only fallbacks do.
+    /// True if the key's replicas have the versions in this context; false if perhaps only fallbacks do.
     pub(crate) settled: bool,
     /// True if the context covers values that the application has not seen. No write may replace them.
     pub(crate) unread: bool,
 }
 
-/// What a session knows of one key.
+/// The causal contexts that a session has seen for one key: the lower bound for its later reads.
 #[derive(Debug, Default)]
 struct Floor {
     marks: Vec<Mark>,
-    /// Writes in progress; each will add a context.
+    /// The number of writes to this key in progress. Each will add a causal context when it is acknowledged.
     writing: usize,
 }
 
@@ -37,7 +37,8 @@ struct Floor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Less;
 
-/// The error of a write to a key with too many contexts; a read must merge them first.
+/// The error of a write to a key for which the session holds too many causal contexts. A read must
+/// merge them first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Full;
 
@@ -45,7 +46,7 @@ pub(crate) struct Full;
 #[derive(Debug)]
 pub(crate) struct Seen {
     floors: LruCache<BucketKey, Floor>,
-    /// The context of the first attempt of each write that may be repeated.
+    /// By operation id, the causal context of a write's first attempt. A repeat must send the same context.
     attempts: LruCache<OpId, Option<Context>>,
 }
 
@@ -58,7 +59,8 @@ impl Seen {
         Self { floors, attempts }
     }
 
-    /// Returns the context that was first given for this operation.
+    /// Returns the causal context of the first attempt with this operation id. If this is the first
+    /// attempt, stores `context` and returns it.
     pub(crate) fn first_context(&mut self, id: OpId, context: Option<Context>) -> Option<Context> {
         self.attempts.get_or_insert(id, || context).clone()
     }
@@ -67,13 +69,14 @@ impl Seen {
         self.floors.len()
     }
 
-    /// The contexts that the next read of a key must cover.
+    /// Returns the causal contexts seen for a key. The next read must be at least as new as each of them.
     pub(crate) fn marks(&mut self, name: &BucketKey) -> Vec<Mark> {
         let floor = self.floors.get(name);
         floor.map(|floor| floor.marks.clone()).unwrap_or_default()
     }
 
-    /// Records the answer of a read that was sent with `sent`.
+    /// Records the causal context that a read returned. It replaces `sent`, the contexts that were
+    /// sent with that read.
     pub(crate) fn read(
         &mut self,
         name: &BucketKey,
@@ -98,7 +101,7 @@ impl Seen {
         Ok(())
     }
 
-    /// Notes that the application has not seen the values of this context.
+    /// Records that the application never saw the values that this causal context covers.
     pub(crate) fn unread(&mut self, name: &BucketKey, context: Option<&Bytes>) {
         let marks = self
             .floors
@@ -110,13 +113,14 @@ impl Seen {
         }
     }
 
-    /// Returns true if a read could cover the context of one more write.
+    /// Returns true if one more write keeps the key's causal contexts within the number that a read
+    /// may carry.
     pub(crate) fn has_room(&self, name: &BucketKey) -> bool {
         let floor = self.floors.peek(name);
         floor.is_none_or(|floor| floor.marks.len() + floor.writing < SEEN_MAX)
     }
 
-    /// Registers a write, and returns the context to send with it, if any.
+    /// Counts a write to this key as in progress, and returns the causal context to send with it, if any.
     pub(crate) fn register_write(&mut self, name: &BucketKey) -> Result<Option<Context>, Full> {
         if !self.has_room(name) {
             return Err(Full);
@@ -127,7 +131,7 @@ impl Seen {
         Ok(read.map(|mark| mark.context.clone()))
     }
 
-    /// Ends a registered write, whatever its outcome.
+    /// Stops counting a write to this key as in progress, whatever its outcome.
     pub(crate) fn end_write(&mut self, name: &BucketKey) {
         if let Some(floor) = self.floors.get_mut(name) {
             floor.writing = floor.writing.saturating_sub(1);
@@ -168,12 +172,12 @@ impl Seen {
         }
     }
 
-    /// The entry of a key, now marked as the most recently used.
+    /// Returns the session's state for a key, and marks the key as the most recently used.
     fn touch(&mut self, name: &BucketKey) -> &mut Floor {
         self.floors.get_or_insert_mut(name.clone(), Floor::default)
     }
 
-    /// All entries, the most recently used key at the end.
+    /// Returns every key with its causal contexts, the most recently used key last.
     pub(crate) fn to_keys(&self) -> Vec<SeenKey> {
         let floors = self.floors.iter().rev();
         floors
@@ -192,7 +196,7 @@ impl Seen {
             .collect()
     }
 
-    /// Adds the entries of another session.
+    /// Adds the keys and causal contexts that another session has seen.
     pub(crate) fn add(&mut self, keys: Vec<SeenKey>) {
         for seen in keys {
             let name = (seen.bucket, seen.key);

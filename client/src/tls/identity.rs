@@ -138,7 +138,7 @@ impl Identity {
     }
 }
 
-/// Returns whether `name` is valid in a certificate. The rule is that for names of ring members.
+/// Returns whether `name` is valid in a certificate. The same rule applies as for names of ring members.
 fn is_name(name: &str) -> bool {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(good)

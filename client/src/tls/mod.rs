@@ -97,7 +97,7 @@ pub enum TlsError {
     KeyIsOpen {
         /// The file.
         path: PathBuf,
-        /// Its permission bits.
+        /// The Unix permission bits of the key file.
         mode: u32,
     },
     /// A certificate without a valid identity.

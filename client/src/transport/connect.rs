@@ -95,7 +95,7 @@ pub async fn connect_any(
         match timeout(STAGGER, tries.join_next()).await {
             Ok(Some(Ok(Ok(connection)))) => return Some(Ok(connection)),
             Ok(Some(Ok(Err(error)))) => failure = Some(error),
-            // No answer yet, or a task that panicked, which has been reported already.
+            // Go on to the next address: this one has not answered yet, or its task panicked.
             Ok(Some(Err(_)) | None) | Err(_) => {}
         }
     }
@@ -111,7 +111,8 @@ async fn refusal(address: SocketAddr) -> io::Error {
         };
         let socket = UdpSocket::bind(any).await?;
         socket.connect(address).await?;
-        // Nodes ignore an empty datagram.
+        // Send an empty datagram, which nodes ignore. If nothing listens, `recv` fails with
+        // "connection refused".
         socket.send(&[]).await?;
         socket.recv(&mut [0]).await
     };

@@ -69,7 +69,7 @@ impl fmt::Debug for EndpointKeys {
     }
 }
 
-/// Creates the tokens by which a peer recognises a stateless reset.
+/// The secret key that signs QUIC stateless resets, by which a restarted process ends its old connections.
 struct ResetKey([u8; 32]);
 
 impl HmacKey for ResetKey {

@@ -10,7 +10,7 @@ use quinn::{
     congestion::CubicConfig,
 };
 
-/// Most bytes that a peer may have in flight on one connection.
+/// The QUIC flow-control window of a connection: the most bytes that a peer may have in flight on it.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Most bytes that a peer may have in flight on one stream: half of the connection's window.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
@@ -31,7 +31,8 @@ const DATAGRAM_BUFFER_BYTES: usize = 256 << 10;
 pub const PACKET_BYTES_MAX: u16 = 6_400;
 /// The first congestion window: ten of the largest packets.
 const INITIAL_WINDOW_BYTES: u64 = 10 * PACKET_BYTES_MAX as u64;
-/// Packets that a peer may leave unacknowledged: fewer than the first congestion window holds.
+/// How many packets a peer may receive before it must send an acknowledgement. This is fewer than fit
+/// into the initial congestion window.
 const UNACKNOWLEDGED_MAX: u32 = 7;
 /// How long a peer may delay an acknowledgement. This bounds the stall when losses have shrunk the
 /// congestion window below `UNACKNOWLEDGED_MAX` packets.
@@ -62,8 +63,8 @@ fn common(idle: Duration) -> TransportConfig {
         .initial_rtt(INITIAL_RTT)
         .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
         .datagram_send_buffer_size(DATAGRAM_BUFFER_BYTES)
-        // Without offload each packet needs a system call, which costs two to three times the CPU
-        // time.
+        // Without UDP segmentation offload, each packet needs a system call, which costs two to three
+        // times the CPU time.
         .enable_segmentation_offload(true);
     config
 }

@@ -21,7 +21,7 @@ use super::{
     },
 };
 
-/// Reads in one test.
+/// The number of gets that each of these tests sends.
 const READS: usize = 1000;
 
 #[tokio::test]
@@ -54,7 +54,7 @@ async fn a_request_that_is_dropped_is_taken_back() {
 
 #[tokio::test]
 async fn an_answered_request_is_not_taken_back() {
-    // With more nodes, a get that happens to stall is sent twice, and the loser is cancelled.
+    // Use a single node. With several, the client might hedge a slow get and cancel the slower request.
     let cluster = Cluster::start(1, storing());
     let client = cluster.client(LONG).await;
     for n in 0..50_u8 {
@@ -172,7 +172,7 @@ async fn a_slow_listing_goes_to_one_node_only() {
         }),
     );
     let client = cluster.client(LONG).await;
-    // The client learns that reads are quick.
+    // Send many fast gets first, so that the client expects a low latency from the nodes.
     for n in 0..READS {
         client.get("b", n.to_string()).send().await.unwrap();
     }

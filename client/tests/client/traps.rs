@@ -16,8 +16,8 @@ use super::{
     written,
 };
 
-/// A node on which every key has the siblings `1` and `2`, and that knows no listing. Writes of the key
-/// `silent` get no answer.
+/// A simulated node on which every key has the siblings `1` and `2`. It cannot list keys, and never
+/// answers writes of the key `silent`.
 struct TwoSiblings {
     client: Client,
     bucket: Bucket,

@@ -40,7 +40,7 @@ pub enum Reaction {
     Garbage,
 }
 
-/// Called with the node's number and the request.
+/// Decides how a simulated node reacts. Its arguments are the node's index and the request.
 pub type Handler = Arc<dyn Fn(usize, &Request) -> Reaction + Send + Sync>;
 
 /// A simulated node. It has its own runtime, so that it can be killed.
@@ -49,9 +49,9 @@ pub struct Node {
     pub address: SocketAddr,
     keys: EndpointKeys,
     pub connections: Arc<AtomicUsize>,
-    /// Connections that were closed by their client.
+    /// The number of connections that their client has closed.
     pub ended: Arc<AtomicUsize>,
-    /// Requests that were cancelled.
+    /// The number of requests that clients have cancelled.
     pub cancelled: Arc<AtomicUsize>,
     /// The cluster's time that the node reports with the ring; zero if it does not know the time.
     pub time_ms: Arc<AtomicU64>,
@@ -133,7 +133,7 @@ impl Cluster {
             time_ms: 0,
         });
         for lane in self.nodes[number].lanes.lock().unwrap().iter() {
-            // The connection may be gone already.
+            // Ignore a send error: the client may have disconnected.
             drop(lane.try_send(encode(&response, 0)));
         }
     }
@@ -141,7 +141,7 @@ impl Cluster {
     /// Stops a node like `kill -9`, without closing its connections.
     pub fn kill(&mut self, number: usize) {
         let runtime = self.nodes[number].runtime.take().unwrap();
-        // A separate thread, since blocking is not allowed in async code.
+        // Shut the node's runtime down on a separate thread, because blocking is not allowed in async code.
         std::thread::scope(|scope| {
             scope.spawn(|| runtime.shutdown_timeout(Duration::from_secs(5)));
         });
@@ -324,7 +324,7 @@ fn encode(response: &Response, id: u64) -> Bytes {
     out.freeze()
 }
 
-/// One value per key, shared by all nodes. The context is the number of the write.
+/// The data of the simulated nodes: one value per key, shared by all. A write counter serves as the context.
 #[derive(Clone, Default)]
 pub struct Store(Arc<Mutex<BTreeMap<Bytes, (u64, Bytes)>>>);
 

@@ -73,15 +73,15 @@ impl BucketChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BucketOptions {
-    /// Replicas of each key; fixed at creation.
+    /// The number of replicas of each key; fixed when the bucket is created.
     pub n: Option<u8>,
-    /// Replicas a read waits for.
+    /// The number of replicas that a read waits for.
     pub r: Option<u8>,
-    /// Replicas that must have a write on disk.
+    /// The number of replicas that must have a write on disk before it is acknowledged.
     pub w: Option<u8>,
-    /// Primaries among the replicas that a read waits for.
+    /// How many of the `r` answers to a read must come from primaries rather than fallbacks.
     pub pr: Option<u8>,
-    /// Primaries among the replicas that a write waits for.
+    /// How many of the `w` acknowledgements of a write must come from primaries rather than fallbacks.
     pub pw: Option<u8>,
     /// Whether fallbacks may replace primaries that are down.
     pub sloppy: Option<bool>,
@@ -95,7 +95,8 @@ pub struct BucketOptions {
     pub siblings_warn: Option<u32>,
     /// Number of siblings at which nodes refuse blind writes (writes without a context) to a key.
     pub siblings_max: Option<u32>,
-    /// Each later write to a key of a strong bucket gets a version above this floor, which never falls.
+    /// In a strong (linearizable) bucket: all later writes get a version number above this one. It
+    /// never falls.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version_floor: Option<u64>,
 }
@@ -105,15 +106,15 @@ pub struct BucketOptions {
 pub struct BucketInfo {
     /// Name of the bucket.
     pub name: String,
-    /// Replicas of each key.
+    /// The number of replicas of each key.
     pub n: u8,
-    /// Replicas a read waits for.
+    /// The number of replicas that a read waits for.
     pub r: u8,
-    /// Replicas that must have a write on disk.
+    /// The number of replicas that must have a write on disk before it is acknowledged.
     pub w: u8,
-    /// Primaries among the replicas that a read waits for.
+    /// How many of the `r` answers to a read must come from primaries rather than fallbacks.
     pub pr: u8,
-    /// Primaries among the replicas that a write waits for.
+    /// How many of the `w` acknowledgements of a write must come from primaries rather than fallbacks.
     pub pw: u8,
     /// Whether fallbacks may replace primaries that are down.
     pub sloppy: bool,
@@ -127,7 +128,8 @@ pub struct BucketInfo {
     pub siblings_warn: u32,
     /// Number of siblings at which nodes refuse blind writes (writes without a context) to a key.
     pub siblings_max: u32,
-    /// Each write to a key of a strong bucket gets a version above this floor. Restoring a backup raises it.
+    /// In a strong (linearizable) bucket: all writes get a version number above this one. Restoring a
+    /// backup raises it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version_floor: Option<u64>,
     /// The id of the bucket; set only in the answer to `Show`. A bucket that is dropped and
@@ -137,7 +139,7 @@ pub struct BucketInfo {
 }
 
 impl BucketInfo {
-    /// Returns the placement that chooses the owners of the bucket's keys.
+    /// Returns the rule for which nodes own the bucket's keys: the first n of each preference list.
     #[must_use]
     pub const fn placement(&self) -> quorate_ring::Placement {
         quorate_ring::Placement::new(self.n)

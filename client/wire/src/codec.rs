@@ -38,7 +38,7 @@ pub enum DecodeError {
 
 /// Decodes one body, from which `T` may borrow. Also used for messages between nodes.
 pub fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, DecodeError> {
-    // The check comes first because serde reserves memory for the announced length of an array.
+    // Validate the structure first: serde would reserve memory for any array length that the body claims.
     check_structure(body)?;
     Ok(T::deserialize(&mut BodyReader::from_read_ref(body))?)
 }
@@ -50,7 +50,8 @@ fn check_structure(body: &[u8]) -> Result<(), DecodeError> {
     let mut reader = BodyReader::from_read_ref(body);
     reader.set_max_depth(DEPTH_MAX);
     IgnoredAny::deserialize(&mut reader)?;
-    // The reader does not expose its position, so try one more read: only at the end is there no marker.
+    // Detect trailing bytes by reading once more, since the reader does not expose its position. Only
+    // at the end of the body is there no further `MessagePack` marker byte.
     match bool::deserialize(&mut reader) {
         Err(BodyError::InvalidMarkerRead(_)) => Ok(()),
         Ok(_) | Err(_) => Err(DecodeError::TrailingBytes),

@@ -23,15 +23,15 @@ words! {
         NotFound = "not_found",
         /// The write may or may not have been applied.
         UnknownOutcome = "unknown_outcome",
-        /// Too few replicas; nothing was applied.
+        /// Too few replicas were reachable; nothing was applied.
         Unavailable = "unavailable",
-        /// A limit was reached; nothing was applied.
+        /// A resource limit was reached; nothing was applied.
         Overloaded = "overloaded",
         /// No reachable replica has all versions that the reader has already seen.
         Stale = "stale",
         /// A precondition failed.
         Conflict = "conflict",
-        /// A blind write to a key with too many siblings.
+        /// A write without a causal context was refused, because the key has too many siblings.
         TooManySiblings = "too_many_siblings",
         /// The operation id was used before for another operation.
         OpIdReused = "op_id_reused",

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 /// Size of a header in bytes.
 pub const HEADER_BYTES: usize = 16;
-/// The version of this layout. Headers with another version are refused.
+/// The version of the frame header's layout. Headers with another version are refused.
 pub const VERSION: u8 = 1;
 /// Largest value that any bucket may allow.
 pub const VALUE_BYTES_MAX: usize = 4 << 20;
@@ -147,13 +147,13 @@ pub enum FrameError {
     /// A frame version that this release does not support.
     #[error("frame version {version} is not known, {VERSION} was expected")]
     Version {
-        /// The value in the header.
+        /// The frame version in the header.
         version: u8,
     },
     /// The header announces a body above the size limit.
     #[error("a frame body of {length} bytes is over the limit of {body_max}")]
     TooLarge {
-        /// The value in the header.
+        /// The body length that the header announces, in bytes.
         length: u32,
         /// The largest allowed body, in bytes.
         body_max: usize,
@@ -166,7 +166,7 @@ pub enum EncodeError {
     /// The body would be over the limit.
     #[error("a message of {length} bytes is over the limit of {body_max}")]
     TooLarge {
-        /// Bytes of the body.
+        /// The size of the encoded body in bytes.
         length: usize,
         /// The largest allowed body, in bytes.
         body_max: usize,

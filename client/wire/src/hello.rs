@@ -6,12 +6,12 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Oldest supported protocol.
+/// The oldest version of the wire protocol that this release supports.
 pub const PROTOCOL_MIN: u16 = 1;
-/// Newest supported protocol.
+/// The newest version of the wire protocol that this release supports.
 pub const PROTOCOL_MAX: u16 = 1;
 
-/// The hello of the dialling side.
+/// The first message on a connection, sent by the side that opened it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// Oldest protocol version that the dialling side supports.
@@ -24,7 +24,7 @@ pub struct Hello {
     pub name: String,
     /// The ring epoch that the dialling side knows; zero if it has no ring.
     pub ring_epoch: u64,
-    /// True for a node that connects only to ask to join.
+    /// True if a node opens this connection only to ask to join the cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub joins: bool,
 }
@@ -32,7 +32,7 @@ pub struct Hello {
 /// The accepting side's answer to a hello. That side may instead send an error and close the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HelloReply {
-    /// The protocol of this connection.
+    /// The protocol version that both sides will use on this connection.
     pub proto: u16,
     /// Cluster id: 16 bytes, big-endian.
     pub cluster: Bytes,
@@ -45,12 +45,12 @@ pub struct HelloReply {
 /// Why two sides cannot communicate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
-    /// No protocol in common.
+    /// The two sides support no common protocol version.
     #[error("it speaks protocols {min} to {max}, we speak {PROTOCOL_MIN} to {PROTOCOL_MAX}")]
     Protocol {
-        /// The oldest protocol of the other side.
+        /// The oldest protocol version that the other side supports.
         min: u16,
-        /// The newest protocol of the other side.
+        /// The newest protocol version that the other side supports.
         max: u16,
     },
     /// The other side belongs to another cluster.
@@ -89,7 +89,7 @@ impl Hello {
 }
 
 impl HelloReply {
-    /// The answer of a node that agreed to `proto`.
+    /// Returns the reply with which a node accepts a connection with protocol version `proto`.
     #[must_use]
     pub fn new(proto: u16, cluster: u128, node: impl Into<String>, ring_epoch: u64) -> Self {
         Self {
@@ -100,7 +100,7 @@ impl HelloReply {
         }
     }
 
-    /// Checks, on the dialling side, that the answer fits the hello.
+    /// Checks that the reply comes from this cluster, and names a supported protocol version.
     pub fn check(&self, cluster: u128) -> Result<(), HelloError> {
         if self.cluster[..] != cluster.to_be_bytes() {
             return Err(HelloError::Cluster);

@@ -34,24 +34,29 @@ words! {
         Members = "members",
         /// The node is stopping, or an operator is draining it. The client can use another node.
         Draining = "draining",
-        /// The node is moving the records of an outdated data directory into quarantine.
+        /// The node's data directory is outdated, and the node is setting its records aside
+        /// (quarantine), because they might bring deleted keys back.
         Quarantining = "quarantining",
-        /// The node has restarted, and may not acknowledge writes until enough members have registered it.
+        /// The node has restarted, and may not acknowledge writes until enough members have recorded
+        /// the restart.
         Unregistered = "unregistered",
         /// The key's bucket was dropped.
         BucketDropped = "bucket_dropped",
-        /// The sender read the record before a tombstone GC round, and must read it again from its store.
+        /// The sending node read this record before a round of tombstone garbage collection, so the
+        /// record might bring deleted data back. The sender must read it again from its store.
         WriteGeneration = "write_generation",
-        /// The node must reserve more key epochs (part of a version's dot) on disk before it creates
-        /// a version.
+        /// The node has used up the numbers that make its dots (version ids) unique, and must reserve
+        /// more on disk.
         EpochLease = "epoch_lease",
-        /// No majority of the nodes has confirmed this node's clock yet.
+        /// The node does not trust its clock yet, because it has not compared it with a majority of
+        /// the nodes.
         ClocksCompared = "clocks_compared",
         /// The next last-write-wins timestamp would be too far ahead of the cluster's time.
         ClockSkew = "clock_skew",
         /// The node must reserve a further range of timestamps on disk before it can issue one.
         StampLease = "stamp_lease",
-        /// A strong key has forgotten the operation id, so a retry cannot learn the outcome.
+        /// A key in a strong bucket no longer remembers this operation id, so a retry cannot learn
+        /// the outcome.
         RememberedOperations = "remembered_operations",
         /// A joining node has not reported that it holds no data, so the ring plan cannot be committed yet.
         NotEmpty = "not_empty",
@@ -75,7 +80,7 @@ words! {
         LaneRequests = "lane_requests",
         /// A client session has seen more contexts of a key than one get request may carry.
         SessionContexts = "session_contexts",
-        /// A limit that only a later release knows.
+        /// A limit whose name this release does not know, sent by a newer node.
         #[serde(other)]
         Other = "other",
     }

@@ -34,14 +34,15 @@ pub enum MaintenanceRequest {
     },
     /// Reports which nodes keep hints, and for which replicas.
     Hints,
-    /// Lists one page of the records that a node has in quarantine.
+    /// Lists one page of a node's quarantine: records that it has set aside because they might bring
+    /// deleted data back.
     Quarantine {
         /// The name of the node.
         node: String,
         /// The `next` cursor of the previous page; `None` for the first page.
         after: Option<Bytes>,
     },
-    /// Deletes records from a node's quarantine.
+    /// Deletes records from a node's quarantine (the records that it has set aside as possibly outdated).
     Discard {
         /// The name of the node.
         node: String,
@@ -87,7 +88,7 @@ pub struct PairStatus {
     pub node: String,
     /// Name of the other node.
     pub peer: String,
-    /// The replication factor of the buckets compared.
+    /// The replication factor of the buckets that this comparison covers.
     pub n: u8,
     /// True if the Merkle trees of the two replicas are equal now.
     pub equal: bool,
@@ -95,9 +96,9 @@ pub struct PairStatus {
     pub done: bool,
     /// Milliseconds since the two replicas were last known to agree.
     pub agreed_ms_ago: Option<u64>,
-    /// Keys that differ and have not been repaired yet.
+    /// The number of keys that differ between the two replicas, and have not been repaired yet.
     pub behind_keys: u64,
-    /// Records that anti-entropy has sent between the two replicas.
+    /// The number of records that anti-entropy has sent between the two replicas.
     pub moved_keys: u64,
     /// Bytes that the Merkle tree comparisons of this pair have transferred.
     pub moved_bytes: u64,
@@ -121,7 +122,7 @@ pub struct HintStatus {
     pub oldest_ms: u64,
     /// Hints delivered per minute at present.
     pub per_minute: u64,
-    /// Why no hints are delivered, if something prevents it.
+    /// The reason why these hints cannot be delivered at present, if there is one.
     pub trouble: Option<String>,
 }
 
@@ -131,7 +132,7 @@ pub struct HintStatus {
 pub struct RepairReport {
     /// True if every member answered, no hints are left and all trees are equal.
     pub converged: bool,
-    /// For people: why `converged` is false.
+    /// Human-readable reasons why the replicas have not converged.
     pub reasons: Vec<String>,
     /// Names of the members that did not answer.
     pub silent: Vec<String>,
@@ -145,22 +146,24 @@ pub struct RepairReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HintsReport {
-    /// One row for each holder and owner, ordered by their names.
+    /// One row for each pair of a fallback node and a replica for which it keeps hints, ordered by name.
     pub kept: Vec<HintStatus>,
-    /// For people: why `kept` may be incomplete.
+    /// Human-readable reasons why the list `kept` may be incomplete.
     pub reasons: Vec<String>,
     /// Names of the nodes that did not answer.
     pub silent: Vec<String>,
 }
 
-/// Why a record was quarantined. The discriminants are stored on disk.
+/// Why a node set a record aside (quarantined it) instead of serving it. The discriminants are stored
+/// on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[repr(u8)]
 pub enum QuarantineReason {
-    /// The node had left the ring, and tombstones were collected meanwhile.
+    /// The node was out of the ring while the others garbage-collected tombstones, so the record may
+    /// have been deleted.
     Away = 1,
-    /// The data directory was restored, rolled back or copied.
+    /// The node's data directory was restored, rolled back or copied, so the record may be outdated.
     Old = 2,
     /// The data directory had lost acknowledged writes.
     Lossy = 3,
@@ -192,7 +195,7 @@ impl QuarantineReason {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QuarantineRow {
-    /// The id of the record.
+    /// The id by which a `Discard` request names this quarantined record.
     pub id: Bytes,
     /// The record's bucket; `None` if the bucket was dropped.
     pub bucket: Option<String>,
@@ -220,7 +223,7 @@ pub struct QuarantineRow {
 pub struct QuarantinePage {
     /// The records, ordered by token.
     pub rows: Vec<QuarantineRow>,
-    /// The start of the next page; absent at the end.
+    /// The cursor for the next page; `None` after the last page.
     pub next: Option<Bytes>,
 }
 
@@ -234,8 +237,8 @@ pub struct ScrubStatus {
     pub silent: bool,
     /// The number of scrubs that were requested since the node started.
     pub wished: u64,
-    /// The value of `wished` when the last completed scrub pass began. Scrub request number n is done
-    /// once this is at least n.
+    /// The number of the latest scrub request that has been completed. Requests are numbered as
+    /// `wished` counts them.
     pub fulfilled: u64,
     /// Scrub passes completed since the node started.
     pub passes: u64,
@@ -247,7 +250,7 @@ pub struct ScrubStatus {
     pub records: u64,
     /// Total size of the records read, in bytes.
     pub bytes: u64,
-    /// Damaged records found.
+    /// The number of damaged records that the scrub has found.
     pub damaged: u64,
     /// Milliseconds since the last scrub pass ended.
     pub ended_ms_ago: Option<u64>,
@@ -261,17 +264,16 @@ pub struct CompactionStatus {
     pub node: String,
     /// True if the node did not answer; the other fields are then meaningless.
     pub silent: bool,
-    /// The number of the last compaction request since the node started. Later requests have higher
-    /// numbers.
+    /// The sequence number of the latest compaction request that the node has received since it started.
     pub wished: u64,
-    /// The number of the last request whose compaction has ended.
+    /// The sequence number of the latest request whose compaction has ended.
     pub fulfilled: u64,
     /// True during the first step, which removes expired values and dropped buckets. The second
     /// step rewrites the files of the store.
     pub scrubbing: bool,
     /// The progress of the compaction's current step, in percent.
     pub percent: u8,
-    /// The size of the store.
+    /// The size of the node's store on disk, in bytes.
     pub disk_bytes: u64,
     /// Why the last compaction ended early, if it did.
     pub failure: Option<String>,
@@ -282,7 +284,8 @@ words! {
     pub enum Defect {
         /// The record cannot be read.
         Damaged = "damaged",
-        /// The record replaces a damaged one, and the node has not yet merged in every other replica's copy.
+        /// The node's copy was damaged and has been rewritten. It may lack versions until the node
+        /// has merged the copies of all other replicas.
         Suspect = "suspect",
         /// The node holds the record, but is not a replica of the key.
         Misplaced = "misplaced",
@@ -310,11 +313,11 @@ pub struct Difference {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Verified {
-    /// The start of the next page; absent at the end.
+    /// The cursor for the next page; `None` after the last page.
     pub next: Option<Bytes>,
-    /// Records read.
+    /// The number of records that the nodes read for this page.
     pub records: u64,
-    /// Bytes read.
+    /// The number of bytes that the nodes read for this page.
     pub bytes: u64,
     /// Number of keys that could not be compared, because they changed during every attempt.
     pub changing: u64,

@@ -50,8 +50,8 @@ pub struct GetRequest {
     /// How many of the `r` replicas must be primaries; the bucket's `pr` if absent.
     #[serde(default)]
     pub pr: Option<u8>,
-    /// Contexts that the reader has seen for this key. The answer contains nothing older than any
-    /// of them, or is an error with code `stale`.
+    /// The causal contexts that the reader has already seen for this key. The answer is at least as
+    /// new as each of them, or else a `stale` error.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub seen: Vec<Bytes>,
     /// True for a read by a background job, such as a backup. The answer's `share` then tells the job
@@ -94,7 +94,8 @@ pub enum Update {
     /// Appends the request's `value` to the stored value.
     #[serde(rename = "append")]
     Append,
-    /// Leaves the value unchanged: a read that needs a Paxos round. Used between nodes only.
+    /// Leaves the value unchanged: a linearizable read that has to run a Paxos round. Used between
+    /// nodes only.
     #[serde(rename = "read")]
     Read,
     /// Deletes the value if it has expired. Used between nodes only.

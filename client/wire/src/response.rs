@@ -52,7 +52,7 @@ pub struct GetReply {
     pub context: Option<Bytes>,
     /// Number of replicas that the coordinator asked.
     pub asked: u8,
-    /// Replicas that answered in time.
+    /// The number of replicas that answered in time.
     pub answered: u8,
     /// How many of the `answered` replies came from fallback nodes, which answer from their hints.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -60,7 +60,8 @@ pub struct GetReply {
     /// In strong buckets: the key's version, which rises by one with each write. 0 if never written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// Set for a background read: the share of time that background work may take, in thousandths.
+    /// Set for a read by a background job, such as a backup: the fraction of the time that the job
+    /// may work, in thousandths.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<u32>,
 }
@@ -75,13 +76,13 @@ const fn is_zero(value: &u8) -> bool {
 pub struct WriteReply {
     /// The opaque causal context, which covers exactly the versions in `siblings`.
     pub context: Bytes,
-    /// All versions live at the coordinator after the write.
+    /// All siblings of the key at the coordinator after the write.
     pub siblings: Vec<Version>,
     /// Names of the distinct nodes that had the write on disk before this answer.
     pub durable_on: Vec<String>,
     /// Names of the distinct nodes that had the write, also if only in memory.
     pub stored_on: Vec<String>,
-    /// How many of `stored_on` are primaries.
+    /// How many of the nodes in `stored_on` are primary replicas rather than fallbacks.
     pub primaries: u8,
     /// How many fallbacks keep the write as a hint.
     pub hinted: u8,
@@ -103,8 +104,8 @@ pub struct WriteReply {
 pub struct KeyItem {
     /// The key.
     pub key: Bytes,
-    /// Changes whenever the key's values do: the sum of the XXH3-64 hashes of their dots. Absent if
-    /// too many copies are damaged; then the key may not exist.
+    /// A hash that changes whenever the key's values do: the sum of the XXH3-64 hashes of their dots
+    /// (version ids). Absent if too many copies are damaged; then the key may not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<u64>,
 }
@@ -128,7 +129,8 @@ words! {
         Absent = "absent",
         /// The replica's record is damaged.
         Unreadable = "unreadable",
-        /// The record replaces a damaged one, and the node has not yet merged in every other replica's copy.
+        /// The replica's copy was damaged and has been rewritten. It may lack versions until the node
+        /// has merged the copies of all other replicas.
         Suspect = "suspect",
         /// The replica did not answer.
         Silent = "silent",
@@ -142,13 +144,13 @@ pub struct ReplicaReport {
     pub node: String,
     /// Whether the replica has a readable record.
     pub state: CopyState,
-    /// Versions, without values.
+    /// The versions of the key that this replica holds, without their values.
     #[serde(default)]
     pub versions: Vec<Version>,
-    /// The version vector: (actor, counter).
+    /// The version vector of this copy, as pairs of actor and counter.
     #[serde(default)]
     pub clock: Vec<(String, u64)>,
-    /// The replica's Paxos state, if the key is strong.
+    /// The replica's Paxos state for the key, if the key is in a strong (linearizable) bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agreement: Option<AgreementReport>,
 }
@@ -160,13 +162,14 @@ pub struct AgreementReport {
     pub version: u64,
     /// The Paxos round in which the copy was written.
     pub round: RoundReport,
-    /// True if the replica has accepted the copy in Paxos. Only accepted copies count for a majority.
+    /// True if the replica holds this copy as a Paxos acceptor's accepted value. Only such copies
+    /// count towards a majority.
     pub accepted: bool,
     /// The Paxos round that the replica has promised; it ignores all earlier rounds.
     pub promised: RoundReport,
 }
 
-/// A Paxos round of a strong key.
+/// A Paxos round (ballot) for one key of a strong bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundReport {
     /// The ring epoch in which the round began.
@@ -186,9 +189,9 @@ pub struct Explanation {
     pub partition: u32,
     /// What each replica stores for the key, in preference-list order.
     pub replicas: Vec<ReplicaReport>,
-    /// Names of the fallbacks, in order.
+    /// The names of the nodes that would stand in for unreachable replicas, in order of preference.
     pub fallbacks: Vec<String>,
-    /// Hints for this key.
+    /// The hints that fallback nodes keep for this key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hints: Vec<HintReport>,
 }
@@ -200,10 +203,10 @@ pub struct HintReport {
     pub holder: String,
     /// Name of the replica that the hint is meant for.
     pub owner: String,
-    /// Versions, without values.
+    /// The versions of the key in this hint, without their values.
     #[serde(default)]
     pub versions: Vec<Version>,
-    /// The version vector: (actor, counter).
+    /// The version vector of this hint, as pairs of actor and counter.
     #[serde(default)]
     pub clock: Vec<(String, u64)>,
 }
@@ -259,7 +262,7 @@ pub struct NodeStatus {
     pub name: String,
     /// Uuid of the node's data directory in hex, if known.
     pub id: Option<String>,
-    /// QUIC address.
+    /// The address at which the node accepts QUIC connections.
     pub address: String,
     /// Whether the node is alive, and has a place in the ring.
     pub state: NodeState,
@@ -283,7 +286,8 @@ pub struct NodeStatus {
     /// Corrupt records repaired since the node started, including some that were found earlier.
     #[serde(skip_serializing_if = "is_no_count")]
     pub mended: u64,
-    /// Damaged disk blocks whose records the node has not yet fetched from all other replicas.
+    /// The number of unreadable disk blocks whose records the node has not yet fetched again from all
+    /// other replicas.
     #[serde(skip_serializing_if = "is_no_count")]
     pub gaps: u64,
     /// Seconds since the node's last scrub pass ended; absent if none has ended since it started.
@@ -292,9 +296,9 @@ pub struct NodeStatus {
     /// True while the node is draining and refuses clients.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
-    /// Keys known to differ from other replicas.
+    /// The number of keys in which this node is known to differ from other replicas.
     pub behind_keys: u64,
-    /// Bytes on disk.
+    /// The size of the node's data on disk, in bytes.
     pub disk_bytes: u64,
     /// Free bytes on the node's disk; set only if they are so few that the node refuses new values.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -303,11 +307,12 @@ pub struct NodeStatus {
     pub version: Option<String>,
     /// Seconds since the node started.
     pub uptime_seconds: u64,
-    /// The peer whose last successful anti-entropy comparison is oldest, and the seconds since then.
-    /// If there was none, the seconds count from the start of the node.
+    /// The peer that has gone longest without a successful anti-entropy comparison with this node,
+    /// and that time in seconds. If there was never one, the time counts from the start of the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_pair: Option<(String, u64)>,
-    /// Number of records in the node's quarantine; the `salvage` command lists them.
+    /// The number of records that the node has set aside because they might bring deleted data back.
+    /// The `salvage` command lists them.
     #[serde(skip_serializing_if = "is_no_count")]
     pub quarantine: u64,
     /// True while the node is rebuilt after its store has lost data. Its copies do not count for
@@ -322,8 +327,8 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Returns true if the node itself has answered. Otherwise only the fields that other nodes know
-    /// are set, and `state` may still be `Up`.
+    /// Returns true if this node answered the status query itself. If not, the status has only what
+    /// other nodes know about it, and `state` may still be `Up`.
     #[must_use]
     pub const fn has_answered(&self) -> bool {
         self.version.is_some()
@@ -351,7 +356,7 @@ pub struct ClusterStatus {
 /// Buckets that have more replicas than the ring has nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnderReplicated {
-    /// Nodes in the ring. Each holds a replica of every key of these buckets.
+    /// The number of nodes in the ring. Each holds a replica of every key of the under-replicated buckets.
     pub nodes: u8,
     /// The names of the buckets, in order.
     pub buckets: Vec<String>,

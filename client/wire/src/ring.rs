@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RingRequest {
-    /// Adds a change to the staged ones.
+    /// Stages one more change of the ring. It takes effect only after a commit.
     Stage(StagedChange),
     /// Discards all staged changes.
     Unstage,
@@ -15,7 +15,8 @@ pub enum RingRequest {
     Plan,
     /// Applies the staged changes.
     Commit {
-        /// The digest of the plan. If the plan has changed since, the commit fails with `conflict`.
+        /// The hash of the plan that the operator has reviewed. If the plan has changed since, the
+        /// commit fails with `conflict`.
         digest: String,
         /// If set, commits without a majority of the members. The value must be the cluster's name,
         /// as a confirmation.
@@ -86,16 +87,16 @@ pub enum StagedChange {
     },
 }
 
-/// A replica that a plan moves.
+/// One replica of a partition that a planned ring change moves to another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanMove {
     /// The partition.
     pub partition: u32,
-    /// The node that loses the replica, or another one that has a copy.
+    /// The node that loses the replica. If the partition only gains a replica, a node that has a copy.
     pub from: String,
     /// The new owner.
     pub to: String,
-    /// The estimated size in bytes.
+    /// The estimated size of the moved replica in bytes.
     pub bytes: u64,
 }
 
@@ -106,40 +107,42 @@ pub struct PlanNode {
     pub name: String,
     /// The node's failure zone.
     pub zone: String,
-    /// Partition replicas that the node holds now.
+    /// The number of partition replicas that the node holds now.
     pub before: u64,
-    /// Partition replicas that the node will hold after the change.
+    /// The number of partition replicas that the node will hold after the change.
     pub after: u64,
-    /// Partition replicas that the node receives.
+    /// The number of partition replicas that the node receives.
     pub moves_in: u32,
-    /// Partition replicas that the node gives up.
+    /// The number of partition replicas that the node gives up.
     pub moves_out: u32,
 }
 
-/// The plan that follows from the staged changes.
+/// The plan for the staged ring changes: which replicas move, and how balanced the new ring is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingPlan {
     /// The epoch of the ring that the plan starts from.
     pub epoch: u64,
     /// Descriptions of the staged changes.
     pub staged: Vec<String>,
-    /// Identifies the plan in a commit.
+    /// A hash of the plan. A commit must repeat it, so that exactly the reviewed plan is applied.
     pub digest: String,
     /// The CLI command that commits this plan.
     pub commit: String,
-    /// Partitions of the new ring.
+    /// The number of partitions of the new ring.
     pub partitions: u32,
     /// The replicas that move.
     pub moves: Vec<PlanMove>,
     /// The effect on each node.
     pub nodes: Vec<PlanNode>,
-    /// The highest load per weight before the change, divided by the mean, in millionths.
+    /// The imbalance before the change: the fullest node's replicas per unit of weight, divided by
+    /// the mean, in millionths.
     pub balance_before_ppm: u64,
-    /// The highest load per weight after the change, divided by the mean, in millionths.
+    /// The imbalance after the change: the fullest node's replicas per unit of weight, divided by the
+    /// mean, in millionths.
     pub balance_after_ppm: u64,
     /// The fraction of all partition replicas that move, in millionths.
     pub moved_share_ppm: u64,
-    /// A lower bound of `moved_share_ppm` for any plan.
+    /// The smallest fraction of partition replicas that any plan would have to move, in millionths.
     pub minimum_share_ppm: u64,
     /// What the operator should know before committing.
     pub warnings: Vec<String>,
@@ -154,13 +157,13 @@ pub struct TransferRow {
     pub up: bool,
     /// True if the member has adopted the current epoch.
     pub adopted: bool,
-    /// Range transfers that the member has completed.
+    /// The number of token ranges that the member has finished receiving in this ring change.
     pub done: u32,
-    /// Range transfers that the member needs in total.
+    /// The number of token ranges that the member must receive in this ring change.
     pub total: u32,
-    /// Bytes that the member has received in these transfers.
+    /// The bytes that the member has received in this ring change.
     pub bytes: u64,
-    /// True if the member holds no more records that belong to other nodes.
+    /// True if the member no longer stores records of partitions that it does not own.
     pub clean: bool,
 }
 
@@ -176,7 +179,8 @@ pub struct RingStatus {
     pub note: String,
     /// Descriptions of the staged changes.
     pub staged: Vec<String>,
-    /// True if `Remove` named a node outside the ring: the cluster forgot that node, and staged nothing.
+    /// True if the request removed a node that had no place in the ring. The cluster then forgets
+    /// that node at once, and no change is staged.
     pub forgotten: bool,
     /// The progress of each member.
     pub transfers: Vec<TransferRow>,

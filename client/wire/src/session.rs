@@ -24,11 +24,12 @@ pub struct SeenKey {
     pub bucket: String,
     /// The key.
     pub key: Bytes,
-    /// The causal contexts that the session has seen; opaque to clients.
+    /// The causal contexts that the session has seen for this key; opaque to clients.
     pub contexts: Vec<Bytes>,
     /// True if the key's own replicas have these versions; false if perhaps only fallback nodes do.
     pub settled: bool,
-    /// True if a context covers values that the session has not read.
+    /// True if one of the contexts covers values that the application has not read. The session's
+    /// writes must not replace those values.
     pub unread: bool,
 }
 

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 /// One live version of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// Unique name of the version: `<actor>:<n>`.
+    /// The version's unique id (its dot): the actor that created it and that actor's counter, as
+    /// `<actor>:<n>`.
     pub dot: String,
     /// The value; absent for a tombstone, and in a write's answer for the value just written.
     #[serde(default)]

@@ -577,8 +577,8 @@ fn deep_nesting_is_refused() {
 
 #[test]
 fn announced_lengths_are_not_believed() {
-    // A key of 4 GiB, a prefix as an array of 4 G numbers, 4 G siblings, and 4 G skipped elements,
-    // each in a few bytes. Reserving the announced lengths would exhaust the memory.
+    // These tiny bodies claim huge lengths: a key of 4 GiB, and arrays of four billion prefix bytes,
+    // siblings and skipped elements. Reserving memory for them would exhaust it.
     let requests: [(u16, &[u8]); 3] = [
         (kind::GET, b"\x81\xa3key\xc6\xff\xff\xff\xff"),
         (kind::KEYS, b"\x81\xa6prefix\xdd\xff\xff\xff\xff"),

@@ -1,7 +1,7 @@
 //! Decides which member is probed, when, and what a missing answer means.
 //!
-//! The cause of a missing answer may be local. So pauses of this process, and indirect probes to
-//! which even the helping members send nothing, first worsen this process's own health score.
+//! The cause of a missing answer may be local. So this process first suspects itself, and lengthens
+//! its timeouts, if it was paused or if even the members that it asked to ping do not reply.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
     time::Instant,
 };
 
-/// Most probes in progress on behalf of other members.
+/// The maximum number of indirect pings that this node runs at once on behalf of other members.
 const RELAYS_MAX: usize = 64;
 
 impl Gossip {
@@ -69,8 +69,8 @@ impl Gossip {
             return;
         }
         self.number += 1;
-        // The nack must arrive before the probe of the asking member ends, which takes one
-        // interval.
+        // If the target stays silent, the asking member must hear that (a nack) before its own probe
+        // ends, one probe interval after it began.
         let config = &self.config;
         let patience = config.probe_interval.saturating_sub(config.probe_timeout);
         let relay = Relay {
@@ -123,7 +123,8 @@ impl Gossip {
     /// probed again. After the second miss, suspects it.
     pub(super) fn missed(&mut self, now: Instant, probe: &Probe) -> Option<NodeId> {
         let target = probe.target;
-        // Without indirect probes, this process cannot tell a local problem from a dead target.
+        // If no other member was asked to ping the target, the fault may be ours. Count that as one
+        // sign that this process is unhealthy.
         let unheard = u32::from(!probe.indirect || self.rows.len() < 2);
         let row = self.rows.get_mut(&target)?;
         let silent = self.config.probe_interval <= now.since(row.heard);

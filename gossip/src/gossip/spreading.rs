@@ -72,8 +72,8 @@ impl Gossip {
             return;
         }
         if !other && self.me.incarnation <= update.incarnation {
-            // Another member suspected this process although it is alive, so it answered too
-            // slowly.
+            // A peer suspected this live process, so it must have answered too slowly. Worsen its own
+            // health score, which lengthens its timeouts.
             self.health.worse(1);
         }
         self.me.incarnation = self
@@ -86,7 +86,8 @@ impl Gossip {
 
     pub(super) fn send(&mut self, to: NodeId, kind: Kind) {
         let mut updates = Vec::with_capacity(UPDATES_MAX);
-        // The update about the receiver goes first: only the receiver can refute it.
+        // If we consider the receiver suspect or down, or our row describes its previous process,
+        // tell it that first: only the receiver can refute it.
         if let Some(row) = self.rows.get(&to)
             && (row.update.state != State::Up || row.process != (row.update.uuid, row.update.boot))
         {

@@ -66,7 +66,7 @@ impl Threshold {
         }
     }
 
-    /// Returns the threshold of a read that overlaps every majority, and every write to `w` owners.
+    /// Returns a read threshold whose quorums overlap every majority, and every write quorum of `w` owners.
     #[must_use]
     pub fn overlapping(w: u8, placement: Placement) -> Self {
         let n = placement.replicas();
@@ -96,7 +96,7 @@ impl Threshold {
         wanted.min(owners).max(1)
     }
 
-    /// Returns how many of the votes must come from the owners themselves.
+    /// Returns how many votes must come from the key's owners themselves, not from fallbacks (PR or PW).
     fn primaries(self, owners: usize) -> usize {
         match self {
             Self::Count { primaries, .. } => owners.min(primaries.into()),
@@ -123,11 +123,11 @@ impl StandIns<'_> {
 /// Why a quorum is not met: the first ring in which too few nodes have agreed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortfall<'a> {
-    /// The key's owners in that ring.
+    /// The key's owners in the ring (old or new, during a ring change) whose quorum is not met.
     pub owners: &'a [NodeId],
-    /// The number of votes that this ring needs.
+    /// The number of votes needed from the key's owners in the ring whose quorum is not met.
     pub needed: usize,
-    /// True if `needed` counts primaries, so that no fallback can help.
+    /// True if `needed` is the PR or PW threshold, which only the owners themselves can meet, not fallbacks.
     pub of_primaries: bool,
 }
 
@@ -135,9 +135,10 @@ pub struct Shortfall<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Quorum {
     threshold: Threshold,
-    /// The owners in the ring that serves reads, in order of preference.
+    /// The key's owners in order of preference. During a ring change, those in the ring that serves reads.
     owners: Nodes,
-    /// The owners in the other ring of a ring change. Empty unless the quorum is joint.
+    /// During a ring change, the key's owners in the ring that does not serve reads. Empty unless
+    /// the quorum must be met in both rings.
     second: Nodes,
 }
 
@@ -167,7 +168,8 @@ impl Quorum {
         }
     }
 
-    /// Returns the joint quorum that must also reach its threshold among the owners of `second`.
+    /// Returns a joint quorum for a ring change: it must be met among this quorum's owners, and
+    /// also among the owners of `second`.
     #[must_use]
     pub fn joint(self, second: Self) -> Self {
         Self {
@@ -194,20 +196,20 @@ impl Quorum {
         }
     }
 
-    /// Returns the owners in the ring that serves reads, in order of preference.
+    /// Returns the key's owners in order of preference; during a ring change, those that serve reads.
     #[must_use]
     pub fn owners(&self) -> &[NodeId] {
         &self.owners
     }
 
-    /// Returns the owners in both rings, each once.
+    /// Returns the key's owners, each once. During a ring change, these are the old and the new owners.
     pub fn voters(&self) -> impl Iterator<Item = NodeId> + '_ {
         let second = self.second.iter();
         let only_second = second.filter(|node| !self.owners.contains(node));
         self.owners.iter().chain(only_second).copied()
     }
 
-    /// True if `node` is an owner in either ring.
+    /// True if `node` is an owner of the key; during a ring change, an old or a new owner.
     #[must_use]
     pub fn has_voter(&self, node: NodeId) -> bool {
         self.owners.contains(&node) || self.second.contains(&node)
@@ -219,13 +221,13 @@ impl Quorum {
         !self.second.is_empty()
     }
 
-    /// Returns the number of votes needed in the ring that serves reads.
+    /// Returns the number of votes needed; during a ring change, only those in the ring that serves reads.
     #[must_use]
     pub fn needed(&self) -> usize {
         self.threshold.total(self.owners.len())
     }
 
-    /// True if the quorum needs more than half of the owners in each ring.
+    /// True if the quorum needs a majority of the key's owners (in both rings, during a ring change).
     #[must_use]
     pub fn is_majority(&self) -> bool {
         self.groups()
@@ -278,12 +280,13 @@ impl Quorum {
         })
     }
 
-    /// Returns the owners in both rings that have not agreed.
+    /// Returns the key's owners that have not agreed; during a ring change, both old and new owners.
     pub fn missing(&self, agreed: impl Fn(NodeId) -> bool) -> impl Iterator<Item = NodeId> {
         self.voters().filter(move |node| !agreed(*node))
     }
 
-    /// Returns how many more votes are needed in the ring that lacks most.
+    /// Returns how many more votes the quorum needs. During a ring change, that is the larger of
+    /// the numbers for the old and the new ring.
     #[must_use]
     pub fn lacking(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
         let lacks = |group: &[NodeId]| {
@@ -304,8 +307,8 @@ impl Quorum {
         self.groups().map(room).max().unwrap_or(0)
     }
 
-    /// Returns how many owners have agreed; for a joint quorum, in the ring where fewest have. A
-    /// ring whose owners have all agreed is left out of that minimum, however small the ring is.
+    /// Returns how many of the key's owners have agreed, not counting fallbacks. During a ring change,
+    /// returns the lower of the counts in the two rings, but ignores a ring whose owners have all agreed.
     #[must_use]
     pub fn primaries(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
         let incomplete = self
@@ -378,7 +381,7 @@ mod tests {
         fn a_joint_write_overlaps_the_reads_of_both_rings(
             old in 1..=u8::MAX, new in 1..=u8::MAX, spare in 0..3_u8, pick in any::<u8>(),
         ) {
-            // Either ring may have fewer owners than n.
+            // `old` and `new` are bit sets of owners. The replication factor n may exceed the size of either.
             let n = u8::try_from(old.count_ones().max(new.count_ones())).unwrap() + spare;
             let w = 1 + pick % n;
             let write = Threshold::count(w, 0);

@@ -242,7 +242,7 @@ pub static COMMANDS: &[CommandSpec] = &[
     reads("zscore", 3, sorted::zscore),
 ];
 
-/// Commands on two keys that are supported if both keys are the same.
+/// Commands with a source and a destination key, which are supported only if both are the same key.
 static WITHIN_ONE_KEY: &[CommandSpec] = &[
     writes("lmove", 5, lists::lmove),
     writes("rpoplpush", 3, lists::rpoplpush),
@@ -369,7 +369,7 @@ pub struct KeyCommand {
     pub(crate) writes: bool,
     /// The command's effect, if it can be carried out without reading the key first.
     pub(crate) known: Shortcut,
-    /// An estimate of the command's cost in bytes, not counting the key's value.
+    /// An estimate of the bytes that this command has to process, not counting the key's stored value.
     pub(crate) bytes: usize,
     /// True if the command's reply must be wrapped in a one-element array.
     is_listed: bool,
@@ -379,11 +379,11 @@ pub struct KeyCommand {
 /// the read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shortcut {
-    /// The command needs the present value.
+    /// No shortcut: the command must read the key's present value.
     Nothing,
-    /// The command replaces any value.
+    /// The command overwrites the key, whatever its present value is.
     Replaces,
-    /// The command deletes any value.
+    /// The command deletes the key, whatever its present value is.
     Deletes,
     /// The command adds this amount to a number.
     Adds(i64),
@@ -395,8 +395,8 @@ impl KeyCommand {
     pub fn new(command: &CommandSpec, apply: Apply, rest: Words) -> Self {
         let by = |by: Option<i64>| by.map_or(Shortcut::Nothing, Shortcut::Adds);
         let number = || integer(rest.first()?).ok();
-        // A `SET` with an expiry time outside this range may fail and keep the old value, so it must
-        // read the key first.
+        // `SET` may skip reading the key only if its expiry time is certainly valid. With an invalid
+        // time the command fails, and the old value stays.
         let is_ttl = |word| integer(word).is_ok_and(|time| (1..1 << 40).contains(&time));
         let is_unit = |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"ex" | b"px");
         let known = match (command.name, rest.len()) {
@@ -411,7 +411,8 @@ impl KeyCommand {
             _ => Shortcut::Nothing,
         };
         let bytes = match command.name {
-            // A short offset, count or pattern can ask for any amount of work.
+            // Assume the maximum cost for these commands: a tiny offset, count or pattern argument
+            // can cause any amount of work.
             "setrange" | "setbit" | "hrandfield" | "srandmember" | "zrandmember" | "hscan"
             | "sscan" | "zscan" => ARGUMENT_BYTES_MAX,
             _ => held_by(&rest),
@@ -426,7 +427,8 @@ impl KeyCommand {
         }
     }
 
-    /// Returns a command that names only one key, as in a transaction; `MGET` still replies with an array.
+    /// Builds a command that names only one key and is not split per key, as in a transaction. `MGET`
+    /// still replies with an array.
     #[must_use]
     pub fn whole(command: &CommandSpec, apply: Apply, rest: Words) -> Self {
         Self {

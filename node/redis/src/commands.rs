@@ -70,8 +70,8 @@ impl Env {
         self.rng.random()
     }
 
-    /// Returns a new operation id, a UUID of version 7. From its timestamp, the replicas of a strong
-    /// key can tell that the operation is too recent to have been applied and forgotten.
+    /// Returns a new operation id, a UUID of version 7. Its timestamp shows the replicas that the
+    /// operation is new, and not a retry of one whose id they have forgotten.
     pub fn op_id(&mut self) -> Bytes {
         let random = u128::from(self.random()) << 64 | u128::from(self.random());
         let [_, _, _, _, _, _, random @ ..] = random.to_be_bytes();

@@ -4,7 +4,7 @@
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut at, mut seen) = (0, 0);
-    // Where the last star is, and how much of the text it covers.
+    // For backtracking: the position of the last `*` in the pattern, and where its match ends in the text.
     let mut star: Option<(usize, usize)> = None;
     while seen < text.len() {
         let step = match pattern.get(at) {
@@ -29,7 +29,8 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     pattern[at..].iter().all(|byte| *byte == b'*')
 }
 
-/// The length of the first element of the pattern, if it matches the character.
+/// If the pattern's first element (such as `?` or `[a-z]`) matches the character, returns its length
+/// in bytes.
 fn one(pattern: &[u8], character: u8) -> Option<usize> {
     match *pattern {
         [b'?', ..] => Some(1),

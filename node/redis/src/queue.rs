@@ -27,16 +27,16 @@ use crate::{
 
 /// The maximum number of submissions (commands or transactions) that share one write of the key.
 const JOBS_MAX: usize = 256;
-/// How often a batch is retried after a concurrent write has changed the key's version.
+/// The maximum number of retries of a conditional write that fails because another node wrote the key first.
 const LOSSES_MAX: u32 = 200;
-/// The highest cost (commands times bytes) of a call of `advance` that may run on the node's thread.
-/// Such a call takes a few milliseconds at most.
+/// The most work (commands times bytes of value) that `advance` may do on a thread that serves
+/// requests. That takes a few milliseconds at most; heavier calls need a separate thread.
 const LIGHT_MAX: usize = 256 << 10;
-/// The timeout of a request to the node, in milliseconds.
+/// The timeout of each read or write that a key's queue sends to the Quorate node, in milliseconds.
 pub const TIMEOUT_MS: u32 = 5_000;
 
-/// The replies to a submission's commands. `Ok(None)` if the watched key had changed; `Err` if the
-/// cluster failed.
+/// The replies to a command or transaction. `Ok(None)` if a `WATCH` aborted the transaction; `Err` if
+/// the cluster failed.
 pub type Replies = Result<Option<Vec<Reply>>, Reply>;
 
 /// Commands that are applied to a key atomically: a single command, or a transaction.
@@ -46,17 +46,17 @@ pub struct Submission<W> {
     pub waiter: W,
     /// The commands, in order.
     pub steps: Vec<KeyCommand>,
-    /// The version that the key must have, if it was watched.
+    /// For a transaction after `WATCH`: the version that the key must still have.
     pub watched: Option<u64>,
 }
 
 /// What to do next for a key.
 #[derive(Debug)]
 pub struct QueueTurn<W> {
-    /// The next request to the node; pass its response to [`KeyQueue::advance`]. `None` if no command
-    /// waits, so the queue can be dropped.
+    /// The next read or write to send to the Quorate node; pass the response to
+    /// [`KeyQueue::advance`]. `None` if no command waits, so the queue can be dropped.
     pub ask: Option<Request>,
-    /// The finished submissions, with their replies.
+    /// The finished Redis commands and transactions: each one's recipient, with its replies.
     pub done: Vec<(W, Replies)>,
 }
 
@@ -72,9 +72,10 @@ struct Base {
 enum QueuePhase<W> {
     Idle,
     Reading(Vec<Submission<W>>),
-    /// The new state is being written. The prepared replies are sent if the write succeeds.
+    /// The key's new value is being written. The prepared Redis replies are sent if the write succeeds.
     Writing(Vec<Submission<W>>, Vec<Replies>, KeyState),
-    /// The key's replicas are adding the sum of these increments to the value.
+    /// One combined increment for all these commands is in progress. The numbers are their individual
+    /// amounts.
     Adding(Vec<Submission<W>>, Vec<i64>),
 }
 
@@ -89,10 +90,10 @@ pub struct KeyQueue<W> {
     /// The key's state after this queue's last write, which saves the next read.
     known: Option<Base>,
     losses: u32,
-    /// The number of upcoming submissions that run one at a time, to find the one that made the value
-    /// too large.
+    /// How many of the next commands or transactions run one at a time instead of in a batch, to find
+    /// the one that makes the value too large.
     singly: usize,
-    /// The size of the last value that was written.
+    /// The size in bytes of the last value that this queue wrote.
     written: usize,
 }
 
@@ -119,8 +120,8 @@ impl<W> KeyQueue<W> {
         self.waiting.push_back(job);
     }
 
-    /// Returns true if [`advance`](Self::advance) with this response is cheap enough to run on the
-    /// node's thread.
+    /// Returns true if [`advance`](Self::advance) with this response is cheap enough to run on a
+    /// thread that serves requests.
     #[must_use]
     pub fn is_light(&self, answer: Option<&Response>) -> bool {
         let (mut bytes, mut begun) = (self.written, &[][..]);
@@ -207,8 +208,9 @@ impl<W> KeyQueue<W> {
         })
     }
 
-    /// Applies the submissions to `base`, and returns the write of the result. If nothing changes and
-    /// `base` was not just read, returns a read instead: a remembered state may be stale.
+    /// Applies the queued commands to the key state `base`, and returns the request that writes the
+    /// result. If they change nothing and `base` is only cached, returns a read instead, because the
+    /// cache may be stale.
     fn apply(
         &mut self,
         jobs: Vec<Submission<W>>,
@@ -219,9 +221,9 @@ impl<W> KeyQueue<W> {
     ) -> Option<Request> {
         let mut entry = base.entry;
         entry.changed = false;
-        // Apply expiry only to the state cached from our last write, which the conditional write
-        // verifies. After a read, the replicas have decided on expiry. If this node hid the value by
-        // its own clock, another node could show it again.
+        // Check expiry by this node's clock only if the state is cached from our last write. After a
+        // real read, the replicas have already decided whether the value has expired. Overruling them
+        // could hide a value that another node still shows.
         let is_over = |at| env.time_ms.is_some_and(|now_ms| at <= now_ms);
         if !was_read && entry.expires_at_ms.is_some_and(is_over) {
             entry = KeyState::default();
@@ -279,8 +281,8 @@ impl<W> KeyQueue<W> {
                 if let Some(problem) = problem {
                     fail(refused, &problem, done);
                 }
-                // If the key has siblings or a damaged value, only deletes are left, and they need to
-                // know only that the key exists.
+                // If the key has siblings or a damaged value, all commands but deletes have been
+                // failed above. Deletes can run, because they do not need the value.
                 return self.apply(jobs, base, env, true, done);
             }
             (QueuePhase::Writing(jobs, answers, entry), Response::Written(reply)) => {
@@ -303,8 +305,8 @@ impl<W> KeyQueue<W> {
                 self.losses += 1;
                 return Some(self.read(jobs));
             }
-            // The value has become too large. Retry the submissions one at a time, so that only the
-            // culprit fails.
+            // The batch has made the value too large. Retry its commands one at a time, so that only
+            // the culprit fails.
             (QueuePhase::Writing(jobs, ..), Response::Error(error))
                 if error.code == ErrorCode::InvalidArgument && jobs.len() > 1 =>
             {
@@ -399,8 +401,8 @@ fn additions<W>(jobs: &[Submission<W>]) -> Option<Vec<i64>> {
     sum.filter(|_| one_way).map(|_| numbers)
 }
 
-/// Fails the submissions. Read-only ones never get `UNKNOWN`, because they have certainly changed
-/// nothing.
+/// Fails these commands and transactions with `error`. Those that only read never get the error
+/// `UNKNOWN` (outcome unknown), because they have changed nothing.
 fn fail<W>(jobs: Vec<Submission<W>>, error: &Reply, done: &mut Vec<(W, Replies)>) {
     for job in jobs {
         let writes = job.steps.iter().any(|step| step.writes);
@@ -418,7 +420,7 @@ fn fail<W>(jobs: Vec<Submission<W>>, error: &Reply, done: &mut Vec<(W, Replies)>
 #[must_use]
 pub fn reply_of(error: &ErrorBody) -> Reply {
     if error.code == ErrorCode::UnknownOutcome {
-        // The node's message speaks of operation ids, which Redis clients do not have.
+        // Replace the node's message, which mentions operation ids; Redis clients do not have those.
         let message = "UNKNOWN the command may have been carried out: too few replicas answered in \
                        time. Read the key before you try again";
         return Reply::Error(message.to_owned());

@@ -27,7 +27,7 @@ const STRANGER_ARGUMENTS_MAX: i64 = 10;
 /// The name of a command and its arguments.
 pub type Words = Vec<Bytes>;
 
-/// Returns the memory that the words hold.
+/// Returns the bytes of memory that a command's name and arguments occupy.
 #[must_use]
 pub fn held_by(words: &[Bytes]) -> usize {
     words
@@ -44,7 +44,7 @@ pub struct Parser {
     open: Option<(i64, Words)>,
     /// The memory that the words of the partly received command hold, in bytes.
     held: usize,
-    /// The length of the next word, if that has arrived.
+    /// The length in bytes of the next argument, once its RESP length header has arrived.
     length: Option<usize>,
     /// True once the client has given a password. Until then, commands have to be short.
     pub trusted: bool,
@@ -56,7 +56,7 @@ impl Parser {
         &mut self.buffer
     }
 
-    /// Returns the memory held by a partly received command.
+    /// Returns the bytes of memory that a partly received command occupies.
     #[must_use]
     pub fn held(&self) -> usize {
         self.held + self.buffer.len()
@@ -78,7 +78,7 @@ impl Parser {
         loop {
             let Some((left, words)) = &mut self.open else {
                 match self.begin()? {
-                    // An empty line, or the beginning of an array.
+                    // No complete command yet: this was an empty line, or only the header of a RESP array.
                     Some(words) if words.is_empty() => continue,
                     begun => return Ok(begun),
                 }
@@ -195,7 +195,7 @@ fn split(line: &[u8]) -> Option<Words> {
             rest = after;
             match (quote, first) {
                 (Some(open), _) if first == open => {
-                    // A word ends with its closing quote.
+                    // As in Redis, a closing quote must be followed by whitespace or the end of the line.
                     if rest.first().is_some_and(|next| !next.is_ascii_whitespace()) {
                         return None;
                     }

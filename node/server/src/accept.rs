@@ -124,7 +124,7 @@ impl QuicAcceptor {
             }
             let many = HANDSHAKES_BEFORE_RETRY <= self.handshakes.load(Ordering::Relaxed);
             if many && incoming.may_retry() {
-                // `may_retry` was checked, so this cannot fail.
+                // Ignore the result: `retry` cannot fail after `may_retry` returned true.
                 let _ = incoming.retry();
                 continue;
             }
@@ -151,7 +151,7 @@ impl QuicAcceptor {
         drop(counted);
         match outcome {
             Ok(()) => {}
-            // The client has gone away: it tries several addresses, and uses the first that answers.
+            // Not a problem: clients dial several addresses at once, and drop all but the first that answers.
             Err(AcceptError::Connection(why)) => tracing::debug!(%address, %why, "connection lost"),
             Err(refusal) => tracing::info!(%address, %refusal, "connection refused"),
         }

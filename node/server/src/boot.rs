@@ -36,7 +36,8 @@ use super::{
 };
 use crate::config::{MemberConfig, NodeConfig};
 
-/// The string from which the MAC key of causal contexts derives. No other key may use this string.
+/// The key-derivation label for the MAC key that authenticates causal contexts. It must be unique to
+/// this key.
 const CONTEXT_KEY_PURPOSE: &str = "quorate 2026 context mac";
 
 /// A node that has not sent anything yet, and what the server needs to run it.
@@ -155,7 +156,8 @@ fn through(config: &NodeConfig) -> Vec<String> {
     config.join.iter().cloned().chain(others).collect()
 }
 
-/// Determines this node's identity, and makes it durable together with the writes in `more`.
+/// Determines the id under which this node runs on its data directory. Stores it durably, together
+/// with the writes in `more`.
 fn identify(
     config: &NodeConfig,
     engine: &mut FjallEngine,

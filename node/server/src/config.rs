@@ -26,9 +26,10 @@ pub use self::units::{SizeSetting, TimeSetting};
 /// The number of databases that Redis clients can select.
 pub(crate) const REDIS_DATABASES: u32 = 16;
 
-/// The most threads that `threads` may name.
+/// The highest allowed value of the setting `threads`.
 const THREADS_MAX: usize = 256;
-/// The most threads that a node uses by default. Further ones would mostly wait for the serial part.
+/// The upper limit of the default thread count. Further threads would mostly wait for the lock on the
+/// node's state machine.
 const DEFAULT_THREADS_MAX: usize = 8;
 
 /// One node's configuration.
@@ -49,7 +50,8 @@ pub struct NodeConfig {
     /// The address for Redis clients, `IP:PORT`. Without it there is no Redis interface.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis: Option<String>,
-    /// The buckets of the first Redis databases, from database 0 on. The others are `redis-N`.
+    /// The bucket names for Redis databases 0, 1, and so on. A database N beyond this list uses
+    /// bucket `redis-N`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redis_buckets: Vec<String>,
     /// The certificate shown to Redis clients, instead of the node's own. Reloaded at SIGHUP.
@@ -192,7 +194,7 @@ pub struct RedisTls {
     pub key: PathBuf,
 }
 
-/// Settings on which all members agree permanently.
+/// The settings that are fixed when the cluster is founded, and are the same on all members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSection {
@@ -308,7 +310,7 @@ impl NodeConfig {
 
     /// Returns the number of threads that serve requests.
     pub(crate) fn threads(&self) -> usize {
-        // This respects the process's affinity and the quota of its cgroup.
+        // `available_parallelism` respects the process's CPU affinity and the quota of its cgroup.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         self.threads
             .unwrap_or((cores - 1).clamp(1, DEFAULT_THREADS_MAX))
@@ -354,7 +356,8 @@ impl NodeConfig {
         }
     }
 
-    /// Refuses `dev_cut_file` on a node that other machines can reach.
+    /// Reports a problem if `dev_cut_file`, which simulates network partitions, is set on a node that
+    /// other machines can reach.
     fn check_cut(&self, problems: &mut Vec<String>) {
         let listen = self.listen.parse::<SocketAddr>();
         if self.dev_cut_file.is_some() && listen.is_ok_and(|at| !at.ip().is_loopback()) {

@@ -25,8 +25,8 @@ use quinn::{
 
 use crate::config::NodeConfig;
 
-/// How long a node caches the cut file. After this time, a change of the file applies on all nodes,
-/// even on nodes that were paused.
+/// How long a node caches the file that describes a simulated network partition. After this time, a
+/// change of the file applies on all nodes, even on nodes that were paused.
 pub const READING_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// The sides of a simulated network partition: groups of nodes that reach only each other. Each line of
@@ -35,7 +35,8 @@ pub const READING_AGE_MAX: Duration = Duration::from_millis(100);
 pub struct Sides(pub Vec<Vec<SocketAddr>>);
 
 impl Sides {
-    /// Reads the cut file. If it does not exist, there are no sides, and all nodes reach each other.
+    /// Reads the file that describes a simulated network partition. If it does not exist, all nodes
+    /// reach each other.
     pub fn read(file: &Path) -> io::Result<Self> {
         let text = match fs::read_to_string(file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
@@ -67,12 +68,12 @@ impl fmt::Display for Sides {
 pub(super) struct Cut {
     file: PathBuf,
     me: SocketAddr,
-    /// The groups of nodes as last read, and when the cut file has to be read again.
+    /// The sides of the simulated network partition as last read from the file, and when to read it again.
     reading: Mutex<(Sides, Instant)>,
 }
 
 impl Cut {
-    /// Returns the node's view of the cut file, or `None` if `dev_cut_file` is not configured.
+    /// Returns the state for simulating network partitions, or `None` if `dev_cut_file` is not configured.
     pub(super) fn of(config: &NodeConfig) -> Option<Self> {
         Some(Self {
             file: config.dev_cut_file.clone()?,
@@ -81,7 +82,8 @@ impl Cut {
         })
     }
 
-    /// Whether this node must drop packets to this address, because it is on another side of the cut.
+    /// Whether this node must drop packets to this address, because a simulated network partition
+    /// separates them.
     pub(super) fn hides(&self, address: SocketAddr) -> bool {
         let mut reading = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
         let (sides, due) = &mut *reading;
@@ -100,13 +102,14 @@ impl Cut {
         sides.separate(self.me, address)
     }
 
-    /// Wraps the node's UDP socket in a socket that drops packets to the other sides of the cut.
+    /// Wraps the node's UDP socket so that it drops the packets that would cross a simulated network
+    /// partition.
     pub(super) fn around(self, socket: Arc<dyn AsyncUdpSocket>) -> Arc<dyn AsyncUdpSocket> {
         Arc::new(CutSocket { socket, cut: self })
     }
 }
 
-/// A socket that drops packets to the other sides of the network cut, and reports them as sent.
+/// A socket that drops the packets that would cross a simulated network partition, and reports them as sent.
 #[derive(Debug)]
 struct CutSocket {
     socket: Arc<dyn AsyncUdpSocket>,

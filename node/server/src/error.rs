@@ -34,7 +34,7 @@ pub enum ServeError {
         role: Role,
         /// The name in the certificate.
         found: String,
-        /// The configured name.
+        /// The node name in the configuration file.
         name: String,
     },
     /// Other users may read a secret file.
@@ -45,7 +45,7 @@ pub enum ServeError {
     KeyIsOpen {
         /// The file.
         path: PathBuf,
-        /// Its permission bits.
+        /// The file's Unix permission bits.
         mode: u32,
     },
     /// A file cannot be used.
@@ -77,7 +77,7 @@ pub enum ServeError {
     OtherRing {
         /// The data directory.
         dir: PathBuf,
-        /// The differences.
+        /// The settings in which the configuration differs from the stored ring.
         differences: Vec<String>,
     },
     /// The store has failed.
@@ -117,13 +117,13 @@ pub enum ServeError {
         dir: PathBuf,
         /// The file that records that the node is a member.
         record: PathBuf,
-        /// The answer of each member, or why there was none.
+        /// For each member that was asked: its refusal, or why it could not be reached.
         problems: Vec<String>,
     },
     /// No member admitted this node.
     #[error("cannot join the cluster: {}", problems.join("; "))]
     NotJoined {
-        /// The answer of each member, or why there was none.
+        /// For each member that was asked to admit this node: its refusal, or why it could not be reached.
         problems: Vec<String>,
     },
     /// The node cannot listen on an address.
@@ -145,9 +145,9 @@ pub enum ServeError {
          LimitNOFILE= of a systemd unit, --ulimit nofile= of a container)"
     )]
     FewFiles {
-        /// The hard limit.
+        /// The process's hard limit of open files.
         limit: u64,
-        /// The required minimum.
+        /// The number of open files that a node needs.
         needed: u64,
     },
     /// A thread or the runtime cannot be started.

@@ -203,7 +203,7 @@ impl Frames {
                 if Response::Error(body).append_to(&mut out, frame.id).is_ok() {
                     send.write_chunk(out.freeze()).await?;
                 }
-                // Wait until the answer has been read: the close that follows would overtake it.
+                // Wait until the peer has read the error. Closing the connection earlier would discard it.
                 let _ = send.finish();
                 let _ = send.stopped().await;
                 Err(error.into())

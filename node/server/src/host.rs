@@ -56,17 +56,17 @@ use super::{
     store_thread::Store,
 };
 
-/// The maximum number of batches of completed writes that the host passes to the node at once.
+/// The maximum number of group commits whose results are passed to the node's state machine at once.
 const GROUPS_MAX: usize = 16;
-/// The maximum number of completed reads that the host passes to the node at once.
+/// The maximum number of completed disk reads that are passed to the node's state machine at once.
 const READS_MAX: usize = 64;
 
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
 pub(super) struct Host {
     inner: Mutex<HostState>,
-    /// Notified when the node's next timeout has become earlier.
+    /// Wakes the timer task when the node's next timeout has moved earlier.
     sooner: Notify,
-    /// Notified when commands wait for the store.
+    /// Wakes the task that submits the node's pending reads and writes to the store.
     commands: Notify,
     readers: Readers,
     pub(super) clock: Clock,
@@ -88,19 +88,19 @@ struct HostState {
     node: Node,
     store: Store,
     links: BTreeMap<NodeId, Arc<Link>>,
-    /// The reads and scans that the readers do not have yet.
+    /// Store reads and scans that have not been handed to the reader threads yet.
     reads: Vec<Command>,
     /// The number of reads and scans that have not completed.
     reading: usize,
-    /// The messages and answers of the current inputs.
+    /// The messages and answers that the node has produced under the lock, to be sent after it is released.
     outgoing: Vec<Outgoing>,
     /// The state of the disk at the last check.
     disk: DiskState,
-    /// For how long the node has worked on inputs.
+    /// The total time that the node's state machine has spent processing inputs.
     busy: Duration,
     waiting: FxHashMap<u64, OpenRequest>,
     next_request: u64,
-    /// The instant for which the timer task is set.
+    /// The instant at which the timer task will next wake up.
     armed: Option<Instant>,
     failure: Option<String>,
 }
@@ -117,7 +117,8 @@ impl HostState {
     }
 }
 
-/// An output of the node that is encoded and sent after the lock is released.
+/// A message or answer from the node's state machine, to be encoded and sent after the node's lock is
+/// released.
 enum Outgoing {
     Message(Arc<Link>, Class, Message),
     Answer(OpenRequest, Response),
@@ -195,7 +196,7 @@ pub(super) struct HostParts {
 pub(super) struct Dialler {
     pub(super) credentials: Mutex<Arc<Credentials>>,
     pub(super) hello: Hello,
-    /// Sends each new peer link to the task that keeps the links connected.
+    /// Passes each new outgoing peer connection to the task that keeps them connected.
     pub(super) links: mpsc::UnboundedSender<Arc<Link>>,
 }
 
@@ -225,15 +226,15 @@ impl Dialler {
 pub(super) struct DiskSpace {
     pub(super) dir: PathBuf,
     pub(super) free_min: u64,
-    /// True if less than `free_min` was free at the last check.
+    /// True if the disk had fewer than `free_min` free bytes at the last check.
     pub(super) is_low: AtomicBool,
 }
 
-/// What a check of the disk has found.
+/// The result of the periodic disk check: used space, free space and compaction progress.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DiskState {
     used: u64,
-    /// None if the system does not report it. The store checks the free space separately.
+    /// Free bytes on the disk; `None` if the system does not report them.
     free: Option<u64>,
     compaction: Compaction,
 }
@@ -278,7 +279,7 @@ impl Host {
         self.inner.lock().expect("a panic ends the process")
     }
 
-    /// Lets `feed` pass a batch of inputs to the node, and carries out the node's outputs.
+    /// Locks the node's state machine, lets `feed` pass inputs to it, and then sends the resulting outputs.
     fn input<T>(&self, feed: impl FnOnce(&mut HostState, Moment) -> T) -> T {
         let mut inner = self.inner();
         // The clock is read under the lock, so that the node's time never goes back.
@@ -320,7 +321,7 @@ impl Host {
                 }
                 Recipient::Task(task) => {
                     self.metrics.served(op, &response, now.since(since));
-                    // An error means that the task is gone.
+                    // Ignore a send error: the task that asked no longer waits for the answer.
                     drop(task.send(response));
                 }
             },
@@ -437,8 +438,8 @@ impl Host {
         });
     }
 
-    /// Takes all outputs of the node. Called after each input of a batch, while the input's data is
-    /// still in the processor's cache.
+    /// Drains the outputs of the node's state machine. Called after each single input, while that
+    /// input's data is still in the CPU cache.
     fn carry_out(&self, inner: &mut HostState) {
         let mut ring_changed = false;
         while let Some(output) = inner.node.poll_output() {
@@ -471,7 +472,8 @@ impl Host {
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
                     let name = |node| inner.node.view().name_of(node);
                     report(&event, &name, &self.metrics);
-                    // Creating a bucket also produces a ring event, so this covers new buckets.
+                    // Check for buckets with more replicas than the ring has nodes. Creating a bucket
+                    // also emits `RingChanged`, so new buckets are checked too.
                     if matches!(
                         event,
                         Event::Ready
@@ -514,7 +516,8 @@ impl Host {
                 if let Some(old) = inner.links.insert(member.id, link.clone()) {
                     old.replace();
                 }
-                // The receiver is gone only if the node is stopping.
+                // Ignore a send error: the task that connects to peers has ended only if the node is
+                // stopping.
                 let _ = self.dialler.links.send(link);
             }
             Err(error) => tracing::error!(node = member.name, %error, "a link cannot be created"),
@@ -567,7 +570,7 @@ impl Host {
         self.callers.load(Ordering::Relaxed) != 0
     }
 
-    /// Whether this node is not yet a member of the ring, and has not left it either.
+    /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.
     pub(super) fn waits_for_place(&self) -> bool {
         let inner = self.inner();
         let member = inner
@@ -578,7 +581,7 @@ impl Host {
         member.is_none() && !inner.node.view().has_left()
     }
 
-    /// Calls the node at each of its timeouts.
+    /// Runs the timer task: wakes the node's state machine whenever its next timeout is due.
     pub(super) async fn run_timer(&self, stop: CancellationToken) {
         let sleep = sleep_until(tokio::time::Instant::now());
         tokio::pin!(sleep);
@@ -602,8 +605,8 @@ impl Host {
         }
     }
 
-    /// Submits the node's commands to the store, once every task that has input has had its turn. So the
-    /// requests of all connections share a disk sync, and the messages to other replicas leave first.
+    /// Submits the node's pending commands to the store, after other ready tasks have run. The delay lets
+    /// requests from all connections share one disk sync, and lets messages to other replicas leave first.
     pub(super) async fn run_commands(&self) {
         loop {
             self.commands.notified().await;
@@ -622,12 +625,13 @@ impl Host {
         let mut batch = Vec::with_capacity(READS_MAX);
         while results.recv_many(&mut batch, READS_MAX).await != 0 {
             self.completions(batch.drain(..));
-            // Pages may follow each other for minutes, and other tasks of this thread need their turn.
+            // A long scan can deliver results without a break for minutes, so let the thread's other
+            // tasks run.
             tokio::task::yield_now().await;
         }
     }
 
-    /// Passes the completions of writes to the node.
+    /// Passes the results of finished disk writes to the node's state machine.
     pub(super) async fn run_completions(&self, mut completions: mpsc::Receiver<Vec<Completion>>) {
         let mut groups = Vec::with_capacity(GROUPS_MAX);
         while completions.recv_many(&mut groups, GROUPS_MAX).await != 0 {
@@ -732,8 +736,8 @@ impl Host {
         self.inner().node.view().is_draining()
     }
 
-    /// Makes the node report that it is not ready. Returns the instant from which it refuses new
-    /// requests.
+    /// Begins a graceful stop: health checks report "not ready" from now on. Returns the instant from
+    /// which the node refuses new requests.
     pub(super) fn begin_stop(&self) -> tokio::time::Instant {
         let refuses = self.input(|inner, now| inner.node.shut_down(now));
         self.clock.timer(refuses)

@@ -33,7 +33,7 @@ use super::{
 /// How long a joining node looks for a member that answers.
 const ASK_MAX: Duration = Duration::from_secs(15);
 const ASK_EVERY: Duration = Duration::from_millis(500);
-/// How often a node that waits for a place in the ring checks that the cluster still knows it.
+/// How often a node that has joined but owns no partitions yet checks that the cluster still knows it.
 const REMIND_EVERY: Duration = Duration::from_secs(10);
 
 /// Asks the members of a cluster to admit this node.
@@ -69,9 +69,8 @@ enum AskError {
 }
 
 impl AskError {
-    /// Returns true if another attempt to join is pointless. If this node was a `member` before, a
-    /// conflict is not final: the cluster may still believe that the node's previous process runs at
-    /// another address.
+    /// Returns true if another attempt to join is pointless. A former `member` retries after a conflict: the
+    /// cluster may still believe that this node's previous process is running at another address.
     fn is_final(&self, member: bool) -> bool {
         match self {
             Self::Refused(error) if error.code == ErrorCode::Conflict => !member,
@@ -155,7 +154,7 @@ impl Joiner {
     }
 
     async fn converse(&self, address: &str) -> Result<Welcome, AskError> {
-        // This connection has its own socket, so it must obey a simulated network cut (`dev cut`) itself.
+        // This connection has its own socket, so check here whether a simulated network partition blocks it.
         if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
             && cut.hides(address)
         {
@@ -242,7 +241,7 @@ pub(super) async fn answer(
             }
         }
     }
-    // Wait until the answer has been read: a close would overtake it.
+    // Wait until the joining node has read the answer. Closing the connection earlier would discard it.
     let _ = send.finish();
     let _ = timeout(HANDSHAKE_TIMEOUT, send.stopped()).await;
     Ok(())

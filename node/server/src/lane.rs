@@ -23,7 +23,7 @@ const FIRST_BYTES: usize = 4 << 10;
 /// copies little.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// Frames that wait for their stream.
+/// A send buffer: encoded frames that wait to be written to one QUIC stream.
 #[derive(Debug)]
 pub(super) struct Lane {
     state: Mutex<LaneState>,

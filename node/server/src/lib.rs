@@ -179,7 +179,7 @@ fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReas
 }
 
 fn runtime(threads: usize) -> std::io::Result<Runtime> {
-    // Alone, a thread needs no scheduler that steals work.
+    // With a single thread, use the simpler runtime without work stealing.
     if threads == 1 {
         return Builder::new_current_thread().enable_all().build();
     }
@@ -417,8 +417,8 @@ fn assemble(
 }
 
 impl Server {
-    /// Starts every task. Returns the handles of the store's thread and of the task that receives its
-    /// completions; these two must end last.
+    /// Starts every task. Returns the handles of the two that must end last: the store's thread, and
+    /// the task that passes its results to the node.
     fn spawn(self, tasks: &TaskTracker, ended: &CancellationToken) -> (JoinHandle<()>, StoreJoin) {
         let host = self.host;
         let running = run_links(
@@ -544,7 +544,7 @@ async fn surroundings_ticker(
     let mut ticks = interval(SURROUNDINGS_EVERY);
     while ended.run_until_cancelled(ticks.tick()).await.is_some() {
         let host = host.clone();
-        // The disk may hang, so a thread that serves no requests looks at it.
+        // Check the disk on a blocking thread, so that a hanging disk cannot stall requests.
         let check = spawn_blocking(move || {
             host.note_surroundings(host.check_disk());
             let others = host.others();

@@ -41,7 +41,7 @@ const LARGE_BYTES: usize = 128 << 10;
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The connection to one peer, as seen by senders.
+/// The outgoing connection to one peer, with its send buffers.
 #[derive(Debug)]
 pub(super) struct Link {
     name: String,
@@ -56,7 +56,7 @@ pub(super) struct Link {
     /// Why the last attempt to connect failed.
     failure: Mutex<Option<String>>,
     back: Notify,
-    /// Cancelled when another link to this peer replaces this one.
+    /// Cancelled when a newer outgoing connection to the same peer replaces this one.
     replaced: CancellationToken,
 }
 
@@ -118,7 +118,7 @@ impl Link {
         config.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Ends this link permanently.
+    /// Ends this outgoing connection permanently, because a newer one replaces it.
     pub(super) fn replace(&self) {
         self.replaced.cancel();
     }
@@ -258,7 +258,7 @@ impl Link {
                 }
             }
             let jitter = backoff.mul_f64(spread(Instant::now()));
-            // Notifications are cancel-safe.
+            // Wait out the backoff, unless the peer connects to us first. Both branches are cancel-safe.
             tokio::select! {
                 biased;
                 () = self.back.notified() => {}
@@ -297,7 +297,8 @@ impl Link {
         else {
             return "no streams".to_owned();
         };
-        // Gossip and control messages first, then requests, then background copies.
+        // Set the stream priorities: gossip and control messages first, then requests, then
+        // background transfers.
         let _ = control.set_priority(2);
         let _ = data.set_priority(1);
         self.set_connection(Some(connection.clone()));

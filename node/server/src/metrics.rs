@@ -181,12 +181,12 @@ pub(super) struct Metrics {
 pub(super) struct Snapshot {
     pub(super) in_flight: usize,
     pub(super) epoch: u64,
-    /// The number of members that are up, suspect and down.
+    /// The numbers of members that are up, suspect and down, in this order.
     pub(super) members: [usize; 3],
     /// The number of members that have stopped answering this node.
     pub(super) out_of_reach: usize,
     pub(super) uptime: Duration,
-    /// For how long the node's state machine has worked on inputs.
+    /// The total time that the node's state machine has spent processing inputs.
     pub(super) busy: Duration,
     /// The number of reads and scans of the store that have not completed.
     pub(super) reading: usize,
@@ -198,7 +198,7 @@ pub(super) struct Snapshot {
     pub(super) mended: u64,
     /// The time that each background job has used.
     pub(super) spent: Vec<(&'static str, Duration)>,
-    /// The number of tombstones that the last scan found, and of those waiting for garbage collection.
+    /// Two counts of tombstones: those that the last scan found, and those waiting for garbage collection.
     pub(super) tombstones: (u64, usize),
     pub(super) hedging: Hedging,
 }

@@ -12,7 +12,8 @@ use super::error::ServeError;
 /// The lowest acceptable limit of open files. Below it, the store or HTTP would run out under load.
 const FILES_MIN: u64 = 1_024;
 
-/// Ticks per second in `/proc/self/stat`. The kernel's interface fixes this value.
+/// Clock ticks per second, the unit of CPU times in `/proc/self/stat`. The kernel's interface fixes
+/// this value.
 const TICKS: u64 = 100;
 
 /// Raises the limit of open files to its hard limit, and returns it. Fails if that is too low,

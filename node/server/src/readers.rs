@@ -18,18 +18,20 @@ use std::{
 use quorate_core::storage::{Command, Completion};
 use tokio::{sync::mpsc, time::sleep};
 
-/// The most reads for clients that run at once. Disks in a network need that many to reach their rate.
+/// The maximum number of threads that read the store for clients. Network disks need this many
+/// concurrent reads to reach their full throughput.
 const CLIENT_THREADS: usize = 64;
-/// The most scans and background reads that run at once.
+/// The maximum number of threads for scans and background reads.
 const BACKGROUND_THREADS: usize = 8;
-/// If reads take longer than this on average, they wait for the disk.
+/// If the average read takes longer than this, reads are going to the disk instead of the page cache,
+/// and each gets its own thread.
 const SLOW: Duration = Duration::from_micros(50);
-/// A read that takes this long is blocked, and the reads behind it get another thread. No read counts
-/// as longer in the average, so that one interrupted thread does not make the disk seem slow.
+/// A read that takes this long counts as blocked, and the reads queued behind it get another thread. Samples
+/// for the average are capped at this time, so that one preempted thread does not make the disk seem slow.
 const BLOCKED: Duration = Duration::from_micros(500);
-/// The average covers about this many reads.
+/// The moving average of read durations covers about this many reads.
 const SAMPLES: u32 = 32;
-/// The most results that wait for the node.
+/// The maximum number of finished reads that may wait for the node to take their results.
 const RESULTS_MAX: usize = 64;
 
 /// Carries out one read or scan, and blocks until the disk has answered.
@@ -64,8 +66,8 @@ impl Readers {
         (readers, received)
     }
 
-    /// Queues reads and scans. Call it also without commands while reads are in progress:
-    /// it then finds a thread for the reads that wait behind a blocked one.
+    /// Queues reads and scans. While reads are in progress, also call it with no commands: it then
+    /// wakes another thread if the queue is stuck behind a slow read.
     pub(super) fn submit(&self, commands: Vec<Command>) {
         let (background, clients) = commands.into_iter().partition(Command::is_background);
         self.clients.submit(clients);
@@ -77,7 +79,7 @@ impl Readers {
         for pool in [&self.clients, &self.background] {
             pool.state().is_closed = true;
             pool.work.notify_all();
-            // Each thread holds a reference.
+            // Each reader thread holds a clone of this `Arc`, so all have ended when the count is 1.
             while Arc::strong_count(pool) > 1 {
                 sleep(Duration::from_millis(1)).await;
             }
@@ -88,7 +90,7 @@ impl Readers {
 /// A queue of reads, and its threads.
 struct Pool {
     state: Mutex<PoolState>,
-    /// Notified once for each idle thread that is to wake.
+    /// Wakes idle reader threads; notified once for each thread that is needed.
     work: Condvar,
     threads_max: usize,
     read: Arc<ReadFn>,
@@ -98,9 +100,9 @@ struct Pool {
 struct PoolState {
     queue: VecDeque<Command>,
     threads: usize,
-    /// The threads that have work, or were woken for it.
+    /// The number of reader threads that are working, or have been woken to work.
     awake: usize,
-    /// The threads that were woken and do not run yet.
+    /// The number of reader threads that have been woken, but are not running yet.
     waking: usize,
     /// When the latest read began.
     begun: Instant,
@@ -163,7 +165,8 @@ impl Pool {
         if let Err(error) = builder.spawn(move || pool.run()) {
             tracing::debug!(%error, "no further thread for reads");
             let mut state = self.state();
-            // The next call of `submit` tries again. Another thread may have taken this one's turn.
+            // Undo the counts for the thread that failed to start; the next `submit` tries again.
+            // `waking` may already be zero, if another thread has consumed the wake-up.
             state.threads -= 1;
             if state.waking > 0 {
                 state.waking -= 1;
@@ -189,7 +192,7 @@ impl Pool {
                 let completion = (self.read)(command);
                 let took = begun.elapsed().min(BLOCKED);
                 if self.results.blocking_send(completion).is_err() {
-                    // The node stops.
+                    // The receiver of the results is gone, so the node is stopping.
                     return;
                 }
                 state = self.state();
@@ -212,7 +215,7 @@ mod tests {
 
     use super::*;
 
-    /// Reads with a ticket from this number on hang.
+    /// In these tests, a read whose id (ticket) is at least this number simulates a hanging disk.
     const HANGING: u64 = 1_000;
 
     /// A disk whose reads hang while `gate` is locked for writing.
@@ -245,7 +248,7 @@ mod tests {
         tickets.map(read).collect()
     }
 
-    /// Calls the readers as the host does after each input, until `is_done`.
+    /// Calls `submit` repeatedly, as the server does after each input, until `is_done` returns true.
     fn drive(readers: &Readers, mut is_done: impl FnMut() -> bool) {
         while !is_done() {
             readers.submit(Vec::new());

@@ -20,10 +20,10 @@ use crate::{
     view::{self, data::BucketKeyView},
 };
 
-/// The maximum number of entries.
+/// The maximum number of recent events that are kept.
 const KEPT: usize = 256;
 
-/// An event, perhaps repeated.
+/// One entry in the list of recent events. It stands for all repetitions of the same event.
 #[derive(Clone, Debug)]
 pub(super) struct RecentEvent {
     pub(super) number: u64,
@@ -34,7 +34,7 @@ pub(super) struct RecentEvent {
 #[derive(Debug, Default)]
 pub(super) struct RecentEvents {
     kept: Mutex<VecDeque<RecentEvent>>,
-    /// The number of the newest entry.
+    /// Publishes the sequence number of the newest event, to wake the clients that stream events.
     newest: watch::Sender<u64>,
 }
 

@@ -208,7 +208,8 @@ fn report_identity(event: &Event, metrics: &Metrics) {
     }
 }
 
-/// Logs and counts the events of garbage collection, including what blocks it.
+/// Logs and counts the events of garbage collection, including the reasons why tombstones cannot be
+/// collected yet.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the others are told above")]
 fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {

@@ -16,10 +16,10 @@ use quorate_store::{
 };
 use tokio::sync::mpsc;
 
-/// The capacity of the channel that carries batches of completions from the store's thread to the node.
+/// How many batches of finished writes may wait in the channel from the store's thread to the node.
 const COMPLETIONS_MAX: usize = 64;
 
-/// The node's access to the store.
+/// The handle through which the node queues writes for the store's thread.
 #[derive(Debug)]
 pub(super) struct Store {
     commands: Option<Sender<Vec<Command>>>,
@@ -30,7 +30,7 @@ pub(super) struct Store {
 /// The join handle of the store's thread. Joining returns the error of the last flush, if any.
 pub(super) type StoreJoin = JoinHandle<Result<(), CommitError>>;
 
-/// The server's access to the store's thread.
+/// The handle through which the server receives finished writes from the store's thread, and joins it.
 #[derive(Debug)]
 pub(super) struct StoreThread {
     pub(super) completions: mpsc::Receiver<Vec<Completion>>,
@@ -51,7 +51,7 @@ pub(super) fn start(
         .name("store".to_owned())
         .spawn(move || {
             let mut worker = Worker::new(engine, durability);
-            // If the completions have no receiver, the process is ending, and only the last flush matters.
+            // Ignore a send error: nobody receives the results only while the process is shutting down.
             quorate_store::run(&mut worker, &received, |group| {
                 let _ = done.blocking_send(group);
             })

@@ -34,7 +34,7 @@ const FORMAT: &str = "QUORATE_LOG_FORMAT";
 const LINES_MAX: usize = 4_096;
 /// How long a flush waits for the last lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many warnings or errors one place in the code may write in a period.
+/// How many warnings or errors one logging statement may write in each rate-limit period.
 const REPEATS_MAX: u64 = 100;
 const REPEATS_PERIOD: Duration = Duration::from_mins(1);
 
@@ -121,7 +121,8 @@ pub fn init(usual: &str) {
         .with(Repeats::default())
         .with(filter);
     let lines = fmt::layer()
-        // The subscriber would report errors with a macro that panics if standard error is closed.
+        // Do not report logging errors: the subscriber would use a macro that panics if standard
+        // error is closed.
         .log_internal_errors(false)
         .with_writer(|| LogQueue);
     // An error means that another subscriber is installed already, which is fine.

@@ -6,8 +6,8 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytesize::ByteSize;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 
-/// The maximum length of a duration's text. It keeps out the longer texts that add up to exactly 2^64
-/// seconds, on which `humantime` may panic.
+/// The maximum length of a duration's text. `humantime` may panic on texts that add up to exactly
+/// 2^64 seconds, and all of those are longer than this.
 const DURATION_CHARS_MAX: usize = 20;
 /// The end of the year 9999 in Unix milliseconds. RFC 3339 cannot express later times.
 const RFC3339_MS_MAX: u64 = 253_402_300_799_999;

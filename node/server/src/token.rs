@@ -18,10 +18,10 @@ use super::{error::ServeError, files::cluster_key};
 
 /// The prefix of every token, so that people and secret scanners recognise it.
 const PREFIX: &str = "quorate1.";
-/// The string from which the MAC key of bearer tokens derives. No other key may use this string.
+/// The key-derivation label for the MAC key that authenticates bearer tokens. It must be unique to this key.
 const PURPOSE: &str = "quorate 2026 http token mac";
 const MAC_BYTES: usize = 32;
-/// The length of a token's header: the role, then the expiry in Unix seconds.
+/// The length in bytes of a bearer token's header: the role, then the expiry in Unix seconds.
 const HEAD_BYTES: usize = 9;
 const TOKEN_CHARS_MAX: usize = 512;
 
@@ -121,7 +121,8 @@ impl Tokens {
     /// Returns the principal of a token that is valid at `now` (Unix seconds).
     pub(super) fn principal(&self, token: &str, now: u64) -> Result<Principal, BadToken> {
         let principal = self.key.open(token, now)?;
-        // Revocation is checked only for valid tokens, so that an invalid one reveals nothing.
+        // Check revocation only after the MAC, so that a forged token learns nothing about the
+        // revocation list.
         let revoked = self.revoked.read().expect("a panic ends the process");
         if revoked.contains(&token_id(token)) {
             return Err(BadToken::Revoked);

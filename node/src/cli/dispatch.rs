@@ -38,7 +38,7 @@ impl From<&Cli> for ConnectTarget {
 }
 
 impl ConnectTarget {
-    /// Returns this target, overridden by the options that one line of a shell sets explicitly.
+    /// Returns these connection settings, overridden by the options given on one line of `quorate shell`.
     pub(crate) fn overridden(&self, cli: &Cli, matches: &ArgMatches) -> Self {
         let said = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         let line = Self::from(cli);

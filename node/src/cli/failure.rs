@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 pub(crate) struct Failure {
     pub(crate) code: ErrorCode,
     pub(crate) message: String,
-    /// Further fields of the JSON.
+    /// Additional fields for the JSON form of the error, beside `code` and `message`.
     pub(crate) details: Value,
     /// What a person could do next. Not part of the JSON.
     pub(crate) advice: Option<String>,

@@ -43,8 +43,8 @@ pub fn main() -> u8 {
     let parsed = manual::grammar().try_get_matches();
     match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => {
-            // An unknown command consumes all options that follow it, so look for the format
-            // separately.
+            // clap treats everything after an unknown command as its arguments, so find the output
+            // format by hand.
             let format = match manual::unknown(&cli.command) {
                 Some(_) => wanted_format(env::args_os()),
                 None => cli.output,

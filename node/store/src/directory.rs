@@ -38,7 +38,7 @@ pub enum OpenError {
     /// Another process uses the directory. Two processes would destroy it.
     #[error("another process uses the data directory {}", dir.display())]
     Locked {
-        /// The directory.
+        /// The path of the data directory.
         dir: PathBuf,
     },
     /// A development build wrote the directory, in formats that no release reads.
@@ -49,7 +49,7 @@ pub enum OpenError {
         dir.display()
 )]
     Older {
-        /// The directory.
+        /// The path of the data directory.
         dir: PathBuf,
     },
     /// A newer version of Quorate wrote the directory.
@@ -58,25 +58,25 @@ pub enum OpenError {
         dir.display()
     )]
     Newer {
-        /// The directory.
+        /// The path of the data directory.
         dir: PathBuf,
-        /// The format that was found.
+        /// The format version that the directory's FORMAT file names.
         found: u32,
     },
     /// The directory has engine files, but no readable FORMAT file.
     #[error("{} is not a legible data directory: {reason}", dir.display())]
     Foreign {
-        /// The directory.
+        /// The path of the data directory.
         dir: PathBuf,
-        /// What is wrong.
+        /// Why the directory's format could not be determined.
         reason: String,
     },
     /// The operating system reported an error. Another attempt may succeed.
     #[error("cannot use {}: {reason}", path.display())]
     Io {
-        /// Which file.
+        /// The file or directory that could not be used.
         path: PathBuf,
-        /// The error.
+        /// The operating system's error message.
         reason: String,
     },
 }

@@ -43,14 +43,14 @@ pub struct Bounds {
     pub start: Bytes,
     /// The key to stop before; empty means the end of the table.
     pub end: Bytes,
-    /// The maximum number of items.
+    /// The maximum number of key-value pairs that the scan returns.
     pub items_max: usize,
-    /// The scan stops after the item that reaches this number of bytes.
+    /// The scan stops once its items add up to this many bytes.
     pub bytes_max: usize,
 }
 
 impl Bounds {
-    /// The whole table.
+    /// Returns bounds that scan the whole table.
     pub fn everything() -> Self {
         Self {
             start: Bytes::new(),
@@ -71,7 +71,7 @@ impl Bounds {
 pub struct Page {
     /// Keys and values.
     pub items: Vec<(Bytes, Bytes)>,
-    /// Whether there may be more, after the last item.
+    /// Whether the scanned range may have more items after the last one in this page.
     pub more: bool,
 }
 
@@ -95,9 +95,9 @@ pub struct Opened {
     /// peers. Reported at every start until the node deletes
     /// [`AMNESIA_KEY`](quorate_core::storage::AMNESIA_KEY).
     pub amnesia: Option<Amnesia>,
-    /// The engine did not open. Its files were quarantined, and an empty engine was created.
+    /// Set if the engine's files did not open. They were moved aside, and an empty engine was created.
     pub refused: Option<Refused>,
-    /// The journal had a torn end, which was cut off before the engine opened.
+    /// Set if the journal ended in a partly written batch, which was cut off before the engine opened.
     pub trimmed: Option<Trimmed>,
 }
 

@@ -70,7 +70,7 @@ impl fmt::Debug for FjallEngine {
     }
 }
 
-/// An engine that has opened.
+/// A fjall database that has just been opened, with the number of its last commit.
 struct Start {
     db: Database,
     keyspace: Keyspace,
@@ -119,9 +119,9 @@ impl FjallEngine {
             sequence,
             refused,
         } = start(&directory, options, expected)?;
-        // A crash while the engine was being created leaves one that does not open. It never had a
-        // commit, so nothing is lost. Otherwise, a power cut during the first start of a cluster
-        // could leave several nodes that wait for each other to be rebuilt.
+        // A crash during the engine's creation leaves files that do not open. If they never had a
+        // commit, report no loss of data. Otherwise a power cut during a cluster's first start could
+        // leave several nodes waiting to be rebuilt from each other.
         let unused =
             found == MarkContent::Sequence(0) && audit.last.is_none() && audit.tail.is_none();
         let refused = refused.filter(|_| !unused);
@@ -262,7 +262,7 @@ fn sequence(keyspace: &Keyspace) -> Result<u64, Unreadable> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// Checks the journals for holes, and cuts off the torn end of the newest one.
+/// Checks the journals for missing commits, and cuts a partly written batch off the end of the newest one.
 fn audit(directory: &Directory) -> Result<(Audit, Option<Trimmed>), OpenError> {
     let engine = directory.engine();
     let io = |error: io::Error| OpenError::io(&engine, &error);
@@ -335,8 +335,8 @@ fn try_start(
         None => return Err(Ok("it panicked while opening".into())),
     };
     let sequence = sequence(&keyspace).map_err(|damage| Ok(damage.to_string()))?;
-    // If some of its files are missing, the engine opens as if it were new and numbers its entries
-    // from the beginning. After the next start it would prefer the old entries to newer ones.
+    // Check that the engine opened at the expected commit. With files missing, fjall opens as if it were new,
+    // and restarts its sequence numbers. After the next start, old entries would then hide newer ones.
     match expected.in_journals {
         Some(last) if last != sequence => Err(Ok(format!(
             "it opened at commit {sequence}, its journals end at {last}"
@@ -354,7 +354,7 @@ fn try_start(
 /// What an undamaged engine has to contain.
 #[derive(Clone, Copy, Debug, Default)]
 struct Expected {
-    /// The last commit in its journals, after their torn end was cut off.
+    /// The number of the last commit in the engine's journals, after a partly written batch was cut off.
     in_journals: Option<u64>,
     /// Whether the data directory has ever had a commit.
     any: bool,

@@ -50,16 +50,16 @@ pub(super) struct Audit {
     pub(super) hole: Option<String>,
     /// The newest journal has to be cut here before the engine can open safely.
     pub(super) tail: Option<Tail>,
-    /// The last commit in the journals; none if all commits are in tables.
+    /// The number of the last commit in the journals; none if all commits have been flushed to SSTables.
     pub(super) last: Option<u64>,
 }
 
 /// The torn end of the newest journal.
 #[derive(Debug)]
 pub(super) struct Tail {
-    /// The journal.
+    /// The path of the journal file.
     pub(super) path: PathBuf,
-    /// Where the last intact batch ends.
+    /// The byte offset in the journal at which the last intact batch ends.
     pub(super) good_bytes: u64,
     /// Whether a complete batch follows the broken place, so that more than an interrupted write is
     /// lost.

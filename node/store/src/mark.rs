@@ -73,8 +73,8 @@ impl Mark {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let slots = [read(&file, 0), read(&file, 1)];
         let found = slots.iter().flatten().max().copied();
-        // Choose the slot for the next write, so that it does not overwrite the newest intact commit
-        // number.
+        // The file has two slots for the commit number. Write next to the slot that does not hold the
+        // newest intact number.
         let slot = u64::from(slots[0].is_some() && slots[0] == found);
         let found = found.map_or(MarkContent::Damaged, MarkContent::Sequence);
         Ok((

@@ -22,19 +22,19 @@ use rand::Rng;
 
 use crate::engine::{Amnesia, Bounds, CommitError, Engine, Opened, Page, Persist, Refused};
 
-/// The least number of synced commits that stay undoable, for a crash with a damaged journal.
+/// The engine can undo at least this many synced commits, to simulate a crash that damages the journal.
 const HISTORY_MAX: usize = 64;
 
 type Map = BTreeMap<Bytes, Bytes>;
 
-/// An engine without files.
+/// An in-memory storage engine: the disk of a simulated node.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryEngine {
     image: Image,
     /// How to undo the latest commits, oldest first. The first `synced` of them are durable.
     undo: Vec<Vec<Undo>>,
     synced: usize,
-    /// A commit whose sync failed: not visible, but perhaps on disk.
+    /// The writes of a commit whose sync failed. Reads do not see them, but they may survive a crash.
     limbo: Option<Vec<Write>>,
     dead: Option<String>,
     armed: Armed,
@@ -92,7 +92,7 @@ pub enum Rot {
     Truncate,
     /// The key is deleted; the engine does not notice.
     Remove,
-    /// The key returns the value of another key; the engine does not notice.
+    /// A read of the key returns the value of another key; the engine does not notice.
     Misdirect,
     /// The engine notices: the key is unreadable until it is written again.
     Unreadable,

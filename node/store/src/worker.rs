@@ -50,7 +50,7 @@ pub struct Worker<E> {
 
 /// A command of the current group commit that has no `Completion` yet.
 enum Uncompleted {
-    /// A write, with the range of its changes in the batch.
+    /// A write command, with the index range of its changes in the group's batch.
     Written(Ticket, Range<usize>),
     Read(Ticket, Table, Bytes),
     Scan(Ticket, Table, Bounds),
@@ -67,12 +67,12 @@ impl<E: Engine> Worker<E> {
         }
     }
 
-    /// The engine.
+    /// Returns the storage engine that this worker commits to.
     pub fn engine(&self) -> &E {
         &self.engine
     }
 
-    /// The engine, for fault injection.
+    /// Returns the storage engine mutably, so that the simulator can inject faults.
     pub fn engine_mut(&mut self) -> &mut E {
         &mut self.engine
     }
@@ -147,8 +147,8 @@ impl<E: Engine> Worker<E> {
         completions
     }
 
-    /// Makes every earlier commit durable, and syncs the mark file with the last commit's number. Call
-    /// it between group commits: at the interval of [`Durability::Interval`], or else from time to time.
+    /// Makes every earlier commit durable, and syncs the file that records the last commit's number. Call it
+    /// between group commits: at the interval of [`Durability::Interval`], or else from time to time.
     pub fn flush(&mut self) -> Result<(), CommitError> {
         if let Some(reason) = &self.poisoned {
             return Err(CommitError::Failed(reason.clone()));
@@ -160,9 +160,9 @@ impl<E: Engine> Worker<E> {
 
     /// Decides whether the batch is synced at once.
     ///
-    /// The node's own metadata and its hints are always synced, whatever the durability of objects. If a
-    /// power cut undid a reservation of actor epochs, two processes of the node could create the same
-    /// dot. And a hint may be the only copy of a write.
+    /// The node's own metadata and its hints are always synced, whatever the durability of objects. If
+    /// a power cut undid the node's reservation of version-vector ids, two processes of the node could
+    /// create the same dot. And a hint may be the only copy of a write.
     fn persist(&self) -> Persist {
         let own = || {
             self.batch

@@ -238,7 +238,7 @@ impl Lan {
 impl Drop for Lan {
     fn drop(&mut self) {
         for child in &mut self.nodes {
-            // The process may have ended already; its log says why.
+            // Ignore errors: the node may have exited already, and then its log says why.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -47,8 +47,9 @@ fn values(answer: &Value) -> BTreeSet<String> {
     values.map(str::to_owned).collect()
 }
 
-/// Writes on one side of the split: each `seen` key with its context from before the split, and again
-/// with the new context; other keys without a context. Returns how many writes needed a hint.
+/// Writes through the `nodes` on one side of the network split, and returns how many writes needed a hint.
+/// Each key `seenN` is overwritten twice, starting from its context in `before`. Each key `blindN` is written
+/// without a context.
 fn write_on(lan: &Lan, nodes: &[usize], side: &str, before: &BTreeMap<String, String>) -> usize {
     let mut shells: Vec<Dialogue> = nodes.iter().map(|number| lan.shell(*number)).collect();
     let mut hinted = 0;
@@ -111,8 +112,8 @@ fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards()
 /// Keys that exist before a cut, each with the nodes that hold it.
 type Old = BTreeMap<String, Vec<usize>>;
 
-/// Reads all old keys through a node, and writes new ones. Returns the new keys, each of which has its
-/// own name as its value.
+/// Checks that a node still serves during a network cut: reads the keys in `old` through it, and writes new
+/// keys. Returns the new keys; each has its own name as its value.
 fn serve(lan: &Lan, (node, reached): (usize, &[usize]), old: &Old, cut: &str) -> Vec<String> {
     let mut shell = lan.shell(node);
     let mut written = Vec::new();

@@ -88,7 +88,8 @@ fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
     dev.node("start", 1);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
 
-    // By removing `node.joined`, the operator confirms that the node's data is lost.
+    // The node's data is gone, so the operator must confirm the loss by removing the marker file
+    // `node.joined`.
     dev.node("stop", 1);
     fs::remove_dir_all(dev.path("node1/data")).unwrap();
     fs::remove_file(dev.path("node1/node.joined")).unwrap();

@@ -162,7 +162,7 @@ impl ManualCluster {
 impl Drop for ManualCluster {
     fn drop(&mut self) {
         for child in &mut self.running {
-            // The process may have ended already.
+            // Ignore errors: the node may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }

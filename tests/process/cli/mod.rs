@@ -371,7 +371,8 @@ fn the_cluster_shows_itself() {
     assert!(nodes.iter().all(|node| node["state"] == "up"), "{status}");
     let ring = dev.ok(&["ring", "show"]).json;
     assert_eq!(ring["partitions"].as_array().unwrap().len(), 256);
-    // The ring of epoch 1 does not name the members' data directories; the ring of epoch 2 does.
+    // A new cluster is soon at epoch 2, because its first ring change records the ids of the members' data
+    // directories.
     assert_eq!(
         (&ring["epoch"], &ring["state"]),
         (&2.into(), &"stable".into())

@@ -126,7 +126,8 @@ fn a_cluster_is_set_up_as_the_chapter_says() {
     let ports = Ports::reserve();
     let dir = tempfile::tempdir().unwrap();
     let _killer = Killer(dir.path());
-    // Replace all but the last digit of the chapter's ports. Reserved ports count up from a multiple of ten.
+    // Map the ports in the documentation to this test's reserved ports. Only the last digit is kept, because
+    // reserved ports count up from a multiple of ten.
     let place = |command: &str| {
         let quic = format!("127.0.0.1:{}", ports.quic(1).port() / 10);
         let http = format!("127.0.0.1:{}", ports.http(1).port() / 10);

@@ -108,7 +108,7 @@ fn a_key_whose_replicas_are_all_down_is_written_and_read_all_the_same() {
     );
     let seen = runtime.block_on(async {
         let client = dev.pinned(fallbacks[1]).await;
-        // A node asks fallbacks only once gossip has declared the replicas down.
+        // Retry the read: a node asks fallbacks only once gossip has declared the replicas down.
         let get = async || client.get("default", "cart").send().await;
         wait_until_async("the fallbacks answer the read", get)
             .await

@@ -113,7 +113,7 @@ fn both_sides_of_a_cut_update_one_key_and_lose_nothing() {
         let bucket = runtime.block_on(dev.pinned(node)).bucket("default");
         let with_node =
             |sets: Vec<BTreeSet<u16>>| sets.into_iter().flatten().chain([node]).collect();
-        // Adding to a set can be repeated, whatever became of an earlier attempt.
+        // Retrying is safe: adding to a set is idempotent, even if an earlier attempt took effect.
         wait_until("an update succeeds", || {
             runtime
                 .block_on(bucket.update_json("k", with_node).r(1).w(1).send())

@@ -93,7 +93,8 @@ fn work(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicBool) -
         {
             told.pushed.push((element, true));
         } else {
-            // Record a refused element too: the length of `pushed` makes the next name unique.
+            // Record a failed push too, because the name of the next element is derived from the length of
+            // `pushed`.
             let certain = !is_unknown(&pushed);
             told.pushed.push((element, false));
             if !certain {

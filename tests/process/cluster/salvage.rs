@@ -41,7 +41,8 @@ fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
     dev.node("start", 2);
     wait_until_rebuilt(&dev, "n2", &before);
     dev.ok(&["cluster", "wait-converged"]);
-    // A quarantined version that is still live everywhere needs no decision, so it is not counted.
+    // The count leaves out quarantined (set-aside) versions that the other replicas still hold, because the
+    // operator need not decide about those.
     wait_until("it is counted", || row(&dev, "n2")["quarantined"] == 2);
     let replaced = ("first".to_owned(), "replaced".to_owned());
     assert_eq!(quarantined(&dev, "k"), std::slice::from_ref(&replaced));

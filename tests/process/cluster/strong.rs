@@ -41,7 +41,8 @@ impl StrongHistory {
         }
     }
 
-    /// Checks that all positions differ, and that their order agrees with real time.
+    /// Checks linearizability: no two operations returned the same counter value or version, and their order
+    /// agrees with real time.
     fn check(&mut self) {
         self.answered.sort_by_key(|one| one.position);
         let positions: BTreeSet<u64> = self.answered.iter().map(|one| one.position).collect();

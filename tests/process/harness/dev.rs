@@ -128,7 +128,7 @@ impl Dev {
 
     /// Returns the processor time that a node has spent in user mode.
     pub fn cpu_time(&self, number: u16) -> Duration {
-        // The 14th field, in hundredths of a second.
+        // User time is the 14th field of `/proc/PID/stat`, in hundredths of a second.
         let stat = self.proc_file(number, "stat");
         Duration::from_millis(10) * stat.split(' ').nth(13).unwrap().parse().unwrap()
     }
@@ -222,7 +222,8 @@ impl Dev {
 
     /// Waits until the members know each other's data directories, and all replicas agree.
     pub fn wait_until_settled(&self) {
-        // The first ring names no data directories. The members then agree on one that does.
+        // Wait for epoch 2: the first ring change of a new cluster records the ids of the members' data
+        // directories.
         wait_until("the ring names the data directories", || {
             self.run(&["ring", "show"]).json["epoch"].as_u64() >= Some(2)
         });
@@ -231,8 +232,9 @@ impl Dev {
 
     /// Sleeps until a copy of a data directory is old enough for the cluster to recognise it as stale.
     ///
-    /// A node that writes starts a new incarnation within two seconds, and announces it within two
-    /// more. The promise under test is about that age, so this sleeps.
+    /// A node that writes raises its directory's incarnation number within two seconds, and tells the other
+    /// nodes within two more. The guarantee under test depends on that age, so this sleeps instead of
+    /// polling.
     pub fn let_copy_age(&self) {
         std::thread::sleep(Duration::from_secs(5));
     }

@@ -264,7 +264,8 @@ impl FrameClient {
             return Err(format!("{:?}", Response::decode(reply.kind, &reply.body)));
         }
         let reply: HelloReply = decode_body(&reply.body).unwrap();
-        // The founding ring has epoch 1. Epoch 2 adds the names of the members' data directories.
+        // A new cluster is at epoch 1, or at epoch 2 once it has recorded the ids of the members' data
+        // directories.
         assert!((1..=2).contains(&reply.ring_epoch));
         Ok(client)
     }

@@ -90,7 +90,8 @@ fn a_write_whose_client_left_before_it_was_read_is_not_executed() {
         leave("POST", "/kv/_batch", &[("Content-Length", &length)], batch);
     }
     dev.node("resume", 1);
-    // Connections are served in order of arrival.
+    // The node serves connections in order of arrival, so after this put it has handled the abandoned
+    // requests.
     assert_eq!(web.put("/kv/default/after", b"v", &[]).status, 200);
     for (key, status) in [
         ("p", 404),

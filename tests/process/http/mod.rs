@@ -365,7 +365,7 @@ fn a_kill_is_seen_in_events_status_health_and_metrics() {
     let samples = web.metrics();
     assert!(1.0 <= samples["quorate_members{state=\"down\"}"]);
     assert!(samples["process_resident_memory_bytes"] > 1_000_000.0);
-    // The epoch is 1, or 2 once the ring names the data directories.
+    // The ring's epoch is 1 at first, and 2 once the cluster has recorded the ids of its data directories.
     assert!(1.0 <= samples["quorate_ring_version"]);
     let puts = "quorate_requests_total{op=\"put\",outcome=";
     assert!(1.0 <= samples[&format!("{puts}\"ok\"}}")]);

@@ -15,7 +15,7 @@ fn a_second_of_load_loses_nothing() {
     let load = "run --workload a --clients 8 --records 50 --warm-up 1s --duration 1s --verify \
                 --report out.html";
     let (figures, text) = dev.figures(load, &[]);
-    // If the disk stalls for the whole second, there are few operations.
+    // Require only one operation, because the disk of a busy machine may stall for the whole second of load.
     assert!(figures["ops"].as_u64() > Some(0), "{figures}");
     for wrong in ["lost", "stale", "duplicated", "resurrected"] {
         assert_eq!(figures[wrong], 0, "{wrong}");
@@ -81,7 +81,8 @@ fn an_open_loop_keeps_its_rate_while_a_node_is_killed_and_new_records_come() {
     }
     assert_eq!(figures["loop"], "open");
     let started = figures["ops"].as_u64().unwrap() + figures["not_started"].as_u64().unwrap();
-    // On a busy machine the run may end a little late, and operations become due until then.
+    // The bound has some slack: on a busy machine the run may end late, and the fixed rate schedules more
+    // operations.
     assert!(started <= 900, "never more than what was due: {started}");
     assert!(
         figures["latency_us"]["put"]["count"].as_u64() > Some(0),

@@ -27,7 +27,7 @@ async fn a_request_that_is_taken_back_is_not_answered() {
     get(b"one").append_to(&mut out, 101).unwrap();
     get(b"two").append_to(&mut out, 102).unwrap();
     append_cancel(&mut out, 101);
-    // No request has this id.
+    // Cancel a request id that was never used. The node must ignore that.
     append_cancel(&mut out, 7);
     client.write(&out).await.unwrap();
     assert_eq!(client.read().await.unwrap().id, 102);
@@ -70,7 +70,7 @@ async fn clients_are_told_where_a_member_is_that_has_moved() {
     let _node = cluster.start(0);
     let moves = cluster.start(1);
     let mut listener = cluster.client(0, Role::Read).await;
-    // Connecting proves that the member was up at its first address, before it moves.
+    // Connect once, to be sure that the second node was up at its first address before it moves.
     drop(cluster.client(1, Role::Read).await);
     drop(moves);
     let mut config = cluster.config(1);

@@ -32,7 +32,8 @@ pub(crate) struct GossipWorld {
     slow: BTreeSet<usize>,
     queue: BTreeMap<(Instant, u64), Due>,
     sequence: u64,
-    /// Distinct opinions of live nodes about live nodes: (about, incarnation, state).
+    /// The distinct beliefs that live nodes have held about live nodes, as (subject node, its SWIM
+    /// incarnation number, state).
     opinions: BTreeSet<(usize, u64, State)>,
     rng: Pcg64Mcg,
 }
@@ -82,7 +83,7 @@ impl GossipWorld {
         self.slow.insert(at);
     }
 
-    /// Ends all starvation.
+    /// Makes all slowed processes handle their messages promptly again.
     pub(crate) fn feed(&mut self) {
         self.slow.clear();
     }
@@ -190,7 +191,8 @@ impl GossipWorld {
         opinions.filter(|state| *state == State::Down).count()
     }
 
-    /// Returns how many incarnations of a live node others believed to be in this state.
+    /// Returns how often other nodes believed the live node `about` to be in this state. Each of its SWIM
+    /// incarnation numbers counts once.
     pub(crate) fn accusations(&self, about: usize, state: State) -> usize {
         let hit = |opinion: &&(usize, u64, State)| opinion.0 == about && opinion.2 == state;
         self.opinions.iter().filter(hit).count()

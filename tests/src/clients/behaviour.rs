@@ -61,7 +61,7 @@ impl World {
         };
         let mut seen = Clock::new();
         for sealed in &get.seen {
-            // Clients only send contexts that nodes gave them.
+            // Decoding cannot fail: readers only send causal contexts that a node gave them.
             seen.join(&open(sealed).expect("a context that a node gave out"));
         }
         let shown = reply.context.as_ref().and_then(|sealed| open(sealed).ok());

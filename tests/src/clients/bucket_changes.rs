@@ -15,8 +15,8 @@ use crate::{
 
 /// How long a node may take to answer, in nanoseconds.
 const BUDGET: u64 = 4_000_000_000;
-/// Each change sets a bucket's setting to a unique number, its mark. Marks begin above all ordinary
-/// values of that setting.
+/// Each change of a bucket sets one of its settings to a unique number, which identifies the change. This is
+/// the first such number; it is above all ordinary values of that setting.
 const FIRST_MARK: u32 = 70_000;
 
 /// Chooses random changes of buckets, and keeps their history.

@@ -36,12 +36,13 @@ pub fn place(number: u32) -> usize {
     usize::try_from(number).expect("indexes have at least 32 bits")
 }
 
-/// A context, and the writes that its holder had seen when a node issued it.
+/// A causal context, and the writes that the client had seen when it received that context.
 #[derive(Clone, Debug)]
 pub struct Seen {
-    /// The context, as the node returned it.
+    /// The encoded causal context, as the node returned it.
     pub context: Bytes,
-    /// The writes whose versions were listed with the context, and the deletes that the context covers.
+    /// The writes whose versions were returned with the causal context, and the deletes that the context
+    /// covers.
     pub ops: Rc<[OpIndex]>,
 }
 
@@ -54,7 +55,7 @@ pub enum OpStatus {
     NotApplied,
     /// A node has acknowledged the write.
     Acknowledged {
-        /// When the first acknowledgement was sent.
+        /// When a node first acknowledged the write, in simulated nanoseconds.
         at: u64,
     },
 }
@@ -62,11 +63,12 @@ pub enum OpStatus {
 /// Whether an operation id was used for another write too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reuse {
-    /// The id belongs to one write.
+    /// Clients have used the operation id for one write only.
     No,
-    /// The id was also sent with another write.
+    /// A client has also sent the operation id with a different write.
     Tried,
-    /// A node minted a version under this id, which may belong to the other write that reused the id.
+    /// A node created a version under the operation id after its reuse, so that version may belong to either
+    /// write.
     Minted,
 }
 
@@ -74,50 +76,52 @@ pub enum Reuse {
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "a write is so in many ways")]
 pub struct Op {
-    /// The number of the key.
+    /// The index of the written key among the keys of the run.
     pub key: u32,
     /// True for a delete.
     pub delete: bool,
-    /// Size of its value.
+    /// The size of the written value, in bytes.
     pub value_bytes: usize,
-    /// Its value; none for a delete.
+    /// The written value; `None` for a delete.
     pub value: Option<Bytes>,
     /// The causal context that the write carries; the same in every attempt.
     pub seen: Option<Seen>,
-    /// How long its value lives, in milliseconds; for ever if zero.
+    /// The time to live of the written value, in milliseconds. Zero means that the value never expires.
     pub ttl_ms: u64,
     /// The number of durable copies that the write asks for.
     pub w: u8,
-    /// How many of these copies must be on replicas, not on fallbacks.
+    /// How many of the `w` durable copies must be on the key's own replicas, not on fallback nodes.
     pub pw: u8,
     /// Whether fallbacks may keep hints for replicas.
     pub sloppy: bool,
-    /// Its precondition.
+    /// The write's precondition, such as `if-absent` or `if-match`.
     pub condition: Condition,
-    /// For a conditional write: the writes that every quorum read had to see when this write was first sent.
+    /// For a conditional write: the earlier writes that its precondition check has to see. These were
+    /// acknowledged, or returned by a quorum read, before this write was first sent.
     pub front: Vec<Established>,
     /// A forged context, issued by no node for this key. Nodes must refuse a write that carries one.
     pub forged: Option<Bytes>,
     /// When the client first sent the write, in simulated nanoseconds.
     pub started: u64,
-    /// The number of crashes before the write was first sent.
+    /// The number of node crashes in the run before the client first sent this write.
     pub deaths: u64,
-    /// The number of operation ids that the key had received before this write's first dot.
+    /// How many operation ids the key had received when this write got its first dot. A record remembers only
+    /// its latest ids, so oracles use this to tell whether this write's id may be forgotten.
     pub ids_before: usize,
-    /// True if the first attempt was acknowledged by an owner with a strict quorum, before any
-    /// retry.
+    /// True if one of the key's replicas acknowledged the write with a strict quorum, before the client
+    /// retried.
     pub prompt: bool,
     /// True if the first acknowledgement counted hints, because fewer than `w` replicas had the write.
     pub lent: bool,
-    /// Attempts sent.
+    /// How often the client has sent this write, including retries.
     pub attempts: u32,
     /// The number of attempts that were refused and certainly had no effect.
     pub refused: u32,
-    /// Its outcome so far.
+    /// Whether the write is acknowledged, refused or still unknown.
     pub outcome: OpStatus,
     /// Whether a client used this write's operation id for another write.
     pub reuse: Reuse,
-    /// The dots that nodes minted for this write.
+    /// The dots (unique version ids) that nodes created for this write. Retries can cause more than one.
     pub dots: Vec<Dot>,
     /// If the value has a ttl: the earliest and the latest time at which it may expire.
     pub expires: Option<(u64, u64)>,
@@ -127,12 +131,14 @@ pub struct Op {
     pub settled: bool,
     /// The time and the `w` of the first acknowledged write that replaced this one.
     pub replaced: Option<(u64, u8)>,
-    /// The number of the last search in [`History::ancestors`] that visited this write.
+    /// The number of the last call of [`History::ancestors`] that visited this write, so that each call
+    /// visits it only once.
     pub visited: u32,
 }
 
 impl Op {
-    /// Returns whether answers may leave out this write's version although nothing has replaced it.
+    /// Returns whether this write is a delete or has a ttl. A read may omit such a version even though no
+    /// later write has replaced it.
     #[must_use]
     pub const fn may_hide(&self) -> bool {
         self.delete || self.ttl_ms > 0
@@ -150,13 +156,13 @@ impl Op {
 pub struct History {
     /// All operations, indexed by their number.
     pub ops: Vec<Op>,
-    /// Per key, which operation each dot belongs to.
+    /// Indexed by key: maps each dot (version id) to the write that created it.
     pub dots: Vec<BTreeMap<Dot, OpIndex>>,
-    /// Per key, the number of operation ids that the key has received: those of its writes, and those
-    /// that their authors had seen.
+    /// Indexed by key: how many operation ids the key's record has received. A write brings its own id, and
+    /// the ids of the writes that its client had read.
     pub ids: Vec<usize>,
-    /// Per key: when its tombstone was last collected. The key forgot its operation ids then, although
-    /// older requests may still be in flight.
+    /// Indexed by key: when the key's tombstone was last garbage-collected. Replicas forgot the key's
+    /// operation ids then, although retries of these operations may still be in flight.
     pub collected: Vec<u64>,
     /// Garbage-collected deletes and expired values.
     pub collected_ops: BTreeSet<OpIndex>,
@@ -166,7 +172,7 @@ pub struct History {
     search: u32,
 }
 
-/// The first half of every operation id. It tells the workload's ids from all others.
+/// The upper 64 bits of every operation id that the workload issues. They tell these ids from all others.
 const ID_TAG: u128 = 0x5175_6f72_6174_6521 << 64;
 
 impl History {
@@ -200,13 +206,14 @@ impl History {
         &self.ops[index.at()]
     }
 
-    /// Returns whether a write with this context replaces every version of another operation, even if
-    /// that operation was minted several times. A context names a limited number of operations, and no
-    /// deletes or expired values. Of the unnamed operations, the write replaces only the versions that
-    /// the context's clock covers, so a later retry leaves another tombstone.
+    /// Returns whether a write with the causal context `seen` replaces every version of the operation
+    /// `other`. Retries may have given `other` several versions.
     ///
-    /// No clock covers a collected tombstone any more, so it may return from a slow replica. It hides
-    /// nothing, and [`gc`](crate::oracle::gc) checks that no value returns with it.
+    /// A context lists a limited number of operation ids, and none of deletes or expired values. If `other`
+    /// is not listed, the write replaces only the versions that the context's vector clock covers.
+    ///
+    /// No clock covers a garbage-collected tombstone any more, so it may return from a slow replica. That is
+    /// harmless, and [`gc`](crate::oracle::gc) checks that no value returns with it.
     #[must_use]
     pub fn replaces(&self, seen: &Seen, other: OpIndex) -> bool {
         let op = self.op(other);
@@ -241,8 +248,8 @@ impl History {
         known.then_some(OpIndex(index))
     }
 
-    /// Visits all writes that the authors of `from` had seen, directly or through other writes.
-    /// `visit` is called once for each, and returns false to go no further on that path.
+    /// Walks the causal past of the writes in `from`: the writes that their clients had read, and so on,
+    /// transitively. `visit` is called once for each write, and returns false to go no further on that path.
     pub fn ancestors(&mut self, from: &[OpIndex], mut visit: impl FnMut(&mut Op, OpIndex) -> bool) {
         self.search += 1;
         let search = self.search;
@@ -267,7 +274,7 @@ impl History {
         }
     }
 
-    /// Returns whether the author of any write had seen this operation.
+    /// Returns whether any write was sent with a causal context that covers this operation.
     #[must_use]
     pub fn was_seen(&self, index: OpIndex) -> bool {
         let key = self.op(index).key;

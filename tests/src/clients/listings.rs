@@ -1,4 +1,4 @@
-//! Clients that list keys while faults are on, as `export` and `backup` do.
+//! Simulated clients that list keys, as `export` and `backup` do, while the simulator injects faults.
 
 use std::rc::Rc;
 
@@ -44,7 +44,8 @@ impl World {
             .plan(self.now + 1 + rng.exponential(interval), Event::List);
     }
 
-    /// Checks each key that falls within the range of a page but is missing from it.
+    /// Checks that a page of a key listing omits no key that lies within the page's range and must have a
+    /// value.
     pub(crate) fn check_page(&self, reads: &[Read], page: &KeysReply) -> Ruling {
         for read in reads {
             let name = &self.workload.keys()[place(read.key)];

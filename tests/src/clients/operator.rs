@@ -14,7 +14,7 @@ use crate::{options::Options, world::rng::Rng};
 /// The operator keeps at least this many members, one for each replica, unless the ring was founded
 /// with fewer.
 const MEMBERS_MIN: usize = 3;
-/// The timeout of the operator's requests.
+/// The timeout of the simulated operator's ring requests, in milliseconds.
 const TIMEOUT_MS: u32 = 3_000;
 
 /// Chooses the operator's requests at random.
@@ -22,7 +22,8 @@ const TIMEOUT_MS: u32 = 3_000;
 pub struct Operator {
     interval: u64,
     names: Vec<String>,
-    /// The number of owners replaced so far, in runs that replace each owner in turn.
+    /// How many replicas the operator has replaced so far. `None` unless the run replaces the replicas of one
+    /// partition one after the other.
     turns: Option<usize>,
     /// Whether the ring may shrink to one member.
     is_small: bool,
@@ -30,7 +31,7 @@ pub struct Operator {
 }
 
 impl Operator {
-    /// Returns the operator of a run.
+    /// Returns the simulated operator, who requests ring changes for the nodes with these names.
     #[must_use]
     pub fn new(options: &Options, names: Vec<String>) -> Self {
         Self {
@@ -123,8 +124,8 @@ impl Operator {
     /// Returns the operator's next request after this answer, if any.
     pub fn heard(&mut self, response: &Response) -> Option<Request> {
         if let Response::Plan(plan) = response {
-            // Several staged leaves may add up to a ring of one member, which would not survive a lost
-            // data directory.
+            // Cancel a plan that would leave the ring with one member, because that ring would not survive
+            // the loss of a data directory. Several staged leaves can add up to such a plan.
             let members = plan.nodes.iter().filter(|node| node.after > 0).count();
             if members == 1 && !self.is_small {
                 return Some(RingRequest::Unstage.within(TIMEOUT_MS));

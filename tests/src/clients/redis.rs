@@ -35,13 +35,14 @@ pub struct RedisQueues {
 }
 
 impl RedisQueues {
-    /// Returns the state of nodes that have no queues yet.
+    /// Returns an empty set of queues: no node has a waiting Redis command yet.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
             queues: BTreeMap::new(),
             env: Env::new(seed),
-            // The workload numbers its attempts from 1, so these numbers never collide with them.
+            // Serial numbers of Redis requests start at 2^63, so they never collide with those of other
+            // client requests, which start at 1.
             serial: 1 << 63,
         }
     }
@@ -91,8 +92,8 @@ fn step(deed: &Deed) -> KeyCommand {
     KeyCommand::new(command, apply, words[2..].to_vec())
 }
 
-/// Translates a Redis reply for the linearizability checker. Returns `None` if the reply proves
-/// nothing.
+/// Translates a Redis reply for the linearizability checker. Returns `None` if the reply does not show the
+/// outcome of the operation.
 fn told(deed: &Deed, reply: Reply) -> Option<Told> {
     match (deed, reply) {
         (Deed::Get, Reply::Bulk(value)) => Some(Told::Value(Some(value), None)),

@@ -25,7 +25,7 @@ use crate::{
     world::{Event, World, clock::unix_ms, rng::Rng},
 };
 
-/// The errors that a strong request may get under faults.
+/// The error codes that a request for a strong (linearizable) key may legitimately get during faults.
 const EXPECTED: [ErrorCode; 4] = [
     ErrorCode::Conflict,
     ErrorCode::UnknownOutcome,
@@ -33,23 +33,23 @@ const EXPECTED: [ErrorCode; 4] = [
     ErrorCode::Overloaded,
 ];
 const ATTEMPTS_MAX: u32 = 4;
-/// The number of keys that are read after all faults have ended.
+/// How many strong keys the final check reads, after all faults have ended.
 const LAST_KEYS: usize = 3;
 /// The shortest and the longest time that an impatient client waits, in nanoseconds.
 const IMPATIENCE: (u64, u64) = (2_000_000, 80_000_000);
 const TTL_MAX_MS: u64 = 300;
-/// The ttl of some strong writes. It is longer than any run, and shorter than the error of some wrong
-/// clocks. So if such a value expires during a run, a write was lost.
+/// The ttl of some writes to strong keys, in milliseconds. It is longer than any run, but shorter than the
+/// error of some wrong clocks. So such a value must never expire during a run: that would be a lost write.
 const LEASE_MS: u64 = 240_000;
 /// The longest time for which the same nodes receive Paxos messages late, in nanoseconds.
 const DEAF_MAX: u64 = 400_000_000;
-/// First half of every operation id.
+/// The upper 64 bits of the operation id of every write to a strong key.
 const ID_TAG: u128 = 0x5374_726f_6e67_2121 << 64;
 
 /// Names one operation of a client of strong keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StrongOpId {
-    /// The index of the client.
+    /// The index of the simulated client that runs the operation.
     pub client: usize,
     /// The number of the operation.
     pub op: u32,
@@ -63,9 +63,9 @@ struct OpenOp {
     deed: Deed,
     request: Request,
     attempts: u32,
-    /// The serial number of the last attempt.
+    /// The serial number of the latest request (first try or retry) that was sent for this operation.
     serial: u64,
-    /// True if an unanswered attempt may still take effect.
+    /// True if an earlier request for this operation got no answer, and so may still take effect.
     doubtful: bool,
     answered: bool,
     /// True while the client pauses before the next attempt.
@@ -76,7 +76,8 @@ struct OpenOp {
 #[derive(Debug)]
 pub struct StrongClients {
     registers: Vec<Register>,
-    /// The keys in use, each with the number of operations that it may still get.
+    /// The strong keys that clients currently use, each with the number of operations left before a new key
+    /// replaces it.
     keys: Vec<(usize, u32)>,
     open: Vec<Option<OpenOp>>,
     /// The version that each client has last seen of each key.
@@ -86,21 +87,22 @@ pub struct StrongClients {
     bucket: Option<BucketId>,
     /// Nodes on whose disks strong keys were damaged.
     pub(crate) harmed: BTreeSet<usize>,
-    /// The node that takes all requests, instead of a random one.
+    /// If set, clients send all requests to this node instead of a random one.
     target: Option<usize>,
     rng: Rng,
     delays: Rng,
     /// The nodes that receive Paxos messages late, one bit for each.
     deaf: u64,
     deaf_until: u64,
-    /// Operations that were answered.
+    /// The number of operations on strong keys that got an answer.
     pub answered: u64,
-    /// Requests during ring changes that had to succeed, and did.
+    /// The number of requests during ring changes that the availability oracle required to succeed, and that
+    /// did.
     pub owed_in_changes: u64,
 }
 
 impl StrongClients {
-    /// Returns the clients of a run; none if it has no strong keys.
+    /// Returns the simulated clients of strong keys. There are no such clients in a run without strong keys.
     #[must_use]
     pub fn new(options: &Options, bucket: Option<BucketId>) -> Self {
         let strong = options.strong.clone();
@@ -366,7 +368,8 @@ impl World {
         };
         if let Request::Put(write) | Request::Delete(write) = &mut open.request {
             write.retry = open.attempts > 0;
-            // Some clients do not know the cluster's time.
+            // Two thirds of the clients put the time of sending into the write. The others act as clients
+            // that do not know the cluster's time.
             if open.attempts == 0 && !client.is_multiple_of(3) {
                 let time_ms = unix_ms(self.now);
                 write.issued_ms = time_ms.saturating_add_signed(self.options.wall_shift_ms);
@@ -412,7 +415,8 @@ impl World {
                 Told::Value(value, reply.version)
             }
             Response::Written(reply) => Told::Done(reply.version, reply.number),
-            // An error counts only for the last attempt, because a later attempt may still take effect.
+            // A conflict ends the operation only if it answers the latest retry. Otherwise a later retry may
+            // still take effect.
             Response::Error(error) if error.code == ErrorCode::Conflict && is_last => Told::Refused,
             Response::Error(error) if EXPECTED.contains(&error.code) => return Ok(()),
             Response::Error(error) => {
@@ -501,7 +505,8 @@ impl World {
                     if self.strong.answered != before || self.broken.is_some() {
                         break;
                     }
-                    // An operator's request to drain a node may have arrived late.
+                    // End the drain of every node first: a delayed drain request may have taken a node out of
+                    // service again.
                     self.let_back();
                     self.strong_alone(key, deed.clone());
                 }
@@ -514,9 +519,9 @@ impl World {
         Ok(())
     }
 
-    /// Reads each key of which no owner has a version, through the owner that cannot list its records.
-    /// A record that held only a Paxos promise may be damaged there, and anti-entropy cannot find it,
-    /// because no other replica knows the key.
+    /// Triggers the repair of damaged records that hold only a Paxos promise, by reading their keys through
+    /// the damaged node. Anti-entropy cannot find such damage, because no other replica has a version of the
+    /// key.
     fn read_unlisted(&mut self) {
         for node in self.strong.harmed.clone() {
             if self.processes[node].disk.objects().is_some() {

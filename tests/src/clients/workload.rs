@@ -47,45 +47,47 @@ fn neighbours_first(keys: &mut [Bytes], bucket: &str) {
     });
 }
 
-/// The operation behind a request.
+/// The client operation for which a request is sent. Oracles use it to check the answer.
 #[derive(Clone, Debug)]
 pub enum Call {
     /// A get.
     Read(Read),
-    /// A listing of keys. For each key, it carries what a read would have to see.
+    /// A listing of keys. For each key, it carries the writes that a quorum read had to see when the listing
+    /// began.
     List(Rc<[Read]>),
     /// A put or delete.
     Write(OpIndex),
     /// A different put that reuses the id of this acknowledged operation.
     Reuse(OpIndex),
-    /// An operator's request.
+    /// A request of the simulated operator, such as a ring change.
     Operate,
     /// A change of a bucket, with the unique number (mark) that identifies the change.
     Define(u32),
     /// An operation on a strong key: its client, and its number.
     Strong(usize, u32),
-    /// A request from a node's Redis queue: the strong key, and the start count of the node's process.
+    /// A request that a node sends for its queued Redis commands. The fields are the index of the strong key,
+    /// and how often the node's process has been started.
     Queue(usize, u32),
 }
 
 /// One request of one client to one node.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// Unique in the run.
+    /// A number that identifies this request; unique within the run.
     pub serial: u64,
-    /// The client.
+    /// The index of the client that sends the request.
     pub client: usize,
-    /// The node.
+    /// The index of the node that receives the request.
     pub target: usize,
     /// The timeout of the request, in nanoseconds.
     pub budget: u64,
-    /// The operation behind the request.
+    /// The client operation for which the request is sent. Oracles use it to check the answer.
     pub call: Call,
     /// The request that the client sends.
     pub request: Request,
 }
 
-/// How an attempt ends for its client.
+/// What a client observes after it has sent a request: an answer, a refused connection, or silence.
 #[derive(Clone, Debug)]
 pub enum Heard {
     /// The node answered. For a read or an acknowledged write, the second field has the operations that
@@ -100,11 +102,11 @@ pub enum Heard {
 /// Counts of what clients did, for the summary of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WorkCounts {
-    /// Operations started.
+    /// The number of operations that clients have started.
     pub operations: u64,
-    /// Operations that succeeded.
+    /// The number of client operations that succeeded.
     pub acknowledged: u64,
-    /// Retries.
+    /// The number of requests that clients sent again.
     pub retries: u64,
     /// Retries that went to another node than the attempt before.
     pub elsewhere: u64,
@@ -120,9 +122,9 @@ pub struct WorkCounts {
     pub hasty: u64,
     /// Writes of values near the size limit.
     pub huge: u64,
-    /// Writes that filled a key with siblings.
+    /// The number of puts without a context that were sent to fill a key with siblings.
     pub uploads: u64,
-    /// Gets that carried a context.
+    /// The number of gets that carried a causal context, to ask for nothing older than it.
     pub sessions: u64,
     /// Cancelled requests.
     pub cancelled: u64,
@@ -147,7 +149,7 @@ impl WorkCounts {
     }
 }
 
-/// All clients.
+/// The state of all simulated clients of ordinary (not strong) keys.
 #[derive(Debug)]
 pub struct Workload {
     options: WorkloadOptions,
@@ -162,7 +164,7 @@ pub struct Workload {
     rng: Rng,
     /// If set, all operations use this key.
     aim: Option<u32>,
-    /// Random choices for the quorums of writes.
+    /// The random stream that chooses the quorum settings (`sloppy`, `pw`) of each write.
     demands: Rng,
     /// Random choices of which reads carry a context, and which requests are cancelled.
     behaviour: Rng,
@@ -178,7 +180,7 @@ impl Workload {
         self.aim = key;
     }
 
-    /// Returns the clients of a run.
+    /// Returns the simulated clients for a run with these options.
     #[must_use]
     pub fn new(options: &Options) -> Self {
         let work = options.workload.clone();
@@ -214,12 +216,12 @@ impl Workload {
         &self.keys
     }
 
-    /// Returns the time until the next operation.
+    /// Returns a random pause before the next client operation, in nanoseconds.
     pub fn pause(&mut self) -> u64 {
         self.rng.exponential(self.options.interval)
     }
 
-    /// Attempts that have not been answered or given up.
+    /// Returns the number of requests for which a client still awaits an answer.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.waiting.len()
@@ -234,7 +236,7 @@ impl Workload {
         }
     }
 
-    /// Ends all misbehaviour of clients.
+    /// Makes clients behave well from now on, for the recovery phase at the end of a run.
     pub fn calm_down(&mut self) {
         self.options.hasty = 0;
         self.options.impatient = 0;
@@ -244,7 +246,7 @@ impl Workload {
         self.options.cancelled = 0;
     }
 
-    /// Returns how long a client waits before it gives up.
+    /// Returns how long a client waits for an answer before it gives up, in nanoseconds.
     #[must_use]
     pub fn patience(&self) -> u64 {
         self.options.patience()
@@ -363,7 +365,7 @@ impl Workload {
         op
     }
 
-    /// Returns a blind put of a value of the given size.
+    /// Returns a request that puts a value of `bytes` bytes without a causal context, and so adds a sibling.
     pub fn upload(&mut self, now: u64, key: u32, bytes: usize, history: &mut History) -> Attempt {
         self.counts.operations += 1;
         self.counts.uploads += 1;
@@ -425,7 +427,8 @@ impl Workload {
             key: self.key(op.key),
             value: Some(Bytes::from_static(b"another value under the same id")),
             w: (op.w != W_DEFAULT).then_some(op.w),
-            // With fallbacks, the second write might not reach the replicas that hold the first.
+            // If the first write had a strict quorum, use one again. Otherwise this write might reach only
+            // fallback nodes, which do not know the operation id.
             sloppy: (self.sloppy && !op.sloppy).then_some(false),
             op_id: op_id(index),
             retry: true,
@@ -456,7 +459,7 @@ impl Workload {
         }
     }
 
-    /// Returns an attempt for a read that the caller has chosen.
+    /// Returns the get request that `client` sends for `read`, with the read quorum `r`.
     pub fn get(&mut self, client: usize, read: Read, r: Option<u8>) -> Attempt {
         let timeout_ms = self.timeout_ms();
         let request = Request::Get(GetRequest {
@@ -473,7 +476,7 @@ impl Workload {
         self.attempt(client, target, budget, Call::Read(read), request)
     }
 
-    /// Returns an attempt for a write, sent for the first time or as a retry.
+    /// Returns the request that `client` sends for the write `index`, for the first time or as a retry.
     pub fn write(&mut self, client: usize, index: OpIndex, history: &mut History) -> Attempt {
         let timeout_ms = self.timeout_ms();
         let op = &mut history.ops[index.at()];
@@ -580,8 +583,8 @@ impl Workload {
         Some(next)
     }
 
-    /// Returns whether a client now uses the operation id for another write. The first write must be a
-    /// put without a context, so that only the values differ.
+    /// Decides at random whether a client now reuses this write's operation id for a different write. Only
+    /// puts without a context qualify, so that the two writes differ only in their values.
     fn may_reuse(&mut self, attempt: &Attempt, history: &History) -> bool {
         let Call::Write(index) = attempt.call else {
             return false;
@@ -622,7 +625,7 @@ impl Workload {
                 return;
             }
         };
-        // The reads at the end of a run belong to no client.
+        // The simulator's final reads use a client index that has no stored contexts, so they store nothing.
         if let Some(contexts) = self.contexts.get_mut(attempt.client) {
             contexts.insert(key, seen);
         }

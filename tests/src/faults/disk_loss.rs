@@ -13,14 +13,16 @@ use crate::{
 };
 
 const MS: u64 = 1_000_000;
-/// The number of requests for the affected key. `LAST_PACE` is the time between two requests.
+/// How many client requests are sent for the key whose replica is about to lose its data directory.
+/// `LAST_PACE` is the time between two of them, in nanoseconds.
 const LAST: u64 = 40;
 const LAST_PACE: u64 = MS / 2;
-/// How long a node's disk stays slow after the node has lost its data directory.
+/// How long a node's disk stays slow after the node has lost its data directory, in nanoseconds.
 const MOURNS: u64 = 1_500 * MS;
 
 impl World {
-    /// Makes a node lose its data directory, in one of two badly timed ways.
+    /// Makes a node lose its data directory at a bad moment: while writes wait for another replica, or while
+    /// another member is down.
     pub(crate) fn lose_disk(&mut self, node: usize) {
         if self.options.classes.missed_replacement && self.losses.chance(250_000) {
             self.lose_disk_unheard(node);
@@ -29,9 +31,11 @@ impl World {
         }
     }
 
-    /// Cuts off one owner of a key, except from `node`, so that writes wait for that owner. Then `node`
-    /// loses its data directory. When the cluster knows of the loss, the other owner is reachable
-    /// again. By then, what the lost directory acknowledged must no longer count.
+    /// Destroys the data directory of `node` while writes that `node` has acknowledged wait for a second
+    /// replica.
+    ///
+    /// That replica is cut off from all nodes but `node`, until the cluster knows of the loss. When it
+    /// answers at last, coordinators must no longer count the acknowledgements from the lost directory.
     fn lose_disk_before_copy(&mut self, node: usize) {
         let Some((key, other)) = self.some_key_of(node) else {
             return;
@@ -44,8 +48,8 @@ impl World {
         self.lose_directory(node, LAST * LAST_PACE + 5 * MS, down * MS);
     }
 
-    /// Crashes a member while `node` gets a new data directory. The member returns after the new
-    /// directory has been opened a second time.
+    /// Crashes another member while `node` gets a new data directory, so that the member misses the
+    /// replacement. The member returns only after `node` has restarted once more.
     fn lose_disk_unheard(&mut self, node: usize) {
         let mut others: Vec<usize> = (0..self.processes.len()).collect();
         others.retain(|other| *other != node);
@@ -100,8 +104,8 @@ impl World {
         self.queue.plan(lost + 1, slow);
     }
 
-    /// Perhaps crashes a node that has just learned that its data directory counts as lost, while it
-    /// quarantines its records.
+    /// Sometimes crashes a node while it quarantines (sets aside) its records, just after it has learned that
+    /// the cluster treats its data directory as lost.
     pub(crate) fn break_off(&mut self, node: usize, config: &ClusterConfig) {
         let aims = self.options.classes.crash_in_quarantine && self.faulty;
         if !aims || !config.suspends(self.processes[node].id) || !self.losses.chance(600_000) {

@@ -25,12 +25,13 @@ use crate::{
     world::{Event, REFUSAL, RESTART, Relief, World},
 };
 
-/// The time between two requests of the burst that precedes a power cut.
+/// The time between two client requests of the burst that precedes a power cut, in nanoseconds.
 const BROWNOUT_PACE: u64 = 500_000;
-/// The shortest time for which a disk stays nearly full: an operator has to free the space.
+/// The shortest time for which a disk stays nearly full, in nanoseconds. It is long because in reality an
+/// operator has to free the space.
 const SPACE_MIN: u64 = 4_000_000_000;
-/// The number and the size of blind writes that fill a key: `LARGE` reaches its limit of bytes, `SMALL`
-/// its limit of siblings.
+/// How to fill a key with siblings, as (number of puts, bytes per value). `LARGE` reaches the key's limit of
+/// bytes, `SMALL` its limit of siblings.
 const LARGE: (u64, usize) = (10, 1 << 20);
 const SMALL: (u64, usize) = (110, 40);
 const UPLOAD_PACE: u64 = 20_000_000;
@@ -69,7 +70,8 @@ impl World {
         }
         let key = self.space.index(self.options.workload.hot_keys);
         let key = u32::try_from(key).expect("a run has few keys");
-        // Large values take long to simulate, and longer on narrow links.
+        // Fill at most one key per run with large values, and only if bandwidth is unlimited: they are slow
+        // to simulate.
         let large = self.options.net.bandwidth == 0 && !self.has_large;
         self.has_large |= large;
         let (count, bytes) = if large { LARGE } else { SMALL };
@@ -193,8 +195,8 @@ impl World {
             self.processes[node].disk.set_slow(true);
             self.queue.plan(at, Event::Relief(Relief::Disk(node)));
         }
-        // The requests are spread over the last commits, so that clients read what others have just
-        // written. In every other brownout, all requests are for one key whose replicas all lose power.
+        // Spread client requests over the time before the power cut, so that clients read what others have
+        // just written. In half of these faults, all requests go to one key whose replicas all lose power.
         let goes = |node: &usize| down.iter().any(|(other, _)| other == node);
         let doomed = |owners: &Vec<usize>| owners.iter().all(goes);
         let key = self.layout.owners.iter().position(doomed);
@@ -268,8 +270,9 @@ impl World {
         }
     }
 
-    /// Saves a node's data directory, or restores the saved backup. A restore needs enough members that
-    /// know a newer incarnation of the node, so that the cluster always recognises the old state.
+    /// Backs up a node's data directory, or restores the backup if there is one. A restore happens only if
+    /// enough members know a newer incarnation (start number) of the directory to recognise the backup as
+    /// outdated.
     fn restore(&mut self, node: usize, lasts: u64) {
         let Some(image) = self.backups.remove(&node) else {
             let image = self.processes[node].disk.snapshot();
@@ -303,8 +306,8 @@ impl World {
             let incarnations = disk.synced(Table::Meta, META_INCARNATIONS_KEY);
             incarnations.is_some_and(|incarnations| knows_better(&incarnations, old))
         };
-        // A process serves once this many other nodes have registered its start. One of them must know
-        // the newer incarnation.
+        // A restarted node serves requests once `heard_by` other members have registered its start. Every
+        // such group must include a member that can tell that the restored directory is outdated.
         let heard_by = if is_member(node) {
             members.len() / 2
         } else {
@@ -329,8 +332,9 @@ impl World {
         })
     }
 
-    /// Returns whether a node may lose its data directory. The configuration must name the directory of
-    /// every member, or nobody could tell that it was replaced; and other nodes must hold copies.
+    /// Returns whether it is safe to inject the loss of a data directory. Other nodes must hold copies of the
+    /// data. The cluster configuration must also record every member's directory id, or the loss would go
+    /// unnoticed.
     fn directories_may_go(&self) -> bool {
         let newest = self.rings.newest();
         let named = |voter: &Voter| voter.uuid != NodeUuid::ANY;
@@ -346,7 +350,8 @@ impl World {
         rings.all(|ring| ring.members().len() > 1)
     }
 
-    /// Tells the session oracle that a node may have lost its copies.
+    /// Tells the read-consistency (session) oracle that a node may have lost its copies, by calling `how` for
+    /// each key that the node may own.
     fn weaken(&mut self, node: usize, how: fn(&mut Session, u32, u64)) {
         let moves = self.options.ring_interval.is_some();
         for key in 0..self.layout.owners.len() {
@@ -357,7 +362,8 @@ impl World {
         }
     }
 
-    /// Returns the one replica of a key that may be damaged, or `None` if the key has no other replica.
+    /// Returns the replica on which faults may damage this key's record. It is always the same one, so that
+    /// good copies remain. `None` if the key has only one replica.
     fn damageable(&self, key: usize) -> Option<(usize, u32)> {
         let owners = &self.layout.owners[key];
         let number = u32::try_from(key).expect("a run has few keys");
@@ -382,7 +388,7 @@ impl World {
     /// Tells the oracles that a node may have lost everything on its disk.
     fn distrust(&mut self, node: usize) {
         self.message_oracle.lost(node, self.now);
-        // This includes keys that the node no longer owns, or does not own yet.
+        // Go through all keys: the node may also hold keys that it no longer owns, or does not own yet.
         for key in 0..self.layout.owners.len() {
             let key = u32::try_from(key).expect("a run has few keys");
             self.rotted.insert((node, key));
@@ -422,14 +428,15 @@ impl World {
             return;
         }
         if self.processes[node].disk.is_full() {
-            // A process cannot start until it has reserved a range of dot epochs on disk. Try again later.
+            // A node cannot start on a full disk, because it must first write to the disk to keep its dots
+            // unique. Try again later.
             let relief = Event::Relief(Relief::Start(node));
             self.queue.plan(self.now + RESTART, relief);
             return;
         }
         self.trace
             .line(self.now, format_args!("n{} starts", node + 1));
-        // Only the first node knows the pending members; the others learn of them by gossip.
+        // Only node 0 is told about the nodes that wait to join the ring; the others learn of them by gossip.
         let known = if node == 0 { &self.known[..] } else { &[] };
         self.processes[node].start(self.now, &self.ring, &self.options, known);
         self.check_stored_tree(node);
@@ -482,7 +489,8 @@ impl World {
         }
         let backlog = std::mem::take(&mut process.backlog);
         self.note_health();
-        // In reality timers and queued messages race. Here timers come first.
+        // When a real process resumes, its overdue timers race with its queued messages. Here the timers fire
+        // first.
         self.feed(node, Input::Timeout);
         for input in backlog {
             self.feed(node, input);

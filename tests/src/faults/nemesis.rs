@@ -13,14 +13,15 @@ use crate::{
     world::rng::Rng,
 };
 
-/// The shortest time for which disks are slow before a power cut: a few slow commits.
+/// The shortest time for which disks are slow before a power cut, in nanoseconds. It allows a few slow
+/// commits.
 const BROWNOUT_MIN: u64 = 10_000_000;
 const BROWNOUT_MAX: u64 = 300_000_000;
 
 /// One fault. Nodes and keys are indexes; times are in nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// These processes die at once; each restarts after its time.
+    /// These nodes crash at the same instant. Each entry is a node and the time until it restarts.
     Crash(Vec<(usize, u64)>),
     /// This process dies when its disk ends a commit, and stays down for the given time.
     CrashInStep(usize, u64),
@@ -30,7 +31,7 @@ pub enum Fault {
     Pause(usize, u64),
     /// These directed links are cut for the given time.
     Cut(Vec<(usize, usize)>, u64),
-    /// A wall clock jumps to this offset in milliseconds.
+    /// The wall clock of this node jumps to this offset from the true time, in milliseconds.
     Clock(usize, i64),
     /// This node's disk is slow for the given time.
     SlowDisk(usize, u64),
@@ -44,36 +45,40 @@ pub enum Fault {
     DiskFull(usize, u64),
     /// This disk is nearly full for the given time.
     DiskLow(usize, u64),
-    /// These directed links hold all messages back for the given time.
+    /// These links, given as (sender, receiver), hold all messages back for the given time and then deliver
+    /// them.
     Clog(Vec<(usize, usize)>, u64),
-    /// These nodes are cut off from all others. Each entry has the node, a delay, and a duration.
+    /// These nodes are cut off from all others, one after another. Each entry has the node, the delay before
+    /// its cut, and the duration of the cut.
     Swizzle(Vec<(usize, u64, u64)>),
     /// This many client requests arrive at one instant.
     Overload(u32),
-    /// A blind put with a value of this many bytes for this key.
+    /// A client puts a value without a causal context, which adds a sibling. The fields are the key and the
+    /// size of the value in bytes.
     Upload(u32, usize),
     /// A client sends a request for this key.
     Wanted(u32),
     /// One replica of this key is cut off for the given time. When it returns, another replica is cut
     /// off, and the record on the third is damaged.
     Ambush(usize, u64),
-    /// These disks are slow for the given time. Then, after the given number of requests, their
-    /// processes die at once. Each restarts after its own time.
+    /// The disks of these nodes become slow, and then the nodes lose power together. The fields are the nodes
+    /// with their downtimes, how long the disks are slow, and how many client requests are sent meanwhile.
     Brownout(Vec<(usize, u64)>, u64, u32),
     /// This node loses its data directory, for example while writes wait for another replica.
     LoseDisk(usize),
-    /// Some node dies for good.
+    /// A randomly chosen node dies and never restarts.
     LoseNode,
 }
 
 /// Damage to the data on a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Harm {
-    /// The record of this key is corrupted on its damageable replica, which is always the same one.
+    /// The record of this key is corrupted on one replica. Damage to a key always hits the same replica.
     BitRot(usize),
-    /// The damageable replica of this key silently loses its record.
+    /// One replica silently loses its record of this key. Damage to a key always hits the same replica.
     SilentLoss(usize),
-    /// On the damageable replica of this key, the record of another key replaces the key's own.
+    /// On one replica, the record of another key overwrites the record of this key. Damage to a key always
+    /// hits the same replica.
     Misdirected(usize),
     /// This node restarts with an empty disk.
     Wipe(usize, u64),
@@ -81,7 +86,8 @@ pub enum Harm {
     Restore(usize, u64),
     /// This disk acknowledges the next write and does not carry it out.
     LyingDisk(usize),
-    /// This node loses power, and with it the end of its journal.
+    /// This node loses power, and the last synced commits in its storage journal (write-ahead log) are lost
+    /// too.
     DamagedJournal(usize, u64),
     /// This node restarts on a copy of the other node's data directory.
     Clone(usize, usize, u64),
@@ -130,12 +136,12 @@ pub struct Nemesis {
     victim: usize,
     muted: Vec<&'static str>,
     rng: Rng,
-    /// Faults so far, by class.
+    /// How many faults were injected so far, by the name of their class.
     pub counts: BTreeMap<&'static str, u64>,
 }
 
 impl Nemesis {
-    /// Returns the nemesis of a run.
+    /// Returns the fault generator (nemesis) for a run with these options.
     #[must_use]
     pub fn new(options: &Options) -> Self {
         Self {
@@ -156,7 +162,7 @@ impl Nemesis {
         }
     }
 
-    /// Returns the time until the next fault; none if no class is enabled.
+    /// Returns a random pause before the next fault, in nanoseconds; `None` if no class of fault is enabled.
     pub fn pause(&mut self) -> Option<u64> {
         (!self.classes.is_empty()).then(|| self.rng.exponential(self.interval))
     }
@@ -235,7 +241,8 @@ impl Nemesis {
         }
     }
 
-    /// Clogs one link for longer than the garbage collection of a key takes.
+    /// Returns a fault that holds back the messages on one link for longer than the garbage collection of a
+    /// key takes.
     fn straggler(&mut self, node: usize) -> Fault {
         let other = (node + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
         let lasts = self.rng.between(self.lasts_max / 2, self.lasts_max * 2);

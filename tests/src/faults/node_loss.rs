@@ -1,9 +1,8 @@
 //! A node that dies for good, and the operator who removes it from the ring.
 //!
-//! In some runs, one node of the ring dies and never starts again: at a step of a ring change, or at
-//! any time. The operator stages `remove --dead` for it until that is agreed on, also after all other
-//! faults have ended. Writes of such a run need two copies and no other disk loses data, so every
-//! oracle holds without an excuse.
+//! In some runs, one node of the ring dies and never starts again: at a step of a ring change, or at any
+//! time. The operator stages `remove --dead` for it until that is agreed on, also after all other faults have
+//! ended. Writes of such a run need two copies and no other disk loses data, so all oracles apply in full.
 
 use quorate_ring::{ClusterConfig, Phase, Ring};
 use quorate_store::memory::Image;
@@ -16,14 +15,14 @@ use crate::{
 };
 
 const MS: u64 = 1_000_000;
-/// A ring with fewer members has no majority after one of them has died.
+/// The smallest ring in which a node may die permanently. A smaller ring would have no majority left.
 const MEMBERS_MIN: usize = 3;
 
-/// The node that is lost in a run.
+/// The state of the fault in which one node dies permanently, and the operator removes it from the ring.
 #[derive(Debug)]
 pub(crate) struct NodeLoss {
     rng: Rng,
-    /// The node, once it is dead.
+    /// The index of the permanently dead node; `None` until it has died.
     pub(crate) dead: Option<usize>,
     /// The step of the ring change at which the operator first asked to remove the dead node.
     given_up_in: Option<Phase>,
@@ -38,7 +37,8 @@ impl NodeLoss {
         }
     }
 
-    /// Returns the counts by name, for the summary.
+    /// Returns named counters for the run's summary. They say in which phase of a ring change the operator
+    /// removed the dead node.
     pub(crate) fn named(&self) -> [(&'static str, u64); 3] {
         let count = |phase| u64::from(self.given_up_in == Some(phase));
         [
@@ -85,7 +85,7 @@ impl World {
         self.crash(node, None);
     }
 
-    /// Returns the name of the dead node, while the cluster still waits for it.
+    /// Returns the name of the permanently dead node, as long as the cluster configuration still includes it.
     pub(crate) fn awaited_dead(&self) -> Option<String> {
         let dead = &self.processes[self.node_loss.dead?];
         let is_awaited = self.rings.newest().concerned().contains(&dead.id);

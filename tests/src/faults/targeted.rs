@@ -18,18 +18,20 @@ use crate::{
 };
 
 const MS: u64 = 1_000_000;
-/// The number of requests for the key that gets new owners, before the power cut and again after it.
+/// How many client requests are sent for a key that a ring change moves: this many before its replica loses
+/// power, and as many afterwards.
 const WANTED: u64 = 60;
 const WANTED_AFTER: u64 = 3_000 * MS;
-/// How long an owner is unreachable, so that other nodes keep hints for it.
+/// How long a replica is made unreachable so that other nodes keep hints for it, in nanoseconds.
 const AWAY: u64 = 2_500 * MS;
-/// How long the other nodes' disks are slow after a data directory was restored.
+/// How long the other nodes' disks are slow after a node's data directory was restored from a backup, in
+/// nanoseconds.
 const LATE: u64 = 900 * MS;
-/// The number of requests for each key that only the restored data directory holds. `HAUNTED_PACE` is
-/// the time between two requests.
+/// How many client requests are sent for each key that exists only in a restored backup, because the other
+/// nodes have garbage-collected it. `HAUNTED_PACE` is the time between two requests, in nanoseconds.
 const HAUNTED: u64 = 12;
 const HAUNTED_PACE: u64 = 15 * MS;
-/// How long an owner receives Paxos messages late after a ring change.
+/// How long Paxos messages to a key's new replica are delayed after a ring change, in nanoseconds.
 const DEAF: u64 = 500 * MS;
 
 impl World {
@@ -61,8 +63,8 @@ impl World {
         }
     }
 
-    /// If the first pending node is joining, perhaps wipes its data directory soon, including its Paxos
-    /// votes.
+    /// If the first spare node is joining the ring, sometimes wipes its data directory soon, including its
+    /// Paxos votes.
     fn wipe_joiner(&mut self, config: &ClusterConfig) {
         let node = self.options.nodes;
         let id = self.processes[node].id;
@@ -108,8 +110,8 @@ impl World {
         self.strong.deafen(deaf.copied(), self.now + lasts);
     }
 
-    /// Slows the disk of an owner that keeps a moving key, so that it adopts the new ring late. Then
-    /// cuts its power, and it loses the writes that it has accepted meanwhile.
+    /// Slows the disk of a replica of a key that the ring change moves, so that this replica adopts the new
+    /// ring late. Then cuts its power, so that it loses the writes that it has accepted meanwhile.
     fn overtake(&mut self, old: &Ring, new: &Ring) {
         let first = self.turns.index(self.options.workload.keys);
         for at in 0..self.options.workload.keys {
@@ -142,8 +144,8 @@ impl World {
         }
     }
 
-    /// Cuts an owner off for a while, so that other nodes keep hints for it. After that, only the link
-    /// from the leaving member stays cut, for a long time.
+    /// Makes the leaving member hold hints that it cannot deliver. First a replica is cut off, so that other
+    /// nodes keep hints for it. Then only the link from `leaver` to that replica stays cut, for a long time.
     fn keep_apart(&mut self, leaver: usize, old: &Ring, new: &Ring) {
         let mut others: Vec<usize> = (0..self.processes.len()).collect();
         others.retain(|other| *other != leaver && self.takes_nothing(*other, old, new));
@@ -158,7 +160,8 @@ impl World {
         self.queue.plan(self.now + AWAY + 1, apart);
     }
 
-    /// Returns whether a member needs no data from others before reads switch to the new ring.
+    /// Returns whether the change from the `old` ring to the `new` one gives this member no additional data
+    /// to fetch.
     fn takes_nothing(&self, node: usize, old: &Ring, new: &Ring) -> bool {
         let id = self.processes[node].id;
         let place = |ring: &Ring, partition| {

@@ -17,30 +17,30 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::mutant::SWITCH;
 
 const CORE: &str = "node/core/src";
-/// The modules of the core that are changed.
+/// The modules of the core crate in which mutations are made.
 const MODULES: [&str; 3] = ["versions", "request", "gc"];
 
-/// While no change is switched on, a process writes this prefix and the name of a change to stderr, the
-/// first time that the change would have made a difference.
+/// The prefix of the line that a test prints to stderr, followed by a mutation's name, when that mutation
+/// would first have changed a result. It is printed only while no mutation is switched on.
 pub(super) const REACHED: &str = "would differ: ";
 
-/// One change of a boolean expression.
+/// One mutation of a boolean expression in the source code: a flipped comparison or a dropped condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The name by which the change is switched on.
+    /// The name by which this mutation is switched on at run time.
     pub name: String,
-    /// Path from the root of the workspace.
+    /// The path of the mutated source file, relative to the workspace root.
     file: String,
     line: usize,
     bytes: Range<usize>,
-    /// The expression, on one line.
+    /// The source text of the original expression, on one line.
     code: String,
     /// The constant that replaces a dropped condition; none if the change flips a comparison.
     forced: Option<bool>,
 }
 
-/// Returns the `count` changes that a seed chooses, in the order of the sources, and how many there are
-/// in all.
+/// Returns the `count` mutations that `seed` selects, in source order, and the number of all possible
+/// mutations.
 ///
 /// # Errors
 ///
@@ -89,7 +89,8 @@ pub fn plant(changes: &[Change], root: &Path) -> io::Result<BTreeMap<String, Str
     Ok(files)
 }
 
-/// Returns the function through which every changed expression passes its value.
+/// Returns the source text of the generated function that wraps every mutated expression. At run time, that
+/// function alters the expression's value if its mutation is switched on.
 fn switch() -> String {
     format!(
         r#"
@@ -126,7 +127,7 @@ fn planted<'a>(changes: impl Iterator<Item = &'a Change>, mut text: String) -> S
     text
 }
 
-/// Returns all possible changes of one source file.
+/// Returns all possible mutations of one source file.
 fn find(file: &str, text: &str, seed: u64) -> syn::Result<Vec<Change>> {
     let mut finder = Finder(Vec::new());
     finder.visit_file(&syn::parse_file(text)?);
@@ -155,8 +156,8 @@ fn find(file: &str, text: &str, seed: u64) -> syn::Result<Vec<Change>> {
 struct Finder(Vec<(proc_macro2::Span, Option<bool>)>);
 
 impl Finder {
-    /// Adds a change that drops a condition, unless the condition binds names, or its parts are dropped
-    /// one by one.
+    /// Adds a mutation that replaces `condition` by the constant `forced`. Skips conditions that bind names
+    /// (`if let`), and `&&` or `||` chains, whose operands are mutated one by one.
     fn drop_condition(&mut self, condition: &Expr, forced: bool) {
         let has_parts = matches!(condition, Expr::Binary(it) if neutral(&it.op).is_some());
         if !has_parts && !matches!(condition, Expr::Let(_)) {

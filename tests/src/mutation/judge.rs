@@ -9,10 +9,10 @@ use std::{
 
 use super::{StrengthError, mutant::SWITCH, scratch::Scratch};
 
-/// A planted bug may allocate without end. A judge fails when it reaches this much memory.
+/// The memory limit of one test process, in KiB. It is needed because a planted bug may allocate without end.
 const MEMORY_KIB_MAX: u64 = 4 << 20;
 
-/// One test. The cheaper kinds sort first.
+/// One test that may detect a planted bug. The cheaper kinds of test sort first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Judge {
     /// A unit test of the core, by its path.
@@ -29,7 +29,7 @@ pub enum Judge {
 }
 
 impl Judge {
-    /// Returns the judge that runs a seed without a variant.
+    /// Returns the test that runs the simulator with this seed and variant 0, the seed's own run.
     #[must_use]
     pub const fn seed(seed: u64) -> Self {
         Self::Seed { seed, variant: 0 }
@@ -62,7 +62,8 @@ impl fmt::Display for Judge {
     }
 }
 
-/// The programs that run the judges, built from a copy with planted bugs.
+/// The executables of the unit tests, the scenarios and the simulator, built from the sources with the
+/// planted bugs.
 #[derive(Debug)]
 pub(super) struct Programs {
     pub(super) unit_tests: PathBuf,
@@ -75,7 +76,8 @@ impl Programs {
         Ok(Self {
             unit_tests: scratch.build("test --no-run -p quorate-core --lib")?,
             scenarios: scratch.build("test --no-run -p quorate-sim --test scenarios")?,
-            // With the same features as the scenarios, so that nothing is built twice.
+            // `--test scenarios` makes Cargo use the same features as for the scenarios, so that nothing is
+            // built twice.
             simulator: scratch.build("build -p quorate-sim --bin quorate-sim --test scenarios")?,
         })
     }
@@ -87,8 +89,8 @@ impl Programs {
         Ok(unit_tests.chain(scenarios).collect())
     }
 
-    /// Runs a judge with the named bug switched on; an empty name switches none on. `limit` is
-    /// processor time, so a busy machine does not make a judge fail.
+    /// Runs one test (`judge`) with the named bug switched on; an empty name switches none on. `limit` is
+    /// processor time, so a busy machine does not make the test fail.
     pub(super) fn run(&self, judge: &Judge, bug: &str, limit: Duration) -> io::Result<Output> {
         let (program, arguments) = match judge {
             Judge::UnitTest(path) => (&self.unit_tests, format!("--exact {path}")),

@@ -1,8 +1,8 @@
-//! Tests the tests: runs them against changes of the core that a program has chosen.
+//! Mutation testing with generated mutations of the core crate: checks that the tests detect them.
 //!
-//! All changes are in one build. First every judge runs without a change, and reports which changes
-//! would make a difference to it. Then each change is switched on, and the judges that reported it run
-//! until one fails.
+//! All mutations are in one build, each behind a run-time switch. First every test (*judge*) runs without a
+//! mutation, and reports which mutations would make a difference to it. Then each mutation is switched on,
+//! and the tests that reported it run until one fails.
 
 use std::{
     collections::BTreeSet,
@@ -18,54 +18,55 @@ use super::{
     scratch::Scratch,
 };
 
-/// A change may cause an endless loop. A judge fails if it takes this many times as long as without
-/// the change, plus `SLACK`.
+/// A mutation may cause an endless loop. So a test fails if it takes this many times as long as without the
+/// mutation, plus `SLACK`.
 const SLOWDOWN_MAX: u32 = 3;
 const SLACK: Duration = Duration::from_secs(5);
-/// The time limit of a judge while no change is switched on.
+/// The time limit of one test while no mutation is switched on.
 const TIME_MAX: Duration = Duration::from_mins(5);
 
-/// Which changes to make, and how long to look for them.
+/// The options of mutation testing: which mutations to make, and how long to try to detect each.
 #[derive(Clone, Debug)]
 pub struct Mechanical {
     /// The workspace whose sources are copied.
     pub source: PathBuf,
     /// Directory for the copy and its build. It is kept, so that the next time is faster.
     pub scratch: PathBuf,
-    /// The seed that chooses the changes.
+    /// The seed that selects which of the possible mutations are tested.
     pub seed: u64,
-    /// The number of changes.
+    /// The number of mutations to test.
     pub changes: usize,
-    /// The number of seeds to simulate for a change before it counts as undetected.
+    /// The number of seeds to simulate for a mutation before it counts as undetected.
     pub seeds: u64,
 }
 
-/// The result of testing one change.
+/// The result of running the tests against one mutation of the source code.
 #[derive(Clone, Debug)]
 pub struct Fate {
-    /// The change.
+    /// The mutation that was tested.
     pub change: Change,
-    /// The number of judges in whose run the change alters the value of its expression.
+    /// The number of tests in which the mutation alters the value of the mutated expression.
     pub judges: usize,
-    /// The first judge that failed with the change; none if no judge detected it.
+    /// The first test that failed with the mutation switched on; `None` if no test detected it.
     pub found_by: Option<Judge>,
 }
 
-/// What a judge's run without any change has shown.
+/// What one test showed when it ran with no mutation switched on.
 #[derive(Debug)]
 struct Baseline {
     judge: Judge,
-    /// How long the judge takes without a change.
+    /// How long the test takes with no mutation switched on.
     takes: Duration,
-    /// The names of the changes that would alter the value of an expression in this judge's run.
+    /// The names of the mutations that would alter the value of an expression during this test.
     reaches: BTreeSet<String>,
 }
 
-/// Plants the changes and runs the judges. `say` is called with each step and each result.
+/// Builds the mutations into a copy of the sources, and runs the tests against each. `say` is called with
+/// each step and each result.
 ///
 /// # Errors
 ///
-/// If the changes cannot be built, or a judge fails without any of them.
+/// If the mutations cannot be built, or a test fails without any of them.
 pub fn mechanical(options: &Mechanical, say: impl Fn(&str)) -> Result<Vec<Fate>, StrengthError> {
     let (changes, all) = change::choose(&options.source, options.seed, options.changes)?;
     say(&format!("building {} of {all} changes", changes.len()));

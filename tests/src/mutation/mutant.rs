@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, fmt::Write as _, fs, io, ops::Range, path::Path
 /// The variable of the environment that switches a planted bug on, by its name.
 pub const SWITCH: &str = "QUORATE_PLANTED";
 
-/// A bug that can be planted.
+/// A hand-written bug that is inserted (planted) into a copy of the sources, to check that the tests find it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mutant {
     /// The name of the bug's file.
@@ -34,7 +34,7 @@ pub struct Mutant {
 /// Lines of one file, and their replacement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Edit {
-    /// Path from the root of the workspace.
+    /// The path of the source file to edit, relative to the workspace root.
     pub file: String,
     /// The name of the function that contains the lines to find.
     pub within: String,
@@ -56,7 +56,7 @@ pub enum MutantError {
     /// The lines to replace do not occur exactly once.
     #[error("{name}: the lines to replace are in {file} {times} times:\n{lines}")]
     NotUnique {
-        /// The bug.
+        /// The name of the planted bug.
         name: String,
         /// The file to change.
         file: String,

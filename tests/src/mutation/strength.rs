@@ -1,9 +1,10 @@
-//! Searches, for each bug in `tests/mutants`, for a judge that fails with it.
+//! For each planted bug in `tests/mutants`, searches for a *judge* (a unit test, scenario or simulator seed)
+//! that fails with it.
 //!
-//! The search begins with the judge that found the bug last time, which the table of results names.
-//! If that is a seed, its variants come next: a change of the product changes the course of a run,
-//! but the seed's options still suit the bug. Seeds from 0 on follow, then the unit tests and the
-//! scenarios. Each result is written to the table at once.
+//! The search begins with the judge that found the bug last time, which the table of results names. If that
+//! is a seed, its variants come next: a change of the product changes the course of a run, but the seed's
+//! options still suit the bug. Seeds from 0 on follow, then the unit tests and the scenarios. Each result is
+//! written to the table at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,9 +24,10 @@ use super::{
     table::Table,
 };
 
-/// How many variants of a bug's last seed are tried.
+/// How many variants of the seed that last found a bug are tried. A variant keeps the seed's options, but
+/// makes other random choices during the run.
 const VARIANTS: u64 = 10;
-/// A bug may cause an endless loop. A judge fails after this much processor time.
+/// The processor time after which a test counts as failed, because a planted bug may cause an endless loop.
 const TIME_MAX: Duration = Duration::from_mins(1);
 /// The file in the scratch directory that names the bugs found so far, one on each line.
 const FOUND_FILE: &str = "found";
@@ -42,7 +44,8 @@ pub struct Strength {
     pub only: Vec<String>,
     /// Whether to skip the bugs that the last run has found.
     pub resume: bool,
-    /// How many seeds from 0 on are tried before the unit tests and scenarios.
+    /// How many simulator seeds, counting from 0, are tried on a planted bug before the unit tests and
+    /// scenarios.
     pub seeds: u64,
     /// How many bugs are searched for at the same time.
     pub jobs: usize,
@@ -55,14 +58,14 @@ struct BugSearch<'a, Say> {
     programs: Programs,
     tests: Vec<Judge>,
     table: Mutex<Table>,
-    /// For each judge that has failed with a bug: whether the judge passes with no bug switched on.
+    /// For each test that has failed with a planted bug: whether that test passes with no bug switched on.
     sound: Mutex<BTreeMap<Judge, bool>>,
-    /// The judges that found the bugs of this run.
+    /// The tests that have detected a planted bug so far.
     finders: Mutex<Vec<Judge>>,
 }
 
-/// Plants the bugs and searches for each. Calls `say` with each result. Returns true if all bugs were
-/// found, and no judge failed without a bug.
+/// Plants the bugs and searches for each. Calls `say` with each result. Returns true if all bugs were found,
+/// and no test failed without a bug.
 ///
 /// # Errors
 ///
@@ -144,7 +147,8 @@ impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
             return self.record(bug, judge, &failure);
         }
         (self.say)(&format!("{bug}: MISSED"));
-        // The last judge stays in the table, as the best place to begin the next search.
+        // Mark the bug as missed, but keep the test that last found it: the next search tries that test
+        // first.
         let mut table = self.table.lock().expect(POISONED);
         table.record(bug, &last, "**missed**")
     }
@@ -158,7 +162,8 @@ impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
         fs::write(&file, fs::read_to_string(&file)? + bug + "\n")
     }
 
-    /// Returns true if the judge passes without a bug. Otherwise its failure proves nothing.
+    /// Returns true if the test `judge` passes with no planted bug. Otherwise its failure with a bug proves
+    /// nothing.
     fn is_sound(&self, judge: &Judge) -> io::Result<bool> {
         if let Some(passes) = self.sound.lock().expect(POISONED).get(judge) {
             return Ok(*passes);
@@ -173,8 +178,8 @@ impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
     }
 }
 
-/// Returns the judges for one bug in the order in which they are tried. `last` is the name of the
-/// judge that found the bug last time.
+/// Returns the tests to run against one planted bug, in the order in which they are tried. `last` is the name
+/// of the test that found the bug last time.
 fn judges(last: &str, seeds: u64, tests: &[Judge]) -> Vec<Judge> {
     let seed = last.strip_prefix("seed ").and_then(|rest| {
         let number = rest.split(',').next()?;
@@ -192,7 +197,8 @@ fn judges(last: &str, seeds: u64, tests: &[Judge]) -> Vec<Judge> {
     judges
 }
 
-/// Returns the promise that a failed judge reports as broken, or else how the judge failed.
+/// Returns a short description of why a test failed: the guarantee that its output reports as broken, or else
+/// how the process ended.
 fn failure(output: &Output) -> String {
     let said = String::from_utf8_lossy(&output.stdout);
     let broken = said.lines().find_map(|line| line.split_once(" broken at "));

@@ -45,7 +45,7 @@ impl Table {
         })
     }
 
-    /// Returns the name of the judge that found the bug last.
+    /// Returns the name of the test or seed that last detected this planted bug.
     pub(super) fn finder(&self, bug: &str) -> String {
         let [_, finder, _] = &self.rows[bug];
         finder.clone()

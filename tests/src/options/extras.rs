@@ -12,8 +12,8 @@ pub struct Extras {
     pub wipe: bool,
     /// A node's data directory returns to an earlier state, as from a backup.
     pub restore: bool,
-    /// A disk acknowledges a write and keeps the old version, or writes it over another key. Then a
-    /// node does not know a dot that it has minted, and no rule can detect that.
+    /// A disk acknowledges a write and keeps the old version, or writes it over another key. The node then
+    /// forgets a dot that it has issued, and cannot detect that.
     pub lying_disk: bool,
     /// The end of a journal is lost although it was synced.
     pub damaged_journal: bool,

@@ -64,7 +64,8 @@ impl Options {
             if self.extras != Extras::NONE {
                 self.workload.w_min = 2;
             }
-            // Without other faults, many tombstones are collected between a backup and its restore.
+            // Sometimes switch all other faults off, so that many tombstones are garbage-collected between a
+            // backup and its restore.
             if self.extras.restore && rng.chance(400_000) {
                 self.classes = Classes::default();
                 self.ring_interval = None;
@@ -74,11 +75,11 @@ impl Options {
         self
     }
 
-    /// In some runs, the limit of bytes for a key is so low that a few siblings reach it.
+    /// In some runs, lowers the limit on the total bytes of a key's siblings so far that a few siblings reach
+    /// it.
     pub(super) fn with_full_keys(mut self) -> Self {
-        // The limit of bytes for a key also bounds the expired values that a node with a wrong clock
-        // keeps, and how far one record may exceed the limit of a queue. Runs that depend on that keep
-        // the real limit.
+        // Lower the limit only in runs without huge values, ttls or reduced queue limits. The same limit also
+        // bounds how many expired values a node keeps, and by how much one record may overfill a queue.
         let usual = Limits::default();
         let fits = self.workload.huge == 0
             && self.workload.mortal == 0
@@ -115,7 +116,8 @@ impl Options {
     }
 }
 
-/// Returns the product's limits in most runs. In the others, nodes reach their limits all the time.
+/// Draws the nodes' resource limits: the defaults in most runs, and otherwise limits so low that nodes reach
+/// them all the time.
 fn limits(rng: &mut Rng) -> Limits {
     let mut limits = Limits::default();
     // The record cache hides damage to the disk, so half of the runs have none.

@@ -8,7 +8,8 @@ use super::{MS, Options};
 use crate::world::rng::Rng;
 
 impl Options {
-    /// In some runs, the last write wins or values expire. Both depend on the nodes' clocks.
+    /// In some runs, clients use a last-write-wins bucket, or write values with a ttl. Both depend on the
+    /// nodes' clocks.
     pub(super) fn with_timestamps(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0905);
         self.lww = rng.chance(120_000);
@@ -20,7 +21,8 @@ impl Options {
     /// In some runs, the ring changes.
     pub(super) fn with_ring_changes(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0903);
-        // Damage always strikes the same replica of a key, so its owners must not change.
+        // Change the ring only in runs that damage no records. Damage must always hit the same replica of a
+        // key, and a ring change would move the replicas.
         if !self.classes.harm_records() && rng.chance(400_000) {
             self.spare = 1 + rng.index(3);
             self.ring_interval = Some(rng.between(300, 3_000) * MS);
@@ -92,7 +94,8 @@ impl Options {
         self
     }
 
-    /// In many runs, replicas send digests in place of small values too.
+    /// In many runs, replicas answer reads with digests (records without their values) even if the values are
+    /// small.
     pub(super) fn with_digests(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0a5d);
         let usual = Limits::default().full_max;
@@ -113,9 +116,11 @@ impl Options {
         self
     }
 
-    /// Keeps strong clients from retrying in runs that collect tombstones at once, where a retry may find no
-    /// trace of its first attempt. Such runs have no Redis clients, because nodes retry Redis commands
-    /// themselves. Nodes also repeat a forwarded request until its deadline, so tombstones live that long.
+    /// Turns off retries of strong-key clients in runs that garbage-collect tombstones at once, because a
+    /// retry could find no trace of its first attempt.
+    ///
+    /// Such runs also get no Redis clients, because nodes retry Redis commands themselves. Tombstones still
+    /// live for one request timeout, because nodes repeat a forwarded request until its deadline.
     pub(super) fn without_late_retries(mut self) -> Self {
         if self.limits.tombstone_age <= Duration::from_secs(1) {
             self.strong.retry = 0;

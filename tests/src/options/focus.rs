@@ -127,9 +127,9 @@ impl Options {
         self
     }
 
-    /// Draws what strong clients do. In some runs, they have the cluster almost to themselves: they
-    /// compete for few keys, votes arrive late, and one kind of event comes between the two phases of
-    /// Paxos.
+    /// Draws the behaviour of the clients of strong keys. Some runs focus on Paxos contention: these clients
+    /// compete for few keys, votes arrive late, and one kind of disturbance falls between the prepare and
+    /// accept phases.
     pub(super) fn with_duels(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x091d);
         self.strong.mortal = *rng.pick(&[0, 50_000, 300_000]);
@@ -158,7 +158,7 @@ impl Options {
         self.nemesis.lasts_max = rng.between(200, 3_000) * MS;
         self.workload.interval = 200 * MS;
         self.workload.crowds = 0;
-        // Anti-entropy copies records between the two phases.
+        // Run anti-entropy often, so that it copies records between the two phases of a Paxos round.
         self.trees.interval = Duration::from_millis(*rng.pick(&[100, 1_000]));
         self.strong = StrongOptions {
             clients: *rng.pick(&[3, 5, 8]),
@@ -183,7 +183,8 @@ impl Options {
                 self.trees.interval = Duration::from_secs(4);
             }
             3 => {
-                // Damage is noticed when a record is read from the disk.
+                // Switch the record cache off, because a node notices damage only when it reads the record
+                // from the disk.
                 self.limits.recent_bytes_max = 0;
                 self.strong.harm = *rng.pick(&[5_000, 30_000, 100_000]);
                 self.strong.interval = self.strong.interval.max(5 * MS);
@@ -220,7 +221,8 @@ impl Options {
     /// some of these runs, the ring changes all the time, and little else goes wrong.
     pub(super) fn with_patient_strong_clients(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0931);
-        // Keep a short timeout, because runs that garbage-collect tombstones at once need it.
+        // Leave the run unchanged if messages may be late, or if its timeout is short. Runs that
+        // garbage-collect tombstones at once need their short timeout.
         let strong = &self.strong;
         if !self.delivers_in_time() || strong.late > 0 || strong.timeout_ms < 1_500 {
             return self;

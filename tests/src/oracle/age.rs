@@ -18,7 +18,8 @@ pub fn too_old(node: &str, least: u64, at: u64) -> Broken {
     Broken::new(PROMISE, at, detail)
 }
 
-/// Reports that a node resends an outdated record under a newer write generation.
+/// Reports that a node resent an outdated record with a newer write generation. That counter exists so that
+/// receivers can refuse records that were read before a garbage collection.
 #[must_use]
 pub fn renewed(node: &str, key: u32, before: u64, now: u64, at: u64) -> Broken {
     let detail = format!(
@@ -28,7 +29,7 @@ pub fn renewed(node: &str, key: u32, before: u64, now: u64, at: u64) -> Broken {
     Broken::new(PROMISE, at, detail)
 }
 
-/// Reports that a node answers before its data directory is completely quarantined.
+/// Reports that a node answers before it has finished the quarantine (setting aside) of its outdated records.
 #[must_use]
 pub fn half_quarantined(node: &str, what: &str, at: u64) -> Broken {
     let detail = format!("{node} {what} before all that it held was set aside");

@@ -14,13 +14,13 @@ use quorate_wire::{ErrorBody, ErrorCode, GetReply, Limit};
 use super::{Broken, Ruling};
 
 const PROMISE: &str = "availability";
-/// A request that takes longer than this has waited for a node that does not answer.
+/// A request that takes longer than this many nanoseconds counts as having waited for an unreachable node.
 const STALL: u64 = 1_000_000_000;
 
 /// A number of nodes: either the healthy nodes, or the nodes that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Count {
-    /// Nodes that answer or store, replicas or not.
+    /// The number of nodes, counting both the key's replicas and fallback nodes.
     pub nodes: usize,
     /// How many of these nodes are replicas of the key.
     pub replicas: usize,

@@ -9,13 +9,14 @@ use super::{Broken, Ruling};
 
 const PROMISE: &str = "bounds (P7, W16)";
 
-/// How late an answer may be, in nanoseconds. Timers check deadlines, and timers are rounded.
+/// How long after a request's deadline its answer may still come, in nanoseconds. This allows for the
+/// rounding of timers.
 pub const SLACK: u64 = 50_000_000;
 
-/// The most outputs after one input. More means an endless loop.
+/// The most outputs that a node's state machine may produce for one input. More counts as an endless loop.
 pub const OUTPUTS_MAX: u32 = 100_000;
 
-/// The most events that may be planned at once. More means that messages multiply.
+/// The most events that the simulator's queue may hold. More counts as a message storm.
 const EVENTS_MAX: usize = 200_000;
 
 /// Checks that nodes cause no storm of messages. Without this check, such a run would never end.
@@ -30,7 +31,7 @@ pub fn in_flight(events: usize, at: u64) -> Ruling {
 /// The size of one table or queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Level {
-    /// What is counted.
+    /// The name of the table or queue.
     pub name: &'static str,
     /// The present size.
     pub value: usize,
@@ -52,7 +53,8 @@ pub fn levels(node: &str, levels: &[Level], at: u64) -> Ruling {
     Ok(())
 }
 
-/// Reports that a node has hedged more reads than its budget allows.
+/// Reports that a node has sent more hedged reads (extra requests to cover a slow replica) than its budget
+/// allows.
 #[must_use]
 pub fn above_budget(node: &str, hedging: &Hedging, at: u64) -> Broken {
     Broken::new(PROMISE, at, format!("{node} hedges too much: {hedging:?}"))

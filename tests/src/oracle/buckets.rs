@@ -19,11 +19,12 @@ const PROMISE: &str = "buckets (P6, W8)";
 pub struct Wish {
     /// The unique number that identifies the change in the bucket's settings.
     pub mark: u32,
-    /// What is to happen to the bucket.
+    /// Whether the bucket is to be created, changed or dropped.
     pub change: BucketChange,
-    /// The bucket.
+    /// The name of the bucket.
     pub name: String,
-    /// The configuration epoch of the newest confirmed change at the time of this request.
+    /// The configuration epoch of the newest bucket change that a node had confirmed to a client when this
+    /// change was requested.
     pub after: u64,
 }
 
@@ -31,8 +32,8 @@ pub struct Wish {
 #[derive(Debug, Default)]
 pub struct Buckets {
     known: BTreeMap<String, BucketInfo>,
-    /// The configuration epoch of each change, by its mark. Drops leave no mark, so `dropped` lists
-    /// them by bucket name.
+    /// Maps the unique number (mark) of each bucket change to the configuration epoch that contains the
+    /// change. Dropping a bucket leaves no mark, so `dropped` lists those epochs by bucket name.
     changed: BTreeMap<u32, u64>,
     dropped: BTreeMap<String, BTreeSet<u64>>,
     wishes: BTreeMap<u32, Wish>,
@@ -42,20 +43,20 @@ pub struct Buckets {
 }
 
 impl Buckets {
-    /// Returns the newest epoch of a confirmed change.
+    /// Returns the configuration epoch of the newest bucket change that a node has confirmed to a client.
     #[must_use]
     pub const fn confirmed(&self) -> u64 {
         self.confirmed
     }
 
-    /// Returns the number of changes agreed on.
+    /// Returns the number of bucket changes, including drops, that the members have agreed on.
     #[must_use]
     pub fn changes(&self) -> u64 {
         let dropped = self.dropped.values().map(BTreeSet::len).sum::<usize>();
         (self.changed.len() + dropped) as u64
     }
 
-    /// Records that a change is requested.
+    /// Records that a client has requested a bucket change.
     pub fn asked(&mut self, wish: Wish) {
         self.wishes.insert(wish.mark, wish);
     }
@@ -117,12 +118,12 @@ impl Buckets {
         Ok(())
     }
 
-    /// Checks a node's confirmation of the bucket change with this mark.
+    /// Checks a node's confirmation of the bucket change with the unique number `mark`.
     ///
     /// # Errors
     ///
-    /// If the members never agreed on the change, or ordered it before a change that was already
-    /// confirmed when this one was requested.
+    /// If the members never agreed on the change, or ordered it before a change that was already confirmed
+    /// when this one was requested.
     pub fn made(&mut self, mark: u32, at: u64) -> Ruling {
         let Some(wish) = self.wishes.get(&mark) else {
             return Ok(());
@@ -145,7 +146,7 @@ impl Buckets {
         }
     }
 
-    /// Checks a node's refusal of the bucket change with this mark.
+    /// Checks a node's refusal of the bucket change with the unique number `mark`.
     ///
     /// # Errors
     ///

@@ -19,7 +19,8 @@ const PROMISE: &str = "causality (P2, W1, W4)";
 #[derive(Debug, Default)]
 pub struct Causality {
     clocks: BTreeMap<(usize, u32), Clock>,
-    /// Records whose clock may shrink once, because all owners agreed to compact it.
+    /// The records, as (node, key), whose vector clock may shrink once, because all replicas agreed to
+    /// compact it.
     agreed: BTreeSet<(usize, u32)>,
 }
 
@@ -39,8 +40,8 @@ pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -
     Ok(())
 }
 
-/// Checks that an answer lists no version beside one that replaced it, even if the version was minted
-/// several times.
+/// Checks that an answer never returns a version together with a write that has replaced it. This must hold
+/// even if retries gave the replaced write several dots.
 pub fn listed(history: &History, listing: &Listing) -> Ruling {
     if listing.ops.len() < 2 {
         return Ok(());
@@ -86,7 +87,8 @@ impl Causality {
         self.agreed.insert((node, key));
     }
 
-    /// Forgets the clock of a damaged record, which may start again from zero.
+    /// Forgets the last known vector clock of a damaged record, because the node may rebuild the record from
+    /// nothing.
     pub fn forget(&mut self, node: usize, key: u32) {
         self.clocks.remove(&(node, key));
     }

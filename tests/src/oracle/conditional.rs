@@ -20,8 +20,8 @@ use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "conditional writes (P6)";
 
-/// Checks the versions that an answer lists. A version that is listed beside a conditional write,
-/// and was established before that write began, was there when the condition was checked.
+/// Checks that no conditional write among an answer's siblings should have been refused. A sibling that was
+/// acknowledged or read by a quorum before that write began was visible to its precondition check.
 pub fn listed(history: &History, session: &Session, listing: &Listing) -> Ruling {
     for &index in &listing.ops {
         beside(history, session, index, listing)?;
@@ -31,7 +31,8 @@ pub fn listed(history: &History, session: &Session, listing: &Listing) -> Ruling
 
 fn beside(history: &History, session: &Session, index: OpIndex, listing: &Listing) -> Ruling {
     let op = history.op(index);
-    // Fallbacks need not know what the replicas know.
+    // Check only conditional writes that were sent once with a strict quorum. A sloppy quorum may miss
+    // earlier writes, and a retry may meet its own first attempt.
     if op.condition == Condition::None || op.sloppy || op.attempts != 1 || op.dots.len() != 1 {
         return Ok(());
     }
@@ -57,7 +58,8 @@ fn beside(history: &History, session: &Session, index: OpIndex, listing: &Listin
     Ok(())
 }
 
-/// Checks that a refused conditional write had a reason to be refused.
+/// Checks that a write was refused for its precondition only if that precondition could really have been
+/// false.
 pub fn refused(
     history: &mut History,
     session: &Session,
@@ -94,8 +96,8 @@ pub fn refused(
     Ok(())
 }
 
-/// Returns whether this write's author had seen every other minted write, and each of those was minted
-/// once and is neither a delete nor an expiring value.
+/// Returns whether this write's client had seen all other writes to the key, so that `if-match` must succeed.
+/// Returns false if any write to the key is a delete, has a ttl, or got several dots.
 fn saw_all(history: &mut History, index: OpIndex) -> bool {
     history.ancestors(&[index], |_, _| true);
     let mut minted = history.dots[place(history.op(index).key)].values();

@@ -7,7 +7,7 @@ use super::{Broken, Ruling};
 
 const PROMISE: &str = "convergence (P5, W10)";
 
-/// The longest time for recovery, in simulated nanoseconds.
+/// How long replicas may take to become identical after all faults have ended, in simulated nanoseconds.
 pub const RECOVERY_MAX: u64 = 60_000_000_000;
 
 /// Reports that the replicas of a key still differ after `RECOVERY_MAX`.

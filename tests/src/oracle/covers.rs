@@ -1,9 +1,9 @@
-//! P3 for one reader: an answer shows nothing older than the contexts that the reader sent, for
-//! every r and whichever nodes are down. A node that cannot give such an answer returns an error.
+//! P3 for one reader: an answer shows nothing older than the causal contexts that the reader sent, for every
+//! r and whichever nodes are down. A node that cannot give such an answer returns an error.
 //!
-//! The oracle compares clocks: what a context covers is either shown or was replaced. An answer may
-//! know nothing of the key, or only later epochs of the nodes that wrote it (clock compaction keeps
-//! only those epochs), if every replica has answered.
+//! The oracle checks that the answer's vector clock covers the clocks of these contexts. There is one
+//! exception if every replica has answered: garbage collection may have removed the key, or compacted its
+//! clock to the newest entries of each node.
 
 use quorate_core::versions::{Actor, Clock};
 
@@ -11,18 +11,18 @@ use super::{Broken, Ruling};
 
 const PROMISE: &str = "sessions (P3)";
 
-/// A reader's contexts, and the answer.
+/// The causal contexts that a reader sent with a get, and what the node answered.
 #[derive(Debug)]
 pub struct SessionAnswer<'a> {
-    /// The key.
+    /// The index of the key that was read.
     pub key: u32,
     /// The merged clock of all contexts that the reader sent.
     pub seen: &'a Clock,
     /// The clock of the answer's context; `None` if the answer has no context.
     pub shown: Option<&'a Clock>,
-    /// Replicas that answered.
+    /// The number of replicas that answered the read.
     pub answered: u8,
-    /// Number of replicas.
+    /// The number of replicas of the key.
     pub replicas: u8,
 }
 

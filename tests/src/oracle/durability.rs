@@ -17,11 +17,11 @@ pub(crate) const PROMISE: &str = "durability (P1, W2)";
 /// The acknowledgement of a write, at the moment when the coordinator sends it.
 #[derive(Debug)]
 pub struct Ack<'a> {
-    /// The write.
+    /// The write that is acknowledged.
     pub op: OpIndex,
     /// The time of the acknowledgement.
     pub at: u64,
-    /// The names of the nodes that the acknowledgement counts.
+    /// The names of the nodes that, according to the coordinator, have the write on disk.
     pub durable_on: &'a [String],
     /// Names of the key's owners.
     pub preference: &'a [String],
@@ -31,11 +31,13 @@ pub struct Ack<'a> {
     pub hinted: u8,
     /// Number of replicas that hold the write.
     pub primaries: u8,
-    /// The number of members in the smallest ring since the write began.
+    /// The number of members in the smallest ring since the write began. A ring with fewer than `w` members
+    /// needs only that many copies.
     pub members: u8,
 }
 
-/// Checks an acknowledgement against the disks.
+/// Checks that the nodes which a write's acknowledgement counts really have the write on disk, and form a
+/// quorum.
 pub fn acknowledged(history: &History, ack: &Ack<'_>) -> Ruling {
     let op = history.op(ack.op);
     let broken = |what: &str| {
@@ -74,9 +76,8 @@ pub fn acknowledged(history: &History, ack: &Ack<'_>) -> Ruling {
     Ok(())
 }
 
-/// Checks at the end that every acknowledged write is among `live`, or was seen by the authors of the
-/// live writes, directly or through other writes. `live` has the operations whose versions or
-/// tombstones still exist.
+/// Checks at the end of a run that no acknowledged write is lost. Each must be in `live`, the writes whose
+/// versions or tombstones still exist, or in the causal past of one of those.
 pub fn at_the_end(history: &mut History, live: &[OpIndex], at: u64) -> Ruling {
     history.ancestors(live, |_, _| true);
     for (number, op) in (0_u32..).zip(&history.ops) {

@@ -11,17 +11,18 @@ thread_local! {
     static COUNTED: RefCell<Excuses> = RefCell::default();
 }
 
-/// How often each excuse was used, by promise and reason.
+/// How often oracles tolerated a wrong result because a fault may explain it, by guarantee and reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Excuses(BTreeMap<(&'static str, &'static str), u64>);
 
-/// Counts a case that the oracle of `promise` excuses.
+/// Counts a wrong result that the oracle for the guarantee `promise` tolerates, because `reason` may explain
+/// it.
 pub(crate) fn excuse(promise: &'static str, reason: &'static str) {
     COUNTED.with_borrow_mut(|counted| *counted.0.entry((promise, reason)).or_default() += 1);
 }
 
-/// Counts an excuse if it `applies`, and returns `applies`. Call this last in a condition, so that it
-/// counts only cases that would break the promise.
+/// Returns `applies`, and if it is true, counts a wrong result that an oracle tolerates for `reason`. Call
+/// this last in a condition, so that it counts only cases that would otherwise fail the run.
 pub(crate) fn excuse_if(applies: bool, promise: &'static str, reason: &'static str) -> bool {
     if applies {
         excuse(promise, reason);
@@ -30,7 +31,7 @@ pub(crate) fn excuse_if(applies: bool, promise: &'static str, reason: &'static s
 }
 
 impl Excuses {
-    /// Returns the counts of this thread, and resets them.
+    /// Returns this thread's counts of tolerated wrong results, and resets them.
     pub(crate) fn take() -> Self {
         COUNTED.take()
     }
@@ -43,7 +44,7 @@ impl Excuses {
     }
 }
 
-/// The total, and one line for each excuse.
+/// Prints the total number of tolerated wrong results, and one line for each reason.
 impl fmt::Display for Excuses {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "oracles excused {} cases", self.0.values().sum::<u64>())?;

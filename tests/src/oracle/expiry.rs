@@ -11,8 +11,8 @@ use super::{Broken, Listing, Ruling, excuse_if};
 use crate::clients::history::{History, Op, OpIndex, Reuse};
 
 const PROMISE: &str = "expiry (P4)";
-/// The longest delay with which a node learns the clocks of other nodes: the time for which it waits
-/// for an answer.
+/// How long a node may take to learn what the other nodes' clocks show, in nanoseconds. This is the timeout
+/// of its request for their time.
 const LATE: u64 = 2_000_000_000;
 
 /// Returns whether a write's value may have expired by the given time.
@@ -22,8 +22,9 @@ pub fn may_be_over(op: &Op, at: u64) -> bool {
         .is_some_and(|(earliest, _)| earliest <= at + LATE)
 }
 
-/// Checks the answer to a read that began at `started`; `shown` includes the deletes and expired values
-/// that the answer does not list.
+/// Checks that a read returns no expired value, and hides no value before it expires. The read began at
+/// `started`. `shown` has the returned versions, plus the deletes and expired values that the answer's
+/// context covers.
 pub fn answered(history: &History, started: u64, listing: &Listing, shown: &[OpIndex]) -> Ruling {
     let broken = |index: &OpIndex, what: &str| {
         let op = history.op(*index);
@@ -43,8 +44,8 @@ pub fn answered(history: &History, started: u64, listing: &Listing, shown: &[OpI
             return broken(index, "is shown after its time");
         }
     }
-    // A context names at most `SEEN_MAX` operations. Beyond that, `shown` may include replaced
-    // versions.
+    // No value may be hidden before it expires. Tolerate that if the context is full (`SEEN_MAX` operations),
+    // because `shown` may then include versions that were merely replaced.
     let hidden = shown.iter().filter(|index| !listing.ops.contains(index));
     for index in hidden {
         let op = history.op(*index);

@@ -16,9 +16,9 @@ pub(crate) const PROMISE: &str = "tombstone GC (P4, W11)";
 /// One garbage collection of a key: the deletion of its tombstone, or the compaction of its clock.
 #[derive(Debug)]
 pub struct Collected<'a> {
-    /// The key.
+    /// The index of the garbage-collected key.
     pub key: u32,
-    /// The state on which all owners agreed.
+    /// The key's versions and vector clock, as all replicas agreed on them before the garbage collection.
     pub state: &'a Container,
     /// True if the record is deleted, false if its clock is compacted.
     pub gone: bool,
@@ -39,7 +39,8 @@ impl Collected<'_> {
         }
     }
 
-    /// Checks that another state of the key has no live version that this collection has discarded.
+    /// Checks that `held`, another copy of the key, has no live version that this garbage collection has
+    /// discarded. `place` says where that copy is, for the error message.
     pub fn is_nowhere(&self, held: &Container, place: &str) -> Ruling {
         let kept: BTreeSet<Dot> = self.state.siblings().map(|(dot, _)| dot).collect();
         let clock = self.state.clock();

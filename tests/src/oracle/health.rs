@@ -21,12 +21,13 @@ use crate::{
     world::World,
 };
 
-/// The time within which every node learns that a node or a link is back.
+/// How long after a node or a link has recovered every node must know that, in nanoseconds.
 const SETTLED: u64 = 8_000_000_000;
-/// A request with a shorter timeout may be refused, because a node needs time to notice silent peers.
+/// The shortest request timeout for which availability is checked, in nanoseconds. With less, a node may not
+/// have the time to notice silent peers.
 const BUDGET_MIN: u64 = 2_500_000_000;
 
-/// The time within which every node learns which nodes it cannot reach.
+/// How long a node may take to notice which nodes it cannot reach, in nanoseconds.
 const NOTICED: u64 = 3_000_000_000;
 
 /// The bucket's limit of siblings.
@@ -35,14 +36,14 @@ const SIBLINGS_MAX: usize = 100;
 /// Since when a node has been healthy, in each of four senses; `None` while it is not.
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeHealth {
-    /// The process runs, and its disk syncs as fast as usual. Its reads may hang: the node then needs
-    /// other replicas, but must serve its clients.
+    /// Since when the process has run with a disk that syncs at its usual speed. Disk reads may hang: the
+    /// node must then serve its clients from other replicas.
     serves: Option<u64>,
-    /// In addition, its disk answers reads.
+    /// Since when `serves` has held and the disk has also answered reads.
     runs: Option<u64>,
-    /// In addition, its disk accepts writes.
+    /// Since when `runs` has held and the disk has also accepted writes.
     stores: Option<u64>,
-    /// In addition, its disk is not nearly full.
+    /// Since when `stores` has held and the disk has also had plenty of free space.
     has_room: Option<u64>,
     /// The last time at which the node ran with a full or slow disk; `u64::MAX` while it does.
     ails_until: u64,
@@ -62,7 +63,8 @@ pub struct Health {
     ring_changed: u64,
     /// The serial numbers of the requests that clients have cancelled.
     cancelled: BTreeSet<u64>,
-    /// The number of requests that the availability promise required to succeed, and that did.
+    /// The number of requests that succeeded while enough nodes were healthy, so that a failure would have
+    /// been a bug.
     pub owed: u64,
 }
 
@@ -171,7 +173,8 @@ impl World {
         let machine = self.processes[node].machine.as_ref();
         well.is_some_and(|at| at <= since)
             && machine.is_none_or(|machine| {
-                // A node that was away when the ring changed does not know the owners of keys.
+                // Require the newest ring, because a node that missed a ring change does not know the
+                // replicas of keys.
                 machine.view().is_authoritative()
                     && machine.view().config().epoch == self.rings.newest().epoch
             })
@@ -270,7 +273,8 @@ impl World {
     /// reach each other, and in a sloppy bucket one other member for each replica that is dead or cut off.
     fn readers(&self, node: usize, read: &Read, began: u64) -> Count {
         let since = began - SETTLED;
-        // A read of a majority brings replicas up to date before it answers.
+        // A majority read repairs stale replicas before it answers, so it needs replicas whose disks accept
+        // writes.
         let owners = &self.layout.owners[place(read.key)];
         let degree = if owners.len() < 2 * usize::from(read.r) {
             Degree::Stores
@@ -296,9 +300,10 @@ impl World {
         }
     }
 
-    /// Returns whether a write failed for a limit of its key. Either the write would add one sibling too
-    /// many, which is reported as an unknown outcome if another coordinator is silent. Or the key got so many
-    /// writes since the first attempt that no replica remembers whether this write was applied.
+    /// Returns whether a write failed because its key is too busy, which the availability oracle tolerates.
+    /// There are two cases. The write would exceed the limit of siblings; this may be reported as an unknown
+    /// outcome. Or the key got so many writes since the first attempt that no replica remembers this write's
+    /// operation id.
     fn is_lost_in_a_crowd(&self, call: &Call, error: &ErrorBody) -> bool {
         let Call::Write(index) = call else {
             return false;
@@ -383,7 +388,8 @@ impl World {
             | Call::Queue(..) => return None,
         };
         let all = self.healthy_around(node, key, since);
-        // Overload may cause refusals, and the request may have needed the overloaded node.
+        // The request may fail if a reachable node hit a resource limit meanwhile, because it may have needed
+        // that node.
         let busy = |node: &usize| self.health.refused_at[*node].is_some_and(|at| began <= at);
         let mut heard =
             (0..self.processes.len()).filter(|at| self.hear_each_other(node, *at, since));
@@ -416,7 +422,8 @@ impl World {
         };
         let op = self.history.op(index);
         if op.condition != Condition::None {
-            // A precondition needs an additional quorum read, for which the time may not suffice.
+            // A conditional write may fail: it needs an additional quorum read, for which its timeout may be
+            // too short.
             return None;
         }
         let [w, pw] = [op.w.max(op.pw), op.pw].map(|count| owners.len().min(count.into()));
@@ -427,13 +434,14 @@ impl World {
                 && self.is_well(**node, Degree::HasRoom, since)
         });
         let others = others.count();
-        // A node with plenty of space has to coordinate: a replica, or a fallback for a replica that is down.
+        // A put needs a coordinator with plenty of disk space: a replica, or a fallback for a replica that is
+        // down. Without one, the put may fail.
         let is_away = |node: &usize| !self.processes[*node].is_up();
         let stands_in = op.sloppy && others > 0 && owners.iter().any(is_away);
         if roomy == 0 && !stands_in && !op.delete {
             return None;
         }
-        // A fallback keeps a hint for a replica that is away, but not for one that answers and refuses.
+        // Fallback nodes stand in only for unreachable replicas, not for replicas that answer with a refusal.
         let is_there = |owner: usize| {
             self.processes[owner].is_up() && began < self.health.nodes[owner].ails_until
         };

@@ -1,8 +1,8 @@
-//! W6, W7: a hint that counts for a write is on a synced disk. It is deleted only when its owner
-//! has the contents on a synced disk. When all faults have ended, no hint is left. Nobody keeps
-//! hints for a replica that is only overloaded.
+//! W6, W7: a hint that counts for a write is on a synced disk. It is deleted only when its owner has the
+//! contents on a synced disk. When all faults have ended, no hint is left. Nobody keeps hints for a replica
+//! that is only overloaded.
 //!
-//! The `durability` oracle checks the first sentence at every acknowledgement. While the ring
+//! The `durability` oracle checks at every acknowledgement that the counted hints are on disk. While the ring
 //! changes, a hint may go to other nodes than its owner; then any of them may cover it.
 
 use super::{Broken, Ruling};
@@ -16,7 +16,7 @@ pub struct Gone<'a> {
     pub holder: &'a str,
     /// The owner for which the hint was meant.
     pub owner: &'a str,
-    /// The key of the hint.
+    /// The index of the key whose write the hint holds.
     pub key: u32,
     /// The time of the deletion.
     pub at: u64,

@@ -13,11 +13,12 @@ use crate::clients::history::{History, OpIndex, Reuse, place};
 
 pub(crate) const PROMISE: &str = "idempotence (P6, W5)";
 
-/// Replicas must recognise a retry until its key has received this many further operation ids. A record
-/// remembers twice as many.
+/// How many later operation ids a key may receive before its replicas need no longer recognise a retry. A
+/// record remembers twice as many ids.
 pub const WINDOW: usize = 32;
 
-/// The reason with which oracles excuse a replaced value that has come back.
+/// The reason that oracles record when they tolerate a replaced value that has come back through a late
+/// retry.
 pub(super) const FORGOTTEN: &str = "the id of a write that was applied twice may be forgotten";
 
 /// Checks that a write is refused for a reused operation id only if the id was reused.
@@ -29,9 +30,9 @@ pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> R
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// Checks a second write that was acknowledged under the id of an earlier one. The oracle excuses this
-/// if a process has died since, if the id may be forgotten, or if replicas know only the id of the
-/// first write, and so take the second for a retry. `deaths` counts the crashes so far.
+/// Checks the case that a different write was acknowledged under the operation id of an earlier one, which
+/// nodes should refuse. It is tolerated if a node has crashed since, if replicas may have forgotten the id,
+/// or if they know only the id and so take the second write for a retry. `deaths` counts the crashes so far.
 pub fn reused(history: &History, index: OpIndex, deaths: u64, at: u64) -> Ruling {
     let op = history.op(index);
     let since = history.ids[place(op.key)] - op.ids_before;
@@ -75,7 +76,8 @@ pub fn listed(history: &History, listing: &Listing) -> Ruling {
     Ok(())
 }
 
-/// Checks at the end what the replicas of each key agree on.
+/// Checks at the end of a run that no retry has brought back a write that another live write had replaced.
+/// `live` has the surviving writes of each key.
 pub fn at_the_end(history: &mut History, live: &BTreeMap<u32, Vec<OpIndex>>, at: u64) -> Ruling {
     for (&key, ops) in live {
         let listing = Listing {

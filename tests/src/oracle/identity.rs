@@ -7,7 +7,8 @@ use super::Broken;
 
 const PROMISE: &str = "identity (P1)";
 
-/// Reports that a node was fenced although its data directory was never restored, copied or truncated.
+/// Reports that the members shut out (fenced) a node's data directory as outdated, although it was never
+/// restored, copied or truncated.
 #[must_use]
 pub fn refused(node: &str, at: u64) -> Broken {
     let detail = format!("{node} is fenced, and goes on from its last life");

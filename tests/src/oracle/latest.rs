@@ -46,8 +46,8 @@ impl Latest {
         self.collected[place(key)]
     }
 
-    /// Returns the established writes of a key, with their timestamps. A read that starts now must show
-    /// none older.
+    /// Returns the writes to a key that were acknowledged or returned by a quorum read, with their
+    /// timestamps. A read that starts now must return nothing older.
     #[must_use]
     pub fn front(&self, key: u32) -> Vec<(Stamp, Established)> {
         self.fronts[place(key)].clone()
@@ -65,7 +65,8 @@ impl Latest {
         front.push((stamp, Established { op: index, w, at }));
     }
 
-    /// Checks the answer to a read; `shown` includes hidden deletes and expired values.
+    /// Checks that a read of a last-write-wins key returns nothing older than it must. `shown` has the
+    /// returned version, or the delete or expired value that the answer hides.
     pub fn answered(
         history: &History,
         session: &Session,

@@ -13,13 +13,14 @@ use super::{Broken, Ruling};
 
 const PROMISE: &str = "linearizability (strong keys)";
 const STATES_MAX: usize = 2_000_000;
-/// Each unanswered write doubles the states to search. A key with this many gets no new operations.
+/// A key gets no new operations once this many of its writes have an unknown outcome. Each such write doubles
+/// the states that the linearizability check has to search.
 const UNKNOWN_MAX: u32 = 8;
 
 /// The condition under which a write takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// Always.
+    /// The write has no precondition.
     Any,
     /// If the key has no value.
     Absent,
@@ -49,10 +50,10 @@ pub enum Deed {
 pub enum Told {
     /// The value, and its version if the client learns it.
     Value(Option<Bytes>, Option<u64>),
-    /// The operation took effect. With its version, if the client learns it, and the sum of an
-    /// increment.
+    /// The write took effect. The fields are the key's new version, if the client learns it, and the result
+    /// of an increment.
     Done(Option<u64>, Option<i64>),
-    /// The condition does not hold.
+    /// The write was refused, because its precondition does not hold.
     Refused,
 }
 
@@ -89,9 +90,10 @@ struct RegisterState {
 /// A prefix of a candidate linearization.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Prefix {
-    /// The number of answers, in order of time, that are consistent with this prefix.
+    /// How many of the clients' answers, taken in order of time, this partial linearization explains.
     explained: usize,
-    /// The operations that have taken effect, and are answered later or never. Sorted.
+    /// The operations that this partial linearization includes although their answers come later or never.
+    /// Sorted.
     early: Vec<u32>,
     state: RegisterState,
 }
@@ -105,7 +107,7 @@ struct AnswerMoment {
     concurrent: Vec<u32>,
 }
 
-/// The history of one key.
+/// The operations and answers on one strong key, for the linearizability check.
 #[derive(Debug, Default)]
 pub struct Register {
     /// All operations that may have taken effect.
@@ -114,9 +116,9 @@ pub struct Register {
     answers: Vec<AnswerMoment>,
     open: BTreeSet<u32>,
     unknown: u32,
-    /// The values that were read.
+    /// The values that clients have read from the key.
     read: BTreeSet<Bytes>,
-    /// True if any answer has a version.
+    /// True if any answer told its client the key's version number.
     has_versions: bool,
 }
 
@@ -191,7 +193,7 @@ impl RegisterState {
         }
     }
 
-    /// Returns whether a condition may hold, and whether it certainly does.
+    /// Returns whether the precondition `wanted` may hold in this state, and whether it certainly does.
     fn meets(&self, wanted: Wanted) -> (bool, bool) {
         let lives = self.value.is_some();
         match wanted {
@@ -271,8 +273,8 @@ impl Register {
 
     /// Searches for an order of the operations that explains all answers.
     pub fn check(&self) -> Ruling {
-        // Maps each visited prefix, without its unanswered operations, to the sets of unanswered
-        // operations that were tried with it.
+        // Remembers the search states already visited. The map's key is a partial linearization without its
+        // unanswered operations; the value lists the sets of unanswered operations already tried with it.
         let mut seen: BTreeMap<Prefix, Vec<Vec<u32>>> = BTreeMap::new();
         let mut count = 0;
         let mut stack = vec![Prefix::default()];
@@ -286,8 +288,8 @@ impl Register {
                 .extract_if(.., |op| !self.told.contains_key(op));
             let used: Vec<u32> = used.collect();
             let tried = seen.entry(answered).or_default();
-            // An unanswered operation need never take effect, so a prefix that uses more unanswered
-            // operations explains nothing new.
+            // Skip this state if it was already tried with a subset of its unanswered operations. They are
+            // optional, so including more of them cannot explain more answers.
             if !tried
                 .iter()
                 .any(|fewer| fewer.iter().all(|op| used.contains(op)))

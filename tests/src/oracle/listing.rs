@@ -25,8 +25,8 @@ pub fn compare(listed: &[Bytes], must: &BTreeSet<Bytes>, may: &BTreeSet<Bytes>, 
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// Checks a listing that leaves out the key of `read`. That is wrong if a read would have to see a
-/// value, unless a delete or an expiring value may have replaced it.
+/// Checks that a key listing was right to omit the key of `read`. The omission is wrong if a quorum read
+/// would have to return a value, unless a delete or an expiring value may have replaced that value.
 pub fn left_out(history: &History, session: &Session, read: &Read, at: u64) -> Ruling {
     let may_be_gone = |value: OpIndex| {
         let least = history.op(value).stamps.iter().min();

@@ -32,16 +32,18 @@ use crate::{
     world::{World, rng::nanos},
 };
 
-/// A replica write that a node has received, perhaps several times.
+/// A replication request (a coordinator's write to a replica) that a node has received, perhaps several
+/// times.
 #[derive(Clone, Copy, Debug)]
 struct Taken {
     /// The newest ring epoch that the sender or the receiver knew when the write arrived.
     known: RingEpoch,
     token: u64,
-    /// Set if the node was being rebuilt and had to refuse the write as too old: the lowest write
-    /// generation that the node may accept.
+    /// Set if the node must refuse the write because it was read before the node lost its data directory.
+    /// Holds the lowest write generation (a counter that dates replicated records) that the node may accept.
     too_old: Option<u64>,
-    /// How often the write arrived and was acceptable, minus the acknowledgements sent.
+    /// How many acknowledgements the node may still send for this write: its acceptable deliveries, minus the
+    /// acknowledgements already sent.
     sound: u32,
 }
 
@@ -51,10 +53,12 @@ struct Life {
     began: u64,
     /// True once another node has answered this process's start-up announcement.
     heard: bool,
-    /// True if the process started on a data directory whose quarantine is not finished.
+    /// True if the process started on a data directory whose outdated records were not all set aside
+    /// (quarantined) yet.
     quarantining: bool,
     taken: BTreeMap<(NodeId, RpcId), Taken>,
-    /// The latest write generation under which the process sent each replica write.
+    /// For each replication request that the process has sent: the write generation (a counter that garbage
+    /// collection raises) that the request last carried.
     sent: BTreeMap<RpcId, u64>,
 }
 
@@ -63,7 +67,7 @@ struct Life {
 pub struct MessageOracle {
     lives: BTreeMap<usize, Life>,
     votes: Votes,
-    /// The node that minted each operation; none if several did.
+    /// For each write: the node that created its dot; `None` if several nodes did.
     minters: BTreeMap<OpIndex, Option<usize>>,
     /// When a node last lost its data directory, or the identity stored there.
     pub(crate) lost_at: BTreeMap<usize, u64>,
@@ -139,8 +143,9 @@ impl World {
         if *epoch < config.epoch && !config.admits(*epoch, Token::new(key.token)) {
             return;
         }
-        // With the `clone` fault, the data directory may be a copy from a node that never agreed to
-        // refuse old write generations.
+        // A node that lost its data directory must refuse records that were read before the loss. Skip this
+        // check in runs with the `clone` fault: a directory copied from another node may not know of that
+        // duty.
         let lost = self
             .rings
             .lost(process.id)
@@ -281,8 +286,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks a repeated replica write: a newer write generation is allowed only for a record that was
-    /// read from the disk again.
+    /// Checks a replication request that a node sends again. It may carry a newer write generation (a counter
+    /// that garbage collection raises) only if the node has read the record from its disk again.
     fn sends(&mut self, node: usize, config: &ClusterConfig, message: &Message) -> Ruling {
         let Message::Replicate {
             id,
@@ -321,7 +326,8 @@ impl World {
         let clock = sent.container.clock();
         let is_current = match self.record(node, number) {
             Some(held) => clock.dominates(held.container.clock()),
-            // The record may not be on disk yet, or it was garbage-collected.
+            // The sender's disk has no record. That is fine if the record is not written yet, but not if it
+            // was garbage-collected.
             None => {
                 let collected = self.collected_clocks.get(&number);
                 collected.is_none_or(|collected| !collected.dominates(clock))
@@ -410,8 +416,8 @@ impl World {
         Err(handover::early(holder, number, &names, self.now))
     }
 
-    /// Checks the replicas that an acknowledgement counts. If the coordinator knows that a data
-    /// directory was lost, only what the new directory holds counts.
+    /// Checks that the replicas which a coordinator counts for a write's quorum really hold the write. If the
+    /// coordinator knows that a replica lost its data directory, only that replica's new directory counts.
     pub(crate) fn check_counted(
         &mut self,
         node: usize,
@@ -444,8 +450,8 @@ impl World {
                 continue;
             };
             let (key, w) = (self.history.op(index).key, self.history.op(index).w);
-            // A fallback may have delivered its hint, and a former owner may have delivered its
-            // record. Then W nodes hold the write.
+            // A fallback or a former replica may have handed its copy over and deleted it. That is fine if W
+            // nodes still hold the write.
             if holder == node || !self.layout.owners[place(key)].contains(&holder) {
                 let all = 0..self.processes.len();
                 if usize::from(w) <= all.filter(|node| self.covers(*node, index)).count() {
@@ -468,8 +474,8 @@ impl World {
         once && config.suspends(id)
     }
 
-    /// Returns whether a node's synced disk covers an operation by a record or a hint, or the operation
-    /// was garbage-collected.
+    /// Returns whether a node's synced disk has this write, or one that replaced it, in a record or a hint.
+    /// Also true if the write was garbage-collected.
     pub(crate) fn covers(&self, node: usize, index: OpIndex) -> bool {
         let op = self.history.op(index);
         let record = self.record(node, op.key);
@@ -480,7 +486,8 @@ impl World {
         covers || self.is_kept(node, index) || self.was_collected(index)
     }
 
-    /// Checks that each data directory that a configuration names in place of a lost one has been rebuilt.
+    /// Checks that a member's new data directory has been refilled from the other replicas by the time the
+    /// cluster configuration accepts it in place of the lost one.
     pub(crate) fn check_named(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
         for node in 0..self.processes.len() {
             let id = self.processes[node].id;
@@ -515,8 +522,8 @@ impl World {
         for (number, op) in (0_u32..).zip(&self.history.ops) {
             let early = matches!(op.outcome, OpStatus::Acknowledged { at } if at < lost.at);
             let index = OpIndex(number);
-            // A write that was acknowledged with the help of hints may reach an owner after the
-            // rebuild has read that owner.
+            // Skip writes whose quorum counted hints: they may reach the other replicas only after the
+            // rebuilt node has copied their data.
             if !early || op.lent || !owned_by.contains(&op.key) || self.covers(node, index) {
                 continue;
             }

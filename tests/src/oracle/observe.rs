@@ -38,11 +38,12 @@ use crate::{
     world::{Event, World},
 };
 
-/// `w` of the bucket. A quorum read repairs what it saw, so its result is on this many replicas.
+/// The write quorum of the simulated bucket. A quorum read repairs replicas, so its result is on this many of
+/// them.
 const W_BUCKET: u8 = 2;
 
 impl World {
-    /// Records a broken promise. A run keeps only its first broken promise.
+    /// Records the violation in an oracle's verdict, if there is one. A run keeps only its first violation.
     pub(crate) fn rule(&mut self, ruling: Ruling) {
         if let Err(broken) = ruling {
             self.trace.line(self.now, format_args!("{broken}"));
@@ -86,7 +87,8 @@ impl World {
                 false
             }
             NodeEvent::EqualDotsDiffer { .. } => self.never("causality (P2, W1, W4)", event),
-            // The simulator never damages messages, so the sender spread damaged data.
+            // The simulated network never corrupts messages, so a damaged message means that its sender
+            // passed on bad data.
             NodeEvent::DamagedMessage { .. } => self.never("no phantom (P8)", event),
             NodeEvent::RingFork { .. } => self.never("single ring history (W8)", event),
             NodeEvent::FallbackUsed { .. }
@@ -100,8 +102,8 @@ impl World {
                 false
             }
             NodeEvent::Fenced { .. } => self.check_fenced(node),
-            // A node that leaves the ring delivers all its records, so it has none to quarantine when
-            // it rejoins. Only a restored directory can have some.
+            // A rejoining node must have no old records to set aside (quarantine), because it handed all over
+            // when it left the ring. The exception is a node that was restored from a backup.
             NodeEvent::Quarantined { records: 1.., why }
                 if *why == QuarantineReason::Away.as_str() && !self.displaced.contains(&node) =>
             {
@@ -136,7 +138,8 @@ impl World {
         }
     }
 
-    /// Returns whether damage to its disk excuses a node whose tree differs from its store.
+    /// Returns whether injected disk damage explains why a node's Merkle tree differs from its stored
+    /// records.
     fn excuses_tree(&self, node: usize) -> bool {
         let is_harmed = self.rotted.iter().any(|(harmed, _)| *harmed == node)
             || self.strong.harmed.contains(&node)
@@ -152,7 +155,8 @@ impl World {
         }
     }
 
-    /// A node's Merkle tree differed from its store. Only damage to the disk excuses that.
+    /// Handles a node's report that its Merkle tree differed from its stored records. That fails the run,
+    /// unless the node's disk was damaged.
     fn check_corrected(&mut self, node: usize, leaves: u64) -> bool {
         if !self.excuses_tree(node) {
             let ruling = merkle::astray(&self.processes[node].name, leaves, self.now);
@@ -315,7 +319,8 @@ impl World {
         }
     }
 
-    /// Identifies the operations that an answer lists, and checks what must hold for every list of siblings.
+    /// Maps each sibling in an answer to the write that created it, and runs the checks that apply to every
+    /// list of siblings.
     fn listing(&self, key: u32, response: &Response) -> Result<Listing, Broken> {
         let at = self.now;
         let (versions, _) = versions(response).unwrap_or_default();
@@ -343,7 +348,8 @@ impl World {
         seen: Option<&Seen>,
     ) -> Ruling {
         let shown = seen.map_or(&listing.ops[..], |seen| &seen.ops);
-        // Only replicas promise to hold what was acknowledged; fallbacks do not.
+        // Count only the key's own replicas towards the read quorum: fallback nodes need not hold
+        // acknowledged writes.
         let read = &Read {
             r: if self.is_whole_ring(primaries) {
                 read.r
@@ -354,8 +360,8 @@ impl World {
         };
         self.session
             .answered(&mut self.history, read, listing, shown)?;
-        // While data moves, or with fallbacks, a read may show versions that a later read does not.
-        // Only acknowledged writes must stay visible then.
+        // Later reads must see what this read returned, but only if the ring is stable and no fallback
+        // answered. Otherwise only acknowledged writes must stay visible.
         let lasts = self.rings.is_stable() && fallbacks == 0 && !self.session.is_moot(read);
         if self.options.replicas < read.r + W_BUCKET && lasts {
             for &index in shown {
@@ -369,8 +375,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether this many replicas are all the members of a stable ring. Their answer promises
-    /// as much as a quorum of a larger ring, also after the ring has grown.
+    /// Returns whether the ring is stable and has at most `replicas` members. A read that all members answer
+    /// counts as a quorum read, even after the ring has grown.
     fn is_whole_ring(&self, replicas: u8) -> bool {
         self.rings.is_stable() && self.rings.newest().ring.members().len() <= replicas.into()
     }
@@ -383,16 +389,15 @@ impl World {
         owners.any(|&node| self.rotted.contains(&(node, key)) && !self.covers(node, index))
     }
 
-    /// Returns whether damage to its disk excuses a node that lacks a version of a key.
+    /// Returns whether injected disk damage explains why a node lacks a version of a key.
     pub(crate) fn excuses_copy(&self, promise: &'static str, node: usize, key: u32) -> bool {
         let is_damaged = self.rotted.contains(&(node, key));
         excuse_if(is_damaged, promise, "a copy was damaged")
     }
 
-    /// Returns whether replicas must remember the latest operation ids of a key. They need not remember
-    /// them if one replica lost its record, or drops what it has in memory because its disk is full.
-    /// They need not if a quorum may be out of reach either: a retried write then proceeds without one.
-    /// And while the ring changes, a former replica forwards writes, which may arrive late.
+    /// Returns whether replicas must remember the latest operation ids of a key, and so recognise retries.
+    /// They need not if a replica lost its record or has a full disk, if faults can make a quorum
+    /// unreachable, or if the ring changes, because a former replica may then forward writes late.
     fn remembers_operations(&self, key: u32) -> bool {
         let classes = &self.options.classes;
         let damaged = |node| self.rotted.contains(&(node, key));
@@ -434,8 +439,8 @@ impl World {
         let handed_on = |name: &String| !self.layout.owner_names[place(key)].contains(name);
         let handed_on = reply.hinted > 0 && missing.iter().all(handed_on);
         if (self.options.ring_interval.is_some() || handed_on) && !missing.is_empty() {
-            // A former owner or a fallback may have delivered its copy. Then enough other nodes
-            // hold the write.
+            // A former replica or a fallback may have handed its copy over and deleted it. That is fine if
+            // enough other nodes hold the write.
             let all = 0..self.processes.len();
             let (own, not): (Vec<usize>, Vec<usize>) =
                 all.partition(|node| self.is_on_disk(*node, index, &mut last));
@@ -478,8 +483,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether a node's synced disk covers an operation. Replicas mostly hold the same bytes,
-    /// so `last` caches the record that was decoded last.
+    /// Returns whether a node's synced disk has this write, or one that replaced it. Replicas mostly hold the
+    /// same bytes, so `last` caches the record that was decoded last.
     fn is_on_disk(
         &mut self,
         node: usize,
@@ -499,7 +504,8 @@ impl World {
         let clock = record.container.clock();
         let mut dots = self.history.op(index).dots.iter();
         let covered = dots.any(|&dot| clock.covers(dot)) || self.was_collected(index);
-        // A node that deleted a key and received it again may start with a smaller clock.
+        // If a node deleted a key and received it again, the record's vector clock may legitimately be
+        // smaller than before.
         for deleted in self.processes[node].disk.take_deleted() {
             let number = self
                 .layout
@@ -540,10 +546,9 @@ impl World {
         format::decode(&self.layout.record_keys[place(key)], bytes).ok()
     }
 
-    /// Returns the operations that a context covers: the versions listed beside it, and deletes and
-    /// expired values, which are never listed. The context names some of the unlisted operations.
-    /// Others were dropped by a coordinator, or did not fit into the context: this function derives
-    /// them from the context's clock.
+    /// Returns the writes that an answer's causal context covers: the returned siblings, plus deletes and
+    /// expired values, which answers never return. The context lists the ids of some of these hidden writes;
+    /// the rest are derived from its vector clock.
     fn seen(&self, listing: &Listing, context: Option<&Bytes>) -> Option<Seen> {
         let context = context?;
         let mut ops = listing.ops.clone();

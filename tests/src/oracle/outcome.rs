@@ -31,7 +31,7 @@ pub fn refused(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) 
     Err(Broken::new(PROMISE, at, detail))
 }
 
-/// Checks that an operation that got a dot was not refused.
+/// Checks that no node creates a version (dot) for a write that was reported to its client as not applied.
 pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
     if history.op(index).outcome == OpStatus::NotApplied {
         let detail = format!("{index:?} is minted after it was refused for certain");

@@ -10,8 +10,8 @@ use crate::clients::history::{History, OpIndex, Reuse};
 
 const PROMISE: &str = "no phantom (P8)";
 
-/// Identifies the operation of a listed version, and checks that a client wrote that version. Values
-/// are compared only with `with_value`, because answers to writes may leave them out.
+/// Returns the write that created a version in an answer, and checks that a client really sent that write.
+/// Values are compared only if `with_value` is set, because answers to writes may leave them out.
 pub fn recognise(
     history: &History,
     key: u32,
@@ -44,7 +44,7 @@ pub fn recognise(
     }
 }
 
-/// Checks that an answer lists no write that no node has minted.
+/// Checks that a write which appears in an answer was given a dot by some node.
 pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
     if history.op(index).dots.is_empty() {
         let detail = format!("{index:?} is listed, and no node has minted it");

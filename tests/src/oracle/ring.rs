@@ -18,7 +18,7 @@ const PROMISE: &str = "single ring history (W8)";
 pub struct Rings {
     hashes: BTreeMap<u64, u128>,
     newest: Arc<ClusterConfig>,
-    /// The earlier configurations, each with the time at which it was replaced.
+    /// The earlier cluster configurations, each with the simulated time at which the next one replaced it.
     earlier: Vec<(Arc<ClusterConfig>, u64)>,
     changes: u64,
     moving_since: u64,
@@ -32,9 +32,9 @@ pub struct Lost {
     pub epoch: u64,
     /// When that configuration was first adopted by any node.
     pub at: u64,
-    /// The hash of the ring at that time.
+    /// The hash of the ring when the loss of the data directory was declared.
     pub ring: u128,
-    /// Whether the directory still counts as lost.
+    /// True until a new data directory has replaced the lost one.
     pub now: bool,
 }
 
@@ -86,7 +86,7 @@ impl Rings {
         self.changes
     }
 
-    /// Returns when a node first adopted the step of the latest ring change in which data moves.
+    /// Returns the simulated time at which the latest ring change began to move data.
     #[must_use]
     pub const fn moving_since(&self) -> u64 {
         self.moving_since
@@ -154,7 +154,8 @@ impl Rings {
     }
 }
 
-/// Returns the number of members in the smaller ring of a configuration.
+/// Returns the number of ring members. During a ring change, this is the smaller count of the old and the new
+/// ring.
 fn fewest(config: &ClusterConfig) -> usize {
     let old = config.old.iter().filter(|_| config.phase != Phase::Stable);
     let sizes = old.map(|ring| ring.members().len());

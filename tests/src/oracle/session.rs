@@ -15,13 +15,14 @@ use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "session (P3, P4)";
 
-/// The reason with which oracles excuse a request during which a replica lost the key.
+/// The reason that oracles record when they tolerate a wrong answer because a replica lost the key during the
+/// request.
 pub(super) const MOOT: &str = "a replica lost the key during the request";
 
 /// A write that every later quorum read has to see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Established {
-    /// The write.
+    /// The write's index in the history of the run.
     pub op: OpIndex,
     /// Number of replicas that certainly hold the write.
     pub w: u8,
@@ -29,7 +30,7 @@ pub struct Established {
     pub at: u64,
 }
 
-/// What reads of each key have to see.
+/// The oracle for read consistency: tracks, for each key, the writes that every quorum read has to see.
 #[derive(Debug)]
 pub struct Session {
     n: u8,
@@ -38,23 +39,24 @@ pub struct Session {
     lost_at: Vec<Option<u64>>,
     /// Per key: when the data directory of one of its replicas was last restored to an earlier state.
     put_back_at: Vec<Option<u64>>,
-    /// The oracle that replaces the `front` checks in a last-write-wins bucket.
+    /// In a last-write-wins bucket: the oracle that checks reads by timestamp instead of by causality.
     pub latest: Option<Latest>,
 }
 
 /// A read in progress.
 #[derive(Clone, Debug)]
 pub struct Read {
-    /// The key.
+    /// The index of the key that is read.
     pub key: u32,
-    /// Replicas asked to answer.
+    /// The read quorum: how many replicas must answer.
     pub r: u8,
-    /// When the client sent it.
+    /// When the client sent the read, in simulated nanoseconds.
     pub started: u64,
-    /// The writes that the read has to see: the key's front when the read started.
+    /// The writes that the read has to see: those that were acknowledged or read by a quorum before it
+    /// started, and not yet replaced.
     pub front: Vec<Established>,
-    /// In a last-write-wins bucket: the established writes with their timestamps. The read must show
-    /// none older.
+    /// In a last-write-wins bucket: the writes that were acknowledged or read by a quorum before this read,
+    /// with their timestamps. The read must return nothing older.
     pub latest: Vec<(Stamp, Established)>,
 }
 
@@ -86,8 +88,8 @@ impl Session {
         }
     }
 
-    /// Records that a replica has silently lost its record of a key. Every write established before has
-    /// one holder fewer.
+    /// Records that a replica has silently lost its record of a key. From now on, each earlier write of that
+    /// key counts as being on one replica fewer.
     pub fn weakened(&mut self, key: u32, at: u64) {
         self.lost_at[place(key)] = Some(at);
     }
@@ -117,8 +119,8 @@ impl Session {
         self.n
     }
 
-    /// Returns how many of the `w` replicas that held a write at the given time still count for a read
-    /// of `r`.
+    /// Returns how many of the `w` replicas that held a write at time `at` a read with quorum `r` can still
+    /// rely on. A replica that has since lost the record does not count.
     fn left(&self, key: u32, r: u8, w: u8, at: u64) -> u8 {
         let lost = self.lost_at[place(key)].is_some_and(|lost| at <= lost);
         let put_back = self.put_back_at[place(key)].is_some_and(|back| at <= back);
@@ -146,7 +148,8 @@ impl Session {
         }
     }
 
-    /// Returns whether a replica lost the key while a read was in progress. Such a read proves nothing.
+    /// Returns whether a replica lost the key while a read was in progress. Such a read may legitimately miss
+    /// writes.
     #[must_use]
     pub fn is_moot(&self, read: &Read) -> bool {
         self.forgot_since(read.key, read.started)
@@ -163,8 +166,8 @@ impl Session {
         let Some(seen) = history.op(index).seen.clone() else {
             return;
         };
-        // A context names a limited number of operations. A late copy of an unnamed operation may stay
-        // live.
+        // A context holds at most `SEEN_MAX` operation ids. If it is full, a write that the client had seen
+        // may be missing from it, and a late retry of that write may legitimately stay live.
         let named = seen.ops.len() < SEEN_MAX;
         for parent in seen.ops.iter().filter(|_| named) {
             let parent = &mut history.ops[parent.at()];
@@ -197,8 +200,8 @@ impl Session {
         }
     }
 
-    /// Checks the answer to a read: `listing` has the live versions, `shown` also the deletes that the
-    /// answer's context covers.
+    /// Checks that a read sees every write that it must see, and no replaced one. `listing` has the returned
+    /// versions; `shown` also has the deletes that the answer's context covers.
     pub fn answered(
         &mut self,
         history: &mut History,

@@ -11,9 +11,11 @@ use crate::clients::history::Op;
 
 /// Checks that an acknowledged write has not taken its key beyond the limit of bytes.
 pub fn acknowledged(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> Ruling {
-    // Only the attempt that created the version lists it without its value.
+    // A sibling without a value is the one that this request has just created: answers do not echo the
+    // written value.
     let is_new = |version: &Version| version.value.is_none() && !version.tombstone;
-    // A write with a context may replace as much as it adds.
+    // Check only writes that added a sibling without a context. A write with a context may remove as many
+    // bytes as it adds.
     if op.seen.is_some() || !reply.siblings.iter().any(is_new) {
         return Ok(());
     }

@@ -12,10 +12,10 @@ use super::{Broken, Ruling};
 use crate::clients::history::{History, OpIndex, OpStatus, Reuse, place};
 
 const PROMISE: &str = "stamps (P1)";
-/// A write counts as late if a node begins it this long after it was sent.
+/// A write counts as delayed if a node starts to execute it this many nanoseconds after the client sent it.
 const PROMPT: u64 = 250_000_000;
-/// The longest delay with which a node learns the clocks of other nodes: the time for which it waits
-/// for an answer.
+/// How long a node may take to learn what the other nodes' clocks show, in nanoseconds. This is the timeout
+/// of its request for their time.
 const LATE: u64 = 2_000_000_000;
 /// The tolerance for timestamps, which count in milliseconds and may run ahead in a burst of writes.
 const ROUNDING_MS: u64 = 10;
@@ -23,7 +23,7 @@ const ROUNDING_MS: u64 = 10;
 /// What the oracle knows of one key's timestamps.
 #[derive(Clone, Copy, Debug, Default)]
 struct KeyStamps {
-    /// Of all acknowledged writes, the one that its client began last.
+    /// Among the key's acknowledged writes, the one that was first sent most recently.
     last: Option<OpIndex>,
     /// The greatest timestamp that a write to the key has received.
     greatest: Option<Stamp>,
@@ -44,8 +44,8 @@ pub struct Minted {
     pub stamp: Stamp,
     /// The true time in unix milliseconds; `None` if the node cannot know it.
     pub time_ms: Option<u64>,
-    /// True if the write first read a majority, for the latest timestamp or for its precondition, and
-    /// no earlier attempt was executed. Such a write may take effect whenever that read ends.
+    /// True if the coordinator read from a majority before it wrote, and no earlier attempt of the write was
+    /// executed. Such a write may get its timestamp as late as the end of that read.
     pub asks_first: bool,
 }
 
@@ -76,7 +76,8 @@ impl Stamps {
         let known = &mut self.keys[place(op.key)];
         let before = known.greatest;
         known.greatest = before.max(Some(stamp));
-        // A write may have several timestamps; the author saw at least the lowest.
+        // Retries can give a write several timestamps. For each write that this client had read, assume the
+        // lowest.
         let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
         let floor = seen.filter_map(|&seen| history.op(seen).stamps.iter().min());
         if let Some(floor) = floor.max()
@@ -97,7 +98,7 @@ impl Stamps {
             );
             return Err(Broken::new(PROMISE, at, detail));
         }
-        // A write that reuses an operation id was not sent at the time that the history records for that id.
+        // Skip writes that reuse an operation id: the history has the send time of the id's first write only.
         let Some(last) = known
             .last
             .filter(|last| *last != index && op.reuse == Reuse::No)

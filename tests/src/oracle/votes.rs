@@ -14,7 +14,7 @@ use super::{Broken, Ruling};
 
 const PROMISE: &str = "votes (P1, W8)";
 
-/// What every voter has said about epochs that were undecided at that time.
+/// The Paxos promises and accepted ballots of each voter, by configuration epoch and node.
 #[derive(Debug, Default)]
 pub struct Votes {
     said: BTreeMap<(u64, usize), Said>,

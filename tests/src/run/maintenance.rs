@@ -84,7 +84,8 @@ impl World {
     ///
     /// If damage is not found or not repaired in time.
     pub(crate) fn scrub_everything(&mut self) -> Ruling {
-        // Faults of whole data directories have caused enough damage already.
+        // Skip the scrub test if the run has failed, or if it damaged whole data directories: more damage
+        // could destroy the last copy.
         if self.broken.is_some() || self.options.extras != Extras::NONE {
             return Ok(());
         }
@@ -103,8 +104,8 @@ impl World {
                 }
             }
             for &(_, key) in damaged.iter().filter(|(struck, _)| *struck == node) {
-                // If the node still has the record in its cache, it overwrites the damage without a
-                // report.
+                // Allow five more seconds: a node that has the record in its cache overwrites the damage
+                // without reporting it.
                 let soon = self.now + 5 * SECOND;
                 while self.is_overlooked(node, key) {
                     if soon < self.now {
@@ -148,15 +149,15 @@ impl World {
             let key = rng.index(self.options.workload.keys);
             let owners = self.layout.owners[key].clone();
             let mut nodes = vec![*rng.pick(&owners)];
-            // In a ring of one, no other node has a copy.
+            // Damage only keys with several replicas, so that another node can repair the record.
             let repairable = owners.len() > 1;
             let key = u32::try_from(key).expect("a run has few keys");
             let twice = owners.len() > 2 && second.chance(500_000);
             if twice && owners.iter().all(|&owner| self.keeps_a_value(owner, key)) {
                 nodes.extend(owners.iter().find(|owner| **owner != nodes[0]));
             }
-            // Damage at most one key per Merkle leaf: the scrub finds no further damage in a leaf that
-            // it cannot list.
+            // Damage at most one key per Merkle leaf. Once a leaf's records cannot be listed, the scrub
+            // cannot find further damage in it.
             let token = self.layout.record_keys[place(key)].token;
             if !repairable || !struck.insert(leaf_of(token)) {
                 continue;
@@ -208,17 +209,17 @@ impl World {
             let Some(page) = self.verify_page(after.clone()) else {
                 continue;
             };
-            // Some differences are temporary: a repaired record is suspect until all replicas have
-            // answered, and a replica may miss the last Paxos round of a strong key before its
-            // collection.
+            // Ask again later if a difference may be temporary. A repaired record stays marked as suspect
+            // until all replicas have answered, and a replica of a strong key may have missed the last Paxos
+            // round.
             let mut found = page.differences.iter();
             let waits =
                 found.any(|found| found.what == Defect::Suspect || found.bucket == STRONG_BUCKET);
             if waits && self.now < limit {
                 continue;
             }
-            // A tombstone may return for a moment from a node that has not garbage-collected it
-            // yet.
+            // Ask again if replicas really differ right now: a tombstone may return briefly from a node that
+            // has not garbage-collected it yet.
             if !page.differences.is_empty() && self.first_difference().is_some() {
                 continue;
             }
@@ -233,7 +234,8 @@ impl World {
             let Some(next) = page.next else { break };
             after = next;
         }
-        // Some records may have been garbage-collected meanwhile, or have returned.
+        // Accept any count between the numbers of stored records before and after `verify`, because garbage
+        // collection goes on meanwhile.
         let now = self.records_stored();
         let stored = now.min(before)..=now.max(before);
         if self.broken.is_none() && !stored.contains(&records) {

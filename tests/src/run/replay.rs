@@ -20,9 +20,9 @@ pub struct Plan {
     pub variant: u64,
     /// Simulated seconds with faults, if the caller overrides the default duration.
     pub seconds: Option<u64>,
-    /// Whether messages are encoded.
+    /// Whether messages are serialised and parsed in transit, as on a real network.
     pub encode: bool,
-    /// The faults that shrinking has removed from the run.
+    /// The faults that are switched off to make a failing run simpler.
     pub without: Without,
     /// Faults of whole data directories, as requested by the caller.
     pub extras: Extras,
@@ -47,7 +47,7 @@ pub enum ReplayError {
 }
 
 impl Plan {
-    /// Returns the plan that runs a seed without any changes.
+    /// Returns the plan that runs a seed with its own options, without overrides.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self {

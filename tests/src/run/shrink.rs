@@ -38,7 +38,8 @@ struct Shrinker {
 }
 
 impl Shrinker {
-    /// Adopts another plan if it breaks the same promise.
+    /// Runs the simpler `plan`, and keeps it if it still violates the same guarantee. Returns whether it was
+    /// kept.
     fn attempt(&mut self, plan: Plan) -> bool {
         if self.until <= Instant::now() || plan.options() == self.plan.options() {
             return false;

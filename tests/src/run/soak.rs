@@ -27,23 +27,23 @@ use crate::{
 pub struct Summary {
     /// Number of runs.
     pub seeds: u64,
-    /// Simulated nanoseconds.
+    /// The simulated time of all runs together, in nanoseconds.
     pub simulated: u64,
     /// Wall time of all runs together.
     pub wall: Duration,
-    /// Operations begun.
+    /// The number of operations that clients started, over all runs.
     pub operations: u64,
     /// Operations that succeeded.
     pub acknowledged: u64,
-    /// Retries.
+    /// The number of requests that clients sent again, over all runs.
     pub retries: u64,
-    /// Faults by class.
+    /// The number of injected faults, by the name of their class.
     pub faults: BTreeMap<&'static str, u64>,
-    /// The cases that oracles excused.
+    /// Counts of the wrong results that oracles tolerated because a fault may explain them.
     pub excuses: Excuses,
-    /// Broken promises, each with the plan of its run.
+    /// The violated guarantees, each with the plan (seed and overrides) that repeats its run.
     pub broken: Vec<(Plan, Broken)>,
-    /// The longest time until all replicas agreed, in seconds.
+    /// The longest time that any run needed after its faults until all replicas agreed, in simulated seconds.
     pub recovery_rounds_max: u64,
     encoded: Speed,
     plain: Speed,
@@ -67,7 +67,7 @@ impl Speed {
 }
 
 impl Summary {
-    /// Runs a plan and adds its report.
+    /// Runs one simulation, and adds its results to this summary.
     pub fn run(&mut self, plan: Plan, print: bool) -> Report {
         let before = processor_time();
         let report = guarded(plan, print);
@@ -94,7 +94,7 @@ impl Summary {
         report
     }
 
-    /// Runs a plan again without encoding, which must not change the run.
+    /// Repeats a simulation without serialising its messages, and checks that the run's hash stays the same.
     pub fn run_plain(&mut self, plan: Plan, report: &Report) {
         let unencoded = Plan {
             encode: false,
@@ -129,7 +129,7 @@ impl Summary {
     }
 }
 
-/// Runs a plan. A panic counts as a broken promise; its message goes to stderr.
+/// Runs one simulation. A panic is reported as a violated guarantee; its message goes to stderr.
 pub(crate) fn guarded(plan: Plan, print: bool) -> Report {
     panic::catch_unwind(|| super::run(plan.options(), print)).unwrap_or_else(|_| Report {
         seed: plan.seed,
@@ -177,11 +177,11 @@ fn processor_time() -> Duration {
 /// How many seeds a soak test runs, for how long, and on how many threads.
 #[derive(Clone, Copy, Debug)]
 pub struct Soak {
-    /// The longest wall time.
+    /// The wall time after which no further seed is started.
     pub time: Duration,
-    /// The most runs.
+    /// The maximum number of seeds to run.
     pub seeds: u64,
-    /// Threads.
+    /// The number of threads that run seeds in parallel.
     pub jobs: usize,
     /// First seed.
     pub first: u64,

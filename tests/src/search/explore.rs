@@ -11,7 +11,7 @@ use super::{
 /// A broken promise, and a shortest history that leads to it.
 #[derive(Debug)]
 pub struct Finding {
-    /// The broken promise.
+    /// The name of the violated guarantee.
     pub what: &'static str,
     /// The steps that lead to the broken promise.
     pub steps: Vec<Action>,
@@ -20,21 +20,21 @@ pub struct Finding {
 /// The result of one search.
 #[derive(Debug)]
 pub struct SearchReport {
-    /// The fault family.
+    /// The name of the combination of faults that was searched.
     pub family: &'static str,
     /// Length of the longest histories searched.
     pub depth: usize,
-    /// Distinct states.
+    /// The number of distinct model states that the search visited.
     pub states: usize,
-    /// Steps tried.
+    /// The number of state transitions that the search tried.
     pub transitions: u64,
-    /// Wall time.
+    /// The wall time that the search took, in seconds.
     pub seconds: f64,
-    /// An acknowledged write that is gone. The search ends there.
+    /// A history that loses an acknowledged write, if one was found. The search stops at the first.
     pub lost: Option<Finding>,
-    /// The first dot that was minted twice.
+    /// The first history found in which two writes get the same dot.
     pub dot_reused: Option<Finding>,
-    /// The first request that took effect twice.
+    /// The first history found in which a retried request takes effect twice.
     pub applied_twice: Option<Finding>,
 }
 
@@ -116,8 +116,8 @@ pub(super) fn explore(setting: &Setting<'_>, depth: usize) -> SearchReport {
 }
 
 impl Explorer<'_> {
-    /// Returns all new states one step further. `keep` is false for the last layer, which is only
-    /// checked.
+    /// Expands one layer of the breadth-first search, and returns the new states. `keep` is false for the
+    /// last layer, whose states are only checked.
     fn deepen(&mut self, layer: &[(u32, ModelState)], keep: bool) -> Vec<(u32, ModelState)> {
         let mut next = Vec::new();
         let mut actions = Vec::new();

@@ -44,16 +44,19 @@ pub enum GcRule {
     AllOwners,
     /// A member that holds a hint does not agree to the collection.
     NoHints,
-    /// Nodes refuse states that were read before the fence, the point at which all members raise their
-    /// write generation.
+    /// Nodes refuse records that were read before the fence. The fence is the step of a garbage collection in
+    /// which every member raises its write generation, a counter that is sent with every record.
     Fence,
-    /// Members raise their write generation only after all owners have agreed to the collection.
+    /// Members begin to refuse old in-flight records (they raise their write generation) only after all
+    /// replicas have agreed to the garbage collection.
     FenceLast,
-    /// A state that an operation sends carries the write generation of the operation's start, not of its end.
+    /// A record that an operation sends is dated by the operation's start, not its end. So the record is
+    /// refused if a garbage collection began in between.
     OldAsBegun,
-    /// An operation ignores answers that were read before its node raised its write generation.
+    /// A read also ignores replicas' answers that date from before its node began to refuse old records for a
+    /// garbage collection.
     AnswersToo,
-    /// An owner deletes its record only if that is still the agreed state.
+    /// A replica deletes its record only if the record is unchanged since all replicas agreed to collect it.
     SameAtCommit,
 }
 
@@ -94,13 +97,15 @@ pub enum GcStep {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct GcNode {
     store: Id,
-    /// The number of dot epochs that the node has used.
+    /// How many times the node has started a new dot epoch, that is, a new actor id in the key's vector
+    /// clock.
     epochs: u8,
     fenced: bool,
 }
 
 impl GcNode {
-    /// Stores a new container, if there is one.
+    /// Stores the key's new state at this node, if a step produced one. The flag in `made` says whether the
+    /// step started a new dot epoch.
     fn take(&mut self, made: Option<(Id, bool)>) {
         if let Some((id, epoch)) = made {
             self.store = id;
@@ -109,7 +114,8 @@ impl GcNode {
     }
 }
 
-/// A state in flight, and whether it was read after its sender raised its write generation.
+/// A key's state in a message, and whether it was read after the sender's fence: the garbage collection step
+/// from which older states are refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Carried {
     state: Id,
@@ -126,9 +132,10 @@ struct GcState {
     answer: Carried,
     answered: bool,
     writes: u8,
-    /// The writes that are values, not deletes.
+    /// The set of writes that are puts, not deletes.
     values: WriteSet,
-    /// The state on which the owners are to agree; zero before the garbage collection starts.
+    /// The pool id of the key's state that is proposed for garbage collection; zero before the collection
+    /// starts.
     wanted: Id,
     yes: u8,
     committed: u8,
@@ -137,11 +144,11 @@ struct GcState {
 /// The result of a search.
 #[derive(Debug)]
 pub struct GcResult {
-    /// The rule that was left out.
+    /// The garbage collection rule that this search left out, if any.
     pub without: Option<GcRule>,
-    /// Distinct states.
+    /// The number of distinct model states that the search visited.
     pub states: usize,
-    /// Wall time.
+    /// The wall time that the search took, in seconds.
     pub seconds: f64,
     /// A shortest history that breaks a promise, with that promise.
     pub broken: Option<(&'static str, Vec<GcStep>)>,
@@ -252,8 +259,8 @@ impl GcSearch {
         if state.reader == 0 {
             steps.extend((0..3).map(|node| GcStep::Begin { node }));
         } else {
-            // The read restarts when its node raises its write generation, but may still receive
-            // answers to its earlier requests.
+            // A read restarts when its node passes the fence, the garbage collection step from which older
+            // states are refused. It may still receive answers to its earlier requests.
             let node = state.reader - 1;
             if state.nodes[usize::from(node)].fenced && !state.read.late {
                 steps.push(GcStep::Begin { node });
@@ -306,7 +313,7 @@ impl GcSearch {
         carried.late || !state.nodes[usize::from(to)].fenced || !self.needs(GcRule::Fence)
     }
 
-    /// Returns the state that the read would send as a repair now.
+    /// Returns the key's state that the read in progress would send to a replica as a read repair now.
     fn as_sent(&self, state: &GcState) -> Carried {
         let node = state.nodes[usize::from(state.reader.max(1) - 1)];
         let late = state.read.late || (node.fenced && !self.needs(GcRule::OldAsBegun));
@@ -455,7 +462,7 @@ impl GcState {
     }
 }
 
-/// Returns the dot minter of a node that has used this many dot epochs.
+/// Returns the generator of dots for a node that has already started `used` dot epochs (actor ids).
 fn minter(node: u8, used: u8) -> Minter {
     let mut minter = Minter::new(NodeUuid::new(1 + u128::from(node)), 1, 100);
     for _ in 0..used {

@@ -18,16 +18,17 @@ use quorate_core::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The tag of a merge in the cache of results. The other tags stand for a node that writes or receives.
+/// Marks a cached result as that of a merge. Other tags mark the results of a node's write, or of its
+/// receiving a state.
 const MERGED: u8 = u8::MAX;
 
-/// A set of writes, by number.
+/// A set of writes as a bit mask: bit i stands for write number i.
 pub(super) type WriteSet = u8;
 
-/// Number of a container in the pool; zero is no container.
+/// The number of a container (a key's versions and clock) in the pool. Zero means that the key is absent.
 pub(super) type Id = u32;
 
-/// A container, and the writes that it includes according to the model.
+/// A container (a key's versions and clock), and the writes that it includes according to the model.
 #[derive(Debug)]
 pub(super) struct Pooled {
     pub(super) container: Container,
@@ -38,13 +39,14 @@ pub(super) struct Pooled {
     pub(super) twice: bool,
 }
 
-/// A new container, the writes that it includes, and whether its node used up a dot epoch.
+/// The result of a step: the key's new versions and clock, the writes that they include, and whether the node
+/// started a new dot epoch (actor id).
 pub(super) type Made = (Container, WriteSet, bool);
 
 /// A map whose keys are hashes already.
 type Hashes<T> = HashMap<u128, T, BuildHasherDefault<Hashed>>;
 
-/// All containers so far.
+/// All distinct containers (a key's versions and clock) that the search has produced, each stored once.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     known: Vec<Pooled>,

@@ -18,11 +18,12 @@ pub enum StampChoice {
 /// Which faults a search tries, and how deep it goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Faults {
-    /// Name of the family.
+    /// The name of this combination of faults, for reports.
     pub name: &'static str,
     /// The fallback accepts writes, delivers its copy to a primary, and drops it.
     pub hand_off: bool,
-    /// How often a primary loses the key but keeps its identity.
+    /// How many times in one history a primary replica may lose its record of the key, while it keeps its
+    /// node identity.
     pub losses: u8,
     /// Number of power cuts. If there are any, a write may leave its coordinator before it is on
     /// disk there.
@@ -33,7 +34,7 @@ pub struct Faults {
     pub stamps: StampChoice,
     /// The most writes in one history.
     pub writes: u8,
-    /// The family is searched this many steps less deep than requested, so that no family takes most of
+    /// How many steps less deep than requested these faults are searched, so that they do not take most of
     /// the time.
     pub shorter: usize,
 }
@@ -49,21 +50,21 @@ impl Faults {
         writes: 4,
         shorter: 1,
     };
-    /// The fallback delivers its copy and drops it.
+    /// The search in which a fallback node hands its copy over to a primary replica, and then deletes it.
     pub const HAND_OFF: Self = Self {
         name: "hand-off and drop",
         hand_off: true,
         shorter: 2,
         ..Self::NONE
     };
-    /// One node loses the key.
+    /// The search in which one node loses its record of the key.
     pub const LOSS: Self = Self {
         name: "key lost at a node",
         losses: 1,
         shorter: 0,
         ..Self::NONE
     };
-    /// One power cut.
+    /// The search with one power cut, which may strike after a write was sent but before it was synced.
     pub const CUT: Self = Self {
         name: "power cut between send and fsync",
         cuts: 1,
@@ -94,10 +95,11 @@ impl Faults {
         stamps: StampChoice::OfTheRequest,
         ..Self::RETRIES
     };
-    /// The families that test the minting rules.
+    /// The combinations of faults that test the rules which keep dots unique.
     pub const FAMILIES: [Self; 4] = [Self::HAND_OFF, Self::LOSS, Self::CUT, Self::ALL];
 
-    /// Returns the family in which this rule is needed.
+    /// Returns the combination of faults under which a write is lost if this rule for unique dots is left
+    /// out.
     #[must_use]
     pub const fn against(rule: Rule) -> Self {
         match rule {
@@ -131,8 +133,8 @@ pub enum Action {
     Retry { write: u8, node: u8 },
     /// A client reads one node.
     Get { client: u8, node: u8 },
-    /// A client learns from the answer to a write what else its coordinator holds, which need not
-    /// be on disk yet.
+    /// A client takes its causal context from the answer to a write. That context covers all that the
+    /// coordinator holds, including versions that are not on its disk yet.
     Hear { client: u8, node: u8 },
     /// A node sends its state to another, which merges it and syncs.
     Replicate { from: u8, to: u8 },

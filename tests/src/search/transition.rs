@@ -40,7 +40,8 @@ type NodeSet = u8;
 pub enum TransitionRule {
     /// A replica refuses requests of a ring older than its own.
     Fencing,
-    /// A new owner pulls the data of N - W + 1 old owners.
+    /// A key's new replica copies the data of N - W + 1 old replicas, so that it gets every acknowledged
+    /// write.
     PullFromEnough,
     /// A new owner pulls from an old owner only after that owner has adopted the change.
     PullFromAdopted,
@@ -81,7 +82,7 @@ pub struct OwnerChange {
     pub replaced: u32,
     /// Whether a node may lose its disk.
     pub loss: bool,
-    /// The rule that is left out.
+    /// The rule of ring changes that the search leaves out, to show that it is needed.
     pub without: Option<TransitionRule>,
 }
 
@@ -107,15 +108,15 @@ struct TransitionState {
     /// The epoch of the newest ring that the members agreed on.
     chosen: u8,
     aborted: bool,
-    /// The ring each node has adopted.
+    /// For each node: the epoch of the ring that it has adopted.
     adopted: [u8; NODES],
     /// The nodes that hold the write.
     holders: NodeSet,
     /// The nodes that have lost their disk.
     lost: NodeSet,
-    /// Per node: the old owners from which it has pulled.
+    /// For each node: the old replicas from which it has copied the key's data.
     pulled: [NodeSet; NODES],
-    /// The ring that the write's coordinator knows; zero before the write begins.
+    /// The epoch of the ring that the write's coordinator knows; zero before the write begins.
     view: u8,
     /// The nodes that have confirmed the write.
     acks: NodeSet,
@@ -125,11 +126,11 @@ struct TransitionState {
 /// The result of a search.
 #[derive(Debug)]
 pub struct TransitionResult {
-    /// What was searched.
+    /// The parameters of the ring change that was searched.
     pub change: OwnerChange,
-    /// Distinct states.
+    /// The number of distinct model states that the search visited.
     pub states: usize,
-    /// Wall time.
+    /// The wall time that the search took, in seconds.
     pub seconds: f64,
     /// A shortest history that breaks a promise, with that promise.
     pub broken: Option<(&'static str, Vec<TransitionStep>)>,

@@ -12,13 +12,13 @@ use super::{
     setting::{Action, Faults, Setting, StampChoice},
 };
 
-/// Three primaries, then the fallback.
+/// The number of nodes in the model: three primary replicas, followed by one fallback node.
 pub(super) const NODES: usize = 4;
 const FALLBACK: usize = 3;
 const CLIENTS: usize = 2;
 /// Nodes that must have a write on disk before it is acknowledged.
 const QUORUM: u32 = 2;
-/// Tags in the pool's cache of results for a node's steps: it writes for a client, or receives a state
+/// Tags that keep two kinds of cached results apart: a node coordinates a client's write, or merges a state
 /// from another node.
 const WRITES: u8 = 0;
 const RECEIVES: u8 = 1;
@@ -48,9 +48,10 @@ struct ModelNode {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ModelState {
     nodes: [ModelNode; NODES],
-    /// What each client read last.
+    /// For each client: the pool id of the key's state that it read last.
     read: [Id; CLIENTS],
-    /// Per write, what its author had read: the container, and all writes that it includes.
+    /// For each write: the key's state that its client had read (`context`), and the writes in that state
+    /// (`past`).
     context: [Id; WRITES_MAX],
     past: [WriteSet; WRITES_MAX],
     writes: u8,
@@ -105,7 +106,7 @@ impl ModelState {
 
     /// Appends every step that is possible in this state to `out`.
     ///
-    /// Unused primaries are equivalent, so only the first of them is tried.
+    /// Primary replicas that no step has used yet are interchangeable, so only the first of them is tried.
     pub(super) fn actions(&self, setting: &Setting<'_>, out: &mut Vec<Action>) {
         out.clear();
         let faults = setting.faults;
@@ -240,7 +241,7 @@ impl ModelState {
         again: bool,
     ) {
         let node = self.nodes[at];
-        // The model's time is the number of writes.
+        // The model has no clock: the number of writes so far serves as the last-write-wins timestamp.
         let stamp_ms = match setting.faults.stamps {
             StampChoice::None => 0,
             StampChoice::OfTheRequest => small(1 + write),
@@ -284,7 +285,7 @@ impl ModelState {
         self.made(at, made);
     }
 
-    /// Gives a node its new container. Returns false if there is none.
+    /// Stores the key's new state at node `at`. Returns false if the step produced no new state.
     fn made(&mut self, at: usize, made: Option<(Id, bool)>) -> bool {
         if let Some((id, epoch)) = made {
             self.nodes[at].latest = id;
@@ -293,7 +294,7 @@ impl ModelState {
         made.is_some()
     }
 
-    /// Merges a sent container into a node's own. Returns false if the node refuses it.
+    /// Merges the key's state `sent` into the state of node `at`. Returns false if the node refuses it.
     fn receive(&mut self, setting: &Setting<'_>, pool: &mut Pool, at: usize, sent: Id) -> bool {
         let node = self.nodes[at];
         let call = [RECEIVES, small(at), node.boot, node.next, 0, 0, 0, 0];
@@ -345,8 +346,8 @@ impl ModelState {
     /// Returns the promise that is broken in this state, if any.
     pub(super) fn broken(&self, setting: &Setting<'_>, pool: &mut Pool) -> Option<Violation> {
         let mut union = 0;
-        // Merges twice, so that operation ids known to the last node also affect the containers
-        // merged first.
+        // With retries, merge all replicas twice, so that operation ids known only to the last replica also
+        // remove duplicates from the earlier ones.
         let rounds = if setting.faults.retries { 2 } else { 1 };
         for _ in 0..rounds {
             for node in &self.nodes {
@@ -382,7 +383,8 @@ fn uuid(node: usize) -> NodeUuid {
     NodeUuid::new(node as u128 + 1)
 }
 
-/// Returns the dot minter of a node, which continues after the dot epochs that its process has used.
+/// Returns a node's generator of dots, which continues after the dot epochs (actor ids) that its process has
+/// used.
 fn minter(at: usize, node: ModelNode) -> Minter {
     let mut minter = Minter::new(uuid(at), node.boot.into(), u64::MAX);
     for _ in node.boot..node.next {
@@ -408,7 +410,8 @@ fn request(write: usize, context: Context) -> VersionWrite {
     }
 }
 
-/// Returns the minting rule that demands a new dot epoch, skipping the rules that the search leaves out.
+/// Returns the rule that requires the node to start a new dot epoch (actor id) for this write, if any. Skips
+/// the rules that the search leaves out.
 fn demanded(
     setting: &Setting<'_>,
     at: usize,

@@ -1,5 +1,5 @@
-//! What the operator of a story does to the ring and the buckets, through a node of the story's
-//! choice.
+//! Operator requests for scripted tests: changes of the ring and of buckets, sent to a node that the test
+//! chooses.
 //!
 //! Requests can be sent without waiting for the answer, so that the node can die meanwhile.
 
@@ -21,7 +21,7 @@ const MS: u64 = 1_000_000;
 /// The timeout of a request about the ring.
 const RING_TIMEOUT_MS: u32 = 1_000;
 
-/// A change that a story stages for one node.
+/// A ring change for one node, which a scripted test can stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// The node joins the ring.
@@ -105,7 +105,7 @@ impl Story {
     pub fn send_operator(&mut self, node: usize, request: Request, timeout_ms: u32) -> u64 {
         let world = &mut self.world;
         let client = world.options.workload.clients;
-        // Leaves time for the error that a node sends at its deadline.
+        // Wait a second longer than the request's timeout, so that the node's own timeout error can arrive.
         let budget = u64::from(timeout_ms + 1_000) * MS;
         let workload = &mut world.workload;
         let attempt = workload.attempt(client, node, budget, Call::Operate, request);
@@ -198,8 +198,8 @@ impl Story {
                 })
     }
 
-    /// Returns true if a node reports that the change has ended and all nodes have delivered their
-    /// records.
+    /// Returns true if node `by` reports that the ring change has ended, and that all nodes have handed over
+    /// their records.
     pub fn is_told_done(&mut self, by: usize) -> bool {
         let told = self.ring(by, RingRequest::Transfers);
         let done = |answer: RingStatus| {

@@ -69,7 +69,7 @@ impl Clock {
         let mono = instant.as_nanos();
         let elapsed = u128::from(mono) * 1_000_000 / u128::from(1_000_000 + self.drift_ppm);
         let elapsed = u64::try_from(elapsed).unwrap_or(u64::MAX);
-        // Rounding may lose a few microseconds. A timer must never fire early.
+        // Add two microseconds, so that rounding never makes a timer fire early.
         self.booted_at.saturating_add(elapsed).saturating_add(2_000)
     }
 }

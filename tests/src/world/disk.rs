@@ -25,7 +25,7 @@ use crate::{
     world::{Event, rng::Rng},
 };
 
-/// By what factor a slow disk is slower.
+/// How many times longer operations take on a disk with the slow-disk fault.
 const SLOWDOWN: u64 = 40;
 
 /// One disk.
@@ -37,11 +37,11 @@ pub struct Disk {
     group: Vec<Command>,
     slow: bool,
     hangs: bool,
-    /// The next steps of the reads that hang.
+    /// The simulator events of hanging disk reads, which are held back until the fault ends.
     held: Vec<Event>,
     full: bool,
     slow_commits: u64,
-    /// When the node learns of the last finished commit.
+    /// The simulated time at which the node learns of the last finished commit.
     told: u64,
     deleted: BTreeSet<Bytes>,
     /// Hints deleted since the last call of `take_hints_gone`, with their contents.
@@ -82,7 +82,8 @@ impl Disk {
         self.worker.execute([command])
     }
 
-    /// Returns half the time of a read: before it looks at the data, or after that.
+    /// Returns a random duration for half of a disk read, in nanoseconds. One half passes before the read
+    /// accesses the data, the other before the node gets the result.
     pub fn half_a_read(&mut self) -> u64 {
         if self.options.read_mean == 0 {
             return 0;
@@ -94,7 +95,8 @@ impl Disk {
         if self.slow { time * SLOWDOWN } else { time }
     }
 
-    /// Sets whether further reads hang. Those that hang already go on at `World::resume_reads`.
+    /// Sets whether new disk reads hang. Reads that already hang continue only when `World::resume_reads` is
+    /// called.
     pub const fn set_hanging(&mut self, hangs: bool) {
         self.hangs = hangs;
     }
@@ -105,17 +107,18 @@ impl Disk {
         self.hangs
     }
 
-    /// Returns whether a hanging read has looked at the data before it began to hang.
+    /// Decides at random whether a read hangs after it has fetched its data, and so returns stale data, or
+    /// before.
     pub fn hangs_after_looking(&mut self) -> bool {
         self.rng.chance(500_000)
     }
 
-    /// Keeps the next step of a read until reads no longer hang.
+    /// Holds back the next event of a disk read, until reads no longer hang.
     pub(super) fn hold(&mut self, step: Event) {
         self.held.push(step);
     }
 
-    /// Ends the hanging of reads, and returns their next steps.
+    /// Stops reads from hanging, and returns the events of the reads that were held back.
     pub(super) fn release(&mut self) -> Vec<Event> {
         self.hangs = false;
         mem::take(&mut self.held)
@@ -180,7 +183,8 @@ impl Disk {
             self.deleted.extend(group.iter().flat_map(deleted).cloned());
             self.note_hints(&group);
             let writes: Vec<Write> = group.into_iter().flat_map(writes).collect();
-            // If this fails, the writes did not reach the disk. A crash may do that too.
+            // Ignore an error: the writes then never reached the disk, which is also a valid outcome of a
+            // crash.
             let _ = self.worker.engine_mut().commit(&writes, Persist::Later);
         }
         self.worker.engine_mut().crash(&mut self.chance);
@@ -245,7 +249,8 @@ impl Disk {
     /// Returns the synced value of a key.
     #[must_use]
     pub fn synced(&self, table: Table, key: &[u8]) -> Option<Bytes> {
-        // With `durability = sync` every commit is synced before it is visible.
+        // Reading the visible value is enough: with `durability = sync`, every commit is synced before it is
+        // visible.
         self.worker.engine().get(table, key).ok().flatten()
     }
 
@@ -338,12 +343,12 @@ impl Disk {
         engine.rot_key(&mut self.chance, Table::Objects, key, rot)
     }
 
-    /// Loses the objects of a damaged block.
+    /// Simulates a destroyed disk block: the records in the range `gap` are lost.
     pub fn lose_block(&mut self, gap: Gap) {
         self.worker.engine_mut().lose_block(gap);
     }
 
-    /// Returns where objects may be missing, because blocks were lost.
+    /// Returns the ranges in which records may be missing, because disk blocks were lost.
     #[must_use]
     pub fn gaps(&self) -> Vec<Gap> {
         self.worker.engine().gaps().collect()
@@ -362,7 +367,7 @@ impl Disk {
             key: key.clone(),
             value,
         };
-        // A full or failed disk keeps its old state.
+        // Ignore an error: a full or failed disk just keeps the old record.
         let _ = self.worker.engine_mut().commit(&[write], Persist::Now);
     }
 

@@ -24,7 +24,8 @@ impl World {
         }
     }
 
-    /// Lets a read or a scan look at the data, unless the process that asked for it has died.
+    /// Executes a disk read or scan at its scheduled time, unless the process that asked for it has crashed
+    /// since.
     pub(crate) fn read(&mut self, node: usize, life: u32, command: Command) {
         let process = &mut self.processes[node];
         if process.life != life || process.machine.is_none() {

@@ -32,9 +32,11 @@ pub struct Layout {
     pub owners: Vec<Vec<usize>>,
     /// Per key: the names of its owners.
     pub owner_names: Vec<Vec<String>>,
-    /// Per key: the key of its record.
+    /// Indexed by the key's number in the run: the identifier (`RecordKey`) by which nodes name the key's
+    /// record.
     pub record_keys: Vec<RecordKey>,
-    /// Per key: the key of its record in the store.
+    /// Indexed by the key's number in the run: the bytes under which the storage engine keeps the key's
+    /// record.
     pub store_keys: Vec<Bytes>,
 }
 

@@ -13,23 +13,23 @@ use crate::{options::NetOptions, world::rng::Rng};
 pub struct NetCounts {
     /// Messages given to the network.
     pub sent: u64,
-    /// Lost by chance.
+    /// The number of messages that were lost at random.
     pub lost: u64,
-    /// Lost on a cut link.
+    /// The number of messages that were lost because their link was cut.
     pub cut: u64,
-    /// Delivered twice.
+    /// The number of messages that were delivered twice.
     pub doubled: u64,
-    /// Delivered with an extra delay.
+    /// The number of messages that got an extra delay.
     pub late: u64,
-    /// Arrived before one that was sent earlier.
+    /// The number of messages that arrived before one that was sent earlier on the same link.
     pub overtaking: u64,
-    /// Held back by a clogged link.
+    /// The number of messages that a clogged link held back and delivered later.
     pub clogged: u64,
-    /// Queued on a busy or narrow link.
+    /// The number of messages that had to wait while their link transmitted earlier ones.
     pub queued: u64,
-    /// Dropped because the queue of the link was full.
+    /// The number of messages that were dropped because their link's queue was full.
     pub crowded: u64,
-    /// Requests or answers of clients lost.
+    /// The number of client requests, and answers to clients, that were lost.
     pub client_lost: u64,
 }
 
@@ -56,7 +56,8 @@ struct Link {
     held_until: u64,
 }
 
-/// A link drops messages that would wait longer than this, as a full queue does.
+/// The longest time that a message may wait for its link, in nanoseconds. Beyond that, the link drops the
+/// message, as a full queue does.
 const QUEUE_MAX: u64 = 1_000_000_000;
 
 /// All links.
@@ -66,7 +67,7 @@ pub struct Network {
     links: Vec<Link>,
     options: NetOptions,
     rng: Rng,
-    /// Counts so far.
+    /// Counts of the messages that were sent, lost, delayed and so on.
     pub counts: NetCounts,
 }
 
@@ -139,7 +140,7 @@ impl Network {
         link.last_arrival
     }
 
-    /// Returns the usual delay, and an extra delay that is mostly zero.
+    /// Draws the delay of one message, in nanoseconds: the usual part, and an extra part that is mostly zero.
     fn delay(&mut self) -> (u64, u64) {
         let delay = self.options.delay_min + self.rng.exponential(self.options.delay_mean);
         let long = self.rng.chance(self.options.tail);
@@ -212,7 +213,7 @@ impl Network {
         }
     }
 
-    /// Ends every fault; only delays remain.
+    /// Ends all network faults. Messages still have their usual delays.
     pub fn heal(&mut self) {
         self.mend();
         for link in &mut self.links {

@@ -52,7 +52,7 @@ impl Trace {
     pub fn line(&self, time: u64, line: fmt::Arguments<'_>) {
         if self.print {
             let (seconds, nanos) = (time / 1_000_000_000, time % 1_000_000_000);
-            // An error means that nobody reads the output, which is no reason to stop.
+            // Ignore write errors: they only mean that stdout was closed, for example by `head`.
             let _ = writeln!(std::io::stdout(), "{seconds:4}.{nanos:09} {line}");
         }
     }
@@ -116,8 +116,8 @@ pub fn fingerprint(message: &Message) -> u64 {
     }
 }
 
-/// Hashes a message's kind, its id, and a prefix of its bytes. The prefix is enough, because a record
-/// begins with a checksum of all its bytes.
+/// Returns a hash of a message's kind, its id, and a prefix of its payload. The prefix is enough, because a
+/// record begins with a checksum of all its bytes.
 fn name(kind: u64, id: RpcId, bytes: &[u8]) -> u64 {
     let head = &bytes[..bytes.len().min(HEAD_BYTES)];
     xxh3_64_with_seed(

@@ -52,8 +52,8 @@ struct AnnouncedAddress {
     address: String,
 }
 
-/// A node that an operator has removed. Gossip about the node is ignored unless its member record
-/// has a version above `version`.
+/// A node that an operator has removed from the cluster. Gossip about the node is ignored, unless it
+/// describes the node with a version above `version`, which means that the node has joined again.
 #[derive(Clone, Debug)]
 pub(crate) struct ForgottenNode {
     pub(crate) member: Member,
@@ -130,8 +130,8 @@ impl AddressBook {
         true
     }
 
-    /// True if the node was forgotten and `version` of its member record predates that. A later
-    /// version means that the node has joined again, which clears its mark as forgotten.
+    /// True if an operator has removed the node, and `version` (of the node's description) is from before the
+    /// removal. A later version means that the node has joined again, and cancels the removal.
     pub(crate) fn is_gone(&mut self, node: NodeId, version: u64) -> bool {
         let gone = self.gone.get(&node).map(|gone| gone.version);
         let outlived = gone.is_some_and(|gone| gone < version);
@@ -141,13 +141,13 @@ impl AddressBook {
         gone.is_some() && !outlived
     }
 
-    /// The forgotten nodes.
+    /// Returns the nodes that an operator has removed from the cluster.
     pub(crate) fn gone(&self) -> impl Iterator<Item = &ForgottenNode> {
         self.gone.values()
     }
 
-    /// Drops the entries of nodes that were forgotten at least `after` ago. By then no node gossips
-    /// about them.
+    /// Drops the entries of nodes that an operator removed at least `after` ago. By then no node
+    /// gossips about them.
     pub(crate) fn expire(&mut self, now: Instant, after: Duration) {
         self.gone.retain(|_, gone| gone.since.away(now) < after);
     }

@@ -30,9 +30,9 @@ use crate::message::BucketId;
 pub const BUCKETS_MAX: usize = 1_024;
 /// Maximum length of a bucket name in bytes.
 pub const BUCKET_NAME_BYTES_MAX: usize = 64;
-/// Maximum of a bucket's `value_bytes_max`.
+/// The highest value to which a bucket's limit on the size of a value (`value_bytes_max`) can be set.
 pub const VALUE_BYTES_MAX: u32 = 4 << 20;
-/// Maximum of a bucket's `siblings_max`.
+/// The highest value to which a bucket's limit on the siblings of a key (`siblings_max`) can be set.
 pub const SIBLINGS_MAX: u32 = 1_000;
 /// Name of the bucket that always exists.
 pub const DEFAULT_BUCKET: &str = "default";
@@ -40,22 +40,24 @@ pub const DEFAULT_BUCKET: &str = "default";
 /// How many replicas a bucket has unless its creator gives another number.
 pub const REPLICAS: u8 = 3;
 
-/// Maximum of a bucket's `version_floor`, so that versions cannot overflow.
+/// The highest `version_floor` of a bucket (the number above which its keys' versions start). The
+/// limit keeps versions from overflowing.
 const VERSION_FLOOR_MAX: u64 = 1 << 62;
 
 const FORMAT: u16 = 1;
 /// The id of the default bucket. It is above the ids of all created buckets.
 const DEFAULT_ID: u64 = MAKERS << COUNT_BITS | 1;
-/// Bits of a bucket id that hold the counter. The bits above hold the creator's number.
+/// Number of low bits of a bucket id that hold a counter. The bits above hold a number that stands
+/// for the node that created the bucket.
 const COUNT_BITS: u32 = 40;
-/// Number of distinct creator numbers in bucket ids; the limit keeps the catalogue small. Two nodes
-/// may share a number, because the members agree on one catalogue change at a time.
+/// A bucket id includes a number for the node that created the bucket. There are only this many such numbers,
+/// to keep the catalogue small. Nodes may share one, because buckets are created one at a time.
 const MAKERS: u64 = 256;
 
 /// The definition of a bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bucket {
-    /// Identifies the bucket in the addresses of its keys.
+    /// The bucket's unique id, which is part of the `RecordKey` of each of its records.
     pub id: BucketId,
     /// The bucket's name and settings.
     pub info: Arc<BucketInfo>,
@@ -69,7 +71,7 @@ impl Bucket {
         self.info.mode == Mode::Lww
     }
 
-    /// True if a majority of the replicas agrees on each state of a key.
+    /// True if the bucket is strongly consistent: a majority of the replicas agrees on each state of a key.
     #[must_use]
     pub fn is_strong(&self) -> bool {
         self.info.mode == Mode::Strong
@@ -104,7 +106,7 @@ struct Encoded {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Catalogue {
     entries: BTreeMap<String, CatalogueEntry>,
-    /// For each creator (a node's number), the counter in the id of the last bucket that it created.
+    /// Maps the number of each node that has created buckets to the counter in the last id that it assigned.
     made: BTreeMap<u64, u64>,
     /// The buckets by id. Derived from `entries`.
     by_id: BTreeMap<BucketId, Arc<BucketInfo>>,
@@ -227,7 +229,7 @@ impl Catalogue {
         id & ((1 << COUNT_BITS) - 1) <= last
     }
 
-    /// The placement of a bucket. None if it is unknown or was dropped.
+    /// Returns a bucket's placement (its replication factor). None if the bucket is unknown or was dropped.
     #[must_use]
     pub fn placement(&self, id: BucketId) -> Option<Placement> {
         self.by_id.get(&id).map(|info| info.placement())
@@ -239,7 +241,7 @@ impl Catalogue {
         self.by_id.get(&id).map(|info| info.name.as_str())
     }
 
-    /// The bucket with this id, if it is strong.
+    /// Returns the bucket with this id, if it is strongly consistent.
     #[must_use]
     pub fn strong(&self, id: BucketId) -> Option<Bucket> {
         let info = self.by_id.get(&id)?.clone();
@@ -247,7 +249,7 @@ impl Catalogue {
         bucket.is_strong().then_some(bucket)
     }
 
-    /// Returns the floor of a strong bucket's versions: every write gets a higher version.
+    /// Returns a strongly consistent bucket's version floor: every write to a key gets a higher version.
     pub(crate) fn version_floor(&self, id: BucketId) -> u64 {
         let info = self.by_id.get(&id);
         info.and_then(|info| info.version_floor).unwrap_or(0)
@@ -261,14 +263,14 @@ impl Catalogue {
             .any(|entry| entry.info.mode == Mode::Lww)
     }
 
-    /// The distinct placements in use, ascending.
+    /// Returns the distinct placements (replication factors) of all buckets, in ascending order.
     #[must_use]
     pub fn placements(&self) -> Vec<Placement> {
         let placements: BTreeSet<_> = self.by_id.values().map(|info| info.placement()).collect();
         placements.into_iter().collect()
     }
 
-    /// Returns the buckets whose n exceeds this number of nodes. None if there is no such bucket.
+    /// Returns the buckets whose replication factor exceeds `nodes`. None if there is no such bucket.
     #[must_use]
     pub fn under_replicated(&self, nodes: usize) -> Option<UnderReplicated> {
         let nodes = u8::try_from(nodes).ok()?;

@@ -27,7 +27,7 @@ const REPEAT: Duration = Duration::from_millis(125);
 /// A peer is out of reach after this many unanswered heartbeats in a row. If 30 % of all packets
 /// are lost, that happens by chance to one series in a thousand.
 const UNANSWERED_MAX: u32 = 10;
-/// An answer that took longer than this is not used to estimate the peer's clock.
+/// A heartbeat answer that took more milliseconds than this is not used to estimate the peer's clock.
 const FRESH_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,7 +36,7 @@ struct PeerBeats {
     unanswered: u32,
     /// When a message from this unreachable peer last prompted an extra heartbeat to it.
     prompted: Option<Instant>,
-    /// The boot number of the peer's process, once it has announced itself.
+    /// The peer's boot counter, as last announced. A new value shows that the peer has restarted.
     boot: Option<u64>,
 }
 
@@ -54,8 +54,8 @@ impl PeerBeats {
 #[derive(Debug)]
 pub(crate) struct Heartbeats {
     peers: BTreeMap<NodeId, PeerBeats>,
-    /// The id of a heartbeat is this random number plus the monotonic time in milliseconds. So an
-    /// answer shows its age, and an answer to an earlier process is never fresh.
+    /// A heartbeat's id is this random number plus the monotonic time in milliseconds. So the id in an answer
+    /// shows how old the heartbeat is, and answers meant for an earlier process are not taken as recent.
     first_id: u64,
     next_round: Instant,
     wakes: Instant,
@@ -101,8 +101,8 @@ impl Heartbeats {
             }
         }
         let awaits = self.peers.values().any(|peer| peer.is_awaited());
-        // While heartbeats are being repeated, the regular heartbeat to all peers waits for the
-        // next repetition. Otherwise a heartbeat that was only just sent would count as unanswered.
+        // While some peer's heartbeat is being retried, delay the regular heartbeats until the next
+        // retry. Otherwise a heartbeat that was only just sent would count as unanswered.
         self.wakes = if awaits {
             now + REPEAT
         } else {
@@ -141,7 +141,7 @@ impl Heartbeats {
             }
             peer.unanswered = 0;
         } else if peer.is_lost() && peer.prompted.is_none_or(|at| at + REPEAT <= now) {
-            // The link may work again: send a heartbeat now, without waiting for the regular one.
+            // A message came from an unreachable peer, so the link may work again: send a heartbeat now.
             peer.prompted = Some(now);
             out.send(from, Class::Gossip, Message::Heartbeat { id });
         }

@@ -31,13 +31,13 @@ use crate::{
     versions::Stamp,
 };
 
-/// The key in [`Table::Meta`] of the *bound*: the durable upper limit of all timestamps issued so
-/// far.
+/// The key in [`Table::Meta`] that stores an upper bound on all last-write-wins timestamps that
+/// this node has issued.
 pub(crate) const META_BOUND_KEY: &[u8] = b"stamps";
 
-/// The time is confirmed if a majority of the clocks fixes it to within this range.
+/// The cluster's time counts as known once a majority of the clocks agrees to within this many milliseconds.
 const UNCERTAINTY_MAX_MS: u64 = 1_000;
-/// The assumed maximum difference between the confirmed times of two nodes.
+/// The assumed maximum difference between two nodes' estimates of the cluster's time, in milliseconds.
 const SKEW_MAX_MS: u64 = 10_000;
 /// If a peer's clock seems to have gone back by less than this, assume that the network has delayed
 /// the peer's message.
@@ -45,20 +45,21 @@ const DELAY_MAX_MS: i64 = 500;
 /// A last-write-wins timestamp further ahead of the cluster's time than this comes from a wrong
 /// clock. The limit allows for skew between correct clocks, and for `BOUND_AHEAD_MS`.
 const STAMP_AHEAD_MAX_MS: u64 = 20_000;
-/// The durable upper bound on timestamps is set this far ahead of the cluster's time.
+/// The stored upper bound on this node's timestamps is set this many milliseconds ahead of the
+/// cluster's time.
 const BOUND_AHEAD_MS: u64 = 5_000;
-/// The durable bound on timestamps is raised when it is less than this ahead of the cluster's time.
+/// The stored upper bound on timestamps is raised once the cluster's time is within this many milliseconds.
 const BOUND_LOW_MS: u64 = 3_000;
-/// If timestamps are already ahead of the cluster's time, their durable bound is only this far
-/// ahead of them. Each restart continues from the bound, so a larger distance would move timestamps
-/// further ahead with every restart.
+/// If this node's timestamps are already ahead of the cluster's time, their stored upper bound is
+/// set only this many milliseconds above them. A restart continues from that bound, so a larger
+/// margin would push timestamps further ahead each time.
 const BOUND_AHEAD_OF_STAMPS_MS: u64 = 200;
 
 #[derive(Debug)]
 enum Bound {
-    /// The stored bound has not been read yet, so the timestamps of earlier processes are unknown.
+    /// The stored upper bound on the timestamps that earlier processes issued has not been read yet.
     Unread(Option<Ticket>),
-    /// The durable bound is known: this node may issue timestamps below `ms`.
+    /// The upper bound on timestamps is on disk: this node may issue timestamps below `ms`.
     Known {
         ms: u64,
         writing: Option<BoundWrite>,
@@ -111,7 +112,7 @@ pub(crate) struct HybridClock {
     members: Vec<NodeId>,
     /// How many of `members` have not reported their clock.
     unheard: usize,
-    /// The last confirmed time, minus this node's monotonic clock.
+    /// The last time that a majority of clocks agreed on, minus this node's monotonic clock, in milliseconds.
     confirmed: Option<i64>,
     last: Stamp,
     bound: Bound,
@@ -166,7 +167,8 @@ impl HybridClock {
         self.unheard = self.members.iter().filter(is_unheard).count();
     }
 
-    /// Sets the other members of the ring. Their clocks count, whether they were heard or not.
+    /// Sets the other members of the ring. A majority of clocks is counted among all of them,
+    /// including those that have not reported their time yet.
     pub(crate) fn expect(&mut self, members: Vec<NodeId>) {
         self.members = members;
         self.sort();
@@ -178,8 +180,8 @@ impl HybridClock {
         self.sort();
     }
 
-    /// Returns the offset from the monotonic clock of the `place`-th earliest known wall clock,
-    /// this node's included.
+    /// Sorts the known wall clocks, this node's included, and returns the one at index `place`, as
+    /// an offset from the monotonic clock in milliseconds.
     fn nth(&self, place: usize, now: Moment) -> i64 {
         let own = offset(now.wall_ms, now);
         match place.cmp(&self.offsets.partition_point(|offset| *offset < own)) {
@@ -215,13 +217,15 @@ impl HybridClock {
         Some(wall_ms(offset, now))
     }
 
-    /// Returns the confirmed time, or else the median of the known clocks.
+    /// Returns the cluster's time in unix milliseconds, as confirmed by a majority of the clocks.
+    /// Without such a confirmation, returns the median of the known clocks.
     pub(crate) fn guess_ms(&self, now: Moment) -> u64 {
         let median = || wall_ms(self.median(now), now);
         self.confirmed_ms(now).unwrap_or_else(median)
     }
 
-    /// Returns a time that has passed on every node. None while the time is not confirmed.
+    /// Returns a unix time in milliseconds that has passed on every node. None until a majority of
+    /// the clocks has agreed on the time.
     pub(crate) fn certainly_past_ms(&self, now: Moment) -> Option<u64> {
         Some(self.confirmed_ms(now)?.saturating_sub(SKEW_MAX_MS))
     }
@@ -241,8 +245,8 @@ impl HybridClock {
         follows
     }
 
-    /// Moves the last timestamp and its bound back after a period in which most clocks were ahead,
-    /// once a majority agrees on the time again. Returns by how many milliseconds timestamps were
+    /// Moves this clock back if it ran ahead while most of the cluster's clocks were wrong, and
+    /// they now agree on an earlier time. Returns by how many milliseconds its timestamps were
     /// ahead. None if there is nothing to correct, or if the clocks do not agree yet.
     pub(crate) fn correct(&mut self, now: Moment) -> Option<u64> {
         let bound_ms = match self.bound {
@@ -263,8 +267,7 @@ impl HybridClock {
         Some(latest_ms - time_ms)
     }
 
-    /// Returns the timestamp for a new write, above all earlier ones. `Err` names the limit that
-    /// prevents one.
+    /// Returns the timestamp for a new write, above all earlier ones. `Err` says why none can be issued now.
     pub(crate) fn take(&mut self, now: Moment) -> Result<Stamp, Limit> {
         let time_ms = self.confirmed_ms(now).ok_or(Limit::ClocksCompared)?;
         let stamp = Stamp::at_ms(time_ms).max(self.last.next());
@@ -281,13 +284,13 @@ impl HybridClock {
         Ok(stamp)
     }
 
-    /// True if the stored bound on timestamps must still be requested from the store, that is,
-    /// until [`reading`](Self::reading) is called.
+    /// True if this node has not yet asked the store for the saved upper bound on its timestamps.
+    /// [`reading`](Self::reading) records that request.
     pub(crate) const fn wants_to_read(&self) -> bool {
         matches!(self.bound, Bound::Unread(None))
     }
 
-    /// Notes the ticket of the store command that reads the bound on timestamps.
+    /// Notes the ticket (id) of the store command that reads the saved upper bound on timestamps.
     pub(crate) fn reading(&mut self, ticket: Ticket) {
         self.bound = Bound::Unread(Some(ticket));
     }
@@ -381,7 +384,7 @@ mod tests {
         NodeId::new(id)
     }
 
-    /// A clock that knows two peers, whose clocks show `START_MS`, and has a durable bound.
+    /// Returns a clock that may issue timestamps, with two peers whose clocks show `START_MS`.
     fn clock() -> HybridClock {
         let mut clock = HybridClock::new();
         let now = at(0, START_MS);
@@ -468,7 +471,8 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Holds whatever a minority of the clocks shows, and whichever clocks were heard so far.
+        /// A time that a majority confirms is correct, whatever the other clocks show and whichever
+        /// have reported.
         #[test]
         fn a_confirmed_time_is_the_right_one(
             errors in proptest::collection::vec(-5_000_i64..5_000, 0..4),

@@ -35,7 +35,7 @@ use crate::{
 
 impl Cluster {
     /// Sets the address of this node, and announces it if other nodes know a different one. Call it
-    /// after `recall`, which restores what they know.
+    /// after `recall`, which loads the previously announced address from disk.
     pub(crate) fn reside(&mut self, out: &mut Outbox, own: Member) {
         self.addresses.reside(own);
         self.hold_place(out);
@@ -52,7 +52,7 @@ impl Cluster {
         }
     }
 
-    /// Adds a pending member. Its messages are accepted, and it may get a place in the ring.
+    /// Adds a pending member: a node that has joined the cluster, but is not in the ring yet.
     pub(crate) fn add_peer(&mut self, out: &mut Outbox, member: Member) {
         let heard = LastHeard::now(self.now.mono);
         let id = member.id;
@@ -207,8 +207,8 @@ impl Cluster {
         true
     }
 
-    /// Tries another address for a member of the founding ring, until that member announces its own
-    /// address.
+    /// Sets a provisional address for a member of the cluster's initial ring. It is used until that
+    /// member announces its own address.
     pub(crate) fn expect_at(&mut self, out: &mut Outbox, node: NodeId, address: &str) {
         let config = Arc::clone(&self.config);
         let listed = config.member(node);
@@ -346,7 +346,7 @@ impl Cluster {
         )
     }
 
-    /// Adds or updates a pending member. True if anything has changed.
+    /// Adds or updates a pending member (a node that has joined but is not in the ring). True if it changed.
     fn meet(&mut self, out: &mut Outbox, pending: PendingMember) -> bool {
         let (id, now) = (pending.member.id, self.now.mono);
         if self.config.member(id).is_some() || self.addresses.is_gone(id, pending.version) {
@@ -371,8 +371,8 @@ impl Cluster {
         true
     }
 
-    /// Updates the pending members after a ring change. A node that has left the ring becomes a pending
-    /// member, unless it was declared dead. A node that has joined the ring stops being pending.
+    /// Updates the pending members (known nodes outside the ring) after a ring change. Adds the nodes that
+    /// have left the ring, unless they were declared dead, and removes those that have entered it.
     pub(crate) fn keep_those_who_left(&mut self, out: &mut Outbox, before: &ClusterConfig) {
         let heard = LastHeard::now(self.now.mono);
         for member in leavers(before, &self.config.dead.clone()) {
@@ -415,7 +415,7 @@ impl Cluster {
         }
     }
 
-    /// Returns all other members of the ring, and all pending members.
+    /// Returns all other nodes of the cluster, whether they are in the ring or not.
     pub(crate) fn everybody_else(&self) -> Vec<NodeId> {
         let mut peers = self.config.concerned();
         peers.extend(self.pending_members.keys().copied());
@@ -449,15 +449,15 @@ impl Cluster {
         out.persist(vec![members], Then::Nothing);
     }
 
-    /// Returns the store write that saves the known nodes besides the members of the configuration
-    /// `after`. The caller must store both in one batch. Otherwise a crash between the two writes
-    /// would lose track of nodes that have left.
+    /// Returns the store write that saves the known nodes that the configuration `after` does not
+    /// list. The caller must store this write and `after` in one batch. Otherwise a crash between
+    /// the two would lose track of nodes that have left.
     pub(crate) fn members_after(&self, after: &ClusterConfig) -> Write {
         Write::meta(META_MEMBERS_KEY, records_to_bytes(&self.records(after)))
     }
 
-    /// Returns the member records that the configuration `after` lacks: pending members, changed
-    /// addresses, and forgotten nodes.
+    /// Returns what this node knows about members beyond the configuration `after`: nodes outside
+    /// the ring, changed addresses, and nodes that an operator has removed.
     fn records(&self, after: &ClusterConfig) -> Vec<MemberRecord> {
         let now = self.now.mono;
         let mut all: BTreeMap<NodeId, MemberRecord> = BTreeMap::new();

@@ -44,14 +44,14 @@ pub(crate) mod members;
 pub(crate) mod peers;
 pub mod pending;
 
-/// How many nodes along a ring are considered as fallbacks.
+/// The maximum number of nodes along the ring that are considered as fallbacks for a key.
 const FALLBACKS_MAX: usize = 16;
 
 /// The facts that all parts of a node read. Only `node.rs` changes them.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) me: NodeId,
-    /// The time of the current input.
+    /// The time at which the node received the request, message or timeout that it is handling.
     pub(crate) now: Moment,
     pub(crate) limits: Limits,
     pub(crate) started: Instant,
@@ -95,8 +95,8 @@ impl Cluster {
     /// If the stored catalogue cannot be read.
     pub(crate) fn new(options: &Options, seed: u64, now: Moment) -> Result<Self, BadCatalogue> {
         let founding = Arc::clone(&options.ring);
-        // The default bucket depends on the founding ring only. It must not change with the number of
-        // members.
+        // Until a bucket is changed, the default bucket's settings come from the cluster's initial
+        // ring. They must not change with the number of members.
         let config = options.stored_ring.in_force(&founding);
         let catalogue = Catalogue::of_config(&config, founding.replicas_limit())?;
         let (ring, other) = rings(&config);
@@ -175,11 +175,11 @@ impl Cluster {
         self.stopping.or(self.drained).is_some()
     }
 
-    /// True if copies on this node may count towards a quorum while the node is in state `lifecycle`.
+    /// True if this node's copies of records may count towards a quorum in state `lifecycle`.
     ///
-    /// A data directory that the members have not registered yet may turn out to be outdated. While
-    /// a node is rebuilt, its copies count only after the members have agreed to suspend the old
-    /// data directory, because the node quarantines the records that it merged before that.
+    /// They do not count until the other members have checked that its data directory is not
+    /// outdated. In a rebuild, they count only once the members have agreed to write off the old
+    /// data directory. Records merged before that agreement are set aside (quarantined).
     pub(crate) fn trusts_copies(&self, lifecycle: Lifecycle) -> bool {
         match lifecycle {
             Lifecycle::Serving | Lifecycle::Isolated => true,
@@ -194,7 +194,8 @@ impl Cluster {
     /// True if this node's data directory may lack records that the node has acknowledged.
     pub(crate) fn must_rebuild(&self, identity: &Identity) -> bool {
         match self.config.directory(self.me) {
-            // A joining member pulls all that it needs, whatever its data directory has lost before.
+            // A node that is joining the ring fetches all its records anyway, so earlier losses do
+            // not matter.
             None if self.config.strong_directory(self.me) == Some(identity.uuid) => false,
             // This is the only member, so no other node has records that it lacks.
             Some(_) if self.config.voters.len() == 1 => false,
@@ -271,7 +272,7 @@ impl Cluster {
         member.map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// True for members of the ring, and for pending members.
+    /// True if the node belongs to the cluster, whether it is in the ring or not.
     pub(crate) fn knows(&self, node: NodeId) -> bool {
         self.config.member(node).is_some() || self.pending_members.contains_key(&node)
     }
@@ -387,8 +388,8 @@ impl Cluster {
         RecordKey::new(token.get(), bucket.id, key.clone())
     }
 
-    /// Returns the message that sends a record to a replica. `generation` is the write generation
-    /// under which the record was read or created.
+    /// Returns the message that sends a record to a replica. `generation` is this node's write generation
+    /// (the fencing token of tombstone GC) at the time when it read or created the record.
     pub(crate) fn replicate(
         &self,
         address: &RecordKey,
@@ -405,8 +406,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the placement with the most replicas among all buckets. Its owners of a key include
-    /// those of every other placement.
+    /// Returns the placement (replication factor) with the most replicas among all buckets. A key's
+    /// owners under it include the key's owners under every other placement.
     pub(crate) fn widest_placement(&self) -> Placement {
         let placements = self.catalogue.placements();
         placements.last().copied().unwrap_or(Placement::new(1))
@@ -433,7 +434,7 @@ impl Cluster {
     }
 }
 
-/// True if a node takes part in decisions: it is in the ring, or is joining or leaving it.
+/// True if the node is in the ring, or is joining or leaving it.
 pub(crate) fn takes_part(config: &ClusterConfig, node: NodeId) -> bool {
     match config.phase {
         Phase::Stable => config.ring.member(node).is_some(),

@@ -22,9 +22,9 @@ use crate::{cluster::hedging::Hedging, message::RpcId, runtime::limits::Limits};
 const FIRST_GUESS: Duration = Duration::from_millis(50);
 /// A peer's *usual time* is the read latency that only one read in this many exceeds.
 const USUALLY: u64 = 50;
-/// Each read that a peer answers within its usual time lowers that estimate by `1 / STEP` of itself.
+/// Each fast read lowers the estimate of a peer's usual read latency by the fraction `1 / STEP`.
 const STEP: u64 = 512;
-/// A peer that was not asked for this long gets a trial request.
+/// A peer that got no request for this long is sent one, only to measure its latency.
 const TRY_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -71,8 +71,8 @@ impl Peers {
         self.asked.insert(peer, now);
     }
 
-    /// Returns the first of these peers that has not been asked for a while, and so is due for a
-    /// trial request.
+    /// Returns the first of these peers that got no request for a while, so that its latency should
+    /// be measured again.
     pub(crate) fn due(&self, peers: &[NodeId], now: Instant) -> Option<NodeId> {
         let rests = |peer: &NodeId| {
             let asked = self.asked.get(peer);
@@ -81,8 +81,8 @@ impl Peers {
         peers.iter().copied().find(rests)
     }
 
-    /// Records that a peer is sent a trial request. If the previous trial is still unanswered, the
-    /// time since then counts as silence of the peer.
+    /// Records that a peer is sent a trial request, which only measures its latency. If the
+    /// previous one is still unanswered, the time since then counts as silence of the peer.
     pub(crate) fn tries(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
         self.asks(peer, now);
         let trial = Trial { rpc, sent: now };
@@ -91,8 +91,8 @@ impl Peers {
         }
     }
 
-    /// Records a peer's latency if `rpc` answers its trial request. This sample has more weight
-    /// than others, because the remembered latency may be outdated.
+    /// Records a peer's latency if `rpc` answers the request that was sent only to measure it. This
+    /// sample has more weight than others, because the remembered latency may be outdated.
     pub(crate) fn tried(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
         let Some(trial) = self.trials.get(&peer).filter(|trial| trial.rpc == rpc) else {
             return;
@@ -120,14 +120,14 @@ impl Peers {
             .map_or(FIRST_GUESS, |l| Duration::from_micros(l.smooth_us))
     }
 
-    /// Records that a peer answered a read within its usual time.
+    /// Lowers the estimate of a peer's usual read latency slightly, after a read that was faster than that.
     pub(crate) fn was_quick(&mut self, peer: NodeId, elapsed: Duration, limits: &Limits) {
         let first = || nanos(elapsed).saturating_mul(4);
         let usual = self.usual.entry(peer).or_insert_with(first);
         *usual = within(*usual - *usual / STEP, limits);
     }
 
-    /// Records that a peer did not answer a read within its usual time.
+    /// Raises the estimate of a peer's usual read latency, after a read that was slower than that.
     pub(crate) fn took_long(&mut self, peer: NodeId, limits: &Limits) {
         let usual = nanos(self.usual(peer, limits));
         let longer = usual + usual / STEP * (USUALLY - 1);
@@ -169,7 +169,7 @@ mod tests {
         let mut peers = Peers::default();
         let peer = NodeId::new(1);
         let mut long = 0;
-        // Evenly distributed from 2 to 12 ms, in mixed order.
+        // The latencies are evenly distributed from 2 to 12 ms, in mixed order.
         for turn in 0..20_000_u64 {
             let takes = Duration::from_micros(2_000 + turn * 7_919 % 10_000);
             if peers.usual(peer, &limits) < takes {

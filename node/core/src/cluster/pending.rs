@@ -44,7 +44,8 @@ impl PendingMember {
     }
 }
 
-/// A pending member, a member's new address or a forgotten node, as sent between nodes and stored on disk.
+/// What nodes store and tell each other about a node, beyond what the ring says: that it waits for
+/// a place in the ring, has a new address, or was removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
     /// The name in the node's certificate.
@@ -109,7 +110,7 @@ pub struct Welcome {
     pub ring: Bytes,
     /// The current cluster configuration, encoded by `ClusterConfig::to_bytes`.
     pub config: Bytes,
-    /// The pending members, in the format of [`records_to_bytes`].
+    /// The nodes that have joined the cluster but are not in the ring, encoded by [`records_to_bytes`].
     pub members: Bytes,
 }
 

@@ -21,8 +21,9 @@ use crate::{
 };
 
 impl TombstoneGc {
-    /// Handles a message of a GC round. Returns the write generation to store if the message is a
-    /// fence that this node accepts. `clean` is true if this node holds no records of other owners.
+    /// Handles a tombstone GC message. If it is an acceptable fence (a request to refuse records
+    /// read before now), returns the new write generation that the caller must store. `clean` is
+    /// true if this node holds only records that it owns.
     pub(crate) fn message(
         &mut self,
         cx: &mut Cx<'_>,
@@ -64,15 +65,16 @@ impl TombstoneGc {
         None
     }
 
-    /// Answers a GC round's fence request once its write generation is on disk. `first` is true if
-    /// this disk write is the one that raised the generation.
+    /// Answers a GC request to raise the write generation (the fencing token of tombstone GC), once
+    /// the new value is on disk. `first` is true if this disk write is the one that raised it.
     pub(crate) fn raised(&mut self, cx: &mut Cx<'_>, clean: bool, raise: Raise, first: bool) {
         let Raise {
             slot, generation, ..
         } = raise;
         if let Some((from, id, epoch)) = raise.fence {
             let readiness = readiness(cx, epoch, clean);
-            // Two fences of this slot may have been stored concurrently. Only the higher generation holds.
+            // A concurrent GC round may have stored a higher write generation for the same key
+            // range. Then this round's request is refused.
             let current = first || cx.replica.generations.of(slot) == generation;
             let hints = holds_hint(cx, slot);
             let readiness = if readiness != GcReadiness::Good {

@@ -48,8 +48,8 @@ struct GcRound {
     epoch: RingEpoch,
     slot: u8,
     keys: Vec<Key>,
-    /// During the vote, the highest write generation that members have reported. Afterwards, the
-    /// generation to which the round raises the slot.
+    /// During the vote, the highest write generation (the fencing token of tombstone GC) that members have
+    /// reported. Afterwards, the new write generation that this GC round asks them to store.
     generation: u64,
     step: GcStep,
     rpc: RpcId,
@@ -91,7 +91,7 @@ impl TombstoneGc {
     }
 
     /// Starts a GC round or resends its current request, if that is due; early calls change nothing.
-    /// `unclean` is a node outside the ring that may still hold data it has to deliver.
+    /// `unclean` is a node that has left the ring and may still hold records to hand over; it blocks GC.
     pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>, unclean: Option<NodeId>) {
         let now = cx.now.mono;
         if now < self.wakes() {
@@ -135,8 +135,8 @@ impl TombstoneGc {
             self.next = cx.now.mono + BLOCKED;
             return self.is_blocked(cx, *down, "is not up");
         }
-        // A node outside the ring still has records to deliver, perhaps acknowledged writes. Owners
-        // would refuse them once GC has raised the write generation, so wait.
+        // A node outside the ring still has records to hand over, perhaps acknowledged writes.
+        // After a GC round the owners would refuse these records as outdated, so wait.
         if let Some(node) = unclean {
             self.next = cx.now.mono + BLOCKED;
             return self.is_blocked(cx, node, UNCLEAN);
@@ -201,8 +201,8 @@ impl TombstoneGc {
                 let refused = asked.filter_map(|(key, agreed)| (!agreed).then_some(key));
                 for key in refused {
                     let address = round.keys[key].candidate.place.clone();
-                    // For a strong key, a Paxos proposer may have died after the owner promised its
-                    // round. That promise blocks GC until the owners agree on the key again.
+                    // An owner of a strongly consistent key may object because of a Paxos promise to a
+                    // proposer that has died. Run Paxos for the key again, or that promise blocks GC.
                     let is_strong = cx.cluster.catalogue.strong(address.bucket).is_some();
                     if round.refused.insert(key) && is_strong {
                         cx.out.tell(News::Unsettled(address));
@@ -243,15 +243,16 @@ impl TombstoneGc {
                 if round.keys.is_empty() {
                     return self.end(cx);
                 }
-                // All owners hold exactly these records. To make members refuse every copy that was
-                // read before now, choose a write generation above that of every member.
+                // All owners hold exactly these records. Choose a write generation (fencing token) above
+                // every member's, so that they will refuse all copies of records that were read before now.
                 round.generation = Generations::next(round.generation, round.epoch);
                 round.step = GcStep::Fence;
                 let members = cx.cluster.ring.members().iter();
                 round.waiting = members.map(|member| (member.id, Vec::new())).collect();
             }
             GcStep::Fence => {
-                // No older state can be merged any more, so the owners may delete the records.
+                // All members now refuse older copies of these records, so the owners may delete
+                // the tombstones.
                 round.step = GcStep::Commit;
                 for (at, key) in round.keys.iter().enumerate() {
                     for owner in &key.owners {

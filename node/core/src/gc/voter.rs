@@ -32,9 +32,9 @@ enum VoterWork {
         slot: u8,
         asked: Vec<Candidate>,
         agreed: BTreeSet<RecordKey>,
-        /// The lower bound for the GC round's new write generation: the highest Paxos round or
-        /// version among the strong keys to collect. Once a key's record is deleted, its Paxos rounds
-        /// and versions restart from the write generation.
+        /// The highest Paxos round or version among the strongly consistent keys to collect. The
+        /// new write generation (the fencing token of tombstone GC) must not be lower, because a
+        /// deleted key's rounds and versions restart from it.
         floor: u64,
     },
     Commit {
@@ -56,7 +56,8 @@ struct Task {
 pub(crate) struct GcVoter {
     tasks: BTreeMap<u64, Task>,
     next: u64,
-    /// For each key-space slot, the initiator and write generation of the last GC fence accepted here.
+    /// For each slot (1/256 of the key space), the last accepted GC request to raise its write
+    /// generation (fencing token): the node that asked, and the new value.
     fenced: BTreeMap<u8, (NodeId, u64)>,
 }
 
@@ -107,8 +108,8 @@ impl GcVoter {
                 candidates,
                 ..
             } => {
-                // Delete only if the slot's write generation was raised; otherwise older copies could
-                // be merged.
+                // Delete only if this node has raised its write generation (fencing token) for
+                // these keys. Otherwise it could merge an old copy, and bring a deleted value back.
                 if !good || cx.replica.generations.of(slot) < generation {
                     let body = GcMessage::Committed { done: 0 };
                     return send(cx, from, id, body);
@@ -225,8 +226,8 @@ impl GcVoter {
         send(cx, task.from, task.rpc, body);
     }
 
-    /// Checks a GC round's request to raise a slot's write generation (the fence). Returns true if the
-    /// generation has to be stored, false if it is in force already, and `Err` if this node refuses.
+    /// Checks a GC request to raise the write generation (fencing token) of a slot (1/256 of the key space).
+    /// Returns true if it has to be stored, false if it is in force already, and `Err` to refuse.
     pub(crate) fn may_fence(
         &self,
         cx: &Cx<'_>,
@@ -250,13 +251,14 @@ impl GcVoter {
         Ok(true)
     }
 
-    /// Records which GC initiator has raised a slot's write generation, once that is on disk.
+    /// Records that GC initiator `from` has raised the write generation (fencing token) of this
+    /// slot of the key space. Call it once the new value is on disk.
     pub(crate) fn fenced(&mut self, from: NodeId, slot: u8, generation: u64) {
         self.fenced.insert(slot, (from, generation));
     }
 }
 
-/// True if the node holds exactly the candidate's state, and that state may be collected.
+/// True if this node's record is identical to the one proposed for GC, and may be collected.
 fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
     let Held::Present(stored) = held else {
         return false;
@@ -281,8 +283,10 @@ fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
         && digest(container) == candidate.digest
 }
 
-/// The larger of a strong key's Paxos round and version; zero for other keys. The bucket's version
-/// floor is subtracted, because a recreated key starts at that floor plus the write generation.
+/// Returns the lowest write generation (the fencing token of tombstone GC) under which this key may
+/// be collected: the larger of its Paxos round and its version, or zero if it is not strongly
+/// consistent. The version is taken relative to the bucket's version floor, because a recreated key
+/// starts at floor plus generation.
 fn floor_of(cx: &Cx<'_>, address: &RecordKey, container: &Container) -> u64 {
     let floor = cx.cluster.catalogue.version_floor(address.bucket);
     let stamp = container

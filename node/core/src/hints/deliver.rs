@@ -29,7 +29,8 @@ const PATIENCE: Duration = Duration::from_secs(4);
 #[derive(Debug)]
 enum DeliveryStep {
     Reading,
-    /// Holds the hint, the receivers that have not confirmed it, and the write generation at its read.
+    /// The hint was sent. Holds the hint, the receivers that have not confirmed it, and the write
+    /// generation (the fencing token of tombstone GC) under which it was read.
     Sent(Arc<Stored>, BTreeSet<NodeId>, u64),
     Deleting(HintOutcome),
 }
@@ -84,7 +85,7 @@ impl DeliverOp {
 
     fn end_unless_deleting(&mut self, cx: &mut Cx<'_>, outcome: HintOutcome) -> Flow {
         if matches!(self.step, DeliveryStep::Deleting(_)) {
-            // The local delete is already submitted, and the previous targets have the record.
+            // The hint's receivers have confirmed it and its deletion is under way, so let that finish.
             return self.wait();
         }
         self.end(cx, outcome)
@@ -163,9 +164,9 @@ impl Operation for DeliverOp {
             }
             Verdict::Durable => "its record does not cover the hint".to_owned(),
             Verdict::Stored => "the hint is not synced".to_owned(),
-            // Tombstone GC has raised the write generation since this node read the hint. Normally a
-            // later delivery reads and sends the hint again. But if GC ran while this node was out of
-            // the ring, no node will ever accept the hint, so quarantine it.
+            // The receiver refused the hint, because tombstone GC has run since this node read it.
+            // Normally a later delivery reads and sends it again. But if GC ran while this node was
+            // out of the ring, no node will ever accept the hint, so set it aside (quarantine it).
             Verdict::Overloaded(Limit::WriteGeneration) => {
                 if !cx
                     .replica

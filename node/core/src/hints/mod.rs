@@ -134,8 +134,8 @@ impl Hints {
         }
     }
 
-    /// Resets the delivery state after a quarantine has removed all hints. Peers' requests in
-    /// progress are kept.
+    /// Resets the delivery state after all hints were set aside as outdated (quarantined). Peers'
+    /// requests in progress are kept.
     pub(crate) fn forget_all(&mut self, now: Instant) {
         *self = Self {
             inquiries: std::mem::take(&mut self.inquiries),
@@ -258,7 +258,7 @@ impl Hints {
         cx.out.scan(Purpose::Hints, command);
     }
 
-    /// Asks the store for the next page of stored hints, now that the replica has indexed `items`.
+    /// Handles a page of the startup scan that indexes the stored hints, and requests the next page.
     pub(crate) fn scanned(&mut self, cx: &mut Cx<'_>, items: ScanResult<'_>, more: bool) {
         self.is_scanning = false;
         let Ok(items) = items else {

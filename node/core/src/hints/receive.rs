@@ -229,7 +229,8 @@ pub(crate) fn answer_holder(
             Verdict::Failed("the record cannot be read back".to_owned())
         }
         Done::Refused(Refusal::OldGeneration) => {
-            // The sender has to read the hint again before it delivers it.
+            // Tombstone GC has run since the sender read the hint, so it must read the hint again
+            // and resend it.
             cx.tell_behind(node, address.token);
             Verdict::Overloaded(Limit::WriteGeneration)
         }

@@ -17,13 +17,13 @@ pub const INCARNATIONS_MAX: usize = 8;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incarnations {
     number: u64,
-    /// The random id of each incarnation, newest first. Only the first `number` entries are valid.
+    /// The random id of each checkpoint (incarnation), newest first. Only the first `number` are valid.
     marks: [u64; INCARNATIONS_MAX],
 }
 
 impl Incarnations {
-    /// Makes the list from the newest incarnation's `number` and the random marks of the latest ones.
-    /// None if there are too many or too few marks.
+    /// Builds the list of a data directory's checkpoints from the newest one's `number` and the
+    /// random ids (marks) of the latest ones. None if there are too many or too few ids.
     #[must_use]
     pub fn of(number: u64, newest_first: &[u64]) -> Option<Self> {
         let mut marks = [0; INCARNATIONS_MAX];
@@ -34,7 +34,7 @@ impl Incarnations {
         (incarnations.marks().len() == newest_first.len()).then_some(incarnations)
     }
 
-    /// Returns the list with one more incarnation, whose random id is `mark`.
+    /// Returns this list of checkpoints (incarnations) with a new one added, whose random id is `mark`.
     #[must_use]
     pub fn and(self, mark: u64) -> Self {
         let mut marks = [mark; INCARNATIONS_MAX];
@@ -45,21 +45,21 @@ impl Incarnations {
         }
     }
 
-    /// Returns the number and random mark of the newest incarnation; zeros if there was none.
+    /// Returns the number and random id of the data directory's newest checkpoint; zeros if there is none.
     #[must_use]
     pub const fn newest(&self) -> (u64, u64) {
         (self.number, self.marks[0])
     }
 
-    /// Returns the random ids (marks) of the remembered incarnations, newest first.
+    /// Returns the random ids (marks) of the data directory's remembered checkpoints, newest first.
     #[must_use]
     pub fn marks(&self) -> &[u64] {
         let count = usize::try_from(self.number).unwrap_or(INCARNATIONS_MAX);
         &self.marks[..count.min(INCARNATIONS_MAX)]
     }
 
-    /// Returns whether the data directory's history includes the incarnation with this number and random
-    /// mark, or `None` if it no longer remembers that number.
+    /// Returns whether the data directory's history includes the checkpoint with this `number` and
+    /// random id (`mark`), or `None` if it no longer remembers that number.
     #[must_use]
     pub fn include(&self, number: u64, mark: u64) -> Option<bool> {
         let Some(ago) = self.number.checked_sub(number) else {

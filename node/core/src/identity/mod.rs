@@ -43,8 +43,8 @@ const FORMAT: Format = Format {
     version: VERSION,
 };
 
-/// The identity of a data directory, and the range of epochs that its process may use for new actors in
-/// version vectors.
+/// The identity of a data directory. It also reserves a range of epochs for the running process:
+/// numbers that, together with the UUID, form new actor ids in version vectors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster that this data directory belongs to.
@@ -55,9 +55,10 @@ pub struct Identity {
     pub uuid: NodeUuid,
     /// How many times a process has started on this data directory.
     pub boot: u64,
-    /// The first actor epoch that this process may use. Lower ones belong to earlier processes.
+    /// The first epoch that this process may use for a new version vector actor. Earlier processes
+    /// may have used lower ones.
     pub lease_start: u64,
-    /// The end of the reserved actor epochs: the first one that this process may not use.
+    /// The exclusive end of the epochs that this process may use for new version vector actors.
     pub lease_end: u64,
     /// True if the data directory may lack writes that its node has acknowledged. Its copies then do not
     /// count towards read quorums, until the cluster configuration lists the directory's UUID.
@@ -129,7 +130,7 @@ pub fn start(
     };
     let mut writes = vec![identity.to_write()];
     if amnesia || copied {
-        // The records are outdated or another member's: the node must quarantine them first.
+        // The stored records are outdated or another member's, so set them aside (quarantine) before serving.
         writes.push(quarantine::begin(if copied {
             QuarantineReason::Old
         } else {
@@ -139,8 +140,8 @@ pub fn start(
         writes.push(trees::unseal());
     }
     if amnesia {
-        // The new UUID makes it safe to mint dots again, so delete the store's data-loss marker. The
-        // identity's `rebuilding` flag now records that data is missing.
+        // The store has lost data, but under the new UUID no dot can be issued twice. So delete the
+        // store's data-loss marker; the identity's `rebuilding` flag now records the loss.
         writes.push(Write::Delete {
             table: Table::Meta,
             key: Bytes::from_static(AMNESIA_KEY),

@@ -52,10 +52,10 @@ pub struct KnownIncarnation {
     /// UUID of the data directory.
     #[serde(rename = "d")]
     pub uuid: NodeUuid,
-    /// The incarnation's position in the data directory's history, from one.
+    /// The sequence number of this checkpoint (incarnation) in the data directory's history, from one.
     #[serde(rename = "l")]
     pub number: u64,
-    /// The incarnation's random id. Copies of a data directory get different ones after they diverge.
+    /// The checkpoint's random id. Copies of a data directory get different ones after they diverge.
     #[serde(rename = "m")]
     pub mark: u64,
     /// True if two copies of the data directory were used: no process may continue under this UUID.
@@ -66,15 +66,16 @@ pub struct KnownIncarnation {
 /// A member's answer to a process that announces its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Opinion {
-    /// The data directory continues from its last known incarnation, or belongs to a new member.
+    /// The data directory is accepted: it was not rolled back or copied, or it belongs to a new member.
     Welcome,
     /// The data directory is accepted, but the announcing member has had another one before.
     Another,
-    /// The process must not continue under its data directory's UUID.
+    /// The data directory was rolled back or copied, so the process must stop using its UUID.
     Refused,
 }
 
-/// The known data directories of all members, each with its last known incarnation.
+/// The known data directories of all members, each with the last known checkpoint (incarnation) of
+/// its history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IncarnationTable {
     /// The data directories of each member. The one announced last is at the end.
@@ -82,8 +83,8 @@ pub(crate) struct IncarnationTable {
 }
 
 impl IncarnationTable {
-    /// Judges and records the data directory that `node` announces. The flag is true if the table has
-    /// changed.
+    /// Checks whether the data directory that `node` announces was rolled back or copied, and
+    /// records it. Returns the verdict, and whether the table has changed.
     pub(crate) fn hear(&mut self, node: NodeId, who: &Announcement) -> (Opinion, bool) {
         if self.is_of_another(node, who.uuid) || !self.has_room(node) {
             return (Opinion::Refused, false);
@@ -95,8 +96,8 @@ impl IncarnationTable {
             .position(|known| known.uuid == who.uuid)
         else {
             if known_incarnations.len() == DIRECTORIES_MAX {
-                // The list is full, so this unknown data directory could be an old one that was dropped
-                // from it. Only a first boot proves that it is new.
+                // The member's list of data directories is full, so this unknown one could be an old one that
+                // was dropped from the list. Only a boot counter of 1 proves that it is new.
                 if who.boot != 1 {
                     return (Opinion::Refused, false);
                 }
@@ -118,8 +119,8 @@ impl IncarnationTable {
             return (Opinion::Refused, false);
         }
         if who.incarnations.include(known.number, known.mark) == Some(false) {
-            // If the directory has reached the known incarnation number by another history, it exists
-            // twice. Otherwise it was only rolled back.
+            // The data directory lacks the checkpoint that we know. If it has another checkpoint
+            // with that number, two copies of it were in use. Otherwise it was only rolled back.
             known.cloned = known.number <= number;
             return (Opinion::Refused, known.cloned);
         }
@@ -148,8 +149,8 @@ impl IncarnationTable {
                 *known != before
             }
             None if known_incarnations.len() < DIRECTORIES_MAX => {
-                // A second-hand report may be old, so insert at the front. The end is for the latest
-                // announcement.
+                // Another member's report may be old, so insert it at the front: the last entry
+                // counts as the node's current data directory.
                 known_incarnations.insert(0, *told);
                 true
             }
@@ -181,7 +182,7 @@ impl IncarnationTable {
         }
     }
 
-    /// Returns the last known incarnation of every data directory.
+    /// Returns the last known checkpoint (incarnation) of every member's data directories.
     pub(crate) fn known_incarnations(&self) -> impl Iterator<Item = &KnownIncarnation> {
         self.known_incarnations.values().flatten()
     }
@@ -242,8 +243,8 @@ impl IncarnationTable {
     }
 }
 
-/// True if the encoded table knows a later incarnation of a data directory than the directory's own
-/// encoded `identity` does. Then the directory is a copy, or was rolled back.
+/// True if the encoded table knows a later checkpoint (incarnation) of a data directory than the
+/// directory's own encoded `identity` does. Then the directory is a copy, or was rolled back.
 #[must_use]
 pub fn knows_better(incarnation_table: &[u8], identity: &[u8]) -> bool {
     let incarnation_table = IncarnationTable::from_bytes(incarnation_table);
@@ -318,7 +319,7 @@ mod tests {
     fn a_directory_that_forgot_a_life_is_refused() {
         let mut incarnation_table = IncarnationTable::default();
         incarnation_table.hear(NODE, &who(UUID, 2, &[1, 2, 3]));
-        // Rolled back to the second incarnation, then started twice.
+        // The data directory was rolled back to its second checkpoint, and then started twice.
         assert_eq!(
             incarnation_table.hear(NODE, &who(UUID, 2, &[1, 2])).0,
             Opinion::Refused
@@ -376,7 +377,8 @@ mod tests {
         for uuid in 2..=many {
             assert_eq!(hear(&mut incarnation_table, uuid, 2), Opinion::Another);
         }
-        // The list is full now, so an unknown data directory past its first boot may be a forgotten one.
+        // The table is full, so it refuses an unknown directory that has booted before: it may have
+        // dropped it.
         assert_eq!(hear(&mut incarnation_table, many + 1, 1), Opinion::Another);
         assert_eq!(hear(&mut incarnation_table, 1, 2), Opinion::Refused);
         assert_eq!(hear(&mut incarnation_table, many + 1, 2), Opinion::Another);

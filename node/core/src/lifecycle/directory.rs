@@ -25,7 +25,8 @@ pub(crate) struct Directory {
     pub(super) registration: Registration,
     pub(super) quarantine: Quarantine,
     pub(super) salvage: Salvage,
-    /// The epoch of a cluster configuration that is being stored and will raise all write generations.
+    /// The epoch of a cluster configuration that is being written to disk, if adopting it will
+    /// raise all of this node's write generations (the fencing tokens of tombstone GC).
     pub(super) raising: Option<RingEpoch>,
     pub(crate) rebuild: Rebuild,
 }
@@ -41,7 +42,7 @@ impl Directory {
         }
     }
 
-    /// True once enough members have registered this process.
+    /// True once enough members have confirmed that this node's data directory is no copy or rollback.
     pub(crate) const fn is_accepted(&self) -> bool {
         self.registration.is_accepted()
     }
@@ -62,7 +63,7 @@ impl Directory {
         self.registration.durable.uuid
     }
 
-    /// The number and total bytes of quarantined records, as of the last count.
+    /// The number and total bytes of records set aside as outdated (quarantined), as of the last count.
     pub(crate) const fn quarantined(&self) -> (u64, u64) {
         self.salvage.held()
     }
@@ -78,11 +79,12 @@ impl Directory {
     }
 }
 
-/// How often a registered process announces itself to one random member. Also how often a data
-/// directory that is written to begins a new incarnation, by which members detect rollbacks.
+/// How often a running node announces its data directory to one random member. Also how often a directory
+/// that is written to gets a new checkpoint (incarnation), by which members detect rollbacks.
 pub(crate) const INCARNATION: Duration = Duration::from_secs(2);
 
-/// How far this process is in registering its data directory with the members.
+/// The progress of the startup check in which other members confirm (register) that this node's
+/// data directory is no copy or rollback.
 #[derive(Debug)]
 pub(crate) struct Registration {
     pub(crate) incarnation_table: IncarnationTable,
@@ -90,14 +92,14 @@ pub(crate) struct Registration {
     pub(crate) versions: (u64, u64),
     /// The data directory's identity (uuid, boot counter, incarnations) as stored on disk.
     pub(crate) durable: Identity,
-    /// Members that have registered this process.
+    /// Members that have confirmed to this process that its data directory is no copy or rollback.
     pub(crate) heard: BTreeSet<NodeId>,
     /// Members whose last answer said that their copies count towards read quorums.
     pub(crate) counting: BTreeSet<NodeId>,
-    /// True once enough members have registered this process.
+    /// True once enough members have confirmed that this node's data directory is no copy or rollback.
     pub(crate) accepted: bool,
-    /// True once enough members have registered this process for it to create dots under the data
-    /// directory's uuid, instead of a temporary uuid.
+    /// True once enough members have accepted the data directory for this process to create dots
+    /// under the directory's uuid. Until then it uses a temporary uuid.
     pub(crate) mints: bool,
     /// True while a new uuid for the data directory is being written to disk.
     pub(crate) renaming: bool,
@@ -148,8 +150,8 @@ impl Registration {
         self.accepted && !self.renaming
     }
 
-    /// Returns the size of a majority of the `others` members. A majority registered a data directory's last
-    /// incarnation, so every later majority has a member that knows that incarnation.
+    /// Returns the size of a majority of the `others` other members. Any two such majorities overlap, so one
+    /// that checks a data directory includes a member that knows its last registered state.
     pub(crate) const fn most_of(others: usize) -> usize {
         others / 2 + 1
     }
@@ -160,7 +162,7 @@ pub(crate) const NEVER: Duration = Duration::from_hours(24 * 365);
 
 #[derive(Debug)]
 pub(crate) enum QuarantineStep {
-    /// The start of the quarantine is being written to disk.
+    /// The marker that a quarantine (setting aside all outdated records) has begun is being written to disk.
     Beginning,
     /// The quarantine waits for the replica's jobs in progress to end.
     AwaitingJobs,
@@ -171,7 +173,7 @@ pub(crate) enum QuarantineStep {
     Writing(Option<(Table, Bytes)>),
 }
 
-/// The quarantine of this node's records, if one is in progress.
+/// The progress of moving this node's outdated records into quarantine, where they are no longer served.
 #[derive(Debug)]
 pub(crate) struct Quarantine {
     pub(crate) run: Option<(QuarantineReason, QuarantineStep)>,
@@ -222,7 +224,7 @@ pub(crate) enum PageUse {
 pub(crate) struct Comparison {
     /// The quarantined records that are not compared yet, in descending key order.
     pub(crate) records: Vec<(Bytes, Bytes)>,
-    /// Store keys of quarantined records that the live record covers, so that they can be deleted.
+    /// Store keys of quarantined records that can be deleted, because the live record has all their versions.
     pub(crate) redundant: Vec<Bytes>,
     /// Number and bytes of the records that stay in quarantine, including those of earlier pages.
     pub(crate) count: u64,
@@ -239,7 +241,8 @@ pub(crate) struct Salvage {
     pub(super) held: (u64, u64),
     /// True if the quarantined records have to be counted again.
     pub(super) changed: bool,
-    /// How many records the replica had quarantined at the last count.
+    /// The replica's counter of the records it has quarantined, as of the last count. If the
+    /// counter has changed, a new count is due.
     pub(super) seen: u64,
 }
 

@@ -19,22 +19,22 @@ use crate::{
 };
 
 impl Directory {
-    /// Handles the report of another node that refuses our records, because its write generation is
-    /// higher.
+    /// Handles a peer's refusal of our records because its write generation (the fencing token of
+    /// tombstone GC) is higher. Adopts that generation if this is safe.
     ///
-    /// This node may adopt that generation if it knows the configuration under which the generation
-    /// was agreed on, and if no tombstone was collected since it left the ring: then none was
-    /// collected without its vote. A node that has lost or quarantined its data directory may adopt
-    /// the generation too: it voted in an earlier incarnation, GC pauses until it is rebuilt, and all
+    /// It is safe if this node knows the cluster configuration that the generation belongs to, and
+    /// no tombstone was collected while this node was out of the ring. It is also safe after this
+    /// node has lost or quarantined its data directory: GC pauses until the rebuild ends, and all
     /// its present records arrived after the loss.
     pub(crate) fn catch_up(&self, cx: &mut Cx<'_>, slot: u8, generation: u64) {
         let known = generation >> 32 <= cx.cluster.config.epoch.get();
-        // Do not adopt the generation while this data directory may still turn out to be outdated.
+        // Keep the old write generation (the fencing token of tombstone GC) while our records may
+        // still be outdated.
         if !self.is_accepted() || cx.replica.is_quarantining() {
             return;
         }
         let concerned = cx.replica.generations.concerns(generation);
-        // Tombstones of this slot may have been collected while this node was out of the ring.
+        // Tombstones in this key range may have been collected while this node was out of the ring.
         if known && !concerned {
             cx.replica.generations.refuse(slot, generation);
         }
@@ -51,13 +51,13 @@ impl Directory {
         );
     }
 
-    /// Returns the writes to store together with a configuration that suspends a member for a
-    /// rebuild. Empty for any other configuration.
+    /// Returns the writes to store together with a configuration that suspends a member, that is,
+    /// declares its data lost so that it is rebuilt. Empty for any other configuration.
     ///
-    /// The suspended member no longer knows which write generations it has agreed to. So every
-    /// member raises all its generations to the first one of this epoch, and refuses records that
-    /// were read under earlier configurations. A member whose own records may be outdated does not
-    /// raise them. The suspended member quarantines the records that it has merged since its data loss.
+    /// That member has also lost its write generations (the fencing tokens of tombstone GC). So
+    /// every member raises all its generations to the first one of this epoch, and refuses records
+    /// read under earlier configurations. A member whose own records may be outdated does not raise
+    /// them. The suspended member quarantines the records that it has merged since its data loss.
     pub(crate) fn given_up(&mut self, cx: &mut Cx<'_>, after: &ClusterConfig) -> Vec<Write> {
         let mut writes = Vec::new();
         let own = gives_up(&cx.cluster.config, after, Some(cx.cluster.me));
@@ -73,8 +73,9 @@ impl Directory {
         writes
     }
 
-    /// The writes from [`given_up`](Self::given_up) are on disk: raises the write generations, and
-    /// lets the suspended member move its records into quarantine. Returns the slots that rose.
+    /// Applies a stored configuration that declares a member's data lost; see [`given_up`](Self::given_up).
+    /// Raises the write generations (the fencing tokens of tombstone GC), and lets that member quarantine its
+    /// records. Returns the key-space slots whose generation rose.
     pub(crate) fn gave_up(
         &mut self,
         cx: &mut Cx<'_>,
@@ -93,7 +94,8 @@ impl Directory {
     }
 }
 
-/// Writes a higher write generation for a key-space slot to disk.
+/// Stores a higher write generation (the fencing token of tombstone GC) for one slot (1/256) of the
+/// key space.
 pub(crate) fn store_generation(cx: &mut Cx<'_>, raise: Raise) {
     let generations = &mut cx.replica.generations;
     let record = generations.plan(raise.slot, raise.generation);
@@ -101,8 +103,8 @@ pub(crate) fn store_generation(cx: &mut Cx<'_>, raise: Raise) {
     cx.out.persist(vec![write], Then::Raised(raise));
 }
 
-/// Puts a stored write generation into force: records read under older ones are refused from now
-/// on. Returns true if the generation rose.
+/// Puts a stored write generation (the fencing token of tombstone GC) into force: records read
+/// under older ones are refused from now on. Returns true if the generation rose.
 pub(crate) fn generation_stored(cx: &mut Cx<'_>, raise: Raise) -> bool {
     let generations = &mut cx.replica.generations;
     generations.raise(raise.slot, raise.generation)
@@ -138,17 +140,18 @@ pub(crate) fn come_back(cx: &mut Cx<'_>) {
     cx.out.persist(vec![write], Then::CameBack(left));
 }
 
-/// Undoes [`come_back`] after the full disk has refused its write, so that the next progress report
-/// tries again. With the old state on disk, a node that rejoins the ring would quarantine its new
-/// records after a restart.
+/// Marks this node again as holding records from its previous ring membership, because the disk was
+/// too full for [`come_back`] to clear that mark. The next progress report retries. If the mark
+/// stayed on disk, a node that rejoins the ring would quarantine its new records after a restart.
 pub(crate) fn not_come_back(cx: &mut Cx<'_>, left: RingEpoch) {
     if !takes_part(&cx.cluster.config, cx.cluster.me) {
         cx.replica.generations.leave(left);
     }
 }
 
-/// True if the configuration `after` newly suspends `node` for a rebuild (any member, if `None`). If
-/// this node has missed configurations, every suspension counts as new: a rebuild may lie in between.
+/// True if the configuration `after` newly suspends `node` (any member, if `None`), that is,
+/// declares its data lost. If this node has missed configurations, every suspension counts as new,
+/// because the member may have been rebuilt and suspended again meanwhile.
 fn gives_up(before: &ClusterConfig, after: &ClusterConfig, node: Option<NodeId>) -> bool {
     let has_missed_some = before.epoch < after.base;
     let mut voters = after.voters.iter().map(|voter| voter.node);

@@ -50,8 +50,9 @@ const BATCH_BYTES: usize = 512 << 10;
 const NO_ROOM: Duration = Duration::from_secs(1);
 
 impl Directory {
-    /// Starts a quarantine: from now on, the node serves no stored record. Returns the write that must be
-    /// durable before any record is moved. `None` if this node is the only voter: no other copies exist.
+    /// Starts a quarantine, which sets all stored records aside as outdated; none is served from
+    /// now on. Returns the write that must be durable before any record is moved. `None` if this
+    /// node is the cluster's only voting member, because no other copies exist.
     pub(super) fn begin_quarantine(
         &mut self,
         cx: &mut Cx<'_>,
@@ -87,8 +88,9 @@ impl Directory {
         let comes = cx.cluster.config.phase == Phase::Moving
             && cx.cluster.config.ring.member(cx.cluster.me).is_some()
             && old.is_some_and(|old| old.member(cx.cluster.me).is_none());
-        // A departure from the ring in a later epoch means that this join is being aborted. The
-        // records are then of this membership, and may be the only copies of acknowledged writes.
+        // If this node's departure from the ring has a later epoch than this join, the join is
+        // being aborted. Keep the records then: they arrived during the join, and may be the only
+        // copies of acknowledged writes.
         let generations = &cx.replica.generations;
         let was_away = generations.is_away() && generations.left_at() <= cx.cluster.config.epoch;
         if comes && was_away && !cx.replica.is_quarantining() {
@@ -237,7 +239,7 @@ impl Directory {
             records: self.quarantine.records,
             why: why.as_str(),
         });
-        // Some writes were still on their way to the disk when the quarantine began.
+        // Fail the writes that were in progress when the quarantine began: their records were moved too.
         cx.out.refuse_unacknowledged(Limit::Quarantining);
         cx.replica.set_lifecycle(Lifecycle::Unregistered);
         cx.replica.forget_all(cx.limits);
@@ -246,7 +248,7 @@ impl Directory {
     }
 }
 
-/// The writes that move a record into the quarantine; empty if the record stays.
+/// Returns the store writes that move a record into the quarantine; none if the record stays in place.
 fn quarantine_writes(
     cx: &Cx<'_>,
     why: QuarantineReason,

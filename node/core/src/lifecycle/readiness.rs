@@ -15,7 +15,8 @@ use crate::{lifecycle::directory::Directory, runtime::context::Cx};
 const PATIENCE: u32 = 5;
 
 impl Directory {
-    /// True if the node may report that it is ready: quorum reads can succeed, or it has waited too long.
+    /// True if the starting node may report that it is ready: quorum reads can succeed, or its wait
+    /// has timed out.
     pub(crate) fn has_waited_enough(&self, cx: &Cx<'_>) -> bool {
         let wait = cx.limits.ready_wait;
         let waited = |wait| self.registration.began + wait <= cx.now.mono;
@@ -32,7 +33,8 @@ impl Directory {
         (knows_buckets && (has_quorum || lacks_majority)) || waited(wait * PATIENCE)
     }
 
-    /// True if the members that satisfy `is_one` are a majority of the ring. This node counts if `one`.
+    /// True if the members that satisfy `is_one` are a majority of the ring. `one` says whether to
+    /// count this node.
     fn is_majority(cx: &Cx<'_>, is_one: impl Fn(&NodeId) -> bool, one: bool) -> bool {
         let members = cx.cluster.config.ring.members();
         let counted = members.iter().filter(|member| match member.id {

@@ -21,8 +21,8 @@ pub(crate) struct Rebuild {
     pub(crate) tasks: Vec<Range>,
     pub(crate) done: BTreeSet<usize>,
     pub(crate) running: BTreeMap<OpKey, usize>,
-    /// Since when this node has waited to propose the configuration that names the founding
-    /// members' data directories.
+    /// Since when this node has waited to propose the configuration that first records the UUIDs of
+    /// the initial members' data directories.
     pub(crate) founders_since: Option<Instant>,
 }
 

@@ -35,17 +35,17 @@ use crate::{
 
 /// How often the process announces itself to members that have not answered.
 const AGAIN: Duration = Duration::from_millis(150);
-/// Maximum number of other nodes' data directory incarnations that one announcement passes on.
+/// Maximum number of entries about other nodes' data directories that one `Announce` message passes on.
 const KNOWN_MAX: usize = 64;
 
 impl Directory {
-    /// Loads the table of the members' data directory incarnations that an earlier process stored.
+    /// Loads the stored table of the members' data directories, by which this node detects their rollbacks.
     pub(crate) fn recall(&mut self, incarnation_table: &[u8]) {
         self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
     }
 
-    /// Announces this process to the members that have not registered it. Once all have, announces
-    /// it to one random member at intervals. Returns false if no announcement is due.
+    /// Announces this node's data directory to the members that have not accepted it yet. Once all have,
+    /// announces it to one random member at intervals. Returns false if no announcement is due.
     pub(crate) fn registration_timeout(&mut self, cx: &mut Cx<'_>) -> bool {
         let now = cx.now.mono;
         if now < self.registration.next {
@@ -78,8 +78,8 @@ impl Directory {
         true
     }
 
-    /// Keeps the registration timer short while the configuration does not name this node's data
-    /// directory yet.
+    /// Schedules the next registration timeout soon, as long as the cluster configuration does not
+    /// list the UUID of this node's data directory.
     pub(crate) fn stay_alert(&mut self, cx: &Cx<'_>) {
         let named = cx.cluster.config.directory(cx.cluster.me);
         if cx.must_rebuild() || named == Some(NodeUuid::ANY) {
@@ -93,8 +93,8 @@ impl Directory {
         self.registration.next = self.registration.next.min(soon);
     }
 
-    /// Begins a new incarnation of the data directory if it has been written to, so that members
-    /// recognise even a copy that is only a few seconds old as outdated.
+    /// Adds a checkpoint (incarnation) to the data directory's history if the directory has been
+    /// written to. Members then recognise even a copy that is only a few seconds old as outdated.
     fn next_incarnation(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let written = cx.replica.written();
@@ -155,7 +155,8 @@ impl Directory {
         cx.out.send(to, Class::Control, message);
     }
 
-    /// Registers or refuses a peer's announced data directory. Answers once the incarnation table is on disk.
+    /// Checks that a peer's announced data directory is no copy or rollback, and accepts or refuses
+    /// it. Answers once the announcement is on disk.
     pub(crate) fn announced(
         &mut self,
         cx: &mut Cx<'_>,
@@ -210,8 +211,8 @@ impl Directory {
         }
     }
 
-    /// Sends the answer to an announcement, now that the incarnation table is on disk up to
-    /// `version`.
+    /// Answers a peer that announced its data directory, now that this `version` of the table of
+    /// known data directories is on disk.
     pub(crate) fn incarnations_stored(
         &mut self,
         cx: &mut Cx<'_>,
@@ -224,8 +225,8 @@ impl Directory {
         cx.out.send(to, Class::Control, answer);
     }
 
-    /// True if another member knows an incarnation of this node's data directory that the directory
-    /// does not remember: the directory was rolled back or copied.
+    /// True if another member knows a checkpoint (incarnation) of this node's data directory that
+    /// the directory does not remember: the directory was rolled back or copied.
     fn lost(&self, known: &KnownIncarnation) -> bool {
         let durable = &self.registration.durable;
         known.uuid == durable.uuid
@@ -233,7 +234,7 @@ impl Directory {
                 || durable.incarnations.include(known.number, known.mark) == Some(false))
     }
 
-    /// Handles a member's answer to the announcement of this process.
+    /// Handles a member's verdict on whether this node's data directory was rolled back or copied.
     pub(crate) fn announcement_answered(
         &mut self,
         cx: &mut Cx<'_>,
@@ -265,8 +266,8 @@ impl Directory {
         }
         self.registration.newest = self.registration.newest.max(epoch);
         match opinion {
-            // Ignore the refusal of an earlier incarnation of our data directory: the member already
-            // knew our newer one.
+            // The refusal answers an outdated announcement of ours: the member already knew a newer
+            // state of our data directory. Ignore it.
             Opinion::Refused if (number, mark) != durable.incarnations.newest() => return,
             Opinion::Refused => {
                 return self.refused(
@@ -286,8 +287,9 @@ impl Directory {
         self.count_registrations(cx);
     }
 
-    /// Handles a member's report that this node has had another data directory. If the configuration names no
-    /// directory for this node yet, the current one may be an empty replacement, so the node is rebuilt.
+    /// Handles a member's report that this node has had another data directory. If the cluster
+    /// configuration lists no directory UUID for this node yet, the current directory may be an
+    /// empty replacement, so the node is rebuilt.
     fn was_another(&mut self, cx: &mut Cx<'_>) {
         let named = cx.cluster.config.directory(cx.cluster.me);
         if named == Some(NodeUuid::ANY) && !cx.replica.identity().rebuilding {
@@ -295,13 +297,14 @@ impl Directory {
         }
     }
 
-    /// Decides whether enough members have registered this process.
+    /// Decides whether enough members have confirmed that this node's data directory is no copy or rollback.
     pub(crate) fn count_registrations(&mut self, cx: &mut Cx<'_>) {
         let others = Self::others(cx);
         let registration = &self.registration;
         let known = |node: &&NodeId| registration.heard.contains(node);
         let heard = others.iter().filter(known).count();
-        // Only voters count: nodes that have left, or have failed to join, may be gone for good.
+        // Count only the configuration's Paxos voters: nodes that have left the ring, or failed to
+        // join it, may be gone for good.
         let voters = cx.cluster.config.voters.iter().map(|voter| &voter.node);
         let agree = voters.filter(|node| **node == cx.cluster.me || known(node));
         let majority = cx.cluster.config.voters.len() < 2 * agree.count();
@@ -328,15 +331,16 @@ impl Directory {
         let quarantined = cx.replica.is_quarantining();
         let rebuilding = cx.must_rebuild() || self.registration.renaming || quarantined;
         let accepted = self.registration.is_accepted();
-        // A data directory that the configuration does not name may replace a lost one, however often
-        // it was opened. Such a node must not serve while it is cut off from the members.
+        // If the configuration does not list this data directory's UUID, the directory may be an empty
+        // replacement for a lost one. The node must then not serve while it is cut off from the members.
         let uuid = cx.replica.identity().uuid;
         let is_named = cx.cluster.config.directory(cx.cluster.me) == Some(uuid);
         let waited = self.registration.began + cx.limits.ready_wait <= cx.now.mono;
         let lifecycle = if quarantined {
             Lifecycle::Quarantining
         } else if rebuilding && !accepted && !waited {
-            // Wait for the members: our configuration may be outdated, and the rebuild already complete.
+            // Do not start a rebuild before the members answer: a newer configuration may show it
+            // as complete.
             Lifecycle::Unregistered
         } else if rebuilding {
             Lifecycle::Rebuilding
@@ -434,7 +438,8 @@ impl Directory {
         self.rebuild.running.clear();
         self.rebuild.founders_since = None;
         if !before.suspends(cx.cluster.me) {
-            // Records merged before the members suspended this node do not count, so pull everything.
+            // Records merged before the members declared this node's data lost are set aside, so
+            // fetch all again.
             self.rebuild = Rebuild::default();
         }
         self.count_registrations(cx);

@@ -74,8 +74,8 @@ impl Directory {
             .send(to, Class::Control, Message::Maintenance { id, body });
     }
 
-    /// Schedules a comparison of the quarantined records with this node's live records, which are
-    /// now complete.
+    /// Schedules a pass that deletes the quarantined records whose versions are all in this node's
+    /// live records. Call it once the live records are complete.
     pub(crate) fn compare_quarantined(&mut self) {
         let any = self.salvage.held.0 != 0 || self.is_counting();
         self.salvage.changed |= any;

@@ -31,7 +31,8 @@ fn uuid(fixture: &Fixture) -> NodeUuid {
     fixture.node.shared.replica.identity().uuid
 }
 
-/// Delivers a member's answer that registers the node, and says whether the member's copies count.
+/// Delivers a member's answer that accepts the node's data directory. `counts` says whether that
+/// member's own copies count towards read quorums.
 fn register(fixture: &mut Fixture, from: usize, counts: bool) {
     let (number, mark) = newest(fixture);
     let registered = Message::Announced(AnnounceAnswer {
@@ -45,7 +46,7 @@ fn register(fixture: &mut Fixture, from: usize, counts: bool) {
     fixture.hear(from, registered);
 }
 
-/// The number and random mark of the data directory's newest incarnation.
+/// The number and random id of the newest checkpoint (incarnation) in the data directory's history.
 fn newest(fixture: &Fixture) -> (u64, u64) {
     let identity = fixture.node.shared.replica.identity();
     identity.incarnations.newest()

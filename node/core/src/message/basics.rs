@@ -74,7 +74,7 @@ pub enum Verdict {
 pub struct ScannedKey {
     /// The record's key.
     pub key: RecordKey,
-    /// The record with its values left out: each live value is present but empty. No bytes if the
-    /// record is unreadable.
+    /// The record with its values left out: each live value is replaced by an empty one. The field
+    /// is empty if the record is unreadable.
     pub record: Bytes,
 }

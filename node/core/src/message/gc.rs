@@ -1,4 +1,4 @@
-//! Messages that agree on garbage collection of tombstones and of closed epochs.
+//! Messages by which nodes agree to garbage-collect tombstones and obsolete version vector entries.
 
 use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use crate::storage::RecordKey;
 pub enum Goal {
     /// Delete the record, which holds only tombstones.
     Collect,
-    /// Compact the record's clock: drop the entries of closed epochs.
+    /// Keep the record, but drop the obsolete entries (closed epochs) from its version vector.
     Compact,
 }
 
@@ -32,14 +32,15 @@ pub enum GcReadiness {
     Good = 1,
     /// The member has another ring, is moving data, or holds records that it does not own.
     Moving = 2,
-    /// The member lost data and has not recovered all of it. Or its process is not registered yet,
-    /// so that it may still have to quarantine its data.
+    /// The member lost data and has not recovered all of it. Or it has just started, and the other
+    /// members have not yet confirmed that its data directory is up to date.
     Rebuilding = 3,
     /// The member was out of the ring, and may still hold data from its previous membership.
     Away = 4,
-    /// The member holds a hint for a key in the slot.
+    /// The member holds a hint for a key in the key range (slot) that is being collected.
     Hints = 5,
-    /// The member's write generation of the slot is already as high as the proposed one.
+    /// The member's write generation (fencing token) for this key range is already as high as the
+    /// proposed one.
     Behind = 6,
 }
 
@@ -71,47 +72,49 @@ impl GcReadiness {
 /// Requests and answers of garbage collection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GcMessage {
-    /// Asks a member whether it durably holds exactly the record states that the candidates name.
+    /// Asks a member whether its records on disk are identical to those proposed for garbage collection.
     Vote {
-        /// The sender's epoch.
+        /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The slot of all candidates.
+        /// The slot (1/256 of the key space) that contains all the candidate keys.
         slot: u8,
-        /// The candidates that the receiver owns.
+        /// The keys proposed for garbage collection, limited to those that the receiver owns.
         candidates: Vec<Candidate>,
     },
     /// The answer to `Vote`.
     Voted {
-        /// The voter's write generation for the slot.
+        /// The voter's write generation (the fencing token of tombstone GC) for the key range being
+        /// collected.
         generation: u64,
         /// Whether the member allows garbage collection.
         readiness: GcReadiness,
         /// For each candidate, in order: whether the member holds exactly this state.
         agreed: Vec<bool>,
     },
-    /// Asks a member to raise a slot's write generation, and to refuse records read under older ones.
+    /// Asks a member to refuse from now on all copies of records that were read earlier, in one slot (1/256)
+    /// of the key space. To do so, it raises the slot's write generation, a fencing token.
     Fence {
-        /// The sender's epoch.
+        /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The slot.
+        /// The slot (1/256 of the key space) that this message is about.
         slot: u8,
-        /// The new write generation.
+        /// The slot's new write generation: the member must refuse records that were read under a lower one.
         generation: u64,
     },
-    /// The answer to `Fence`. If the member agrees, it has stored the new write generation durably.
+    /// The answer to `Fence`. If the member agrees, it has the new write generation (fencing token) on disk.
     Fenced {
         /// Whether the member allows garbage collection.
         readiness: GcReadiness,
     },
     /// Asks an owner to delete or compact these records, if they are still in the agreed state.
     Commit {
-        /// The sender's epoch.
+        /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The slot.
+        /// The slot (1/256 of the key space) that this message is about.
         slot: u8,
-        /// The write generation that the preceding `Fence` message set.
+        /// The write generation (fencing token) that the `Fence` message of this GC round has set.
         generation: u64,
-        /// The candidates that the receiver owns.
+        /// The keys proposed for garbage collection, limited to those that the receiver owns.
         candidates: Vec<Candidate>,
     },
     /// The answer to `Commit`.
@@ -119,12 +122,13 @@ pub enum GcMessage {
         /// Number of records that were deleted or compacted.
         done: u32,
     },
-    /// Reports that the sender refused a record that was read under an outdated write generation. The
-    /// receiver must adopt the sender's write generation and read the record again.
+    /// Reports that the sender refused a record that was read under an outdated write generation (the fencing
+    /// token of tombstone GC). The receiver must adopt the sender's generation and read the record again.
     Behind {
-        /// The slot.
+        /// The slot (1/256 of the key space) that this message is about.
         slot: u8,
-        /// The write generation of the node that refused.
+        /// The current write generation (the fencing token of tombstone GC) of the node that
+        /// refused the record.
         generation: u64,
     },
 }

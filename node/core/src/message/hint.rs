@@ -32,7 +32,7 @@ pub enum HintMessage {
     /// Asks a fallback to keep a record for an owner that is down or silent. The answer is
     /// [`Message::Replicated`](crate::message::Message::Replicated).
     Store {
-        /// The sender's epoch.
+        /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
@@ -40,18 +40,19 @@ pub enum HintMessage {
         owner: NodeId,
         /// The hinted record, in the format of `storage::format`.
         record: Bytes,
-        /// The sender's write generation when it read or minted the record.
+        /// The sender's write generation (the fencing token of tombstone GC) when it read or
+        /// created the record.
         generation: u64,
     },
     /// Delivers a hint to its owner, which merges the record and returns a receipt.
     Deliver {
-        /// The sender's epoch.
+        /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
         /// The hinted record, in the format of `storage::format`.
         record: Bytes,
-        /// The sender's write generation when it read the record.
+        /// The sender's write generation (the fencing token of tombstone GC) when it read the hint.
         generation: u64,
     },
     /// The receipt for a delivered hint.
@@ -72,7 +73,7 @@ pub enum HintMessage {
         complete: bool,
         /// The owner and record of each hint.
         hints: Vec<(NodeId, Bytes)>,
-        /// The write generation under which the hints were read.
+        /// The sender's write generation (the fencing token of tombstone GC) when it read the hints.
         generation: u64,
     },
     /// Asks a node for the number and size of the hints that it keeps for each owner.

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::storage::RecordKey;
 
-/// Maximum number of records in one page of an inspection.
+/// Maximum number of records in one answer to `Inspect`, which lists the records on a node's disk.
 pub const INSPECT_ITEMS_MAX: usize = 128;
-/// Approximate number of bytes read for one page of an inspection.
+/// Approximate number of bytes that a node reads for one answer to `Inspect`, which lists its records.
 pub const INSPECT_BYTES_MAX: usize = 512 << 10;
 
 /// Maximum number of quarantined records in one page, and in one request to discard them.
@@ -19,12 +19,12 @@ pub const QUARANTINE_ITEMS_MAX: usize = 128;
 /// Approximate number of bytes read for one page of quarantined records.
 pub const QUARANTINE_BYTES_MAX: usize = 512 << 10;
 
-/// The progress of a node's scrub.
+/// The progress of a node's scrub, which reads all stored records to find damage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubProgress {
     /// Number of scrub passes that operators have requested since the node started.
     pub wished: u64,
-    /// The number of the latest scrub request that a complete pass has fulfilled.
+    /// The sequence number of the latest operator request for a scrub that a complete pass has fulfilled.
     pub fulfilled: u64,
     /// Scrub passes completed since the node started.
     pub passes: u64,
@@ -49,7 +49,8 @@ pub struct Seen {
     pub place: RecordKey,
     /// Hash of the record's versions and clock; zero if it has none. None if the record is unreadable.
     pub hash: Option<u64>,
-    /// True if the record does not count towards quorums until all other replicas have been asked.
+    /// True if the node may have lost an earlier state of this key. The record then does not count
+    /// towards quorums until all other replicas have been asked.
     pub suspect: bool,
 }
 
@@ -69,16 +70,16 @@ pub enum MaintenanceMessage {
         first: Bytes,
         /// The end of the range, excluded; empty for the end of the table.
         end: Bytes,
-        /// Identifies the inspection. Carried back in the answer.
+        /// Identifies the inspection that this page request belongs to. The answer repeats it.
         look: u32,
     },
     /// The answer to `Inspect`: one page of record summaries.
     Inspected {
-        /// From [`MaintenanceMessage::Inspect`].
+        /// The `look` id of the [`MaintenanceMessage::Inspect`] request that this answers.
         look: u32,
         /// The summaries of the page's records, in the order of store keys.
         records: Vec<Seen>,
-        /// Bytes read.
+        /// The number of bytes that the node read from disk for this page.
         bytes: u64,
         /// Where the next page starts; empty if this is the last one.
         next: Bytes,

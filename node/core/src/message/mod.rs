@@ -43,27 +43,28 @@ pub enum Message {
     Forward(ForwardRequest),
     /// The answer to a forwarded request.
     Forwarded {
-        /// From [`Message::Forward`].
+        /// The id of the [`Message::Forward`] request that this answers.
         id: RpcId,
         /// The response for the client.
         response: Response,
     },
     /// Asks a replica to merge a record and to answer when it is durable.
     Replicate {
-        /// Carried back in [`Message::Replicated`].
+        /// The request's id, which [`Message::Replicated`] repeats.
         id: RpcId,
-        /// The sender's epoch.
+        /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
         /// The record to merge or the delta of a write, in the format of `storage::format`.
         record: Bytes,
-        /// The sender's write generation when it read or minted the record.
+        /// The sender's write generation (the fencing token of tombstone GC) when it read or
+        /// created the record.
         generation: u64,
     },
     /// The answer to a `Replicate`.
     Replicated {
-        /// From [`Message::Replicate`].
+        /// The id of the [`Message::Replicate`] request that this answers.
         id: RpcId,
         /// Whether the record is stored, and how durably.
         verdict: Verdict,
@@ -78,9 +79,9 @@ pub enum Message {
     },
     /// Asks a replica for its record of a key.
     Fetch {
-        /// Carried back in [`Message::Fetched`].
+        /// The request's id, which [`Message::Fetched`] repeats.
         id: RpcId,
-        /// The sender's epoch.
+        /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
@@ -92,7 +93,7 @@ pub enum Message {
     },
     /// The answer to a `Fetch`.
     Fetched {
-        /// From [`Message::Fetch`].
+        /// The id of the [`Message::Fetch`] request that this answers.
         id: RpcId,
         /// The record or its absence.
         state: ReplicaState,
@@ -102,17 +103,17 @@ pub enum Message {
         /// True if the record is a digest: each value is present but empty. Sent only if the
         /// request allowed it with `full_max`.
         digest: bool,
-        /// The replica's write generation when it read the record.
+        /// The replica's write generation (the fencing token of tombstone GC) when it read the record.
         generation: u64,
-        /// For a strong key: true if this replica has accepted the state in a Paxos round that is still
-        /// valid, or if the replica certainly has no record of the key.
+        /// For a strongly consistent key: true if this replica has accepted the record in a Paxos
+        /// round that no ring change has invalidated, or if it certainly has no record of the key.
         accepted: bool,
     },
     /// Asks for one page of a bucket's keys whose tokens lie in `first..=last`.
     Scan(ScanRequest),
     /// The answer to a `Scan`: one page of keys.
     Scanned {
-        /// From [`Message::Scan`].
+        /// The id of the [`Message::Scan`] request that this answers.
         id: RpcId,
         /// The page's keys in order, each with a digest of its record.
         items: Vec<ScannedKey>,
@@ -123,47 +124,47 @@ pub enum Message {
     },
     /// Asks a node for its status.
     Status {
-        /// Carried back in [`Message::StatusReport`].
+        /// The request's id, which [`Message::StatusReport`] repeats.
         id: RpcId,
     },
     /// The answer to a `Status`.
     StatusReport {
-        /// From [`Message::Status`].
+        /// The id of the [`Message::Status`] request that this answers.
         id: RpcId,
-        /// The node's own row of `cluster status`.
+        /// The answering node's status, as one row in the output of the `cluster status` command.
         status: Box<NodeStatus>,
     },
     /// Compares replicas by their Merkle trees.
     Tree {
-        /// Carried back in the answer.
+        /// The request's id, which the answer repeats.
         id: RpcId,
         /// The request or answer.
         body: TreeMessage,
     },
     /// Stores and delivers hints for replicas that are down.
     Hint {
-        /// Carried back in the answer.
+        /// The request's id, which the answer repeats.
         id: RpcId,
         /// The request or answer.
         body: HintMessage,
     },
     /// Controls a node's maintenance: scrub, inspection, quarantine, drain.
     Maintenance {
-        /// Carried back in the answer.
+        /// The request's id, which the answer repeats.
         id: RpcId,
         /// The request or answer.
         body: MaintenanceMessage,
     },
     /// Agrees on garbage collection of tombstones.
     Gc {
-        /// Carried back in the answer; zero if the message needs none.
+        /// The request's id, which the answer repeats; zero if the message needs no answer.
         id: RpcId,
         /// The request or answer.
         body: GcMessage,
     },
     /// A Paxos request or answer about a key of a strongly consistent bucket.
     Strong {
-        /// Carried back in the answer.
+        /// The request's id, which the answer repeats.
         id: RpcId,
         /// The request or answer.
         body: StrongMessage,
@@ -178,29 +179,30 @@ pub enum Message {
     /// Lists the pending members that the sender knows: nodes that have joined but are not in the
     /// ring.
     Members {
-        /// The pending members, encoded by `cluster::pending::records_to_bytes`.
+        /// The nodes that have joined but are not in the ring, encoded by
+        /// `cluster::pending::records_to_bytes`.
         members: Bytes,
     },
     /// Announces the sender's process and data directory. It is the first message of a process, and
     /// is repeated from time to time.
     Announce {
-        /// The sender's data directory and its incarnations.
+        /// The sender's data directory and the latest checkpoints of its history, which reveal a rollback.
         who: Announcement,
         /// A data directory that the process has abandoned because another process used it too.
         left: Option<NodeUuid>,
-        /// The incarnations of other nodes that the sender knows.
+        /// The latest checkpoints (incarnations) that the sender knows of other nodes' data directories.
         heard: Vec<KnownIncarnation>,
     },
     /// The answer to an `Announce`, sent once the answering node has stored the announcement durably.
     Announced(AnnounceAnswer),
     /// Asks for an answer, to find out whether the sender reaches the receiver.
     Heartbeat {
-        /// Carried back in [`Message::HeartbeatAnswer`].
+        /// The heartbeat's id, which [`Message::HeartbeatAnswer`] repeats.
         id: RpcId,
     },
     /// The answer to a `Heartbeat`.
     HeartbeatAnswer {
-        /// From [`Message::Heartbeat`].
+        /// The id of the [`Message::Heartbeat`] that this answers.
         id: RpcId,
         /// The node's wall clock in unix milliseconds.
         wall_ms: u64,
@@ -212,7 +214,7 @@ pub enum Message {
 /// A client's write that another node has passed on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardRequest {
-    /// Carried back in [`Message::Forwarded`].
+    /// The request's id, which [`Message::Forwarded`] repeats.
     pub id: RpcId,
     /// The client that sent the request to the forwarding node.
     pub principal: Principal,
@@ -223,17 +225,17 @@ pub struct ForwardRequest {
     /// True if the receiver should coordinate as a fallback for a replica that is down or
     /// silent.
     pub is_fallback: bool,
-    /// The sender's write generation. If the receiver's is higher, the write may already have been
-    /// applied, deleted and garbage-collected.
+    /// The sender's write generation (the fencing token of tombstone GC). If the receiver's is higher, this
+    /// write may already have been applied, and its key deleted and garbage-collected since.
     pub generation: u64,
 }
 
 /// A request for one page of a bucket's keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanRequest {
-    /// Carried back in [`Message::Scanned`].
+    /// The request's id, which [`Message::Scanned`] repeats.
     pub id: RpcId,
-    /// The sender's epoch.
+    /// The epoch (version number) of the sender's cluster configuration.
     pub epoch: RingEpoch,
     /// The bucket.
     pub bucket: BucketId,
@@ -254,13 +256,13 @@ pub struct ScanRequest {
 pub struct AnnounceAnswer {
     /// The announced data directory.
     pub uuid: NodeUuid,
-    /// Number of the announced incarnation.
+    /// The sequence number of the data directory's checkpoint (incarnation) that was announced.
     pub number: u64,
-    /// The random value that tells the announced incarnation from others with the same number.
+    /// The random id of the announced checkpoint of the data directory. It tells diverged copies apart.
     pub mark: u64,
     /// Whether the process may continue under the data directory's UUID.
     pub opinion: Opinion,
-    /// Epoch of the node that answers.
+    /// The epoch (version number) of the answering node's cluster configuration.
     pub epoch: RingEpoch,
     /// True if the data of the node that answers counts towards read quorums.
     pub counts: bool,

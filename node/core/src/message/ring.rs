@@ -21,9 +21,9 @@ pub struct Progress {
     pub uuid: u128,
     /// Hash of the staged ring changes that the node knows.
     pub staged: u64,
-    /// Transfers completed.
+    /// Number of token range transfers that the node has completed in this ring change.
     pub done: u32,
-    /// Transfers to make in total.
+    /// Number of token range transfers that the node has to make in this ring change.
     pub total: u32,
     /// Bytes that the node has received in transfers.
     pub bytes: u64,
@@ -44,7 +44,7 @@ pub struct Item {
     pub key: RecordKey,
     /// The record, in the format of `storage::format`.
     pub record: Bytes,
-    /// The sender's write generation when it began to read the record.
+    /// The sender's write generation (the fencing token of tombstone GC) when it began to read the record.
     pub generation: u64,
 }
 
@@ -54,14 +54,14 @@ pub enum RingMessage {
     /// Paxos phase 1: asks a voter to promise to ignore lower ballots, and to return what it
     /// accepted.
     Prepare {
-        /// The epoch to decide on.
+        /// The epoch (version number) of the cluster configuration that is being chosen.
         epoch: RingEpoch,
         /// The ballot.
         ballot: Ballot,
     },
     /// Paxos phase 2: asks a voter to accept a configuration.
     Propose {
-        /// The epoch to decide on.
+        /// The epoch (version number) of the cluster configuration that is being chosen.
         epoch: RingEpoch,
         /// The ballot.
         ballot: Ballot,
@@ -70,7 +70,7 @@ pub enum RingMessage {
     },
     /// A voter's answer to `Prepare` or `Propose`, sent once the vote is durable.
     Voted {
-        /// The epoch.
+        /// The epoch (version number) of the cluster configuration that the vote is about.
         epoch: RingEpoch,
         /// The ballot of the `Prepare` or `Propose` that this vote answers.
         ballot: Ballot,
@@ -79,14 +79,15 @@ pub enum RingMessage {
     },
     /// Announces the cluster configuration that was chosen.
     ClusterConfig(Bytes),
-    /// Refuses a request that belongs to another epoch, and returns the sender's configuration. The
-    /// request was not carried out, or its result does not count.
+    /// Refuses a request that was sent under a different cluster configuration, and carries the
+    /// refusing node's own. The request was not carried out, or its result does not count.
     Stale(Bytes),
     /// Asks for the receiver's cluster configuration.
     Want,
-    /// Asks the receiver to answer once it has adopted this epoch or a later one.
+    /// Asks the receiver to answer once it has adopted the cluster configuration of this epoch, or
+    /// a later one.
     Confirm {
-        /// The epoch.
+        /// The epoch (version number) of the cluster configuration to wait for.
         epoch: RingEpoch,
     },
     /// The answer to `Confirm`.
@@ -101,7 +102,7 @@ pub enum RingMessage {
     Pull(PullRequest),
     /// The answer to `Pull`.
     Page {
-        /// From [`RingMessage::Pull`].
+        /// The `after` key of the [`RingMessage::Pull`] request that this page answers.
         after: Bytes,
         /// Where this page ends; empty if it is the last one.
         next: Bytes,
@@ -112,7 +113,8 @@ pub enum RingMessage {
         /// The share of time that the sender grants to background work, in thousandths. The
         /// receiver paces its transfers accordingly.
         share: u32,
-        /// The sender's nonzero write generations for the token range, as (slot, write generation).
+        /// The sender's write generations (the fencing tokens of tombstone GC) for the token range,
+        /// as pairs of key-space slot and generation. Zero generations are left out.
         generations: Vec<(u8, u64)>,
     },
 }
@@ -120,7 +122,7 @@ pub enum RingMessage {
 /// A request for one page of a transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PullRequest {
-    /// The epoch of the transfer.
+    /// The epoch (version number) of the cluster configuration under which the transfer runs.
     pub epoch: RingEpoch,
     /// Where the previous page ended; empty for the first page.
     pub after: Bytes,

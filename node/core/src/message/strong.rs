@@ -11,12 +11,12 @@ use crate::{
     versions::strong::{Ballot, Round},
 };
 
-/// Requests and answers about strong keys.
+/// Paxos requests and answers for keys of strongly consistent buckets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StrongMessage {
     /// Paxos phase 1: asks an owner to promise that it will ignore lower rounds for the key.
     Prepare {
-        /// The sender's epoch.
+        /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
@@ -27,25 +27,27 @@ pub enum StrongMessage {
     Promised {
         /// The state that the owner held when it promised.
         record: Bytes,
-        /// The owner's write generation.
+        /// The owner's write generation (the fencing token of tombstone GC) for this key.
         generation: u64,
     },
     /// Paxos phase 2: asks an owner to accept a proposed state of the key.
     Accept {
-        /// The sender's epoch.
+        /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
         /// The proposed state, as a record or a delta in the format of `storage::format`.
         record: Bytes,
-        /// The sender's write generation when it made or read the state.
+        /// The sender's write generation (the fencing token of tombstone GC) when it created or
+        /// read the state.
         generation: u64,
     },
     /// The answer to `Accept`: the owner has durably accepted the state, or a later one of the same round.
     Accepted {
         /// The Paxos round of the accepted proposal.
         round: Round,
-        /// Number of the proposal in the round.
+        /// The sequence number of the accepted proposal within its Paxos round. One round can carry
+        /// many proposals.
         n: u64,
     },
     /// Refuses a `Prepare` or `Accept`, because the owner has promised a higher Paxos round.

@@ -47,7 +47,7 @@ pub enum TreeReadiness {
     Ready,
     /// The answering node is still building its Merkle tree.
     Building,
-    /// The nodes have different epochs.
+    /// The two nodes have different versions (epochs) of the cluster configuration.
     OtherRing,
 }
 
@@ -74,18 +74,19 @@ pub struct LeafKey {
     pub holds: Holds,
 }
 
-/// The state of anti-entropy with one peer, for the buckets of one placement.
+/// The state of anti-entropy with one peer, for all buckets with one placement (replication factor).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PairReport {
     /// The peer.
     pub peer: NodeId,
-    /// The placement of the compared keys.
+    /// The placement (replication factor) of the buckets whose keys are compared.
     pub placement: Placement,
     /// This node's Merkle root hash over all keys that both nodes own.
     pub root: u64,
     /// True if this node starts the comparisons with this peer.
     pub leads: bool,
-    /// The number of the last fulfilled operator's request for a comparison. Only valid if `leads`.
+    /// The sequence number of the last operator request for a comparison that is fulfilled for this
+    /// peer. Only valid if `leads` is true.
     pub generation: u64,
     /// Time since the two nodes' records were last known to agree, in milliseconds.
     pub agreed_ms_ago: Option<u64>,
@@ -104,14 +105,14 @@ pub struct PairReport {
 pub enum TreeMessage {
     /// Asks a peer to compare the hashes of Merkle subtrees.
     Ask {
-        /// The sender's epoch.
+        /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The placement of the compared keys.
+        /// The placement (replication factor) of the buckets whose keys are compared.
         placement: Placement,
         /// The subtrees to compare, each with the sender's hash.
         branches: Vec<Branch>,
-        /// Leaves whose hashes differed although their keys agreed. The receiver recomputes these
-        /// hashes from its store.
+        /// Merkle leaves whose hashes differed between the two nodes although all their records
+        /// matched. The receiver recomputes these hashes from its store.
         doubtful: Vec<u32>,
     },
     /// The answer to `Ask`: the prefixes that differ.
@@ -123,9 +124,9 @@ pub enum TreeMessage {
     },
     /// Asks for the keys of these leaves.
     AskLeaves {
-        /// The sender's epoch.
+        /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The placement of the wanted keys.
+        /// The placement (replication factor) of the buckets whose keys are wanted.
         placement: Placement,
         /// The numbers of the leaves, in ascending order.
         leaves: Vec<u32>,
@@ -148,12 +149,14 @@ pub enum TreeMessage {
     },
     /// The answer to `Pull`. It may contain fewer records than requested.
     Pulled {
-        /// Key, record, and the sender's write generation when it read the record.
+        /// Each record with its key, and the sender's write generation (the fencing token of
+        /// tombstone GC) when it read the record.
         records: Vec<(RecordKey, ReplicaState, u64)>,
     },
     /// Sends records for the receiver to merge and store.
     Push {
-        /// Key, record, and the sender's write generation when it read the record.
+        /// Each record with its key, and the sender's write generation (the fencing token of
+        /// tombstone GC) when it read the record.
         records: Vec<(RecordKey, Bytes, u64)>,
     },
     /// The answer to `Push`, sent once the receiver has merged and stored the records.
@@ -172,7 +175,7 @@ pub enum TreeMessage {
         ready: bool,
         /// Number of hints kept for other nodes.
         hints: u64,
-        /// The number of the latest operator's request for a comparison.
+        /// The sequence number of the latest operator request to compare the replicas.
         generation: u64,
         /// One report for each peer and replication factor.
         pairs: Vec<PairReport>,

@@ -84,7 +84,7 @@ pub(crate) struct Fixture {
     pub(crate) sent: VecDeque<(NodeId, Message)>,
     replies: BTreeMap<u64, Response>,
     requests: u64,
-    /// The peers' answer to the node's announcement; none if they do not answer.
+    /// The verdict that the simulated peers give on the node's data directory; `None` if they do not answer.
     pub(crate) opinion: Option<Opinion>,
     /// The epoch that the peers report when they answer an announcement.
     pub(crate) peers_epoch: RingEpoch,
@@ -170,7 +170,7 @@ pub(crate) fn moving(config: &ClusterConfig, members: &[usize]) -> ClusterConfig
 }
 
 impl Fixture {
-    /// Starts node `n1` in a ring of `members` nodes, and lets its peers register it.
+    /// Starts node `n1` in a ring of `members` nodes, and lets its peers accept its data directory.
     pub(crate) fn new(members: usize) -> Self {
         Self::with(members, Some(Opinion::Welcome))
     }
@@ -302,8 +302,8 @@ impl Fixture {
         self.settle();
     }
 
-    /// The peers answer all requests for transfers with these records, until no more follow. Returns
-    /// which ranges were requested, and from whom.
+    /// Makes the peers answer each of the node's range transfer requests with these records, until
+    /// it sends no more. Returns which token ranges were requested, and from whom.
     pub(crate) fn transfer(&mut self, records: &[Item]) -> Vec<(NodeId, RangeInclusive<u64>)> {
         let mut requested = Vec::new();
         loop {

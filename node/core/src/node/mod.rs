@@ -47,7 +47,8 @@ pub use crate::{
     storage::ring::{META_CONFIG_KEY, StoredRing},
 };
 
-/// How often the node drops expired read repairs, and checks its stored bound on last-write-wins timestamps.
+/// How often the node drops expired read repairs, and checks whether the stored upper bound on its
+/// last-write-wins timestamps must be raised.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A node of the cluster.
@@ -365,7 +366,8 @@ impl Node {
                 break;
             }
         }
-        // Only with all queues empty can the quarantine tell whether the replica has finished its jobs.
+        // Moving records into quarantine must wait for the replica's jobs, so check only once all
+        // queues are empty.
         self.parts
             .directory
             .continue_quarantine(&mut self.shared.cx());
@@ -434,9 +436,8 @@ impl Node {
         Ok(welcome)
     }
 
-    /// Starts the shutdown. Returns the instant from which every client request is refused with the
-    /// limit `draining`. If an operator has drained the node before, the grace period counts from
-    /// then.
+    /// Starts the shutdown. Returns the instant at which the grace period ends, and all client requests are
+    /// refused as `draining`. If an operator has drained the node before, the period counts from then.
     pub fn shut_down(&mut self, now: Moment) -> Instant {
         self.shared.cluster.now = now;
         let refuses = self.shared.cluster.stop();
@@ -444,9 +445,8 @@ impl Node {
         refuses
     }
 
-    /// Begins or ends draining. After a grace period, client requests about data are refused with
-    /// the limit `draining`, until draining ends or the process does. Requests of other nodes are
-    /// served as before. True if this changed anything.
+    /// Begins or ends draining, and returns true if that is a change. After a grace period, a
+    /// draining node refuses clients' data requests as `draining`. It still serves other nodes.
     pub fn set_drained(&mut self, on: bool) -> bool {
         self.parts.set_drained(&mut self.shared, on)
     }

@@ -14,8 +14,8 @@ use crate::{
 pub struct Options {
     /// This node's own id.
     pub me: NodeId,
-    /// The ring with which the cluster was founded. Once a cluster configuration is stored, the node
-    /// uses this ring only for the first bucket's number of replicas.
+    /// The ring with which the cluster was founded. Once a cluster configuration is stored, the
+    /// node uses this ring only to derive the default bucket's number of replicas.
     pub ring: Arc<Ring>,
     /// The stored state of the ring.
     pub stored_ring: StoredRing,

@@ -59,9 +59,11 @@ pub(crate) struct Parts {
     pub(crate) directory: Directory,
     pub(crate) rebalance: RingChange,
     pub(crate) damage_totals: DamageTotals,
-    /// The number of the scrub request that the latest compaction waits for; zero if there is none.
+    /// A scrub runs before each compaction. This is the number of the scrub request that the latest
+    /// compaction waits for; zero if there is none.
     pub(crate) compaction_wished: u64,
-    /// When the node next drops expired read repairs, and checks its bound on last-write-wins timestamps.
+    /// When the node next drops expired read repairs, and checks whether the stored upper bound on
+    /// its last-write-wins timestamps must be raised.
     pub(crate) next_upkeep: Instant,
     /// True once the store has failed.
     pub(crate) failed: bool,
@@ -115,8 +117,9 @@ impl Parts {
         Ok(())
     }
 
-    /// Routes a peer's message to the component that handles it. Drops the message if it would read the
-    /// store during a quarantine, and refuses or postpones it if it belongs to another ring epoch.
+    /// Routes a peer's message to the component that handles it. Drops the message if it would read
+    /// records that are being set aside as outdated (quarantined). Refuses or postpones it if it
+    /// was sent under another cluster configuration.
     pub(crate) fn receive(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
         let reads = !shared.replica.is_quarantining() || !reads_the_store(&message);
         if reads && self.rebalance.admits(&mut shared.cx(), from, &message) {
@@ -149,8 +152,8 @@ impl Parts {
                 ..
             } => serve::store(cx, from, id, &key, record, generation),
             Message::Replicated { id, verdict } => {
-                // Read repairs are not operations, so offer the answer to them before looking for an
-                // operation.
+                // The answer may belong to a read repair. Those are tracked apart from
+                // `operations`, so check them first.
                 if !shared.repairs.answered(&mut shared.out, from, id, &verdict) {
                     operations.answer(id, |op| op.on_replicated(&mut shared.cx(), from, verdict));
                 }
@@ -394,29 +397,28 @@ impl Parts {
         if config.epoch <= shared.cluster.config.epoch {
             return;
         }
-        // The ring and the buckets change first, because every later step reads them. The clock
-        // follows: it has other peers now, and a first last-write-wins bucket needs timestamps.
+        // Switch the ring and the buckets first, because every later step reads them. Then update the hybrid
+        // clock: its peers may have changed, and a new last-write-wins bucket may need timestamps.
         let before = shared.cluster.adopt(config);
         shared.cx().expect_clocks();
         shared.cx().lease_stamps();
         // Mark the peers' writes in progress as begun under the old ring, before any new write is
         // submitted. Also plan the transfers of the new epoch.
         self.rebalance.adopted(&mut shared.cx(), &before);
-        // If a member was suspended, the write generations rise. That precedes all replanning, so
-        // that operations resend records under the new generations.
+        // If the configuration declares a member's data lost, the write generations (the fencing tokens of
+        // tombstone GC) rise. Raise them first, so that operations resend records under the new ones.
         let raised = self.directory.gave_up(&mut shared.cx(), &before, config);
         self.refresh(shared, raised);
         let (operations, directory) = (&mut self.operations, &mut self.directory);
-        // The configuration may name another data directory for this node. Update the lifecycle
-        // before any operation counts this node's copies.
+        // The configuration may list another data directory for this node. Decide whether the node
+        // must be rebuilt before any operation counts its copies towards a quorum.
         directory.rebuild_anew(&mut shared.cx(), &before);
-        // This must follow `adopted`, whose plan assumes an intact data directory. A data directory
-        // that must be rebuilt may lack pulled records, and hold records of other owners.
+        // Discard the transfer progress that `adopted` has assumed above: a data directory that
+        // must be rebuilt may lack fetched records, and may hold records of other owners.
         if shared.cx().must_rebuild() {
             self.rebalance.begin_anew();
         }
-        // Members that have left become known nodes outside the ring before anything is sent to
-        // them.
+        // Register the members that have left the ring as known nodes, before any message is sent to them.
         shared.cluster.keep_those_who_left(&mut shared.out, &before);
         // End this node's own proposal first: the next bucket change is proposed only while no
         // other proposal is open.
@@ -429,8 +431,8 @@ impl Parts {
         for (from, id) in self.rebalance.take_refused() {
             ask_again(&mut shared.cx(), operations, from, id);
         }
-        // A node that rejoins starts its quarantine before it handles the postponed messages.
-        // Otherwise it would acknowledge their records, and then quarantine them.
+        // A node that rejoins the ring quarantines its old records. Start that before handling the postponed
+        // messages, or the node would acknowledge their records and then quarantine them too.
         self.directory.quarantine_on_rejoin(&mut shared.cx());
         for (from, message) in self.rebalance.take_stash() {
             self.receive(shared, from, message);
@@ -441,8 +443,8 @@ impl Parts {
             .carry_on(&mut shared.cx(), operations, directory);
     }
 
-    /// Handles raised write generations: drops the read repairs in these slots, and makes the
-    /// operations reread their records.
+    /// Handles a rise of the write generation (the fencing token of tombstone GC) in these slots of the key
+    /// space. Records read earlier would be refused, so drops their read repairs and makes operations reread.
     fn refresh(&mut self, shared: &mut Shared, slots: impl IntoIterator<Item = u8>) {
         for slot in slots {
             shared.repairs.forget(slot);
@@ -469,8 +471,8 @@ impl Parts {
             }
             News::DirectoryRefused => self.rebalance.begin_anew(),
             News::QuarantineBegan => {
-                // All work that reads or counts this node's records stops. Transfers stop too, because
-                // what they have merged is quarantined as well.
+                // The node's records are being set aside as outdated, so stop all work that reads or counts
+                // them. Stop transfers too, because the records that they have merged are also set aside.
                 self.listings = LocalScans::default();
                 self.rebalance.stop_transfers();
                 shared.out.refuse_unacknowledged(Limit::Quarantining);
@@ -480,8 +482,8 @@ impl Parts {
                 }
             }
             News::QuarantineEnded => {
-                // Discard everything that was derived from the old records before the lifecycle lets
-                // the node serve again.
+                // Discard the Merkle trees and all other state derived from the quarantined
+                // records, before the node serves again.
                 self.sync = AntiEntropy::new(&shared.cluster);
                 self.gc.candidates = Queue::default();
                 self.hints.forget_all(now);
@@ -524,8 +526,8 @@ impl Parts {
         let address = &location.key;
         let is_stored = matches!(done, Done::Stored { .. } | Done::Strong(_));
         let cx = &mut shared.cx();
-        // A peer's write that began under an earlier ring is not acknowledged if its key has moved.
-        // `is_fenced` comes before `is_stored`, because it must count refused writes too.
+        // Do not acknowledge a peer's write that began under an earlier ring if its key has moved since. Call
+        // `is_fenced` even if the write failed, because the call also stops tracking the write.
         if let Some((node, id)) = caller.voted_for()
             && self.rebalance.is_fenced(cx, node, id, address)
             && is_stored

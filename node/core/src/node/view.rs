@@ -54,8 +54,8 @@ impl<'a> View<'a> {
         &self.shared.cluster.config
     }
 
-    /// True once this node knows the buckets and reads of a quorum succeed, or cannot succeed
-    /// because members are down. False while it is draining.
+    /// True once this node knows the buckets, and either quorum reads can succeed or it has stopped
+    /// waiting for members that are down. False while it is draining.
     #[must_use]
     pub fn is_ready(self) -> bool {
         self.shared.cluster.ready && !self.is_draining() && !self.failed
@@ -83,8 +83,8 @@ impl<'a> View<'a> {
         all - done
     }
 
-    /// Returns true if the members have accepted this process, and the configuration names no other
-    /// data directory for the node.
+    /// True if the members have accepted this node's data directory as up to date, and the cluster
+    /// configuration lists no other directory for the node.
     #[must_use]
     pub fn is_authoritative(self) -> bool {
         let named = self.shared.cluster.config.directory(self.shared.cluster.me);
@@ -139,7 +139,7 @@ impl<'a> View<'a> {
         self.rebalance.received_bytes
     }
 
-    /// Returns the widest placement in use: a key's owners under it include its owners in every bucket.
+    /// Returns the placement (replication factor) with the most replicas among all buckets.
     #[must_use]
     pub fn widest_placement(self) -> Placement {
         self.shared.cluster.widest_placement()
@@ -248,7 +248,8 @@ impl<'a> View<'a> {
         AntiEntropy::audit_stored(cluster, objects, trees)
     }
 
-    /// The number of hints kept for other nodes, and their accounted bytes. None while these are unknown.
+    /// The number of hints kept for other nodes, and the bytes that count towards the limit on
+    /// hints. None until all stored hints are indexed.
     #[must_use]
     pub fn hints_held(self) -> Option<(usize, usize)> {
         let index = self.shared.replica.hints();
@@ -280,7 +281,7 @@ impl<'a> View<'a> {
         self.shared.replica.holds_hint_in(&tokens)
     }
 
-    /// The number and total bytes of the quarantined records, as of the last count.
+    /// The number and total bytes of records set aside as outdated (quarantined), as of the last count.
     #[must_use]
     pub fn quarantine(self) -> (u64, u64) {
         self.directory.quarantined()

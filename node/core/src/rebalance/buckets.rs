@@ -81,8 +81,8 @@ impl RingChange {
             );
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
-        // Another node may propose the same change. The request's id in the note tells whose
-        // proposal was chosen.
+        // Another node may propose the same change. Put the request's id into the configuration's
+        // note, to tell afterwards whose proposal was chosen.
         let note = format!("bucket {name}: {} (request {:x})", change.verb(), key.0);
         let config = cx.cluster.config.defining(next.to_bytes().into(), note);
         Ok((config, info))

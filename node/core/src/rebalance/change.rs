@@ -38,7 +38,7 @@ pub(crate) struct RingChange {
     pub(super) acceptor: Option<Acceptor>,
     pub(super) accepted_since: Option<Instant>,
     pub(super) proposing: Option<Proposing>,
-    /// The operator who waits for a forced configuration to be stored.
+    /// The operator request to answer once a configuration that was forced without a vote is on disk.
     pub(super) forced_by: Option<Origin>,
     pub(super) round: u64,
     pub(super) staged: Staged,
@@ -46,9 +46,8 @@ pub(crate) struct RingChange {
     /// Nodes outside the ring that have reported that they hold no records or hints.
     pub(super) empty_outside: BTreeSet<NodeId>,
     pub(super) stash: VecDeque<(NodeId, Message)>,
-    /// Peers' writes that were in progress here when this node adopted a configuration. It must not
-    /// acknowledge them if their key moves. The value counts duplicates of the message, since each is
-    /// answered.
+    /// Peers' writes that were in progress here when this node adopted a new configuration. They must not be
+    /// acknowledged if their key has moved. The value is the number of copies of the request received.
     pub(super) fenced: BTreeMap<(NodeId, RpcId), u32>,
     /// This node's messages that peers refused because they have a newer cluster configuration.
     pub(super) refused: Vec<(NodeId, RpcId)>,

@@ -71,8 +71,8 @@ impl RingChange {
         cleanup.next = Some(Bytes::from_static(&[0]));
         cleanup.found = 0;
         cleanup.again = now + REST;
-        // An operation from before the ring change may still store a record here. If so, scan the
-        // store once more.
+        // The scan is repeated if it found records of other owners, or if an operation from before
+        // the ring change could still store one here.
         let overtook = std::mem::take(&mut cleanup.overtook);
         if found == 0 && !overtook {
             self.rebalance.clean = true;
@@ -121,7 +121,8 @@ impl RingChange {
         let mut pushes = BTreeSet::new();
         let found = strays.len();
         for (address, owners, record) in strays {
-            // Tombstones of this slot may have been collected while this node was out of the ring.
+            // Tombstones in this key range may have been collected while this node was out of the
+            // ring, so the record could bring a deleted value back.
             if cx.replica.generations.is_refused(slot_of(address.token)) {
                 let job = cx.quarantine(record);
                 cx.submit_for(Caller::Nobody, &address, job);

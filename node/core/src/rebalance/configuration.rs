@@ -64,7 +64,7 @@ impl RingChange {
             } => self.voted(cx, directory, from, epoch, ballot, vote),
             RingMessage::ClusterConfig(bytes) => Self::learn_bytes(cx, directory, &bytes),
             RingMessage::Stale(bytes) => self.stale(cx, operations, directory, from, id, &bytes),
-            // `admits` postpones this request until this node has adopted the epoch to be confirmed.
+            // No check is needed: `admits` holds this request back until this node has adopted its epoch.
             RingMessage::Confirm { .. } => cx.send_ring(from, id, RingMessage::Confirmed),
             RingMessage::Want => cx.send_config(from),
             RingMessage::Beat(progress) => self.beaten(cx, operations, directory, from, progress),
@@ -101,7 +101,8 @@ impl RingChange {
                 message: RingMessage::Prepare { epoch, .. } | RingMessage::Propose { epoch, .. },
                 ..
             } => {
-                // Only nodes that know the previous epoch vote on an epoch.
+                // A node may vote on the configuration for an epoch only once it has adopted the
+                // previous one.
                 let before = RingEpoch::new(epoch.get().saturating_sub(1));
                 if cx.cluster.config.epoch < before {
                     self.postpone(cx, from, message);
@@ -143,7 +144,7 @@ impl RingChange {
             self.postpone(cx, from, message);
             return false;
         }
-        // A node outside the ring keeps no hints: it reports to the others that it is empty.
+        // A node outside the ring refuses new hints, because it tells the others that it holds no data.
         let is_fallback = matches!(
             message,
             Message::Hint {
@@ -254,8 +255,8 @@ impl RingChange {
             *self.fenced.entry(waiting).or_default() += 1;
         }
         self.reports.clear();
-        // A node's report that it is empty is void once it joins the ring. If this node has missed
-        // a ring change, any node may have joined.
+        // Forget that a node reported holding no data once it joins the ring. If this node has
+        // missed a ring change, any node may have joined, so forget all such reports.
         let has_missed_a_change =
             before.epoch.get() + 1 < config.epoch.get() && before.epoch <= config.base;
         self.empty_outside
@@ -266,14 +267,14 @@ impl RingChange {
         let stays_out = before.member(me).is_none() && config.member(me).is_none();
         let was_clean = self.rebalance.is_clean();
         self.rebalance = Rebalance::new(&config, me, None);
-        // Outside both rings, an empty node has received nothing that needs a cleanup.
+        // A node that held no data and stays outside the ring has no records to hand over or delete.
         if stays_out && was_clean {
             self.rebalance.stay_clean();
         }
         if self.staged.base() < config.epoch {
             let staged = std::mem::replace(&mut self.staged, Staged::new(config.epoch));
-            // Staged changes stay valid if only data directory uuids or buckets have changed.
-            // Removals that were staged during a ring change stay staged after its end.
+            // Keep the operator's staged ring changes if the ring itself is unchanged, or if they
+            // were staged during the ring change that has just ended.
             let stays = match before.phase {
                 Phase::Stable => before.ring == config.ring,
                 Phase::Moving | Phase::Switched => {
@@ -298,8 +299,8 @@ impl RingChange {
         std::mem::take(&mut self.stash)
     }
 
-    /// True if a peer's write must not be acknowledged: it began under an older ring that placed
-    /// the token elsewhere.
+    /// True if a peer's write must not be acknowledged: it began under an older ring, in which its
+    /// key may have had other owners.
     pub(crate) fn is_fenced(
         &mut self,
         cx: &mut Cx<'_>,

@@ -104,7 +104,8 @@ impl CatalogueOp {
         } else if adopted.epoch.get() == config.epoch.get() + 1 {
             adopted.previous == config.hash()
         } else {
-            // A configuration two or more epochs later does not show what was chosen in our epoch.
+            // The adopted configuration is two or more epochs ahead, so it does not show whether
+            // ours was chosen.
             return false;
         };
         if ours {

@@ -85,7 +85,8 @@ impl RingChange {
     /// Returns this node's progress in the current ring change, as reported to the members.
     pub(crate) fn progress(&self, cluster: &Cluster, replica: &Replica, out: &Outbox) -> Progress {
         let outside = !takes_part(&cluster.config, cluster.me);
-        // A node outside the ring has to deliver its hints first, and to store that it is empty.
+        // A node outside the ring reports that it holds no data only once it has delivered its
+        // hints, and has recorded on disk that it is empty.
         let coming = |then: &Then| matches!(then, Then::CameBack(_));
         let is_away = replica.generations.is_away() || out.is_writing(coming);
         let waits = outside && (is_away || replica.holds_hint_in(&(0..=u64::MAX)));
@@ -120,11 +121,11 @@ impl RingChange {
         let mut peers = cx.cluster.config.concerned();
         peers.extend(cx.cluster.pending_members.keys().copied());
         peers.retain(|node| *node != cx.cluster.me);
-        // Tombstone GC waits until all members know that the nodes outside the ring are empty.
+        // A node outside the ring always reports to all peers: tombstone GC waits until all know it is empty.
         let outside = !takes_part(&cx.cluster.config, cx.cluster.me);
         if !busy && !outside && !peers.is_empty() {
-            // Report to the peers in turn, because a member that has not heard of a new node yet
-            // ignores its reports.
+            // Report to one peer at a time, in rotation. Reports never stop, because a peer ignores
+            // them until it has heard of this node.
             self.next_peer = (self.next_peer + 1) % peers.len();
             peers = vec![peers.swap_remove(self.next_peer)];
         }
@@ -215,11 +216,11 @@ impl RingChange {
         self.propose_alone(cx, &next);
     }
 
-    /// The joining members that report a different data directory than the configuration names for them.
+    /// Returns the joining members whose data directory was replaced during the ring change.
     ///
-    /// The member's lost directory may have voted for a strong key's state that the old owners got
-    /// only after the new directory had pulled from them. So a separate epoch names the new
-    /// directory: that ends all Paxos rounds, and the transfers begin again.
+    /// The lost directory may have cast a Paxos vote for a write that reached the old owners only after the
+    /// new directory had copied their records. So the new directory is recorded in a configuration of its
+    /// own, which invalidates all open Paxos rounds and restarts the transfers.
     fn replaced_directories(&self, cx: &Cx<'_>, config: &ClusterConfig) -> Vec<Voter> {
         let all = config.joining_or_leaving.iter();
         let joining = all.filter(|named| {
@@ -242,14 +243,15 @@ impl RingChange {
             let Some(report) = reports.get(node) else {
                 return false;
             };
-            // A member that is being rebuilt takes part as well: nothing waits for its lost data.
+            // A member that is being rebuilt must report like any other; the change does not wait
+            // for its rebuild.
             let pulled = config.phase != Phase::Moving || report.done == report.total;
             report.epoch == config.epoch.get() && pulled
         })
     }
 
-    /// If this node has left the ring and delivered all its records and hints, stores that it is
-    /// empty. It merges nothing outside the ring, so it can later rejoin like a new node.
+    /// Records on disk that this node is empty, if it has left the ring and handed over all its records and
+    /// hints. It accepts no records outside the ring, so it can later rejoin like a new node.
     pub(crate) fn come_back(&mut self, cx: &mut Cx<'_>) {
         let outside = !takes_part(&cx.cluster.config, cx.cluster.me);
         let holds = !self.rebalance.is_clean() || keeps_hints_outside(cx);

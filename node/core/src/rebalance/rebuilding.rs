@@ -26,11 +26,13 @@ use crate::{
     sync::pull::{PullOp, pulls_max},
 };
 
-/// How long to wait for silent founding members before proposing only the others' data directory uuids.
+/// How long a new cluster waits for all initial members to announce their data directory UUIDs.
+/// After that, only the known UUIDs are proposed for the cluster configuration.
 const FOUNDERS_WAIT: Duration = Duration::from_secs(3);
 
 impl RingChange {
-    /// Takes the next step towards a configuration that names this node's data directory.
+    /// Takes the next step towards a cluster configuration that lists this node's data directory as
+    /// valid, rebuilding the directory from other replicas if necessary.
     pub(crate) fn drive_rebuild(
         &mut self,
         cx: &mut Cx<'_>,
@@ -67,8 +69,8 @@ impl RingChange {
         }
     }
 
-    /// Proposes a configuration that names this node's data directory, without a rebuild: this node
-    /// is the only voter, so no other copies exist.
+    /// Proposes a configuration that lists this node's data directory as valid, without a rebuild:
+    /// this node is the only voting member, so no other copies exist.
     fn claim_directory(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
         let (node, uuid) = (cx.cluster.me, cx.replica.identity().uuid);
         if self.proposing.is_none() {
@@ -117,8 +119,8 @@ impl RingChange {
         }
     }
 
-    /// Pulls this node's ranges from the other owners, then proposes a configuration that names its
-    /// data directory.
+    /// Fetches this node's token ranges from the other owners, then proposes a configuration that
+    /// lists its data directory as valid.
     fn refill(
         &mut self,
         cx: &mut Cx<'_>,

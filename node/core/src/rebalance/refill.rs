@@ -35,7 +35,8 @@ pub(crate) struct Refill {
     running: Option<(OpKey, Range)>,
     /// The unreachable owner that the last `RefillWaits` event named.
     waits_for: Option<NodeId>,
-    /// The first store command after the last transfer.
+    /// The id of the first store command issued after the last transfer. Scans with lower ids may
+    /// miss the refetched records.
     complete_from: Option<Ticket>,
 }
 
@@ -67,7 +68,8 @@ impl Refill {
             operations.settle(key, Flow::Over);
         }
         let Some(first) = self.tasks.first() else {
-            // An earlier scan may lack the refilled records, and only an open gap tells its reader so.
+            // Keep the lost ranges (gaps) marked until all earlier store scans have ended. Such a
+            // scan may miss the refetched records, and only the mark tells its reader so.
             let complete_from = *self.complete_from.get_or_insert(cx.out.next_ticket());
             if !cx.out.is_scanning_since_before(complete_from) {
                 close(cx);
@@ -97,7 +99,7 @@ impl Refill {
     }
 }
 
-/// Returns the transfers of a full rebuild, cut down to the token ranges of the gaps.
+/// Returns the transfers that refetch the token ranges lost with damaged disk blocks (gaps).
 fn tasks(cx: &Cx<'_>) -> Vec<Range> {
     let cluster = &cx.cluster;
     let mut tasks = Vec::new();
@@ -113,8 +115,8 @@ fn tasks(cx: &Cx<'_>) -> Vec<Range> {
     tasks
 }
 
-/// Deletes the stored markers of all gaps. If the disk is full, the next call of `drive` tries
-/// again.
+/// Deletes the stored markers of all lost token ranges (gaps), now that they are refetched. If the
+/// disk is full, the next call of `drive` tries again.
 fn close(cx: &mut Cx<'_>) {
     if !cx.out.is_writing(|then| matches!(then, Then::Refilled(_))) {
         for gap in &cx.cluster.gaps {

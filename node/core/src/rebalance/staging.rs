@@ -120,8 +120,8 @@ impl RingChange {
             return Err(under_way(cx));
         }
         let mut next = self.staged.clone();
-        // The commit will abort a ring change that is moving data. Members that this change
-        // declared dead must stay removed.
+        // Committing will abort a running ring change that is still moving data. Stage the removal
+        // of the members that it declared dead again, so that they stay removed.
         let (config, old) = (&cx.cluster.config, &cx.cluster.ring);
         for member in config.dead.iter().filter_map(|node| old.member(*node)) {
             next.stage(cx.cluster.me, Change::Remove(member.name.clone()));
@@ -252,8 +252,8 @@ impl RingChange {
         )))
     }
 
-    /// Refuses a plan with a new member that has not reported that it is empty. A node that rejoins
-    /// quarantines the records that it has not delivered yet, and they may be the only copies.
+    /// Refuses a plan that adds a node that has not reported that it holds no data. A node that rejoins sets
+    /// aside the records that it has not handed over yet, and they may be the only copies.
     fn all_clean(&self, cx: &Cx<'_>, plan: &Plan) -> Result<(), ErrorBody> {
         let old = &cx.cluster.ring;
         let reports = self.progresses(cx);
@@ -325,7 +325,7 @@ impl RingChange {
             };
             return Err(conflict(message));
         };
-        // Drop our own proposal of the next step: it would compete with the abort.
+        // Drop this node's proposal to advance the ring change: it would compete with the abort.
         self.proposing.take_if(|proposing| proposing.is_alone());
         self.may_propose(cx, self.voters_up(cx, directory, &config))?;
         self.propose(cx, &back, Some(origin), deadline);
@@ -337,8 +337,8 @@ impl RingChange {
         let config = &cx.cluster.config;
         let reports = self.progresses(cx);
         let mut nodes = config.concerned();
-        // A node that has left and has reported that it is empty may be switched off. Later epochs
-        // do not wait for it.
+        // Leave out a node that has left the ring and reported that it holds no data: it may be
+        // switched off, and nothing waits for it.
         nodes.retain(|node| reports.contains_key(node) || !self.has_left_empty(cx, *node));
         let rows = nodes.into_iter().map(|node| {
             let report = reports.get(&node).copied().unwrap_or_default();
@@ -465,7 +465,7 @@ fn may_force(cx: &Cx<'_>, cluster: &str, VotersUp { up, all }: VotersUp) -> Resu
 fn resolve(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody> {
     let record = |name: &str, zone: Option<&str>, weight: Option<u32>| {
         let id = NodeId::of_name(name);
-        // A node that has just left is known from the previous ring.
+        // A node that has just left the ring is still listed in the configuration's old ring.
         let left = cx.cluster.config.member(id);
         let known = cx.cluster.pending_members.get(&id);
         let known = known

@@ -339,7 +339,8 @@ fn a_second_rebuild_counts_although_the_end_of_the_first_was_missed() {
     };
     let second = lost(&first.naming(&[rebuilt], "rebuilt".to_owned()));
     fixture.adopt(&second);
-    // Records read earlier may have been garbage-collected since, which the member has forgotten.
+    // The member lost its data again, so the node must raise its write generation (the fencing
+    // token of tombstone GC) to the new epoch.
     let generation = fixture.node.shared.replica.generations.of(0);
     assert_eq!(generation >> 32, second.epoch.get());
 }

@@ -30,11 +30,11 @@ pub(crate) struct Serving {
     pub(crate) to: NodeId,
     pub(crate) id: RpcId,
     pub(crate) after: Bytes,
-    /// The write-generation slots that the requested range overlaps.
+    /// The slots (each 1/256 of the key space) that the requested token range overlaps.
     pub(crate) slots: RangeInclusive<u8>,
     /// Hashes of records that the new owner already holds.
     pub(crate) held: BTreeSet<u64>,
-    /// This node's write generations when the new owner requested the page.
+    /// This node's write generations (the fencing tokens of tombstone GC) when the page was requested.
     pub(crate) generations: Generations,
 }
 
@@ -42,12 +42,13 @@ pub(crate) struct Serving {
 pub(crate) struct Cleanup {
     /// The ticket of the store scan that is reading the cleanup's current page.
     pub(crate) ticket: Option<Ticket>,
-    /// This node's write generations when the cleanup requested the page from the store.
+    /// This node's write generations (the fencing tokens of tombstone GC) when it began to read the page.
     pub(crate) generations: Generations,
     /// Where the next page begins; none after the last one.
     pub(crate) next: Option<Bytes>,
     pub(crate) found: usize,
-    /// True if, during this scan, an operation in progress could still store another owner's record here.
+    /// True if an operation could store a record of another owner here during this scan, so that
+    /// the scan must be repeated.
     pub(crate) overtook: bool,
     pub(crate) pushes: BTreeSet<OpKey>,
     pub(crate) again: Instant,
@@ -66,7 +67,7 @@ pub(crate) struct Rebalance {
     pub(crate) clean: bool,
     /// Whether this node last reported that it holds no records of other owners, and no hints to deliver.
     pub(crate) said_clean: bool,
-    /// When `said_clean` last changed.
+    /// When this node last changed its report on whether it holds data of other owners (`said_clean`).
     pub(crate) said_since: Option<Instant>,
     pub(crate) cleanup: Option<Cleanup>,
 }
@@ -139,7 +140,8 @@ impl Rebalance {
         self.said_clean = true;
     }
 
-    /// True if all members should get this node's progress again.
+    /// True if this node should keep sending its progress to all members: its cleanup is
+    /// unfinished, or `clean` (whether it holds only its own records) has changed recently.
     pub(crate) fn is_news(&mut self, clean: bool, now: Instant) -> bool {
         if self.said_clean != clean {
             self.said_clean = clean;
@@ -154,7 +156,8 @@ impl Rebalance {
     }
 }
 
-/// Decodes the stored indexes of completed transfers; empty if of another epoch or data directory.
+/// Decodes the stored indexes of completed transfers. Returns none if they were stored for another
+/// ring epoch or data directory.
 pub(crate) fn read_pulled(bytes: &Bytes, epoch: u64, uuid: NodeUuid) -> BTreeSet<usize> {
     let head = bytes.split_first_chunk::<8>();
     let Some((head, Some((directory, tail)))) =
@@ -171,9 +174,9 @@ pub(crate) fn read_pulled(bytes: &Bytes, epoch: u64, uuid: NodeUuid) -> BTreeSet
         .collect()
 }
 
-/// The ranges that `me` has to pull: where it becomes an owner, rises in the preference list, or
-/// stays in a list that gets shorter, so that its copy weighs more in a quorum.
-/// Each is pulled from every old owner that was not declared dead.
+/// Returns the token ranges that `me` has to fetch in a ring change. These are the ranges where it
+/// becomes an owner, moves up in the preference list, or stays in a list that gets shorter. Each is
+/// fetched from every old owner that was not declared dead.
 pub(crate) fn tasks(config: &ClusterConfig, me: NodeId) -> Vec<Range> {
     let mut tasks = Vec::new();
     let Some(old) = config

@@ -58,7 +58,8 @@ impl RingChange {
         let own = Ballot {
             round: self.round,
             uuid: identity.uuid.get(),
-            // A restored data directory may repeat its boot counter, but not its incarnation's random mark.
+            // Ballots must be unique, so use the random id of the data directory's latest
+            // checkpoint: a restored directory may repeat its boot counter.
             boot: identity.incarnations.newest().1,
         };
         let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);

@@ -71,7 +71,7 @@ impl Replica {
     }
 }
 
-/// True if the values have more than `max` bytes.
+/// True if the record's values are larger than `max` bytes.
 fn is_larger(stored: &Stored, max: u32) -> bool {
     let max = usize::try_from(max).unwrap_or(usize::MAX);
     let values = || {

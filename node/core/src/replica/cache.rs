@@ -65,7 +65,7 @@ pub(super) struct RecordCache {
     bytes_max: usize,
     bytes: usize,
     records: Records,
-    /// The order in which CLOCK eviction visits the records. Contains each record once.
+    /// The order in which CLOCK eviction visits the cached records. Contains each record's cache key once.
     hand: VecDeque<CacheKey>,
 }
 

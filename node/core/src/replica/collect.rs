@@ -33,8 +33,8 @@ impl Replica {
             }
         };
         let container = &stored.record.container;
-        // A promise above the record's ballot means that a proposer is about to replace the tombstone.
-        // Deleting the record would lose that promise.
+        // A Paxos promise above the record's ballot means that a proposer is about to replace the
+        // tombstone. Deleting the record would lose that promise.
         let ballot = container.ballot();
         let open = |vote: KeyVote| ballot.is_none_or(|ballot| ballot.round < vote.promised);
         if stored.record.vote.is_some_and(open) {

@@ -42,7 +42,7 @@ impl Damage {
 #[derive(Debug)]
 struct TrackedDamage {
     id: DamageId,
-    /// True if something was written over the unreadable record.
+    /// True if a new record has overwritten the unreadable one.
     written: bool,
 }
 

@@ -6,7 +6,7 @@ use super::{
     location::Location,
 };
 
-/// Removes the values that expired before or at `before_ms`.
+/// Removes a key's values that expired at or before `before_ms`, in unix milliseconds.
 pub(super) fn expire(entry: &mut ActiveKey, location: &Location, before_ms: u64) -> Waits {
     let Some(mut container) = entry.latest.container().cloned() else {
         return Waits::ForWhatIsThere;

@@ -20,8 +20,8 @@ use crate::{
 pub(crate) struct Stored {
     pub(crate) record: Record,
     pub(crate) bytes: Bytes,
-    /// The record's hash, which is added to the sum of its Merkle leaf. Computed on first use and
-    /// cached: it is needed when the record is written, and again when it is replaced.
+    /// The hash that the record contributes to its Merkle leaf. Computed on first use and cached: it is
+    /// needed when the record is written, and again when it is replaced.
     pub(crate) sum: OnceLock<u64>,
 }
 
@@ -78,12 +78,12 @@ impl Held {
     }
 }
 
-/// Encodes a container as the record of `key`, and returns it as the key's new state.
+/// Encodes a key's versions and clock (`container`) as its record, and returns that as its new state.
 pub(crate) fn hold(key: &RecordKey, container: Container, suspect: bool) -> Held {
     hold_vote(key, container, suspect, None)
 }
 
-/// Encodes a container as the record of `key`, like [`hold`], together with this replica's Paxos vote.
+/// Encodes a key's versions and clock as its record, like [`hold`], but with this replica's Paxos vote.
 pub(crate) fn hold_vote(
     key: &RecordKey,
     container: Container,

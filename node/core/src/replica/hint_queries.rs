@@ -68,8 +68,8 @@ impl Replica {
                 .any(Location::is_hint)
     }
 
-    /// Makes a `MergeSynced` job wait for a write with fsync. Forces a write even if the merge changed
-    /// nothing, since the stored record may never have been synced.
+    /// Makes a merge that must be durable (`Job::MergeSynced`) wait for a write with fsync. Forces a
+    /// write even if the merge changed nothing, since the stored record may never have been synced.
     pub(super) fn insist(&self, waits: Waits, present: bool, sync: &mut bool) -> Waits {
         if self.durable_writes || !present {
             return waits;

@@ -35,7 +35,7 @@ pub(super) struct IndexedHint {
     since_ms: u64,
 }
 
-/// All hints for one replica.
+/// The hints that this node keeps for one other replica.
 #[derive(Debug, Default)]
 pub(super) struct Owed {
     pub(super) keys: BTreeMap<RecordKey, IndexedHint>,
@@ -54,7 +54,7 @@ pub(crate) struct HintIndex {
     pub(super) complete: bool,
 }
 
-/// Totals of the hints for one replica.
+/// Totals of the hints that this node keeps for one other replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HintSum {
     pub(crate) owner: NodeId,
@@ -108,7 +108,7 @@ impl HintIndex {
         self.owners.keys().copied()
     }
 
-    /// Totals for each replica.
+    /// Returns the totals of the stored hints, for each replica that they are meant for.
     pub(crate) fn sums(&self) -> impl Iterator<Item = HintSum> + '_ {
         self.owners.iter().map(|(owner, owed)| HintSum {
             owner: *owner,
@@ -119,7 +119,7 @@ impl HintIndex {
         })
     }
 
-    /// Returns the keys of the hints for `owner` in order, starting behind `after`.
+    /// Returns, in order, the keys above `after` of the hints that this node keeps for `owner`.
     pub(crate) fn after<'a>(
         &'a self,
         owner: NodeId,
@@ -178,7 +178,7 @@ impl HintIndex {
         }
     }
 
-    /// Updates the index after a completed write.
+    /// Updates the index of hints after the store has completed a write at `location`.
     pub(super) fn written(&mut self, location: &Location, state: &Held) {
         let Some(owner) = location.hint_for else {
             return;

@@ -60,13 +60,15 @@ pub(crate) enum Caller {
     Tree(u64),
     /// A peer that hands off a hint to this node, which merges the hint.
     Holder(NodeId, RpcId),
-    /// A peer whose hint this node has stored. The job reads the record back, for the acknowledgement.
+    /// A peer that has sent a hint, which this node has now merged. The job reads the merged record
+    /// back, so that this node can acknowledge the hint.
     Receipt(NodeId, RpcId),
     /// A request for all hints that this node keeps of one key.
     Inquiry(u64),
-    /// Tombstone garbage collection, which reads a record to vote on it, or collects it.
+    /// Tombstone garbage collection. Its job either reads a record to decide whether it may be
+    /// collected, or collects it.
     Gc(u64),
-    /// A peer that proposes a state of a strong key.
+    /// A peer that acts as Paxos proposer for a strongly consistent key.
     Proposer(NodeId, RpcId),
     /// No recipient: a repair in the background.
     Nobody,
@@ -84,7 +86,8 @@ impl Caller {
     /// Returns true if no client waits for this caller's job.
     pub(super) const fn is_background(self, job: &Job) -> bool {
         match self {
-            // Of the operations, transfers merge records, and cleanups remove them.
+            // An operation's job is background work if it merges a record for a range transfer, or
+            // removes a record in the cleanup after a ring change.
             Self::Op(_) => matches!(job, Job::Merge(_) | Job::Drop(_) | Job::Quarantine(..)),
             Self::Peer(..)
             | Self::Reader(..)
@@ -120,18 +123,20 @@ impl Caller {
 #[derive(Debug)]
 pub(crate) struct Intent {
     pub(crate) write: VersionWrite,
-    /// The merged state of a quorum of replicas, if the caller has read it.
+    /// The key's state, merged from a quorum of replicas. None if the caller has not read the key first.
     pub(crate) base: Option<Container>,
-    /// The write generation (the fence against garbage-collected data) under which `base` was read.
+    /// The write generation when `base` was read. Collecting tombstones raises this counter, so an
+    /// older value shows that `base` may hold deleted data.
     pub(crate) generation: u64,
     /// If the key has this many live versions, a write must replace at least one of them.
     pub(crate) siblings_max: usize,
-    /// Maximum total bytes of live versions.
+    /// Maximum total size of the key's live versions, in bytes.
     pub(crate) siblings_bytes_max: usize,
 
     /// True if disk space runs out. New values are refused, deletes are accepted.
     pub(crate) disk_low: bool,
-    /// Checked on the merged state just before the new version is created.
+    /// The write's condition. It is checked against the key's merged state, just before the new version
+    /// is created.
     pub(crate) precondition: Precondition,
 }
 
@@ -139,16 +144,16 @@ pub(crate) struct Intent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Precondition {
     None,
-    /// There is a live value, and the write's context covers all versions.
+    /// The key must have a live value, and the write's causal context must cover all its versions.
     Match,
-    /// There is no live value.
+    /// The key must have no live value.
     Absent,
 }
 
 /// A job on one key.
 #[derive(Debug)]
 pub(crate) enum Job {
-    /// Reads the durable state. A cached record may be used.
+    /// Reads the key's durable state. A cached record may be used.
     Read,
     /// Reads the durable state from the disk, not from the cache.
     ReadDurable,
@@ -159,7 +164,7 @@ pub(crate) enum Job {
     /// sender deletes its hint afterwards.
     MergeSynced(Merge),
     Coordinate(Box<Intent>),
-    /// Removes the values that expired before or at this time, and leaves tombstones.
+    /// Replaces the values that expired at or before `before_ms` (unix milliseconds) by tombstones.
     Expire {
         before_ms: u64,
     },
@@ -187,7 +192,7 @@ pub(crate) enum Job {
     Recover(DamageId, Round, Container),
 }
 
-/// A state to be merged into the local one.
+/// A key's state from another node, to be merged into the local record.
 #[derive(Debug)]
 pub(crate) struct Merge {
     pub(crate) incoming: Container,
@@ -195,11 +200,11 @@ pub(crate) struct Merge {
     pub(crate) base: Clock,
     /// The encoded record of `incoming`. It is stored unchanged if the merge adds nothing to it.
     pub(crate) bytes: Option<Bytes>,
-    /// The damage that this merge repairs. Set if `incoming` contains the state of every other
-    /// replica, read after the damage was found.
+    /// Identifies the damage to the local record that this merge repairs. Set only if `incoming`
+    /// contains the state of every other replica, read after the damage was found.
     pub(crate) recovers: Option<DamageId>,
-    /// The sender's write generation when it read or created the state. This replica refuses a
-    /// generation from before a garbage collection.
+    /// The sender's write generation when it read or created the state. Collecting tombstones raises
+    /// this counter, and this replica refuses states with an older value.
     pub(crate) generation: u64,
     /// For strong keys: true if this node may count the state as accepted in Paxos, not merely copy it.
     pub(crate) may_vote: bool,
@@ -233,10 +238,12 @@ impl Merge {
 /// Why a job was refused. The key is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// The local record is unreadable. Retry with a `base` from the other replicas.
+    /// The local record is unreadable. The caller should read the key from the other replicas, and
+    /// retry with their state as `Intent::base`.
     Unreadable,
     OpIdReused,
-    /// The write is so old that the key may have applied it, and forgotten its operation id since.
+    /// The write is so old that it may be a duplicate: the key's record no longer remembers the ids of
+    /// operations from that time.
     TooOld,
     TooManySiblings(usize),
     /// A value of `bytes` would be added to live versions that already have `held` bytes.
@@ -277,8 +284,8 @@ impl Refusal {
 #[derive(Debug)]
 pub(crate) enum Done {
     Read(Held),
-    /// The write has created the version `dot`; `dot` is none if the operation was already applied. The
-    /// result is not durable yet; [`Done::Stored`] follows.
+    /// The coordinator has created the new version `dot` in memory; `dot` is none if the write was a
+    /// duplicate. [`Done::Stored`] follows once the version is durable.
     Coordinated {
         dot: Option<Dot>,
         rule: Option<Rule>,
@@ -301,8 +308,8 @@ pub(crate) enum Done {
 pub(crate) struct WriteInFlight {
     pub(crate) ticket: Ticket,
     pub(crate) state: Held,
-    /// The callers that wait for this write. Each gets its Paxos vote if it has one here, and otherwise
-    /// [`Done::Stored`].
+    /// The callers to answer when this write completes. A caller that is listed with a Paxos vote gets
+    /// that vote; the others get [`Done::Stored`].
     pub(crate) callers: SmallVec<[(Caller, Option<Voted>); 1]>,
 }
 
@@ -313,7 +320,7 @@ pub(crate) struct ActiveKey {
     /// True if the state comes from the cache. The record on disk may have been damaged since.
     pub(crate) remembered: bool,
     pub(crate) queue: VecDeque<(Caller, Job)>,
-    /// The bytes of other nodes' values that wait in the queue for the current read.
+    /// Total bytes of the values from other nodes that are queued until the store has read this key's record.
     pub(crate) queued_bytes: usize,
     pub(crate) latest: Held,
     pub(crate) durable: Held,
@@ -348,9 +355,9 @@ impl ActiveKey {
         }
     }
 
-    /// True if the record must be read from disk before this job. A peer may send a state that the
-    /// cache already contains because this node's disk has lost it. So the merge counts as stored
-    /// only if the record is still on disk.
+    /// True if the record must be read from disk before this job, although it is cached. A peer may
+    /// resend a cached state because this node's disk has lost it. So a merge that changes nothing is
+    /// acknowledged only if the record is still on disk.
     pub(crate) fn has_to_look(&self, job: &Job) -> bool {
         if !self.remembered || !self.writes.is_empty() {
             return false;
@@ -372,12 +379,12 @@ pub(crate) enum StoreWork {
     Lease { uuid: NodeUuid, end: u64 },
 }
 
-/// What a run of jobs on one key requires of the single store write that follows them.
+/// What consecutive jobs on one key need from the single store write that saves their changes.
 #[derive(Debug, Default)]
 pub(crate) struct NextWrite {
-    /// True if the state in memory is newer than the last write.
+    /// True if the jobs have changed the key's state in memory since its last store write.
     pub(crate) changed: bool,
-    /// True if the write must be synced, whatever the node's durability.
+    /// True if the write must be fsynced, whatever the node's durability setting.
     pub(crate) must_sync: bool,
 }
 
@@ -389,7 +396,8 @@ pub(crate) enum Waits {
     ForNextWrite,
     /// The job changed nothing, and waits until the present state is durable.
     ForWhatIsThere,
-    /// The caller gets this Paxos vote once the vote is on disk. The flag is true if it changes the record.
+    /// The job's caller gets this Paxos vote once the vote is on disk. The flag is true if the vote has
+    /// changed the record.
     ForVote(Voted, bool),
 }
 
@@ -421,8 +429,8 @@ impl Job {
         values.map(Bytes::len).sum()
     }
 
-    /// Returns the write generation of the state that the job brings from another node, if it brings
-    /// any.
+    /// Returns the write generation (a counter that tombstone collection raises) of the state that the
+    /// job brings from another node. None if the job brings no such state.
     pub(crate) const fn generation(&self) -> Option<u64> {
         match self {
             Self::Merge(merge) | Self::MergeSynced(merge) => Some(merge.generation),

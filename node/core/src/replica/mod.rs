@@ -73,7 +73,8 @@ pub(crate) use self::{
     vote::{Agreed, Proposal, Voted},
 };
 
-/// Values that wait for a read may take this fraction of the room of those that wait to be written.
+/// Values from other nodes queue in memory while their key's record is read from disk. Their total size
+/// is limited to `store_bytes_max` divided by this number.
 const QUEUED_SHARE: usize = 4;
 
 /// The keys that have jobs in progress, the cache of records, and the index of hints.
@@ -81,17 +82,18 @@ const QUEUED_SHARE: usize = 4;
 pub(crate) struct Replica {
     identity: Identity,
     minter: Minter,
-    /// For each token range, the lowest write generation that an incoming record may have. Older records
-    /// could bring back deleted data.
+    /// For each token range, a counter that tombstone collection raises (the write generation).
+    /// Incoming records with a lower value are refused, because they could bring back deleted data.
     pub(crate) generations: Generations,
     lifecycle: Lifecycle,
-    /// How many records this process has moved into quarantine.
+    /// How many records this process has quarantined: set aside, because they may hold deleted data.
     quarantined: u64,
     /// True if this node's data counts towards read quorums.
     counts: bool,
     /// Number of writes sent to the store so far.
     written: u64,
-    /// True while the store writes a reservation of more actor epochs.
+    /// True while the store persists a new reservation of actor epochs, the numbers that make this
+    /// node's version-vector ids unique.
     extending: bool,
     /// True if completed writes survive a power cut (`durability = sync`).
     durable_writes: bool,
@@ -102,7 +104,8 @@ pub(crate) struct Replica {
     #[expect(clippy::disallowed_types, reason = "it is never iterated")]
     tickets: std::collections::HashMap<Ticket, (StoreWork, Location, usize), FxBuildHasher>,
     store_bytes: usize,
-    /// The sum of the keys' `queued_bytes`. Without a limit, a slow disk would fill the memory.
+    /// Total bytes of the values from other nodes that are queued behind disk reads, over all keys.
+    /// Without a limit, a slow disk would fill the memory.
     queued_bytes: usize,
     commands: VecDeque<Command>,
     done: VecDeque<(Caller, Location, Done)>,
@@ -146,7 +149,8 @@ impl Replica {
         &self.identity
     }
 
-    /// Returns the write generation for a record with this token that is read or created now.
+    /// Returns the current write generation of the token's range: a counter that tombstone collection
+    /// raises. Records carry it, so that replicas can refuse copies that were read before a collection.
     pub(crate) fn generation(&self, token: u64) -> u64 {
         self.generations.of(slot_of(token))
     }
@@ -155,12 +159,13 @@ impl Replica {
         self.lifecycle
     }
 
-    /// True while the node moves all its outdated records into quarantine. It reads and merges none then.
+    /// True while the node sets all its records aside (quarantines them), because they may hold deleted
+    /// data. It reads and merges no records meanwhile.
     pub(crate) const fn is_quarantining(&self) -> bool {
         matches!(self.lifecycle, Lifecycle::Quarantining)
     }
 
-    /// How many records this process has moved into quarantine.
+    /// How many records this process has quarantined: set aside, because they may hold deleted data.
     pub(crate) const fn quarantined(&self) -> u64 {
         self.quarantined
     }
@@ -183,7 +188,7 @@ impl Replica {
         self.damaged.pop_front()
     }
 
-    /// Returns the id of the record's damage, or `None` if no damage is known.
+    /// Returns the id of the known damage to this key's record, or `None` if no damage is known.
     pub(crate) fn damage(&self, key: &RecordKey) -> Option<DamageId> {
         self.damages.id(&key.into())
     }
@@ -372,8 +377,7 @@ impl Replica {
                 };
                 self.damages.found(&damage);
                 let id = self.damages.id(damage.location());
-                // A recovery that is already in the queue repairs this damage; do not start
-                // another.
+                // Report the damage only if no merge that repairs it is queued already.
                 let recovery =
                     |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.recovers == id);
                 if !entry.queue.iter().any(recovery) {
@@ -433,7 +437,7 @@ impl Replica {
     /// Returns false if the replica did not issue the store command `ticket`.
     ///
     /// The state in memory is discarded, but a dot minted there may already have been sent to other
-    /// replicas. So every key must continue under a new epoch.
+    /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
     pub(crate) fn handle_full(&mut self, ticket: Ticket) -> bool {
         let Some((pending, location, bytes)) = self.tickets.remove(&ticket) else {
             return false;

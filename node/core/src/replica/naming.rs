@@ -22,8 +22,8 @@ use crate::{
     versions::{EPOCH_LEASE, Minter},
 };
 
-/// The end of the actor epochs for a temporary UUID. No other process uses that UUID, so its epochs need
-/// no reservation on disk.
+/// The upper bound of the actor epochs (the numbers in version-vector ids) for a temporary node UUID.
+/// No other process uses that UUID, so its epochs need no reservation on disk.
 const APART_END: u64 = u64::MAX / 2;
 
 impl Replica {
@@ -31,7 +31,7 @@ impl Replica {
         self.lifecycle = lifecycle;
     }
 
-    /// Mints dots under a UUID that only this process uses.
+    /// Makes this replica mint dots under a temporary node UUID, which only this process uses.
     pub(crate) fn mint_apart(&mut self, uuid: NodeUuid) {
         self.minter = Minter::new(uuid, 1, APART_END);
     }
@@ -54,8 +54,8 @@ impl Replica {
         self.counts = counts;
     }
 
-    /// Starts a new incarnation of the data directory: a checkpoint with the random `mark`, by which
-    /// peers detect a rollback or a copy. The caller must store the returned identity.
+    /// Adds a checkpoint (an incarnation) with the random number `mark` to the data directory's identity.
+    /// Peers use it to detect a rolled-back or copied directory. The caller must store the returned identity.
     pub(crate) fn next_incarnation(&mut self, mark: u64) -> Identity {
         self.identity.incarnations = self.identity.incarnations.and(mark);
         self.to_store()
@@ -86,8 +86,9 @@ impl Replica {
         self.written
     }
 
-    /// Returns the data directory's identity for writing to disk. It includes a reservation of actor
-    /// epochs that is still being written, so that storing it cannot undo that reservation.
+    /// Returns the data directory's identity for writing to disk. The identity says how many actor
+    /// epochs (numbers for version-vector ids) are reserved. A reservation that is still being written
+    /// is included, so that storing the identity cannot undo it.
     fn to_store(&self) -> Identity {
         let ahead = if self.extending { EPOCH_LEASE } else { 0 };
         Identity {
@@ -96,7 +97,8 @@ impl Replica {
         }
     }
 
-    /// Reserves more actor epochs on disk, before the reserved ones are used up.
+    /// Reserves more actor epochs on disk before the reserved ones run out. An actor epoch is the
+    /// number that makes one of this node's version-vector ids unique.
     pub(super) fn extend_lease(&mut self, tickets: &mut u64) {
         if self.extending {
             return;
@@ -130,8 +132,8 @@ impl Replica {
         }
     }
 
-    /// Retires all actor epochs used so far, as a restart does. The next write of every key then gets a
-    /// new actor ([`Rule::Restart`](crate::versions::Rule::Restart)).
+    /// Retires all version-vector ids (actors) that this node has used so far, as a restart does. The next
+    /// write of every key then gets a new actor ([`Rule::Restart`](crate::versions::Rule::Restart)).
     pub(super) fn renew_epochs(&mut self) {
         let end = self.minter.lease_end();
         let start = self.minter.take().map_or(end, |used| used + 1);

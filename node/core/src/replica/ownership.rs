@@ -77,7 +77,7 @@ impl Replica {
         self.take_out(tickets, entry, location, caller, record, vec![write]);
     }
 
-    /// Moves the record into quarantine if its durable state is still `record`.
+    /// Sets the record aside for an operator (quarantines it), if its durable bytes still equal `record`.
     pub(super) fn quarantine(
         &mut self,
         tickets: &mut u64,
@@ -125,7 +125,8 @@ impl Replica {
         });
     }
 
-    /// Sends `writes`, which remove the record, to the store if the durable state is still `record`.
+    /// Sends `writes`, which remove a record, to the store. Does so only if the record's durable bytes
+    /// still equal `record`.
     fn take_out(
         &mut self,
         tickets: &mut u64,

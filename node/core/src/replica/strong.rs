@@ -84,8 +84,8 @@ impl Replica {
             Held::Present(stored) => (stored.record.container.clone(), stored.record.vote),
             Held::Absent => (Container::new(), None),
         };
-        // Garbage collection may have deleted the record together with its Paxos promise. The write
-        // generation is above every such promise, so it serves as the lowest round to vote in.
+        // Garbage collection may have deleted the record together with its Paxos promise. Each collection
+        // raises the write generation, a counter, above all such promises. So never vote in a round below it.
         let generation = self.generations.of(slot_of(location.key.token));
         let held = container.ballot().map(|ballot| ballot.round);
         let held = held.unwrap_or_else(|| Round::first(generation));
@@ -186,8 +186,7 @@ impl Replica {
         let is_prepared = proposal.prepared.is_some();
         let known = apply::marks(&held.container);
         let (round, base, n) = match proposal.prepared {
-            // The proposer may use the round that a majority has promised only if this replica has not
-            // promised another since.
+            // Phase 1 has succeeded. Its round is usable only if this replica has promised no other since.
             Some((round, base, _)) if promised == Some(round) => (round, base, 0),
             None if self.may_continue(&held, proposal.epoch_min, proposal.above) => {
                 let ballot = held.container.ballot();
@@ -199,8 +198,8 @@ impl Replica {
                 return Ok((Done::Strong(Agreed::Unprepared { above, known }), Waits::No));
             }
         };
-        // The proposal needs a trustworthy wall clock if the value can expire, or if the key has
-        // forgotten operations.
+        // A trusted wall clock is needed to decide whether the value has expired, and whether a retry
+        // is older than the operation ids that the key still remembers.
         let has_forgotten = base.strong().is_some_and(|strong| strong.forgot_ms > 0);
         let is_repeated = proposal.commands.iter().any(|command| command.is_elsewhere);
         if !proposal.is_time_confirmed && (base.can_expire() || has_forgotten && is_repeated) {
@@ -261,8 +260,8 @@ impl Replica {
             && above.is_none_or(|above| above <= round)
     }
 
-    /// Stores a state that arrived by repair or transfer, if its ballot is greater. The state counts as
-    /// accepted if this replica could accept it now.
+    /// Stores a strong key's state from a repair or range transfer, if its ballot is above the local
+    /// one. It counts as accepted in Paxos only if this replica has promised no higher round.
     pub(super) fn copy(&self, entry: &mut ActiveKey, location: &Location, merge: Merge) -> Waits {
         let Some(held) = self.votable(entry, location) else {
             return copy_over_damage(entry, location, merge.incoming);

@@ -1,4 +1,4 @@
-//! What a replica and the proposers of a strong key tell each other.
+//! The arguments and results of a replica's Paxos jobs on strongly consistent keys.
 
 use std::sync::Arc;
 
@@ -19,12 +19,12 @@ use crate::versions::{
 pub(crate) struct Proposal {
     pub(crate) commands: Vec<StrongCommand>,
     /// The result of Paxos phase 1: the round that a majority has promised, their newest state, and the
-    /// write generation under which it was read. If `None`, the node tries to continue its previous
-    /// round.
+    /// write generation (tombstone collection counter) when they were asked. If `None`, the node tries
+    /// to skip phase 1 and continue its previous round.
     pub(crate) prepared: Option<(Round, Container, u64)>,
     /// The proposer must not use a Paxos round that began in a ring epoch below this one.
     pub(crate) epoch_min: RingEpoch,
-    /// The highest round that another replica has promised, as far as known.
+    /// The highest Paxos round that another replica is known to have promised.
     pub(crate) above: Option<Round>,
     /// The bucket's lower bound for version numbers. It is set when a bucket is restored.
     pub(crate) version_floor: u64,
@@ -37,7 +37,7 @@ pub(crate) struct Proposal {
 /// A replica's answer to a proposer.
 #[derive(Clone, Debug)]
 pub(crate) enum Voted {
-    /// The replica has promised the round. This was its record at that time.
+    /// The replica has promised the Paxos round. Contains its record at the time of the promise.
     Promised(Arc<Stored>),
     /// The replica has accepted the state with this ballot: the proposed one, or a later one of its round.
     Accepted(Ballot),
@@ -50,8 +50,9 @@ pub(crate) enum Voted {
 pub(crate) enum Agreed {
     /// This replica's vote. A promise or an accepted state is on disk.
     Voted(Voted),
-    /// The replica has applied the operations, with these answers; its vote on the new state follows.
-    /// `known` has the ballot hashes of the operations that the record remembered before.
+    /// The local replica has computed the new state, and an answer for each operation. Its Paxos vote
+    /// on that state follows separately. `known` identifies, by ballot hash, the earlier operations
+    /// that the record remembered.
     Proposed {
         stored: Arc<Stored>,
         /// The encoded delta, if it is worth sending instead of the record.

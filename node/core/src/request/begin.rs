@@ -239,7 +239,8 @@ pub(crate) fn begin_forwarded(
     let origin = Origin::Peer { node: from, rpc };
     if let Ok(bucket) = cx.cluster.catalogue.find(&write.bucket) {
         let token = cx.cluster.record_key(&bucket, &write.key).token;
-        // The sender has missed a tombstone collection. Its write might bring a deleted value back.
+        // The sender's write generation is outdated: it has missed a tombstone collection. Refuse the
+        // write, which might bring a deleted value back.
         if generation < cx.replica.generation(token) {
             cx.tell_behind(from, token);
             return cx.refuse_stale(from, rpc);
@@ -307,7 +308,8 @@ fn coordinator_role(
     };
     match arrival {
         Arrival::Put | Arrival::Delete => {
-            // If this node lacks disk space or the cluster's time, prefer another coordinator.
+            // Prefer another coordinator if this node's disk is nearly full, or if the write needs the
+            // cluster's time and this node does not know it yet.
             let lacks_room = cluster.surroundings.disk_low && write.value.is_some();
             let is_other = |node: &NodeId| *node != me && cluster.reaches(*node);
             let hands_on = (lacks_room || write.timing.lacks_time)

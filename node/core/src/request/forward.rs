@@ -53,7 +53,8 @@ pub(crate) struct Coordinators {
     owners: Vec<NodeId>,
     /// True if a fallback may coordinate when no owner does.
     sloppy: bool,
-    /// True if the key is strong. The owner that proposed last is then asked first.
+    /// True if the key is strongly consistent. The owner that was its last Paxos proposer is then asked
+    /// first.
     is_strong: bool,
     /// True if this node's disk is slow to read the key. The other owners are then asked first.
     is_slow_here: bool,
@@ -100,8 +101,8 @@ pub(crate) struct ForwardOp {
     principal: Principal,
     write: WriteRequest,
     coordinators: Coordinators,
-    /// The number of the next attempt. Attempts are numbered, because a node's refusal of one
-    /// attempt says nothing about other attempts at the same node.
+    /// The number of the next forwarding attempt. Attempts are numbered, because a node's refusal of
+    /// one attempt says nothing about other attempts at the same node.
     round: u8,
     /// The attempts that may have applied the write, each with its number and its node.
     tried: Vec<(u8, NodeId)>,
@@ -243,8 +244,9 @@ impl ForwardOp {
         let mut patience = cx.patience(node) * 4 + Duration::from_millis(50);
         let share = self.deadline.since(cx.now.mono) / TURNS;
         if self.coordinators.is_strong {
-            // A proposer may have to wait for other proposers. The minimum also exceeds `LATE_MS`,
-            // so that a first request that arrives after the second was sent counts as a retry.
+            // A Paxos proposer may have to wait for competing proposers, so give it more time. The
+            // minimum exceeds `LATE_MS`: if the first request arrives after the second was sent, it is
+            // then old enough to be treated as a retry.
             let least = Duration::from_millis(LATE_MS) * 2;
             patience = (patience * 2).min(share).max(least);
         }
@@ -305,7 +307,7 @@ impl Operation for ForwardOp {
     fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) -> Flow {
         let question = (OpKey::of(id).1, from);
         if self.tried.contains(&question) {
-            // The node did not execute the write: it is no replica in its own ring.
+            // The node did not execute the write, because by its own ring it is not a replica of the key.
             self.tried.retain(|tried| *tried != question);
             self.again = cx.now.mono + AFTER_STALE;
         }
@@ -326,8 +328,9 @@ impl Operation for ForwardOp {
         if self.coordinators.is_strong
             && matches!(&response, Response::Error(error) if error.code == ErrorCode::Conflict)
         {
-            // The owners of a strong key record that a retry's condition has failed. So a conflict
-            // from the last attempt is final, while a conflict from an earlier attempt may not be.
+            // For a strong key, only a retry stores its failed condition as the operation's outcome. So
+            // a conflict from the last attempt is final. Ignore a conflict from an earlier attempt,
+            // because a later attempt may still succeed.
             if self.tried.last() != Some(&question) {
                 return self.wait();
             }
@@ -353,8 +356,8 @@ impl Operation for ForwardOp {
             && (error.code, &error.limit) == (ErrorCode::UnknownOutcome, &None)
             && cx.now.mono < self.deadline
         {
-            // The proposer has stopped voting on the key. Another owner can find the write by its
-            // operation id.
+            // This owner has given up proposing the write, so ask the next one. If the write has taken
+            // effect, that owner recognises it by its operation id.
             self.refused.push(from);
             if self.next(cx) {
                 return self.wait();
@@ -374,8 +377,8 @@ impl Operation for ForwardOp {
             let tried: BTreeSet<NodeId> = self.tried.iter().map(|(_, node)| *node).collect();
             let names = cx.cluster.names(tried).join(", ");
             let key = show_key(&self.write.key);
-            // The coordinator has the same deadline, so its error would come too late. Mention a
-            // full local disk as a possible cause.
+            // The coordinator has the same deadline, so its own error cannot arrive in time. If this
+            // node's disk is full, name that in the message as a possible cause.
             let full = if cx.cluster.surroundings.disk_low {
                 format!(" ({}: disk_full)", cx.cluster.name(cx.cluster.me))
             } else {

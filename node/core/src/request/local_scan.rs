@@ -20,10 +20,10 @@ const STEP_ITEMS: usize = 1_024;
 const STEP_BYTES: usize = 4 << 20;
 /// Maximum number of keys in one answer.
 const ANSWER_ITEMS: usize = 1_000;
-/// An answer is cut off at about this size.
+/// An answer to a key listing is cut off at about this many bytes.
 const ANSWER_BYTES: usize = 1 << 20;
 
-/// The scans in progress.
+/// The scans of the local store that are running for key listings.
 #[derive(Debug, Default)]
 pub(crate) struct LocalScans {
     running: BTreeMap<Ticket, LocalScan>,

@@ -29,7 +29,7 @@ pub const KEYS_PAGE_MAX: u32 = 1_000;
 
 /// Converts a sibling to the version that clients see.
 pub(crate) fn version(dot: Dot, sibling: &Sibling, with_value: bool) -> Version {
-    // A uuid, two colons, and two numbers that are rarely long.
+    // A dot is printed as a UUID, two colons and two short numbers, so 48 bytes are usually enough.
     let mut name = String::with_capacity(48);
     write!(name, "{dot}").expect("a string takes everything");
     Version {

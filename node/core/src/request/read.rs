@@ -62,10 +62,10 @@ pub(crate) enum ReadFor {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadRules {
     pub(crate) threshold: Threshold,
-    /// Fallbacks may stand in for replicas that do not answer.
+    /// True for a sloppy quorum: fallback nodes may stand in for replicas that do not answer.
     pub(crate) sloppy: bool,
-    /// True if the reader takes "no value" as a fact. At least one owner must then answer, because
-    /// fallbacks hold only recent writes.
+    /// True if the caller relies on a "not found" result. At least one owner of the key must then
+    /// answer, because fallback nodes hold only hints of recent writes.
     pub(crate) trusts_absence: bool,
 }
 
@@ -79,7 +79,7 @@ enum FetchedCopy {
 }
 
 impl FetchedCopy {
-    /// Returns the record's versions and clock. Values may be missing.
+    /// Returns the versions and clock of the fetched record. Large values may have been left out.
     fn outline(&self) -> Option<&Container> {
         match self {
             Self::Nothing => None,
@@ -94,7 +94,7 @@ impl FetchedCopy {
 enum FetchState {
     Waiting {
         sent: Instant,
-        /// True if large values were asked for as well.
+        /// True if the request asked for the full record, not for a digest without large values.
         full: bool,
         /// When to ask another replica as well (a hedge), if this node is still silent. None to
         /// never hedge.
@@ -136,16 +136,18 @@ pub(crate) struct ReadOp {
     address: RecordKey,
     rules: ReadRules,
     quorum: Quorum,
-    /// The fallbacks that the read has asked for their hints, and the replicas whose answers count
-    /// only like a fallback's (see `take_as_fallback`).
+    /// The nodes whose answers count as a fallback's in a sloppy quorum: the fallback nodes that were
+    /// asked for hints, and replicas whose data is not trusted yet (see `take_as_fallback`).
     fallbacks: Vec<NodeId>,
     asked: BTreeMap<NodeId, FetchState>,
     /// A record that replicas need not send, because this node has it.
     known: Option<Arc<Stored>>,
     phase: ReadPhase,
-    /// When the read asks one more node if answers are still lacking, regardless of the hedging budget.
+    /// When the read asks one more node if it still lacks answers. Unlike a hedged request, this one is
+    /// not rate-limited.
     late: Instant,
-    /// The next time to check for silent nodes; answers do not postpone it.
+    /// When the read next checks for nodes that have not answered. Arriving answers do not postpone the
+    /// check.
     wake: Instant,
     /// From this instant, fallbacks stand in for replicas that are within reach but silent.
     overdue: Instant,
@@ -154,13 +156,14 @@ pub(crate) struct ReadOp {
     /// Identifies the damage of the local record, if that damage was known before the read asked
     /// the other replicas.
     damage: Option<DamageId>,
-    /// The local write generation when the first replica was asked.
+    /// This node's write generation (a counter that tombstone collection raises) when the read began.
     generation: u64,
-    /// The number of this read's repairs of the local record that are not stored yet. A refused
-    /// repair stays counted, because the refusal does not say which repair it concerns. Too high a
-    /// count only costs further repairs.
+    /// How many read repairs of the local record this read has submitted that are not stored yet. A
+    /// refused repair stays counted, because the refusal does not say which repair it concerns. Too
+    /// high a count only causes extra repairs.
     own_repairs: u32,
-    /// How many of `own_repairs` began before the read was restarted, and so carry an older result.
+    /// How many of the pending repairs of the local record (`own_repairs`) began before the read was
+    /// restarted, and so carry an outdated result.
     outdated_repairs: u32,
 }
 
@@ -246,7 +249,8 @@ impl ReadOp {
         }
         let mut order = self.quorum.first_enough(cx.by_speed(self.quorum.owners()));
         order.extend_from_slice(&self.fallbacks);
-        // Leave most of the time to the fallbacks, which may be silent too.
+        // Wait for the replicas for at most a quarter of the remaining time. The rest is for fallback
+        // nodes, which may be slow to answer too.
         let share = self.deadline.since(cx.now.mono) / 4;
         self.overdue = cx.now.mono + share.min(cx.limits.replica_limit_max);
         self.wake = self.overdue;
@@ -582,8 +586,8 @@ impl Operation for ReadOp {
 
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
         match notice {
-            // The members have not accepted this node's data directory yet. It may hold a value
-            // whose tombstone the other replicas have collected.
+            // The cluster has not accepted this node's data directory yet, so ignore the local record.
+            // It may hold a deleted value whose tombstone the other replicas have collected.
             Notice::Local(Done::Read(_)) if !cx.may_acknowledge() => self.failed(cx, cx.cluster.me),
             Notice::Local(Done::Read(held)) => {
                 let me = cx.cluster.me;
@@ -643,7 +647,7 @@ impl Operation for ReadOp {
         self.restart(cx)
     }
 
-    /// Restarts the read if tombstones were collected in `slot`, and the key's token belongs to that slot.
+    /// Restarts the read if its key lies in `slot`, a token range in which tombstones were just collected.
     fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
         if slot_of(self.address.token) == slot {
             self.restart(cx)

@@ -33,7 +33,7 @@ pub(crate) struct RepairRecord<'a> {
     pub(crate) merged: &'a Container,
     /// `merged`, encoded as a record.
     pub(crate) bytes: &'a Bytes,
-    /// The write generation under which `merged` was read.
+    /// The write generation (a counter that tombstone collection raises) when `merged` was read.
     pub(crate) generation: u64,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct RepairRecord<'a> {
 #[derive(Debug)]
 struct PendingRepair {
     container: Container,
-    /// The write generation under which the container was read.
+    /// The write generation (a counter that tombstone collection raises) when `container` was read.
     generation: u64,
     rpc: RpcId,
     waiting: Vec<OpKey>,
@@ -106,8 +106,8 @@ impl Repairs {
         let mut bytes = bytes.clone();
         if let Some(old) = self.running.remove(&slot) {
             self.rpcs.remove(&(replica, old.rpc));
-            // The reads that wait for the replaced repair need its data too, so merge it into the
-            // new repair.
+            // This repair replaces an earlier one that reads still wait for. Merge the earlier repair's
+            // data into it, so that it serves those reads too.
             if container.sync(&old.container).is_ok() {
                 generation = generation.min(old.generation);
                 waiting.extend(old.waiting);
@@ -216,8 +216,8 @@ impl Repairs {
         }
     }
 
-    /// Drops the repairs of keys in `slot` after tombstones were collected there, because these
-    /// repairs may carry deleted values.
+    /// Drops the read repairs of keys in `slot`, a token range in which tombstones were just collected.
+    /// These repairs may carry deleted values.
     pub(crate) fn forget(&mut self, slot: u8) {
         let old = |(address, _): &(RecordKey, NodeId), _: &mut PendingRepair| {
             slot_of(address.token) == slot

@@ -15,7 +15,7 @@ use crate::{
 /// How long a recovery waits for the answers of all other replicas.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Counts the damaged records since this process started.
+/// Counts the damaged records that this process has found and repaired.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DamageTotals {
     pub(crate) found: u64,

@@ -58,7 +58,7 @@ pub(crate) struct ScanOp {
     last: u64,
     answers: BTreeMap<NodeId, ScanAnswer>,
     asked: BTreeSet<NodeId>,
-    /// The distinct quorums of the partitions in this step.
+    /// The distinct read quorums of the partitions that the listing is currently reading.
     quorums: BTreeSet<Quorum>,
     found: Vec<KeyItem>,
     again: Instant,
@@ -140,8 +140,8 @@ impl ScanOp {
         )
     }
 
-    /// Starts a step with the longest run of partitions from `first` that has at most `ASKED_MAX`
-    /// owners.
+    /// Asks for the keys of the next partitions: as many consecutive ones, from `first`, as have at
+    /// most `ASKED_MAX` owners together.
     fn ask(&mut self, cx: &mut Cx<'_>) {
         let partitions = cx.cluster.ring.partitions();
         self.answers.clear();
@@ -161,7 +161,7 @@ impl ScanOp {
         self.send(cx);
     }
 
-    /// True if the nodes that have `agreed` meet the quorum of every partition in this step.
+    /// True if the nodes for which `agreed` is true form a read quorum for every partition being listed.
     fn are_enough(&self, agreed: impl Fn(NodeId) -> bool) -> bool {
         self.quorums.iter().all(|quorum| quorum.is_met(&agreed))
     }
@@ -187,8 +187,8 @@ impl ScanOp {
         self.again = cx.now.mono + cx.limits.replica_limit_max;
     }
 
-    /// Starts the next step under a new `OpKey`, so that a late answer to the previous step does
-    /// not count. Such an answer would look as if its replica had no keys in the new range.
+    /// Asks for the next partitions under a new operation key, so that late answers for the previous
+    /// partitions are ignored. Such an answer would look as if its replica had no keys in the new range.
     fn ask_anew(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.key = cx.out.op_key();
         self.ask(cx);
@@ -333,7 +333,7 @@ impl Operation for ScanOp {
         self.wait()
     }
 
-    /// Repeats the current step with the new owners after a ring change.
+    /// After a ring change, asks the new owners for the partitions that were being listed.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.ask_anew(cx)
     }

@@ -51,8 +51,8 @@ pub(crate) fn store(
 /// Tells a peer whether the local replica has stored or refused the record that the peer sent.
 pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, address: &RecordKey, done: Done) {
     let message = match done {
-        // The members have not accepted this node's data directory yet, so its copies must not
-        // count. A refusal makes the coordinator retry.
+        // The cluster has not accepted this node's data directory yet, so its copies must not count
+        // towards a quorum. A refusal makes the coordinator retry.
         Done::Stored { .. } if !cx.may_acknowledge() => {
             replicated(id, Verdict::Overloaded(Limit::Unregistered))
         }

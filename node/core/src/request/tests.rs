@@ -1,4 +1,4 @@
-//! How requests work, one node at a time.
+//! Tests the handling of client requests on a single node, whose peers the tests simulate.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -65,7 +65,8 @@ fn with_bucket(mode: &str) -> Fixture {
     fixture
 }
 
-/// Tells the node that tombstones were collected in the slot of `key`, or `further` slots after it.
+/// Tells the node that tombstones were collected in a token range (slot): the range that holds `key`,
+/// or the one `further` ranges after it.
 fn fence(fixture: &mut Fixture, key: &str, further: u8) {
     let body = GcMessage::Behind {
         slot: slot_of(fixture.place(key).token).wrapping_add(further),
@@ -393,7 +394,7 @@ fn a_retry_by_hand_is_as_old_as_its_id() {
     let mut fixture = Fixture::new(1);
     let now_ms = fixture.now.wall_ms;
     fixture.pass(60_000);
-    // A UUID of version 7.
+    // Build an operation id that is a version 7 UUID with the current time.
     let id = u128::from(now_ms) << 80 | 7 << 76 | 0b10 << 62;
     let again = fixture.put("cart", |write| {
         write.w = Some(1);

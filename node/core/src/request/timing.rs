@@ -12,10 +12,11 @@ use crate::{cluster::buckets::Bucket, runtime::context::Cx, versions::RECENT_WIN
 /// up on one node and asked another. In milliseconds.
 pub(crate) const LATE_MS: u64 = 250;
 
-/// How far a sender's clock may be ahead of this node's.
+/// How far a sender's clock may be ahead of this node's, in milliseconds.
 const AHEAD_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
 
-/// How far the time in the operation id of a strong write may be ahead of this node's.
+/// How far the timestamp in a strong write's operation id (a version 7 UUID) may be ahead of this
+/// node's clock, in milliseconds.
 const ID_AHEAD_MAX_MS: u64 = 20_000;
 
 /// When a write was first sent, whether it is a retry, and when its value expires.
@@ -37,24 +38,24 @@ impl Timing {
         let time_ms = cx.guessed_time_ms();
         let in_id = time_in_id(op_id);
         let issued_ms = match write.issued_ms {
-            // The operation id of a manual retry contains the time of the first attempt. Trust only
-            // a recent time, because the id may be a hash.
+            // The request gives no send time, so take the timestamp in its operation id (a version 7 UUID),
+            // which dates the first attempt. Trust only a recent timestamp, because the id may be a hash.
             0 if (time_ms.saturating_sub(RECENT_WINDOW_MS)..=time_ms).contains(&in_id) => in_id,
             // Use the present if the request gives no time, or a time impossibly far ahead.
             issued_ms if issued_ms == 0 || issued_ms > time_ms + AHEAD_MAX_MS => time_ms,
             issued_ms => issued_ms,
         };
-        // A client that supplies its own operation id does not say whether this is a retry. An id
-        // that was created just now is taken for a first attempt, which saves a read. If it is a
-        // quick retry after all, the merge removes the duplicate. Last-write-wins and conditional
-        // writes cannot rely on that.
+        // A client that supplies its own operation id does not say whether this is a retry. If the id's
+        // timestamp is fresh, assume a first attempt, which saves a quorum read. If it is a quick retry
+        // after all, merging removes the duplicate version. That does not work for last-write-wins or
+        // conditional writes.
         let is_first = write.issued_ms == 0
             && in_id.abs_diff(time_ms) <= LATE_MS
             && !bucket.is_lww()
             && write.condition == Condition::None;
         let retry = (write.retry && !is_first) || issued_ms + LATE_MS < time_ms;
 
-        // A retry must not extend the lifetime of the value.
+        // For a retry, count the time to live from the first attempt, so that retrying does not extend it.
         let begins_ms = cx.cluster_time_ms().map(|now_ms| match write.issued_ms {
             first_ms @ 1.. if retry => now_ms.min(first_ms.saturating_add(1)),
             _ => now_ms,
@@ -82,16 +83,18 @@ impl Timing {
         op_id: u128,
     ) -> Self {
         let time_ms = cx.guessed_time_ms();
-        // Ignore a time that no clock can have shown.
+        // Ignore the request's send time if it is impossibly far in the future.
         let sent_ms = Some(write.issued_ms)
             .filter(|ms| *ms <= time_ms + AHEAD_MAX_MS)
             .unwrap_or(0);
         let issued_ms = match time_in_id(op_id) {
-            // A time far in the future comes from a wrong clock, or the id is a hash.
+            // Use the send time if the operation id has no timestamp, or one far in the future. Such a
+            // timestamp comes from a wrong clock, or the id is a hash.
             in_id if in_id == 0 || in_id > time_ms + ID_AHEAD_MAX_MS => sent_ms,
             in_id => in_id,
         };
-        // The time in the id may come from a wrong clock, so it never makes a first attempt late.
+        // A write that arrives late is treated as a retry. Judge that by the send time only, because
+        // the timestamp in the operation id may come from a wrong clock.
         let is_late = sent_ms != 0 && sent_ms + LATE_MS < time_ms;
         let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
         let has_ttl = write.value.is_some() && write.expires_at_ms.is_none() && ttl_ms != 0;

@@ -43,7 +43,7 @@ pub(crate) enum ValidWrite {
     Strong(StrongWrite),
 }
 
-/// A put or delete in a bucket with siblings, or in which the last write wins.
+/// A put or delete in an eventually consistent bucket: one that keeps siblings, or uses last-write-wins.
 #[derive(Debug)]
 pub(crate) struct EventualWrite {
     pub(crate) bucket: Bucket,
@@ -51,7 +51,7 @@ pub(crate) struct EventualWrite {
     pub(crate) op: OpId,
     pub(crate) request_hash: u64,
     pub(crate) context: Context,
-    /// None for a delete.
+    /// The value to write; none for a delete.
     pub(crate) value: Option<Bytes>,
     pub(crate) precondition: Precondition,
     pub(crate) timing: Timing,
@@ -77,7 +77,7 @@ pub(crate) struct StrongWrite {
     pub(crate) lacks_time: bool,
 }
 
-/// The parts of a write that are the same in every mode.
+/// The parts of a validated write that do not depend on its bucket's consistency mode.
 struct CommonParts {
     bucket: Bucket,
     address: RecordKey,
@@ -150,16 +150,16 @@ fn eventual(
     check_quorum("w", w, 1, info.n)?;
     check_quorum("pw", pw, 0, info.n)?;
     let timing = Timing::of(cx, &parts.bucket, request, parts.op.id);
-    // Fix the times in the request only if this node knows the cluster's time. Otherwise the next
-    // coordinator sets them.
+    // Store the send and expiry times in the request, for nodes to which it is forwarded. If this node
+    // does not know the cluster's time, leave that to the next coordinator.
     if cx.cluster_time_ms().is_some() {
         request.issued_ms = timing.issued_ms;
         request.expires_at_ms = timing.expires_at_ms;
         request.retry = timing.retry;
     }
     Ok(EventualWrite {
-        // In these buckets a condition is only advisory, so a retry may drop or add it and still
-        // hash the same.
+        // Leave the write's condition out of the hash. In eventually consistent buckets it is only
+        // advisory, so a retry that drops or adds it is still the same request.
         request_hash: request_hash(request, Condition::None),
         value: request.value.clone(),
         precondition: match request.condition {
@@ -230,7 +230,8 @@ fn strong(
     })
 }
 
-/// Combines the three ways to state a condition: a flag, a context and a version.
+/// Returns a strong write's condition, which the request may state as a flag, a causal context, or an
+/// expected version number.
 fn strong_condition(
     request: &WriteRequest,
     context: &Context,
@@ -290,7 +291,8 @@ pub(crate) fn locate(
     Ok((bucket, address))
 }
 
-/// Verifies the sealed contexts of a get, and returns the clock of all versions that its session has seen.
+/// Verifies the signed causal contexts in a get. Returns the clock of all versions that the client's
+/// session has seen.
 pub(crate) fn seen(cx: &Cx<'_>, address: &RecordKey, get: &GetRequest) -> Result<Clock, ErrorBody> {
     if get.seen.len() > SEEN_MAX {
         let count = get.seen.len();
@@ -305,7 +307,7 @@ pub(crate) fn seen(cx: &Cx<'_>, address: &RecordKey, get: &GetRequest) -> Result
     Ok(seen)
 }
 
-/// Verifies and decodes a client's causal context. Fails unless this cluster has sealed it for this key.
+/// Verifies and decodes a client's causal context. Fails unless this cluster has issued it for this key.
 fn open(cx: &Cx<'_>, address: &RecordKey, sealed: &[u8]) -> Result<Context, ErrorBody> {
     let cluster = cx.cluster;
     let opened = cluster.context_key.open(cluster.id, address, sealed);

@@ -60,7 +60,8 @@ pub(crate) enum CoordinatorRole {
     FallbackFor(NodeId),
 }
 
-/// Minimum time for which a retry waits for a quorum before it goes on without one.
+/// A retried write first reads a quorum, to find out whether it was already applied. It waits at least
+/// this long for that read before it goes on without it.
 const ASKING_MIN: Duration = Duration::from_millis(50);
 /// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
 /// may have been suspended since, and another coordinator may have applied the write meanwhile.
@@ -83,7 +84,8 @@ enum WritePhase {
     Replicating {
         dot: Option<Dot>,
         stored: Arc<Stored>,
-        /// The encoded record that is sent, and the write generation under which it was read.
+        /// The encoded record that is sent to the replicas, and the write generation (a counter that
+        /// tombstone collection raises) when it was read.
         sent: (Bytes, u64),
     },
 }
@@ -97,7 +99,8 @@ struct PendingCopy {
     given_up: Option<Instant>,
     /// The pause before the copy is resent after a refusal; shorter than the pause after silence.
     after_refusal: Resend,
-    /// The limit that the recipient named in its last refusal. None if it has not refused the copy.
+    /// The resource limit that the recipient gave as the reason for its last refusal. None if it has
+    /// not refused the copy.
     limit: Option<Limit>,
 }
 
@@ -122,7 +125,7 @@ pub(crate) struct WriteOp {
     /// A counter in the id of every message of this write. It rises when the ring changes or a
     /// fallback is reused, so that older acknowledgements do not count.
     round: u8,
-    /// The client's request, in case that another replica has to coordinate it.
+    /// The client's request, kept in case another replica has to coordinate it.
     request: Option<Box<ClientWrite>>,
 }
 
@@ -161,7 +164,7 @@ impl WriteOp {
         })
     }
 
-    /// Creates the new version, or returns the read that must come first.
+    /// Starts the write: creates the new version, or returns the quorum read that must come first.
     pub(crate) fn start(&mut self, cx: &mut Cx<'_>, request: ClientWrite) -> Spawned {
         // Keep only a client's own request. For a forwarded write, the forwarding node chooses the
         // next coordinator.
@@ -185,7 +188,8 @@ impl WriteOp {
         Vec::new()
     }
 
-    /// Starts a read that overlaps every quorum of this write. None if too few nodes are within reach.
+    /// Starts a read of the key whose quorum overlaps every quorum of this write. None if too few nodes
+    /// are within reach.
     fn ask(&mut self, cx: &mut Cx<'_>) -> Option<(OpKey, Box<dyn Operation>)> {
         let now = cx.now.mono;
         self.phase = WritePhase::Asking(now);
@@ -216,16 +220,17 @@ impl WriteOp {
     /// True if the write may create its version even when the preceding quorum read has failed.
     fn may_go_on(&self) -> bool {
         let write = &self.write;
-        // With strict majorities, the last write wins even if clocks differ: each write first reads the
-        // highest timestamp of a majority.
+        // A last-write-wins write with a strict majority quorum must first read the highest timestamp
+        // of a majority. That makes the later write win even if the nodes' clocks differ.
         let learns_stamp = write.bucket.is_lww()
             && !write.sloppy
             && Threshold::count(write.w, 0).overlaps_itself(write.bucket.info.placement());
         write.precondition == Precondition::None && !learns_stamp
     }
 
-    /// Asks the local replica to create the new version. `base` is the result of the preceding
-    /// quorum read, if there was one, and `generation` is the write generation of that read.
+    /// Asks the local replica to create the new version. `base` is the result of the preceding quorum
+    /// read, if any. `generation` is the write generation (a counter that tombstone collection raises)
+    /// when that read began.
     fn mint(&mut self, cx: &mut Cx<'_>, base: Option<Container>, generation: u64) {
         let patience = if self.request.is_some() {
             SLOW_READ
@@ -263,7 +268,8 @@ impl WriteOp {
             expires_at_ms: write.timing.expires_at_ms,
             stamp,
             repeated: write.timing.retry,
-            // Without the cluster's time, no value expires and no operation id is old.
+            // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
+            // forgotten.
             now_ms: cx.cluster_time_ms().unwrap_or(0),
         };
         let intent = Intent {
@@ -316,8 +322,9 @@ impl WriteOp {
         self.wait()
     }
 
-    /// Resends the freshly read local record to the silent replicas, if it still includes the write. If it
-    /// does not, garbage collection or quarantine has removed the write, and there is nothing new to send.
+    /// Resends the local record, which was just read again, to the replicas that have not answered.
+    /// Sends nothing if the record no longer includes this write, because garbage collection or
+    /// quarantine has removed it.
     fn refreshed(&mut self, cx: &mut Cx<'_>, held: &Held) -> Flow {
         if let Held::Present(latest) = held
             && self.take_latest(cx, latest)
@@ -383,7 +390,7 @@ impl WriteOp {
     fn expect(&mut self, cx: &Cx<'_>, node: NodeId) {
         let wait = cx.patience(node);
         let sent = cx.now.mono;
-        // Leave enough time for a fallback.
+        // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
         let share = self.deadline.since(sent) / 4;
         let mut resend = Resend::new(wait * 2);
         resend.start(sent);
@@ -453,7 +460,7 @@ impl WriteOp {
         let own = *dot;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let siblings = container.siblings().filter(|(dot, sibling)| {
-            // Expired values are hidden from writers as well.
+            // Leave expired values out of the write's reply, as a read would.
             Some(*dot) == own || sibling.value.is_none() || sibling.is_live_value(now_ms)
         });
         let reply = WriteReply {
@@ -487,7 +494,8 @@ impl WriteOp {
         Coordinators::eventual(cx, self.write.address.clone(), self.write.sloppy)
     }
 
-    /// Goes on with a write that has waited too long for the local record, and has created no version.
+    /// Continues a write whose local record is too slow to load from disk. The write has created no
+    /// version yet.
     fn after_slow_read(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
         if let Some(request) = self.request.take() {
             return self.hand_on(cx, *request, self.coordinators(cx).slow_here(), spawn);
@@ -590,7 +598,8 @@ impl Operation for WriteOp {
             }
             // Tombstones were collected during the read, so its result may hold deleted values.
             Notice::Local(Done::Refused(Refusal::OldGeneration)) => self.ask_first(cx, spawn),
-            // Too many jobs wait for this node's disk.
+            // The local replica refused because too many jobs wait for its disk. Let another replica
+            // coordinate.
             Notice::Local(Done::Refused(Refusal::Limit(Limit::ReplicaKeys | Limit::KeyQueue)))
                 if self.request.is_some() && matches!(self.phase, WritePhase::Minting(_)) =>
             {
@@ -746,8 +755,8 @@ impl Operation for WriteOp {
         round == self.round
     }
 
-    /// Reads the local record again after a tombstone collection in the key's slot. The replicas
-    /// would refuse the bytes that were read before it.
+    /// Reads the local record again if the key lies in `slot`, a token range in which tombstones were
+    /// just collected. The replicas would refuse a record that was read before the collection.
     fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
         let sends = matches!(self.phase, WritePhase::Replicating { .. });
         if sends && slot_of(self.write.address.token) == slot {
@@ -756,7 +765,7 @@ impl Operation for WriteOp {
         self.wait()
     }
 
-    /// Stops counting `node`'s acknowledgement, because that node has quarantined its copy.
+    /// Stops counting `node`'s acknowledgement, because that node has set its copy aside (quarantined it).
     fn forget_copy(&mut self, node: NodeId) {
         self.stored.remove(&node);
         self.durable.remove(&node);

@@ -104,7 +104,7 @@ pub struct KnownMembers {
     /// The nodes that an earlier process knew, from
     /// [`META_MEMBERS_KEY`](crate::node::META_MEMBERS_KEY).
     pub stored: Option<Bytes>,
-    /// The incarnation table that an earlier process stored.
+    /// The table of the members' known data directories that an earlier process stored, to detect rollbacks.
     pub incarnations: Option<Bytes>,
     /// This node with its current address, which it announces to members that know another address.
     pub own: Member,

@@ -184,8 +184,8 @@ impl Cx<'_> {
     pub(crate) fn reply(&mut self, origin: Origin, mut response: Response) {
         match origin {
             Origin::Client { id, bytes, since } => {
-                // Only gets and writes feed the governor. Other requests wait for many nodes, so
-                // their latency does not show this node's load.
+                // Report only the latency of gets and writes to the governor, which paces background work.
+                // Other requests wait for many nodes, so their latency does not show this node's load.
                 if let (Some(since), Some(asked)) = (since, RequestKind::of(&response)) {
                     self.governor.observe(asked, self.now.mono.since(since));
                 } else if let Response::Got(got) = &mut response {
@@ -259,8 +259,8 @@ impl Cx<'_> {
         self.cluster.trusts_copies(self.replica.lifecycle())
     }
 
-    /// Whether this node may promise and accept states of a strong key: the cluster configuration names
-    /// this node's current data directory, and that data directory is complete.
+    /// Whether this node may act as a Paxos acceptor for a strongly consistent key: the cluster
+    /// configuration lists its current data directory, and that directory has lost no data.
     pub(crate) fn may_vote(&self, address: &RecordKey) -> bool {
         let named = self.cluster.config.strong_directory(self.cluster.me);
         self.replica.lifecycle() == Lifecycle::Serving
@@ -274,7 +274,7 @@ impl Cx<'_> {
         self.cluster.config.admits(round.epoch(), token)
     }
 
-    /// Returns true if this node's copy of a strong key counts as accepted in a read quorum.
+    /// True if this node's copy of a strongly consistent key may count in a read quorum as Paxos-accepted.
     pub(crate) fn has_accepted(&self, address: &RecordKey, held: &Held) -> bool {
         let accepted = match held {
             Held::Unreadable => false,
@@ -301,7 +301,8 @@ impl Cx<'_> {
         Job::Quarantine(record, self.now.wall_ms)
     }
 
-    /// Tells a peer that it read its record under an outdated write generation, and sends the current one.
+    /// Tells a peer that its record was read under an outdated write generation (the fencing token
+    /// of tombstone GC), and sends it the current one.
     pub(crate) fn tell_behind(&mut self, to: NodeId, token: u64) {
         let slot = slot_of(token);
         let generation = self.replica.generations.of(slot);
@@ -356,14 +357,13 @@ impl Cx<'_> {
         self.clock.guess_ms(self.now)
     }
 
-    /// A unix time in milliseconds that every trusted clock has passed. None if the cluster's time is
-    /// unknown.
+    /// A unix time in milliseconds that every correct clock in the cluster has passed. None if the
+    /// cluster's time is unknown.
     pub(crate) fn past_ms(&self) -> Option<u64> {
         self.clock.certainly_past_ms(self.now)
     }
 
-    /// Returns the next timestamp for a last-write-wins write. `Err` names the limit that prevents
-    /// one.
+    /// Returns the next timestamp for a last-write-wins write. `Err` says why none can be issued now.
     pub(crate) fn stamp(&mut self) -> Result<Stamp, Limit> {
         self.clock.take(self.now)
     }

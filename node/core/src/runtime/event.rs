@@ -22,7 +22,7 @@ pub enum Event {
         op: OpId,
         /// The version's timestamp, in last-write-wins buckets.
         stamp: Option<Stamp>,
-        /// Why the write had to start a new epoch in the key's clock, if it had to.
+        /// Why the write needed a new actor (epoch) in the key's version vector; `None` if it did not.
         rule: Option<Rule>,
     },
     /// A stored record failed its checksum, or the engine could not read it.
@@ -74,7 +74,7 @@ pub enum Event {
         /// The record's last-write-wins timestamp.
         stamp: Stamp,
     },
-    /// Paxos for a strong key has taken a step.
+    /// This node's Paxos for a strongly consistent key has taken a step.
     Agreement {
         /// What happened.
         step: AgreementStep,
@@ -119,11 +119,11 @@ pub enum Event {
         /// Bytes sent and received for these records.
         moved_bytes: u64,
     },
-    /// Garbage collection removes a tombstone, or closed epochs of a clock. All owners have agreed.
+    /// Garbage collection removes a tombstone, or obsolete version vector entries. All owners have agreed.
     Collected {
         /// The record's key.
         key: RecordKey,
-        /// The new write generation of the key's slot. Replicas refuse records read under earlier ones.
+        /// The key's new write generation, a fencing token: replicas refuse records read under earlier ones.
         generation: u64,
         /// True if the record is deleted, false if only its clock is compacted.
         gone: bool,
@@ -213,7 +213,7 @@ pub enum Event {
     /// The members agreed that this node's earlier data does not count. The node receives the data
     /// of the other owners.
     Rebuilding {
-        /// Number of transfers.
+        /// Number of token range transfers that the rebuild needs.
         transfers: usize,
     },
     /// The rebuild is complete: this node's data counts again.
@@ -233,15 +233,15 @@ pub enum Event {
 /// the scenario fails if it no longer reaches the path that it was written for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// A request from a later configuration waits until this node has adopted that configuration.
+    /// A request sent under a newer cluster configuration waits until this node has adopted that one.
     RequestPostponed,
     /// A page of a transfer has more records than the node merges at a time.
     PageMergedInParts,
-    /// A read has asked a fallback, has then reached its quorum of replicas, and waits for a repair.
+    /// A read asked a fallback, but then got its quorum from the owners, and now waits for a read repair.
     ReadOutranFallback,
 }
 
-/// A step of the agreement on a strong key.
+/// A step of Paxos for a key of a strongly consistent bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AgreementStep {
     /// A node has run Paxos phase 1. A node skips that phase while it is the key's only proposer.

@@ -25,14 +25,15 @@ use quorate_wire::Response;
 
 use self::latency::RequestLatency;
 
-/// Shares are in thousandths of the time.
+/// The share of time that background work may take is given in thousandths; this is all of the time.
 pub(crate) const SHARE_ALL: u32 = 1_000;
 const SHARE_LEAST: u32 = 20;
-/// How much the background share grows in each window without overload. It rises from its minimum
-/// to half of the time in 30 s.
+/// How much background work's share of the time grows in each measurement window without overload,
+/// in thousandths. It rises from its minimum to half of the time in 30 s.
 const SHARE_STEP: u32 = 3;
 const WINDOW: Duration = Duration::from_millis(200);
-/// All background jobs pause in the first `SILENT` of every `ROUND` measurement windows.
+/// The length of a cycle, in measurement windows. All background jobs pause in the first `SILENT`
+/// windows of each cycle, so that request latency can be measured without them.
 const ROUND: u32 = 16;
 const SILENT: u32 = 2;
 /// A background job's step can still slow down requests for this many measurement windows afterwards.
@@ -140,8 +141,8 @@ impl Governor {
         self.distance = round_trip;
     }
 
-    /// Ends the measurement window if it is over, and adjusts the background share. `in_flight` of
-    /// at most `max` requests are in progress.
+    /// Ends the latency measurement window if it is over, and adjusts the share of time for background work.
+    /// `in_flight` is the number of requests in progress, and `max` the limit on that number.
     pub(crate) fn tick(&mut self, now: Instant, in_flight: usize, max: usize) {
         let ends = *self.ends.get_or_insert(now + WINDOW);
         if now < ends {

@@ -60,9 +60,10 @@ pub struct Limits {
     pub replica_limit_min: Duration,
     /// Upper bound of the adaptive timeout for each replica.
     pub replica_limit_max: Duration,
-    /// A pending member is forgotten if no node has heard of it for this long.
+    /// A node that has joined but is not in the ring is forgotten if no node has heard from it for this long.
     pub forget_after: Duration,
-    /// How long a starting node waits for the members to register it before it serves without them.
+    /// How long a starting node waits for the other members to accept its data directory before it
+    /// serves without them.
     pub ready_wait: Duration,
     /// How long a draining node still serves requests, so that load balancers can notice first that
     /// it is not ready.
@@ -80,14 +81,14 @@ pub struct Limits {
     /// Operation ids of a deleted key are remembered that long. If it is too short, a late retry
     /// may be applied twice, but no value is lost.
     pub tombstone_age: Duration,
-    /// Garbage collection compacts a record's clock once the clock has this many closed epochs.
+    /// Garbage collection compacts a record's version vector once it has this many obsolete entries.
     pub closed_epochs_min: usize,
 }
 
 impl Limits {
     /// Returns the limit on the total bytes of a key's live versions, in a bucket with this
-    /// `siblings_max`. Above 100 siblings the limit grows in proportion. Concurrent writes can exceed
-    /// both limits, and an operator must be able to make room for such a key, to restore it.
+    /// `siblings_max`. Above 100 siblings the limit grows in proportion. So an operator can raise
+    /// `siblings_max` to restore a key that concurrent writes have pushed beyond the limits.
     #[must_use]
     pub fn siblings_bytes(&self, siblings_max: u32) -> usize {
         self.siblings_bytes_max * siblings_max.max(100) as usize / 100

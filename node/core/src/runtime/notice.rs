@@ -13,7 +13,8 @@ use crate::{
 /// The result of a read, for the operation that needs it.
 #[derive(Debug)]
 pub(crate) enum ReadOutcome {
-    /// A quorum answered. Contains the merged versions, and the write generation of the read.
+    /// A quorum answered. Contains the merged versions, and the write generation (the fencing token
+    /// of tombstone GC) under which they were read.
     Quorum(Container, u64),
     Failed(ErrorBody),
 }
@@ -61,8 +62,7 @@ pub(crate) enum News {
     QuarantineBegan,
     /// The quarantine has moved all outdated records away.
     QuarantineEnded,
-    /// The owners of a strong key have to agree on its state anew: its value has expired, or a
-    /// proposer was lost.
+    /// Paxos must run again for this strongly consistent key: its value has expired, or a proposer has died.
     Unsettled(RecordKey),
 }
 

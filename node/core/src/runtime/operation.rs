@@ -110,12 +110,12 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
         self.wait()
     }
 
-    /// Handles an owner's vote on a strong key.
+    /// Handles an owner's Paxos answer for a strongly consistent key.
     fn on_strong(&mut self, _: &mut Cx<'_>, _from: NodeId, _: StrongMessage) -> Flow {
         self.wait()
     }
 
-    /// Handles a page of a transfer, or the confirmation of a change.
+    /// Handles a page of records from a range transfer, or a peer's confirmation of a configuration change.
     fn on_ring(&mut self, _: &mut Cx<'_>, _from: NodeId, _: RingMessage) -> Flow {
         self.wait()
     }
@@ -153,19 +153,19 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
         self.wait()
     }
 
-    /// Rereads the records of a slot whose write generation has risen. Peers would refuse the
-    /// earlier reads.
+    /// Rereads this operation's records in a slot (1/256 of the key space) whose write generation (the
+    /// fencing token of tombstone GC) has risen. Peers would refuse the copies that were read before.
     fn refresh(&mut self, _: &mut Cx<'_>, _slot: u8) -> Flow {
         self.wait()
     }
 
-    /// Returns the strong key for which this operation is the node's Paxos proposer, if any.
+    /// Returns the strongly consistent key for which this operation is the node's Paxos proposer, if any.
     fn proposes(&self) -> Option<&RecordKey> {
         None
     }
 
-    /// Returns true if answers to this round of requests still count. The round is part of the
-    /// message id, and most operations have only round 0.
+    /// Returns true if the operation still wants answers to its requests of this `round`, a number
+    /// that is part of each message id. Most operations send requests only in round 0.
     fn expects(&self, round: u8) -> bool {
         round == 0
     }
@@ -339,7 +339,8 @@ impl Operations {
         self.each(cx, |operation, cx| Some(operation.replan(cx)));
     }
 
-    /// Makes every operation reread its records in a slot whose write generation has risen.
+    /// Makes every operation reread its records in a slot (1/256 of the key space) whose write
+    /// generation (the fencing token of tombstone GC) has risen.
     pub(crate) fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) {
         self.each(cx, |operation, cx| Some(operation.refresh(cx, slot)));
     }
@@ -366,7 +367,7 @@ impl Operations {
         any.downcast_mut()
     }
 
-    /// The operation that proposes writes to this strong key.
+    /// Returns the operation that is this node's Paxos proposer for this strongly consistent key.
     pub(crate) fn proposer(&self, address: &RecordKey) -> Option<OpKey> {
         self.proposers.get(address).copied()
     }

@@ -55,11 +55,12 @@ pub(crate) enum Then {
     Adopt(Arc<ClusterConfig>),
     Staged(StagedWaiter),
     Identity(Identity),
-    /// Note that this version of the incarnation table is durable, and send the answer to an announcement.
+    /// Note that this version of the table of known data directories is on disk, and answer the
+    /// peer that announced its directory.
     IncarnationTable(u64, NodeId, Box<Message>),
     Raised(Raise),
-    /// Report to the members soon: this node has stored that it is empty, and out of the ring since
-    /// this epoch.
+    /// Report to the members soon: this node has recorded on disk that it holds no data. Contains
+    /// the epoch in which it left the ring.
     CameBack(RingEpoch),
     /// Continue the quarantine, now that its start, a batch of moved records, or its end is on disk.
     Quarantine,
@@ -82,13 +83,14 @@ pub(crate) enum StagedWaiter {
     Nobody,
 }
 
-/// A slot's raised write generation, while the node writes it to disk.
+/// A new write generation (the fencing token of tombstone GC) for one slot of the key space, while
+/// the node writes it to disk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Raise {
     pub(crate) slot: u8,
     pub(crate) generation: u64,
-    /// The sender, id and ring epoch of the GC `Fence` request that asked for the raise. None if this
-    /// node raises the write generation on its own.
+    /// The sender, id and ring epoch of the tombstone GC request that asked for the higher write
+    /// generation (fencing token). None if no such request waits for an answer.
     pub(crate) fence: Option<(NodeId, RpcId, RingEpoch)>,
 }
 
@@ -252,7 +254,8 @@ impl Outbox {
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         let output = self.outputs.pop_front();
         if output.is_none() {
-            // Clearing the empty `VecDeque` rewinds it to its first slots, which are in the CPU cache.
+            // Clearing the empty `VecDeque` makes it reuse the start of its buffer, which is in the
+            // CPU cache.
             self.outputs.clear();
         }
         output

@@ -20,17 +20,18 @@ pub const KEY_BYTES_MAX: usize = 32 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// The key in [`Table::Trees`] of the *seal*: an entry which declares that the stored Merkle leaf sums
-/// match the records. Without the seal, a starting node ignores the table.
+/// The key in [`Table::Trees`] of the *seal*: an entry which declares that the stored Merkle leaf
+/// hashes match the records. Without the seal, a starting node ignores the table.
 pub const SEAL_KEY: &[u8] = &[0];
 
 /// An ordered map with its own keys. A batch can write to several tables atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Table {
-    /// The records of keys.
+    /// The records of the clients' keys.
     Objects = 1,
-    /// The node's own state: identity, lease, configuration, buckets. Writes are always synced.
+    /// The node's own state: identity, reserved actor epochs, configuration, buckets. Writes are always
+    /// synced.
     Meta = 2,
     /// Records kept for other replicas. Writes are always synced.
     Hints = 3,
@@ -48,18 +49,18 @@ impl Table {
 pub enum Write {
     /// Sets a key.
     Put {
-        /// The table.
+        /// The table to write to.
         table: Table,
-        /// The key.
+        /// The key to set.
         key: Bytes,
-        /// Its new value.
+        /// The key's new value.
         value: Bytes,
     },
     /// Removes a key. The key may be absent.
     Delete {
-        /// The table.
+        /// The table to delete from.
         table: Table,
-        /// The key.
+        /// The key to remove.
         key: Bytes,
     },
 }
@@ -104,9 +105,9 @@ pub enum Command {
     Read {
         /// The id of this read, which the store returns in the completion.
         ticket: Ticket,
-        /// The table.
+        /// The table to read from.
         table: Table,
-        /// The key.
+        /// The key to read.
         key: Bytes,
         /// True if no client waits for this read.
         background: bool,
@@ -122,16 +123,15 @@ pub enum Command {
     Scan {
         /// The id of this scan, which the store returns in the completion.
         ticket: Ticket,
-        /// The table.
+        /// The table to scan.
         table: Table,
         /// The first key of the range, included.
         start: Bytes,
         /// The end of the range, excluded. Empty for the end of the table.
         end: Bytes,
-        /// Maximum number of items.
+        /// Maximum number of key-value pairs that the scan returns.
         items_max: usize,
-        /// The scan stops after the item that reaches this many bytes. It always returns at least
-        /// one item.
+        /// The scan stops once its items add up to this many bytes. It always returns at least one item.
         bytes_max: usize,
     },
 }

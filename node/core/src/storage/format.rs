@@ -33,9 +33,10 @@ pub const RECORD_VERSION: u8 = 1;
 const MAGIC: u8 = b'Q';
 const HEADER_BYTES: usize = 7;
 const FLAG_SUSPECT: u8 = 1;
-/// Set if the key has forgotten operation ids. The body then has the time up to which it forgot them.
+/// Flag bit: the record has dropped old ids from its list of recent operations. The body then includes
+/// the time up to which ids were dropped.
 const FLAG_FORGOTTEN: u8 = 2;
-/// The body ends with the replica's [`KeyVote`].
+/// Flag bit: the record's body ends with the replica's Paxos acceptor state, a [`KeyVote`].
 const FLAG_VOTE: u8 = 4;
 /// The bytes are a delta, and the body ends with its base.
 const FLAG_DELTA: u8 = 8;
@@ -47,11 +48,11 @@ const MODE_STRONG: u8 = 0x20;
 const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
 
-/// Minimum size of a version without its value.
+/// Minimum encoded size of a version without its value, in bytes.
 const SIBLING_BYTES_MIN: usize = 36;
-/// Typical size of a version without its value.
+/// Typical encoded size of a version without its value, in bytes.
 const SIBLING_BYTES: usize = 33 + 2 + 2 + 6 + 6 + 3;
-/// Minimum and typical size of a recent operation.
+/// Minimum and typical encoded size, in bytes, of an entry in a record's list of recent operations.
 const RECENT_BYTES_MIN: usize = 8 + 4 + 1;
 const RECENT_BYTES: usize = 8 + 4 + 2;
 /// A delta is sent only if it saves this many bytes, and a fifth of the record. Otherwise the second
@@ -61,18 +62,19 @@ const DELTA_SAVES_MIN: usize = 128;
 /// The record of a key on a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// Versions and clock.
+    /// The key's versions and their version vector.
     pub container: Container,
     /// True if this replica lost an earlier state of the key, and has not yet recovered it from all
     /// others. The record must not count towards a read quorum.
     pub suspect: bool,
-    /// What this replica has promised and accepted for a strong key. It belongs to the replica, not
-    /// to the state: other replicas ignore it.
+    /// This replica's Paxos acceptor state, for a strongly consistent key. Other replicas ignore it
+    /// when they receive the record.
     pub vote: Option<KeyVote>,
 }
 
 impl Record {
-    /// Wraps a container in a record that is not suspect and has no Paxos vote, to send to other replicas.
+    /// Wraps a key's state in a record to send to other replicas: not marked as possibly incomplete
+    /// (`suspect`), and without a Paxos vote.
     #[must_use]
     pub const fn of(container: Container) -> Self {
         Self {
@@ -89,10 +91,10 @@ pub enum CorruptRecord {
     /// Too short, or without the magic byte.
     #[error("the bytes are no record")]
     NotARecord,
-    /// Damaged, or written by a newer release.
+    /// The record's format version is unknown: the record is damaged, or a newer release wrote it.
     #[error("the record has format {0}; this release knows {RECORD_VERSION}")]
     UnknownVersion(u8),
-    /// Damaged, or the record of another key.
+    /// The checksum does not match: the record is damaged, or belongs to another key.
     #[error("the record's checksum does not fit its content and key")]
     Checksum,
     /// The checksum matches, but the content is invalid.

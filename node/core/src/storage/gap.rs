@@ -44,7 +44,8 @@ impl Gap {
         }
     }
 
-    /// Returns the write that deletes the gap. Absent keys in its range then count as absent again.
+    /// Returns the write that deletes this note of lost records. Missing keys in its token range then
+    /// count as absent again, not as unreadable.
     #[must_use]
     pub fn close(self) -> Write {
         Write::Delete {
@@ -57,7 +58,7 @@ impl Gap {
     ///
     /// # Errors
     ///
-    /// If the key is in this gap.
+    /// If the key's token lies in this range of lost records.
     pub fn check_absent(self, object_key: &[u8]) -> Result<(), Unreadable> {
         let token = token_of(object_key);
         if self.overlaps(token, token) {

@@ -19,7 +19,8 @@ use quorate_ring::{BadRing, RingEpoch};
 
 use crate::storage::fact::{BadFact, Format};
 
-/// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores all write generations.
+/// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores the write generations: one
+/// counter for each token range, which tombstone collection raises.
 pub(crate) const META_GENERATIONS_KEY: &[u8] = b"generations";
 
 const SLOTS: usize = 256;
@@ -28,10 +29,12 @@ const FORMAT: Format = Format {
     version: 1,
 };
 
-/// This bit is set in a write generation that was raised to collect tombstones, not for a suspension.
+/// This bit of a write generation (a counter that fences off old records) says why it was last raised:
+/// set for a tombstone collection, clear for the suspension of a member.
 const COLLECTED: u64 = 1 << 31;
 
-/// Decodes from a write generation the last ring epoch in which its slot's tombstones were collected.
+/// Returns the ring epoch of a token range's last tombstone collection, which is encoded in the range's
+/// fencing counter `generation`.
 const fn collected_in(generation: u64) -> u64 {
     if generation & COLLECTED == 0 {
         generation & (COLLECTED - 1)
@@ -40,26 +43,27 @@ const fn collected_in(generation: u64) -> u64 {
     }
 }
 
-/// Returns the token's slot: one of 256 equal token ranges, each with its own write generation.
+/// Returns the token's slot: one of 256 equal token ranges, in which tombstones are collected separately.
 #[must_use]
 pub const fn slot_of(token: u64) -> u8 {
     token.to_be_bytes()[0]
 }
 
-/// The write generation of each of the 256 token ranges (*slots*). A node refuses records that were read
-/// under a lower generation, because they could bring back deleted data.
+/// A fencing counter (*write generation*) for each of 256 token ranges (*slots*). Tombstone collection raises
+/// it. A node refuses records that were read under a lower value, because they could bring back deleted data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Generations {
-    /// The generations in force; all are durable.
+    /// The fencing counter in force for each of the 256 token ranges, indexed by range. All are on disk.
     values: Vec<u64>,
-    /// The generations that come into force when the pending writes are durable.
+    /// The next fencing counter for each of the 256 token ranges, indexed by range. Each replaces its
+    /// entry in `values` once it is on disk.
     planned: Vec<u64>,
-    /// The first ring epoch without this node, while the node may still hold data from its previous
-    /// membership. Zero if there is no such data.
+    /// The ring epoch at which this node left the ring, as long as it may still hold records from
+    /// before. Zero if it holds no such records.
     away: u64,
-    /// The slots in which tombstones were collected since this node left the ring, each with the
-    /// generation that another node reported. Other nodes refuse the records that this node still holds
-    /// in these slots.
+    /// The token ranges (slots) in which tombstones were collected since this node left the ring, each
+    /// with the fencing counter that another node reported. Other nodes refuse this node's old records
+    /// in these ranges.
     refused: BTreeMap<u8, u64>,
 }
 
@@ -102,15 +106,16 @@ impl Generations {
         self.refused.clear();
     }
 
-    /// Records that tombstones were collected in this slot since this node left the ring.
+    /// Records that tombstones were collected in the token range `slot` since this node left the ring.
+    /// Other nodes therefore refuse its old records in that range.
     pub(crate) fn refuse(&mut self, slot: u8, generation: u64) {
         let told = self.refused.entry(slot).or_default();
         *told = generation.max(*told);
     }
 
-    /// Returns the write generation for a client's request that this node forwards. A request carries
-    /// none of the node's own records, so a node that has left the ring may use the generation that
-    /// others reported.
+    /// Returns the fencing counter (write generation) to send with a forwarded client request for the
+    /// token range `slot`. A request carries none of this node's old records, so a node that has left
+    /// the ring may use the newer value that others reported.
     pub(crate) fn of_requests(&self, slot: u8) -> u64 {
         let told = self.refused.get(&slot).copied().unwrap_or_default();
         self.of(slot).max(told)
@@ -122,28 +127,28 @@ impl Generations {
         self.refused.contains_key(&slot)
     }
 
-    /// Returns true if this node may adopt the write generation: the node has not left the ring, or no
-    /// tombstones were collected since it left.
+    /// True if this node may adopt another node's fencing counter `generation`. It may if it has not
+    /// left the ring, or if no tombstones were collected since it left.
     pub(crate) const fn concerns(&self, generation: u64) -> bool {
         self.away == 0 || collected_in(generation) < self.away
     }
 
-    /// Returns the write generation for a slot's next tombstone collection. It is above `most`, and
-    /// above all generations of earlier ring epochs.
+    /// Returns the fencing counter (write generation) for a token range's next tombstone collection. It
+    /// is above `most`, and above all counters of earlier ring epochs.
     pub(crate) fn next(most: u64, epoch: RingEpoch) -> u64 {
         (most + 1).max(epoch.get() << 32) | COLLECTED
     }
 
-    /// Prepares to raise the write generation of a slot. Returns the encoded generations, which the
-    /// caller must store durably before it calls `raise`.
+    /// Prepares to raise the fencing counter of the token range `slot` to `generation`. Returns all
+    /// counters, encoded. The caller must store them durably before it calls `raise`.
     pub(crate) fn plan(&mut self, slot: u8, generation: u64) -> Bytes {
         let planned = &mut self.planned[usize::from(slot)];
         *planned = generation.max(*planned);
         self.to_bytes()
     }
 
-    /// Prepares to raise the write generations of all slots, because a member was suspended in this ring
-    /// epoch. Returns the encoded generations, which the caller must store durably before `raise_all`.
+    /// Prepares to raise the fencing counters of all token ranges, because a member was suspended in this
+    /// ring epoch. Returns the encoded counters, which the caller must store durably before `raise_all`.
     pub(crate) fn plan_all(&mut self, epoch: RingEpoch) -> Bytes {
         for planned in &mut self.planned {
             *planned = (epoch.get() << 32 | collected_in(*planned)).max(*planned);
@@ -151,8 +156,8 @@ impl Generations {
         self.to_bytes()
     }
 
-    /// Puts the generations from [`plan_all`](Self::plan_all) into force. Returns the slots whose
-    /// generation is higher than before.
+    /// Puts the fencing counters that [`plan_all`](Self::plan_all) has prepared into force. Returns the
+    /// token ranges (slots) whose counter has risen.
     pub(crate) fn raise_all(&mut self, epoch: RingEpoch) -> Vec<u8> {
         let mut slots: Vec<u8> = (0..=u8::MAX).collect();
         slots.retain(|slot| {
@@ -162,7 +167,8 @@ impl Generations {
         slots
     }
 
-    /// Puts a slot's new write generation into force, once it is durable. True if it is higher than before.
+    /// Puts the new fencing counter of the token range `slot` into force; it must already be on disk.
+    /// Returns true if the counter has risen.
     pub(crate) fn raise(&mut self, slot: u8, generation: u64) -> bool {
         let value = &mut self.values[usize::from(slot)];
         let higher = *value < generation;
@@ -181,8 +187,8 @@ impl Generations {
 
     /// # Errors
     ///
-    /// If the record is damaged or was written by a newer release. The node cannot start without
-    /// it: it would not know which states it must refuse.
+    /// If the record is damaged or was written by a newer release. The node cannot start without it: it
+    /// would not know which incoming records predate a tombstone collection.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, BadRing> {
         let body = FORMAT.decode(bytes).map_err(|bad| match bad {
             BadFact::Damaged => BadRing::Damaged,
@@ -257,7 +263,8 @@ mod tests {
         generations.leave(RingEpoch::new(3));
         generations.leave(RingEpoch::new(9));
         assert!(generations.concerns(before) && !generations.concerns(since));
-        // Suspending a member collects no tombstones, and keeps the epoch of the last collection.
+        // Suspending a member raises the fencing counter too, but the counter must still encode the
+        // ring epoch of the last tombstone collection.
         let suspended = |before: u64| {
             let mut generations = Generations::default();
             generations.raise(7, before);

@@ -24,7 +24,8 @@ pub const QUARANTINE_END: &[u8] = b"aside0";
 pub const META_QUARANTINE_KEY: &[u8] = b"aside-run";
 
 const FORMAT: u8 = 1;
-/// Length of the suffix after the object key: the hint's owner, and the time.
+/// Length in bytes of the suffix of a quarantined record's store key: the replica that a hint was meant
+/// for, and the time of the quarantine.
 const TAIL_BYTES: usize = 16;
 
 /// Identifies a quarantined record.
@@ -77,7 +78,7 @@ pub fn begin(why: QuarantineReason) -> Write {
     }
 }
 
-/// The write that marks the quarantine of all records as complete.
+/// Returns the write which notes that the node has finished moving all its records into quarantine.
 #[must_use]
 pub const fn end() -> Write {
     Write::Delete {

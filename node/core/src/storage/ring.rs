@@ -50,7 +50,8 @@ impl StoredRing {
         let staged = get(META_STAGED_KEY)?;
         let generations = get(META_GENERATIONS_KEY)?;
         let generations = generations.map(|bytes| Generations::from_bytes(&bytes));
-        // Whatever its value is: while this key exists, the quarantine is not complete.
+        // If this key exists, the node was still moving its records into quarantine. That holds even if
+        // the key's value, the reason, is damaged.
         let quarantine = get(META_QUARANTINE_KEY)?;
         let why =
             |bytes| quarantine::unwrap(&bytes).map_or(QuarantineReason::Lossy, |(why, _)| why);
@@ -67,7 +68,8 @@ impl StoredRing {
         })
     }
 
-    /// Returns, for each token range, the lowest write generation that an incoming record may have.
+    /// Returns the stored write generations: for each token range, a counter that tombstone collection
+    /// raises. The node refuses incoming records with a lower value.
     pub(crate) fn generations(&self) -> Generations {
         self.generations.clone()
     }

@@ -20,15 +20,16 @@ const SUM_BYTES: usize = 9;
 /// A decoded entry of the `Trees` table, which stores the leaves of the Merkle trees.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TreeItem {
-    /// Declares the stored leaves valid. Has a hash that identifies the process which wrote this entry,
-    /// and the ids of the buckets that the leaves include.
+    /// Declares the stored Merkle leaves valid. Contains a hash that identifies the process which wrote
+    /// this entry, and the ids of the buckets whose records the leaves include.
     Seal(u64, Vec<u64>),
-    /// A Merkle leaf's number, and its hash sum for each replica placement. Empty if the sums are unknown.
+    /// A Merkle leaf's number, and its hash in each tree; there is one tree per replica count
+    /// (placement). The list is empty if the hashes are unknown.
     Leaf(u32, Vec<(Placement, u64)>),
 }
 
-/// Returns the write that stores a Merkle leaf's hash sums, one for each replica placement. `None` marks
-/// the sums as unknown.
+/// Returns the write that stores a Merkle leaf's hashes, one for each replica count (placement). `None`
+/// marks the hashes as unknown.
 pub(crate) fn leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)>>) -> Write {
     let (table, key) = (Table::Trees, Bytes::copy_from_slice(&leaf.to_be_bytes()));
     let is_known = sums.is_some();
@@ -82,7 +83,7 @@ pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeItem> {
         let is_whole = bytes.len() == SUM_BYTES;
         is_whole.then(|| (Placement::from_id(bytes.get_u8()), bytes.get_u64_le()))
     });
-    // A damaged entry is read as unknown sums.
+    // If the entry is damaged, treat the leaf's hashes as unknown.
     let sums = sums.collect::<Option<_>>().unwrap_or_default();
     Some(TreeItem::Leaf(leaf, sums))
 }

@@ -11,10 +11,10 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Bits of a token that select its leaf. With a million keys a leaf has about one key; with a
-/// hundred million, about a hundred, whose clocks fit into one message.
+/// How many leading bits of a token select its Merkle leaf. With a million keys, a leaf has about one
+/// key. With a hundred million, it has about a hundred, whose clocks still fit into one message.
 pub const LEAF_BITS: u32 = 20;
-/// Number of leaves.
+/// Number of leaves in a Merkle tree.
 pub const LEAVES: u32 = 1 << LEAF_BITS;
 
 const BLOCK_BITS: u32 = 8;
@@ -80,7 +80,7 @@ impl Prefix {
         }
     }
 
-    /// The leaves below this prefix.
+    /// Returns the range of Merkle leaves below this prefix.
     #[must_use]
     pub fn span(self) -> Span {
         let width = LEAF_BITS - u32::from(self.depth);
@@ -96,8 +96,7 @@ impl Prefix {
         self.depth as u32 == LEAF_BITS
     }
 
-    /// The prefixes that a comparison descends to: 256 below the root, 16 below any other prefix,
-    /// none below a leaf.
+    /// Returns the child prefixes in the Merkle tree: 256 for the root, none for a leaf, and 16 otherwise.
     pub fn children(self) -> impl ExactSizeIterator<Item = Self> + Clone {
         let step: u8 = match self.depth {
             0 => 8,
@@ -115,7 +114,7 @@ impl Prefix {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Block {
     sum: u64,
-    /// One bit for each leaf: set if its sum is not zero.
+    /// One bit for each leaf in this block: set if the leaf's sum of record hashes is not zero.
     used: [u64; BLOCK_LEAVES as usize / 64],
     leaves: [u64; BLOCK_LEAVES as usize],
 }
@@ -142,7 +141,7 @@ impl Block {
         self.used.iter().all(|bits| *bits == 0)
     }
 
-    /// The leaves whose sum is not zero, in ascending order.
+    /// Returns this block's leaves whose sum of record hashes is not zero, in ascending order.
     fn used(&self) -> impl Iterator<Item = (u32, u64)> + '_ {
         let words = (0_u32..).step_by(64).zip(self.used);
         let used = words.flat_map(|(first, mut bits)| {
@@ -182,7 +181,7 @@ impl Trie {
         self.set(leaf, self.leaf(leaf).wrapping_add(delta));
     }
 
-    /// Sets the sum of one leaf.
+    /// Sets one leaf's sum of record hashes.
     pub fn set(&mut self, leaf: u32, sum: u64) {
         let (at, within) = place(leaf);
         let slot = &mut self.blocks[at];
@@ -196,7 +195,7 @@ impl Trie {
         }
     }
 
-    /// The sum of one leaf.
+    /// Returns the sum of the record hashes in one leaf.
     #[must_use]
     pub fn leaf(&self, leaf: u32) -> u64 {
         let (at, within) = place(leaf);
@@ -205,7 +204,7 @@ impl Trie {
             .map_or(0, |block| block.leaves[within])
     }
 
-    /// The sum of a range of leaves.
+    /// Returns the sum of the record hashes in a range of leaves.
     #[must_use]
     pub fn sum(&self, span: Span) -> u64 {
         let mut sum = 0_u64;
@@ -228,7 +227,8 @@ impl Trie {
         sum
     }
 
-    /// The sum of all leaves below `prefix` that lie in `spans`, which must ascend.
+    /// Returns the sum of the record hashes in the leaves that lie both below `prefix` and in one of
+    /// `spans`. The spans must be in ascending order.
     #[must_use]
     pub fn sum_within(&self, prefix: Prefix, spans: &[Span]) -> u64 {
         let all = prefix.span();
@@ -243,7 +243,7 @@ impl Trie {
         })
     }
 
-    /// The leaves of a range whose sum is not zero, in ascending order.
+    /// Returns the leaves in `span` whose sum of record hashes is not zero, in ascending order.
     pub fn used(&self, span: Span) -> impl Iterator<Item = (u32, u64)> + '_ {
         let end = span.end.saturating_sub(1) >> BLOCK_BITS;
         let blocks = (span.first >> BLOCK_BITS)..=end;

@@ -81,7 +81,7 @@ pub(crate) fn write(
     };
     operations.run(key, failover);
     if let Err(error) = propose(cx, operations, attempt, write, deadline) {
-        // The refusal goes to `failover`, which asks the next owner.
+        // Report the error as the result of the local attempt. `failover` then asks the next owner.
         cx.reply(attempt, Response::Error(error));
     }
     Ok(())
@@ -125,8 +125,8 @@ fn propose(
     Ok(())
 }
 
-/// Makes an owner propose the state of a key again, without a client. That deletes an expired
-/// value, and completes a Paxos round that its proposer has abandoned.
+/// Makes an owner run Paxos again on a key's current state, without a client's request. That deletes an
+/// expired value, and completes a Paxos round that its proposer has abandoned.
 pub(crate) fn settle(cx: &mut Cx<'_>, operations: &mut Operations, address: &RecordKey) {
     let Some(bucket) = cx.cluster.catalogue.strong(address.bucket) else {
         return;

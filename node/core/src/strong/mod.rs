@@ -49,12 +49,12 @@ use crate::{
     versions::{Container, Context, Stamp},
 };
 
-/// Returns the quorum that must accept a state: a majority of the owners in each ring.
+/// Returns the Paxos quorum of a key: a majority of its owners, during a ring change in both rings.
 fn majorities(cx: &Cx<'_>, address: &RecordKey) -> Quorum {
     cx.cluster.joint_quorum(address, Threshold::Majority)
 }
 
-/// Fails if this node reaches too few owners of a key to agree on anything.
+/// Fails if this node cannot reach a Paxos quorum of the key's owners.
 fn check_reach(cx: &Cx<'_>, address: &RecordKey) -> Result<(), ErrorBody> {
     let quorum = majorities(cx, address);
     let Some(short) = quorum.shortfall(|node| cx.cluster.reaches(node), StandIns::NONE) else {
@@ -103,7 +103,7 @@ fn note(cx: &mut Cx<'_>, step: AgreementStep) {
     cx.out.event(Event::Agreement { step });
 }
 
-/// Returns the sealed context that names a version of a strong key.
+/// Returns the signed causal context for a client, which holds a strong key's version number.
 fn seal(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
     let context = Context::default().with_stamp(Some(Stamp::new(version)));
     let cluster = &cx.cluster;

@@ -68,8 +68,9 @@ impl PendingWrite {
         }
     }
 
-    /// Notes the operation ids that the key's state remembered when this write arrived. While the
-    /// state still remembers one of them, it cannot have applied this write and forgotten its id.
+    /// Notes which earlier operations the key's record remembered when this write arrived. A record
+    /// forgets operations oldest first. So while it remembers one of these, it would also remember this
+    /// write, had it been applied.
     fn arrived_after(&mut self, known: &Arc<[u64]>) {
         if self.command.anchor == Anchor::Now {
             self.command.anchor = Anchor::After(Arc::clone(known));
@@ -79,7 +80,7 @@ impl PendingWrite {
 
 #[derive(Debug)]
 enum ProposalPhase {
-    /// The local replica applies the writes.
+    /// The local replica is computing the key's new state from these writes.
     Applying(Vec<PendingWrite>),
     /// Phase 1 of Paxos: the proposer waits for promises.
     Preparing {
@@ -103,19 +104,19 @@ enum ProposalPhase {
 pub(crate) struct ProposeOp {
     key: OpKey,
     address: RecordKey,
-    /// The quorum that must accept a state. During a ring change, only the ring that serves reads
-    /// must give promises.
+    /// The quorum that must accept a proposed state. During a ring change it spans both rings, but
+    /// phase 1 needs promises only in the ring that serves reads.
     quorum: Quorum,
     waiting: Vec<PendingWrite>,
     phase: ProposalPhase,
     /// Owners that have promised a higher Paxos round than the current one.
     refused: BTreeSet<NodeId>,
-    /// The short hashes of the operation ids that the key's state remembered at the last proposal.
+    /// Identifies, by ballot hash, the operations that the key's record remembered at the last proposal.
     known: Option<Arc<[u64]>>,
     above: Option<Round>,
     /// The growing pause after a lost Paxos round.
     after_loss: Resend,
-    /// The write generation under which the current state was read.
+    /// The write generation (a counter that tombstone collection raises) when the key's state was read.
     generation: u64,
     /// A counter in the id of every message; not the Paxos round. It rises with each phase, so that
     /// answers to earlier phases do not count.
@@ -648,7 +649,8 @@ impl Operation for ProposeOp {
                 return self.proceed(cx);
             }
             if !self.refused.is_empty() && !matches!(self.phase, ProposalPhase::Applying(_)) {
-                // The owners that might still make up a quorum are silent.
+                // An owner has refused this Paxos round, and those that could still complete a quorum
+                // have not answered. Give up the round.
                 return self.rest(cx);
             }
             self.resend.back_off(cx.now.mono);
@@ -683,8 +685,8 @@ impl Operation for ProposeOp {
 impl ProposeOp {
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         if matches!(self.phase, ProposalPhase::Applying(_)) {
-            // The local replica is applying the writes. Wait for its result, which acceptors refuse
-            // if the Paxos round has ended.
+            // The local replica is still applying the writes, so wait for its result. If the Paxos
+            // round has ended meanwhile, the acceptors will refuse that result.
             return self.wait();
         }
         self.take_back();
@@ -706,7 +708,7 @@ impl ProposeOp {
         self.give_back(cx, why.unwrap_or(&name))
     }
 
-    /// Fails the waiting writes with an error that makes their forwarders ask another owner.
+    /// Fails the waiting writes, with an error that makes the nodes which forwarded them ask another owner.
     fn give_back(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
         for write in std::mem::take(&mut self.waiting) {
             let name = cx.cluster.name(cx.cluster.me);

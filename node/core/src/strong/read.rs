@@ -38,7 +38,7 @@ use crate::{
 struct OwnerState {
     /// The ballot of the owner's state. None if the owner has no state for the key.
     ballot: Option<Ballot>,
-    /// True if the owner has accepted the state.
+    /// True if the owner has accepted its state in Paxos, and has not merely copied it in a repair.
     accepted: bool,
     stored: Option<Arc<Stored>>,
     /// True if the owner has left out a large value.
@@ -156,8 +156,8 @@ impl StrongReadOp {
             .map(|known| known.ballot)
             .max()
             .flatten();
-        // One owner may have a higher ballot than the quorum. No quorum had accepted that state when
-        // the read began, so the read need not show it.
+        // Look for any ballot that a quorum has accepted, newest first. It need not be the highest one:
+        // a higher ballot had no quorum when the read began, so the read need not show it.
         let ballots: BTreeSet<Option<Ballot>> = self.known.values().map(|k| k.ballot).collect();
         for ballot in ballots.into_iter().rev() {
             let repaired = |node: &NodeId| match &self.repairing {
@@ -208,7 +208,8 @@ impl StrongReadOp {
             None => return self.want_values(cx, ballot),
         };
         let Some(now_ms) = cx.time_for(state) else {
-            // An owner that knows the time can decide whether the value has expired.
+            // This node does not know the cluster's time, so it cannot tell whether the value has
+            // expired. Let an owner decide that in a Paxos round.
             return self.propose(cx, Update::Read, None);
         };
         if state.expires_at_ms().is_some_and(|at| at <= now_ms) {

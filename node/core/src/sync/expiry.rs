@@ -26,7 +26,8 @@ use crate::{
 
 /// Maximum number of records whose expired values are removed in one batch.
 const STEP_MAX: usize = 32;
-/// The estimated duration of one batch of removals, from which the governor computes the next pause.
+/// The estimated duration of one batch of removals. The throttle for background work (the governor)
+/// computes the pause after the batch from it.
 const STEP: Duration = Duration::from_millis(5);
 
 /// Records with expired values that wait for removal.

@@ -38,13 +38,13 @@ struct Inspection {
     look: u32,
     start: Bytes,
     end: Bytes,
-    /// Number of Merkle leaves to skip if the store cannot list this page either.
+    /// Number of Merkle leaves (small token ranges) to skip if damage keeps the store from reading this page.
     leap: u32,
     /// True if the scan has skipped an unreadable range to reach `start`.
     blind: bool,
 }
 
-/// The page scans that this node is running for `Inspect` requests.
+/// The store scans that this node is running for `Inspect` requests, which list records for `verify`.
 #[derive(Debug, Default)]
 pub(crate) struct Inspections {
     running: BTreeMap<Ticket, Inspection>,

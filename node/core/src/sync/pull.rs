@@ -37,7 +37,8 @@ use crate::{
     sync::merkle::hash::Hasher,
 };
 
-/// The pause after a page is computed from the time that the page took, capped at this duration.
+/// The pause after a transferred page grows with the time that the page took. At most this much of that
+/// time counts.
 const REST_MAX: Duration = Duration::from_millis(100);
 /// Maximum number of records that are merged at once.
 const MERGES_MAX: usize = 8;
@@ -48,8 +49,8 @@ const PAGE_BYTES: usize = 256 << 10;
 
 /// Number of concurrent transfers if network latency is negligible.
 const PULLS_NEAR: usize = 4;
-/// The typical time to read and merge a page. Each multiple of it in the network's round trip
-/// allows more concurrent transfers.
+/// The typical time to read and merge one page of records. The more of these fit into a network round
+/// trip, the more range transfers run concurrently.
 const PAGE_TIME: Duration = Duration::from_millis(5);
 /// The largest factor by which network latency raises the number of concurrent transfers.
 const OVERLAP_MAX: u8 = 8;
@@ -87,7 +88,8 @@ enum PullStep {
     Resting,
     /// All pages are merged. The transfer ends after a pause, which delays the next transfer.
     Ending,
-    /// This node is storing the source's write generations as its own.
+    /// This node is storing the source's write generations: the counters that fence off records from
+    /// before a tombstone collection.
     Adopting,
 }
 
@@ -101,13 +103,14 @@ pub(crate) struct PullOp {
     held: Vec<u64>,
     /// Records of the page that are not being merged yet.
     items: VecDeque<Item>,
-    /// The write generations of the source, by slot.
+    /// The source's write generations: for each token range (slot), a counter that tombstone collection
+    /// raises.
     generations: Vec<(u8, u64)>,
     outstanding: usize,
     refused: bool,
     /// True if neither node had any record in the last page's range.
     empty: bool,
-    /// The share of time that the source grants to this transfer, in thousandths.
+    /// The share of its time that the source node allows this transfer to use, in thousandths.
     lent: u32,
     sent: Instant,
     again: Instant,
@@ -168,7 +171,8 @@ impl PullOp {
         self.again = cx.now.mono + cx.limits.replica_limit_max * 2;
     }
 
-    /// Merges a few records at once, since a page may hold more keys than the replica accepts.
+    /// Submits the page's next records for merging. Only a few run at once, because the replica limits
+    /// how many keys may have work in progress.
     fn merge_some(&mut self, cx: &mut Cx<'_>) {
         while self.outstanding < MERGES_MAX
             && let Some(item) = self.items.pop_front()
@@ -237,7 +241,8 @@ impl PullOp {
         self.wait()
     }
 
-    /// Ends the transfer once this node has stored the source's write generations.
+    /// Ends the transfer, once this node has stored the source's write generations (the counters that
+    /// fence off records from before a tombstone collection).
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.is_behind(cx) {
             for &(slot, generation) in &self.generations {
@@ -288,7 +293,8 @@ impl Operation for PullOp {
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
         match notice {
             Notice::Local(Done::Stored { .. }) => {}
-            // A record that cannot be merged has been reported; requesting it again would not help.
+            // Request the page again only if the refusal is temporary. A record that can never be
+            // merged has already been reported.
             Notice::Local(Done::Refused(refusal)) => {
                 let again = matches!(refusal, Refusal::Limit(_) | Refusal::OldGeneration);
                 self.refused |= again;
@@ -402,9 +408,9 @@ pub(crate) fn scan_objects(cx: &mut Cx<'_>, purpose: Purpose, start: Bytes, end:
     ticket
 }
 
-/// True if the ring change makes this node an owner of the token under this placement, or keeps it as
-/// an owner while the number of owners shrinks. With `again` (the node lost its data), true for any
-/// owner.
+/// True if this node must pull the token's records for buckets with this replica count (placement). It
+/// must if the ring change makes it an owner, or if it stays an owner while the number of owners
+/// shrinks. With `again` (the node lost its data), every owner must.
 fn gains(cx: &Cx<'_>, token: u64, placement: Placement, again: bool) -> bool {
     let (token, me) = (Token::new(token), cx.cluster.me);
     let config = &cx.cluster.config;

@@ -31,7 +31,7 @@ pub(crate) struct PushOp {
     key: OpKey,
     address: RecordKey,
     record: Bytes,
-    /// The write generation under which the record was read.
+    /// The write generation (a counter that tombstone collection raises) when the record was read.
     generation: u64,
     silent: BTreeSet<NodeId>,
     dropping: bool,
@@ -100,7 +100,8 @@ impl Operation for PushOp {
 
     fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: Verdict) -> Flow {
         match verdict {
-            // If the cluster runs without durable writes, `Stored` is the best receipt there is.
+            // An owner must confirm that the record is synced to disk. If the cluster runs without
+            // durable writes, `Stored` is enough.
             Verdict::Durable => {
                 self.silent.remove(&from);
             }
@@ -108,8 +109,8 @@ impl Operation for PushOp {
                 self.silent.remove(&from);
             }
             Verdict::Failed(_) => return self.end(cx),
-            // The record was read under an outdated write generation, so resending it cannot
-            // succeed and would stall the cleanup. The next pass reads the record again.
+            // The record was read before a tombstone collection, so the owner will refuse every resend.
+            // Give up; the next cleanup pass reads the record again.
             Verdict::Overloaded(Limit::WriteGeneration) if !self.dropping => {
                 return self.end(cx);
             }

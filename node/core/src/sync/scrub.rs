@@ -21,9 +21,10 @@ use crate::{
     storage::RecordKey,
 };
 
-/// Tags the replica jobs that reread damaged records. Comparisons use other ids.
+/// The task id of the replica jobs with which the scrub rereads damaged records. Merkle tree
+/// comparisons use other ids.
 pub(crate) const LOOK_TASK: u64 = 0;
-/// Minimum pause after a page, unless an operator requested the pass.
+/// Minimum pause after the scrub has read a page of records, unless an operator requested the scrub.
 const PAGE_STEP: Duration = Duration::from_millis(50);
 /// The pause between two scrub passes if values have expired, since only a pass frees their space.
 const EXPIRY_PAUSE: Duration = Duration::from_mins(1);
@@ -34,7 +35,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 struct Pass {
-    /// The number of the latest operator's request that this pass fulfils.
+    /// Operators' scrub requests are numbered. This is the number of the latest one that this pass fulfils.
     wish: u64,
     records: u64,
     bytes: u64,
@@ -45,17 +46,17 @@ struct Pass {
     read: bool,
 }
 
-/// The scrub of one node.
+/// Schedules this node's scrub: the repeated scan of all records for disk damage.
 #[derive(Debug)]
 pub(crate) struct Scrub {
     wished: u64,
     fulfilled: u64,
     passes: u64,
-    /// The current pass.
+    /// The scan over all records that is in progress, if any.
     pass: Option<Pass>,
-    /// The last completed pass, and when it ended.
+    /// The last completed scan over all records, and when it ended.
     last: Option<(Pass, Instant)>,
-    /// The earliest start of the next pass.
+    /// The earliest time at which the next scan over all records may start.
     from: Instant,
     /// Damaged records that have not been read again yet.
     due: VecDeque<RecordKey>,
@@ -89,7 +90,8 @@ impl Scrub {
         self.pass.take().is_some()
     }
 
-    /// True if a complete pass has fulfilled the request with this number.
+    /// True if a complete scan of all records has fulfilled the operator's scrub request with the
+    /// number `wish`.
     pub(crate) const fn has_fulfilled(&self, wish: u64) -> bool {
         self.fulfilled >= wish
     }
@@ -163,8 +165,8 @@ impl Scrub {
         if let Some(pass) = &mut self.pass {
             pass.read = true;
         } else if self.fulfilled < self.wished {
-            // This scan built the Merkle tree and was not a scrub pass. A requested pass is still
-            // due.
+            // The finished scan only built the Merkle tree. An operator's scrub request is still open,
+            // so do not pause before the next scan.
             return;
         }
         self.from = cx.now.mono + cx.limits.audit_pause;
@@ -220,7 +222,7 @@ impl Scrub {
         }
     }
 
-    /// When the last pass ended.
+    /// When the last complete scan of all records ended.
     pub(crate) fn ended(&self) -> Option<Instant> {
         self.last.as_ref().map(|(_, at)| *at)
     }

@@ -29,7 +29,8 @@ fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
     })
 }
 
-/// Plays peer `n2`, which holds only the key `has`, until the node sends a `Pull` or `Push`; returns that.
+/// Plays peer `n2` in a Merkle tree comparison; `n2` holds only the key `has`. Returns the first `Pull`
+/// or `Push` that the node sends.
 fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
     let leaf = has.map(|entry| leaf_of(entry.place.token));
     let sum = |prefix: Prefix| {

@@ -13,7 +13,7 @@ use super::dot::{Actor, Dot};
 /// A version vector. It covers the dot (a, n) if its entry for `a` is at least n.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Clock {
-    /// Strictly ascending by actor; no zero counters.
+    /// Each actor with its counter, strictly ascending by actor. No counter is zero.
     entries: Vec<(Actor, u64)>,
 }
 
@@ -70,7 +70,8 @@ impl Clock {
         dot.n <= self.get(dot.actor)
     }
 
-    /// Returns the highest (epoch, counter) that this clock has for the node `uuid`; (0, 0) if it has none.
+    /// Returns the epoch and counter of the newest actor of node `uuid` in this clock; (0, 0) if it has
+    /// none. An actor is a node UUID plus an epoch.
     #[must_use]
     pub fn highest(&self, uuid: NodeUuid) -> (u64, u64) {
         let end = self
@@ -132,7 +133,8 @@ impl Clock {
         }
     }
 
-    /// Returns the actors that mint no more dots: this clock has a newer epoch with the same node UUID.
+    /// Returns the actors that will create no more dots, because this clock has a newer actor (a higher
+    /// epoch) of the same node.
     pub(crate) fn closed(&self) -> impl Iterator<Item = Actor> + '_ {
         let pairs = self.entries.windows(2);
         pairs.filter_map(|pair| (pair[0].0.uuid == pair[1].0.uuid).then_some(pair[0].0))

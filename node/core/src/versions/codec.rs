@@ -68,7 +68,7 @@ impl<'de> Deserialize<'de> for Clock {
     }
 }
 
-/// The approximate encoded size of a clock.
+/// Returns the approximate encoded size of a clock, in bytes.
 pub(crate) fn clock_bytes(clock: &Clock) -> usize {
     2 + clock.len() * (16 + 1 + 3 + 3)
 }
@@ -102,8 +102,8 @@ impl<'a> Reader<'a> {
 
     #[inline]
     pub(crate) fn varint(&mut self) -> Result<u64, Malformed> {
-        // Fast paths: nearly all varints have one byte, and the ages of a busy key's operation ids have
-        // two.
+        // Fast paths for one and two bytes. Nearly all varints have one byte; the ages of recent
+        // operations on a frequently written key have two.
         let (value, rest) = match *self.rest {
             [low @ 0..0x80, ref rest @ ..] => (u64::from(low), rest),
             [low, high @ 1..0x80, ref rest @ ..] => {

@@ -78,7 +78,7 @@ impl Sibling {
     }
 }
 
-/// The operations of the versions that a merge discards. Usually there is one.
+/// The operations that wrote the versions which a merge discards. Usually there is one.
 type Superseded = SmallVec<[RecentOp; 2]>;
 
 /// Merge error: one dot names two different versions, because a node minted it twice or a version was
@@ -111,10 +111,10 @@ pub enum ModeState {
     /// A strongly consistent (Paxos) key. There is exactly one version, and the clock covers only its
     /// dot. Operation ids are kept in `state`, so the container's `recent` list is empty.
     Strong {
-        /// The number of the Paxos round that proposed this state. It forms the ballot together with the
-        /// version's dot.
+        /// The number of the Paxos round that proposed this state. This number and the version's dot
+        /// together form the state's ballot.
         round: Stamp,
-        /// The version number and the outcomes of operations.
+        /// The key's version number, and the outcomes of its recent operations.
         state: Box<Strong>,
     },
 }
@@ -122,10 +122,11 @@ pub enum ModeState {
 /// All that one replica knows of one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Container {
-    /// Strictly ascending by dot. The clock covers every dot.
+    /// The key's versions, strictly ascending by dot. `clock` covers every one of these dots.
     siblings: Vec<(Dot, Sibling)>,
     clock: Clock,
-    /// Operations whose versions were superseded recently. None of them has a live version.
+    /// The recent write operations whose versions were superseded, kept to recognise retries. None of
+    /// them has a live version.
     recent: RecentOps,
     mode: ModeState,
 }
@@ -240,8 +241,8 @@ impl Container {
         &self.recent.ops
     }
 
-    /// Returns the send time, in unix milliseconds, up to which this key may have forgotten the ids of
-    /// applied operations. Zero if it has forgotten none.
+    /// Returns the time, in unix milliseconds, up to which this key has dropped old operation ids. A
+    /// retry of a write sent up to then may not be recognised. Zero if no id was dropped.
     #[must_use]
     pub const fn forgotten_ms(&self) -> u64 {
         self.recent.forgotten_ms
@@ -327,8 +328,8 @@ impl Container {
         }
         let mut merged = self.clone();
         merged.sync(&other)?;
-        // In last-write-wins mode, timestamps decide which version stays. So also check that we hold
-        // every value of the merged state.
+        // In last-write-wins mode, a version from the digest may win by its timestamp. So check that we
+        // have the value of every version in the merged state.
         let has = |dot: &Dot| self.siblings.iter().any(|(held, _)| held == dot);
         let whole = |(dot, sibling): &(Dot, Sibling)| sibling.value.is_none() || has(dot);
         Ok(merged.siblings.iter().all(whole).then_some(merged))
@@ -369,7 +370,8 @@ impl Container {
         changed |= self.clock.join(&other.clock);
         changed |= self.recent.merge(&other.recent.ops);
         for known in gone {
-            // If the operation still has a live version, only a duplicate was dropped.
+            // Remember the discarded version's operation as superseded, unless it still has a live
+            // version. In that case only a duplicate was discarded.
             if self.siblings().all(|(_, live)| live.op.hash() != known.op) {
                 changed |= self.recent.remember(known);
             }
@@ -391,9 +393,9 @@ impl Container {
         mortal.filter_map(|sibling| sibling.expires_at_ms).min()
     }
 
-    /// Returns the actors whose clock entries garbage collection may drop: their nodes have a newer
-    /// epoch, and they have no live version. Dropping them is safe if all owners hold this same state,
-    /// and no older state can reach the owners any more.
+    /// Returns the actors whose clock entries garbage collection may drop: they have no live version,
+    /// and their node has moved on to a newer actor. Dropping them is safe if all owners hold this same
+    /// state, and no older state can reach the owners any more.
     #[must_use]
     pub fn closed_epochs(&self) -> Vec<Actor> {
         let live = |actor: &Actor| self.siblings.iter().any(|(dot, _)| dot.actor == *actor);
@@ -401,7 +403,8 @@ impl Container {
         closed.filter(|actor| !live(actor)).collect()
     }
 
-    /// Returns a copy whose clock lacks the entries listed by [`closed_epochs`](Self::closed_epochs).
+    /// Returns a copy whose clock lacks the entries of retired actors, as listed by
+    /// [`closed_epochs`](Self::closed_epochs).
     #[must_use]
     pub fn compacted(&self) -> Self {
         Self {
@@ -410,8 +413,8 @@ impl Container {
         }
     }
 
-    /// The time of the last write, of the last use of an operation id, or of the last expiry, in
-    /// unix milliseconds.
+    /// Returns the latest of all times in this state, in unix milliseconds: the write and expiry times
+    /// of its versions, and the times of its recent operations.
     #[must_use]
     pub fn touched_at_ms(&self) -> u64 {
         let written = self.siblings.iter().map(|(_, sibling)| {
@@ -467,9 +470,9 @@ impl Container {
         None
     }
 
-    /// Discards every version that the writer has seen, and remembers their operations as
-    /// superseded. An operation stays live if it has another version that the writer has not seen,
-    /// under a reused id. `issued_ms` is when the write was first sent.
+    /// Discards every version that the writer has seen, and remembers the ids of their operations to
+    /// recognise retries. A reused id that still has another live version is not remembered that way.
+    /// `issued_ms` is when the write was first sent.
     pub(super) fn discard(&mut self, context: &Context, issued_ms: u64, now_ms: u64) {
         self.recent.forget_expired(now_ms);
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
@@ -498,7 +501,7 @@ impl Container {
     }
 }
 
-/// Returns the entry for the list of recent operations that stands for a discarded version.
+/// Returns the entry that remembers a discarded version's operation, so that a retry is recognised.
 fn superseded(sibling: &Sibling, at_ms: u64) -> RecentOp {
     RecentOp {
         op: sibling.op.hash(),

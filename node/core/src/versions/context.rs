@@ -20,8 +20,9 @@ use super::{
 };
 use crate::storage::key::RecordKey;
 
-/// Maximum number of operation ids in a context. Beyond it, a duplicate from a retried write can
-/// survive the write that replaced it, until the replicas are merged.
+/// Maximum number of operation ids in a causal context. The ids let a write also replace duplicates of
+/// the versions that its writer has read. If an id is left out, such a duplicate can survive until
+/// replicas merge.
 pub const SEEN_MAX: usize = 128;
 
 const FORMAT: u8 = 1;

@@ -15,7 +15,8 @@ use xxhash_rust::xxh3::xxh3_64;
 pub struct Actor {
     /// The UUID of the data directory (node) that mints the dots.
     pub uuid: NodeUuid,
-    /// Distinguishes the actors of one UUID. Above zero, and taken from a range reserved on disk.
+    /// Distinguishes the successive actors of one node UUID. Above zero, and never reused: the node
+    /// reserves these numbers on disk in advance.
     pub epoch: u64,
 }
 

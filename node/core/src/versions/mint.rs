@@ -18,13 +18,15 @@ use super::{
     stamp::Stamp,
 };
 
-/// How many actor epochs a node reserves on disk at once. One durable write serves that many new keys.
+/// How many actor epochs a node reserves with one durable write. An epoch makes a version-vector id of
+/// the node unique, and each new key uses one.
 pub const EPOCH_LEASE: u64 = 10_000;
 
-/// The node reserves more actor epochs when fewer than this are left.
+/// The node reserves more actor epochs (numbers for its version-vector ids) when fewer than this are left.
 const EPOCHS_LOW: u64 = EPOCH_LEASE / 5;
 
-/// Hands out actor epochs, each only once, from a *lease*: a range of numbers reserved on disk.
+/// Hands out actor epochs: the numbers that, with the node's UUID, form unique version-vector ids. Each
+/// is used once, and comes from a range reserved on disk (the *lease*).
 #[derive(Debug)]
 pub struct Minter {
     uuid: NodeUuid,
@@ -33,7 +35,8 @@ pub struct Minter {
     lease_end: u64,
 }
 
-/// Error: all actor epochs reserved on disk are used, and the next reservation is not durable yet.
+/// Error: the node cannot create a new version-vector id. All numbers (epochs) that it has reserved on
+/// disk are used, and the next reservation is not durable yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("all leased key epochs are used and the next lease is not durable yet")]
 pub struct LeaseExhausted;
@@ -62,19 +65,21 @@ impl Minter {
         self.uuid
     }
 
-    /// The first actor epoch of this process. Lower epochs belong to earlier processes.
+    /// The first actor epoch (number for version-vector ids) of this process. Lower epochs belong to
+    /// earlier processes.
     #[must_use]
     pub const fn boot_epoch(&self) -> u64 {
         self.boot_epoch
     }
 
-    /// The end of the reserved range of actor epochs: the first epoch that must not be used.
+    /// The exclusive end of the range of actor epochs (numbers for version-vector ids) that is reserved
+    /// on disk.
     #[must_use]
     pub const fn lease_end(&self) -> u64 {
         self.lease_end
     }
 
-    /// Returns an actor epoch that this data directory has never used.
+    /// Returns an actor epoch (a number for a version-vector id) that this data directory has never used.
     ///
     /// # Errors
     ///
@@ -152,16 +157,17 @@ pub enum Coordinated {
         dot: Dot,
         /// The new state of the key, to be stored and replicated.
         container: Container,
-        /// The rule that made the node start a new actor epoch for this write, if any.
+        /// Why the node took a new version-vector id (actor) for this write. None if it kept its previous id.
         rule: Option<Rule>,
     },
     /// The same request was applied before. Its version may have been superseded since.
     AlreadyApplied,
     /// The operation id was already used by a different request.
     OpIdReused,
-    /// The request is so old that it may have been applied, superseded and forgotten.
+    /// The request is so old that it may be a duplicate: the key no longer remembers the ids of
+    /// operations from that time.
     TooOld,
-    /// The write needs a new actor epoch, but all reserved epochs are used. Nothing changed.
+    /// The write needs a new version-vector id (actor), but all reserved ids are used. Nothing changed.
     LeaseExhausted,
 }
 
@@ -178,8 +184,8 @@ pub fn coordinate(
     coordinate_under(rule, local, minter, write)
 }
 
-/// Applies a write to this node's state of the key, like [`coordinate`], but the caller decides about
-/// the actor: a new epoch starts if `rule` is `Some`.
+/// Applies a write to this node's state of the key, like [`coordinate`]. But here the caller decides
+/// whether the node takes a new version-vector id (actor): it does if `rule` is `Some`.
 #[must_use]
 pub fn coordinate_under(
     rule: Option<Rule>,
@@ -258,8 +264,8 @@ pub struct Received {
     pub changed: bool,
     /// True if the merged state is identical to the received state.
     pub as_sent: bool,
-    /// True if the received state had a dot of this node that the local state lacked (`Rule::Received`),
-    /// so that a new actor epoch was started.
+    /// True if the node took a new version-vector id (actor) for the key, because the received state
+    /// had a dot of this node that the local state lacked (`Rule::Received`).
     pub rule3: bool,
 }
 
@@ -269,7 +275,8 @@ pub enum ReceiveError {
     /// Two replicas hold different versions under one dot.
     #[error(transparent)]
     EqualDotsDiffer(#[from] EqualDotsDiffer),
-    /// The merge needs a new actor epoch, but all reserved epochs are used. Retry after more are reserved.
+    /// The merge needs a new version-vector id (actor), but all reserved ids are used. Retry after more
+    /// are reserved.
     #[error(transparent)]
     LeaseExhausted(#[from] LeaseExhausted),
 }
@@ -314,8 +321,8 @@ pub fn receive_under(
         None => !container.clock().is_empty(),
     };
     if rule.is_some() {
-        // Start the new actor epoch now: add its first dot to the clock, without a version. This node's
-        // next write to the key continues that epoch.
+        // Take the new version-vector id (actor) now: add its first dot to the clock, without a
+        // version. This node's next write to the key continues under that id.
         container.cover(minter.fresh()?);
         changed = true;
     }

@@ -16,44 +16,47 @@ use super::clock::Clock;
 /// Why a node had to start a new epoch (a new actor in the version vector) for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rule {
-    /// The current epoch was started by an earlier process. A power cut may have undone a write
-    /// that other replicas already have.
+    /// An earlier process created this node's current version-vector id for the key. A power cut may
+    /// have undone a write under that id which other replicas already have.
     Restart = 0,
     /// The key is absent or unreadable here. The node may have held it before.
     Absent = 1,
-    /// The key is present, but writes of this node may be missing: the client's context contains
-    /// more of them, or the local state contains none.
+    /// The key is present, but its local state may lack writes that this node has coordinated: the
+    /// client's context shows later ones, or the local clock shows none.
     Amnesia = 2,
-    /// Another replica knows more writes of this node than the node itself.
+    /// Another replica's state has writes that this node coordinated, but that its own state lacks.
     Received = 3,
 }
 
-/// Rule 0: true if an earlier process started this node's newest actor epoch for the key.
+/// True if an earlier process created this node's newest version-vector id (actor) for the key. `local`
+/// is that actor's (epoch, counter), and `boot_epoch` is this process's first epoch.
 #[must_use]
 pub fn restart(local: (u64, u64), boot_epoch: u64) -> bool {
     local.0 > 0 && local.0 < boot_epoch
 }
 
-/// Rule 1: true if this node has no readable state of the key, and so needs a new actor epoch.
+/// True if this node has no readable state of the key, and so needs a new version-vector id (actor).
 #[must_use]
 pub fn absent(local: Option<&Clock>) -> bool {
     local.is_none()
 }
 
-/// Rule 2: true if the local clock has no actor of this node, or if the writer's context has a later dot
-/// of this node. Both arguments are (epoch, counter).
+/// True if this node may have lost its own writes to the key: the local clock has no dot of this node, or the
+/// writer's context has a later one. Each argument is this node's highest (epoch, counter) there.
 #[must_use]
 pub fn amnesia(local: (u64, u64), context: (u64, u64)) -> bool {
     local.0 == 0 || local < context
 }
 
-/// Rule 3: the incoming state has a later dot of this node. `local` is none if the key is absent.
+/// True if the incoming state has a later dot of this node than the local state. Each argument is this
+/// node's highest (epoch, counter) there; `local` is none if the key is absent.
 #[must_use]
 pub fn received(local: Option<(u64, u64)>, incoming: (u64, u64)) -> bool {
     local.unwrap_or((0, 0)) < incoming
 }
 
-/// Returns the `Rule`, if any, that makes node `uuid` start a new actor epoch to coordinate a write.
+/// Returns why node `uuid` must take a new version-vector id (actor) to coordinate a write. None if it
+/// may keep its current id.
 #[must_use]
 pub fn coordinating(
     uuid: NodeUuid,
@@ -74,7 +77,8 @@ pub fn coordinating(
     }
 }
 
-/// Returns `Rule::Received` if node `uuid` must start a new actor epoch to merge `incoming` into `local`.
+/// Returns `Rule::Received` if node `uuid` must take a new version-vector id (actor) to merge
+/// `incoming` into `local`.
 #[must_use]
 pub fn receiving(uuid: NodeUuid, local: Option<&Clock>, incoming: &Clock) -> Option<Rule> {
     let ours = local.map(|clock| clock.highest(uuid));

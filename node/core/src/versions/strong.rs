@@ -20,16 +20,17 @@ use super::{
     stamp::Stamp,
 };
 
-/// A strong key remembers the outcomes of its latest operations, this many, to answer retries.
+/// How many of its latest operations a strong key remembers, with their outcomes, to answer retries.
 pub const OPS_MAX: usize = 64;
 
 /// A Paxos round: a series of proposals by one proposer for one key. A replica that has promised a
 /// round refuses lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Round {
-    /// The round's number: the ring epoch in the upper 32 bits, and a counter. Despite its type, no time.
+    /// The round's number: the ring epoch in the upper 32 bits, and a counter below. It is not a
+    /// timestamp, although it has that type.
     pub stamp: Stamp,
-    /// Identifies the proposer. Each round has a new actor, so no two rounds are equal.
+    /// Identifies the proposer. A proposer takes a new id for each round, so no two rounds are equal.
     pub actor: Actor,
 }
 
@@ -69,7 +70,8 @@ pub struct Ballot {
 }
 
 impl Ballot {
-    /// Returns a 64-bit hash of the ballot, called its *mark*. Remembered operations store it.
+    /// Returns a 64-bit hash of the ballot (its *mark*). A key stores it with each of its recent
+    /// operations, to identify the proposal that contained the operation.
     fn mark(self) -> u64 {
         let mut out = BytesMut::with_capacity(40);
         out.put_u64_le(self.round.stamp.get());
@@ -85,9 +87,10 @@ impl Ballot {
 pub struct Strong {
     /// The version number that clients compare. It rises by one with each write.
     pub version: u64,
-    /// The latest operations, in order.
+    /// The key's latest operations with their outcomes, oldest first. They are kept to answer retries.
     pub ops: Vec<KnownOp>,
-    /// When the client first sent the latest operation that has dropped out of `ops`. Zero if none has.
+    /// The latest send time, in unix milliseconds, of the operations that were dropped from `ops` to
+    /// make room. Zero if none was dropped.
     pub forgot_ms: u64,
     /// When the state last changed, in unix milliseconds. Only decides when a tombstone may be collected.
     pub touched_ms: u64,
@@ -111,8 +114,8 @@ pub struct KnownOp {
     pub request_hash: u32,
     /// The operation's outcome, which a retry gets as its answer.
     pub outcome: OpOutcome,
-    /// Hash of the ballot under which the operation was applied. The operation id alone is ambiguous,
-    /// because a proposal that was never chosen may have applied the operation too.
+    /// Hash of the ballot of the Paxos proposal that contained this operation. It tells this entry apart from
+    /// an entry for the same operation in another proposal, which may never have been chosen.
     pub mark: u64,
     /// When the client first sent the operation, in unix milliseconds; if unknown, when it was proposed.
     pub sent_ms: u64,
@@ -125,7 +128,7 @@ pub enum OpOutcome {
     Applied {
         /// The key's version after the operation.
         version: u64,
-        /// The sum, for an increment.
+        /// For an increment, the key's new numeric value.
         number: Option<i64>,
     },
     /// The operation was refused, and changed nothing.

@@ -1,4 +1,4 @@
-//! Hashes.
+//! The Redis commands on hashes.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ fn set(entry: &mut KeyState, pairs: Rest<'_>, name: &str) -> Result<usize, Reply
     if !pairs.len().is_multiple_of(2) {
         return Err(Reply::wrong_number(name));
     }
-    // Move the fields out and back: a copy would cost time in proportion to the size of the hash.
+    // Take the hash out of the entry and put it back later, to avoid copying all its fields.
     let mut fields = match entry.value.take() {
         None => Fields::new(),
         Some(Value::Hash(fields)) => fields,

@@ -1,4 +1,4 @@
-//! Existence, types and expiry.
+//! Redis commands about a key's existence, type and expiry.
 
 use std::slice::Iter;
 
@@ -141,7 +141,8 @@ pub(crate) fn pexpireat(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> 
     expire_at(entry, rest, env, "pexpireat", 1, false)
 }
 
-/// Replies with `time` of the key's expiry; -2 if there is no such key, and -1 if it does not expire.
+/// Replies with the key's expiry time, converted by `time` from Unix milliseconds. As in Redis,
+/// replies -2 if there is no such key, and -1 if it does not expire.
 fn time_of(entry: &KeyState, time: impl Fn(u64) -> u64) -> Replied {
     let number = match (&entry.value, entry.expires_at_ms) {
         (None, _) => -2,

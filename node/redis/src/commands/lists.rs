@@ -1,4 +1,4 @@
-//! Lists.
+//! The Redis commands on lists.
 
 use std::collections::VecDeque;
 
@@ -116,7 +116,7 @@ pub(crate) fn rpop(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
     pop(entry, rest, Side::Right)
 }
 
-/// Moves an element within a list.
+/// Pops an element from one end of a list, and pushes it onto an end of the same list.
 fn turn(entry: &mut KeyState, from: Side, to: Side) -> Replied {
     let mut elements = elements(entry)?;
     let Some(element) = from.take(&mut elements) else {

@@ -1,4 +1,4 @@
-//! Sets.
+//! The Redis commands on sets.
 
 use std::collections::BTreeSet;
 

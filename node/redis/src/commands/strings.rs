@@ -1,4 +1,4 @@
-//! Strings, numbers and bits.
+//! The Redis commands on strings, including those that treat a string as a number or as bits.
 
 use bytes::{Bytes, BytesMut};
 

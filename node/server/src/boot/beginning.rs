@@ -24,12 +24,13 @@ use crate::{
     join::Joiner,
 };
 
-/// The key of the founding ring in [`Table::Meta`].
+/// The key in [`Table::Meta`] under which the cluster's first ring is stored.
 const META_RING_KEY: &[u8] = b"ring";
-/// The key of the cluster's name, which need not be in the configuration.
+/// The key in the store's metadata under which the cluster's name is kept. The configuration may omit
+/// the name.
 const META_NAME_KEY: &[u8] = b"cluster-name";
 
-/// What a node has to know about its cluster before it sends anything.
+/// The cluster's name and first ring, which a node must know before it sends anything.
 pub(super) struct Beginning {
     pub(super) founding: Ring,
     pub(super) cluster_name: String,
@@ -76,8 +77,8 @@ pub(super) fn find(
     }
     if let Some(ring) = stored {
         if ring.seed() != seed(cluster) {
-            // `identity::start` will refuse the data directory and name its cluster. Nothing is written
-            // before that.
+            // Only warn here: `identity::start` refuses this data directory later, before anything is
+            // written.
             tracing::warn!("the data directory is of another cluster");
         }
         let name = read(config, engine, META_NAME_KEY)?;
@@ -220,7 +221,8 @@ fn listed(
         cluster_name: config.cluster.name.clone(),
         stored,
     };
-    // After the first ring change, `members` in the configuration describes only the founders.
+    // A stored cluster configuration means that the ring has changed since its founding. The file's
+    // `members` then lists only the founders, so it is not compared with the ring.
     let changed = read(config, engine, META_CONFIG_KEY)?.is_some();
     let Some(ring) = stored_ring(config, engine)?.filter(|_| !changed) else {
         return Ok(beginning(founding, changed));

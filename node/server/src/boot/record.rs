@@ -8,10 +8,11 @@ use std::{fs, path::PathBuf};
 
 use crate::{config::NodeConfig, files::write_durably};
 
-/// The path and content of the membership file.
+/// The file beside the node's configuration that records its cluster and the members' addresses,
+/// outside the data directory.
 #[derive(Debug)]
 pub(crate) struct MembershipFile {
-    /// None for a node without a configuration file.
+    /// The path of the membership file; `None` for a node without a configuration file.
     path: Option<PathBuf>,
     cluster: u128,
     node: String,
@@ -48,9 +49,8 @@ impl MembershipFile {
         addresses.map(str::to_owned)
     }
 
-    /// Writes the membership file if its content has changed. Call this only once the data directory
-    /// records the membership: if a first start fails before that, the next start must again count as
-    /// the first.
+    /// Writes the members' addresses to the membership file, if they have changed. Call this only after the
+    /// data directory has stored the membership, so that a failed first start leaves no such file.
     pub(crate) fn note(&mut self, others: &[String]) {
         let Some(path) = &self.path else {
             return;

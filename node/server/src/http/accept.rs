@@ -64,16 +64,16 @@ mod tests {
     #[test]
     fn a_value_is_answered_as_it_is_unless_json_is_clearly_preferred() {
         for (accept, wanted) in [
-            // curl, fetch, requests
+            // The `Accept` header that curl, fetch and Python's requests send.
             ("*/*", ResponseFormat::Value),
-            // axios, Angular
+            // The `Accept` header that axios and Angular send.
             ("application/json, text/plain, */*", ResponseFormat::Value),
-            // Spring, for text
+            // The `Accept` header that Spring sends when it expects text.
             (
                 "text/plain, application/json, application/*+json, */*",
                 ResponseFormat::Value,
             ),
-            // a browser's address line
+            // The `Accept` header that a browser sends for a typed URL.
             (
                 "text/html,application/xml;q=0.9,*/*;q=0.8",
                 ResponseFormat::Value,
@@ -85,7 +85,7 @@ mod tests {
             ("image/png", ResponseFormat::Value),
             ("application/json", ResponseFormat::Json),
             ("Application/JSON; charset=utf-8", ResponseFormat::Json),
-            // HTTPie with --json, jQuery's getJSON
+            // The `Accept` headers that HTTPie (with --json) and jQuery's getJSON send.
             ("application/json, */*;q=0.5", ResponseFormat::Json),
             (
                 "application/json, text/javascript, */*; q=0.01",

@@ -49,7 +49,7 @@ pub(super) fn is_for_us(request: &Request, names: &[String]) -> bool {
 }
 
 /// Whether the host, with or without a port, is an IP address, `localhost` or an allowed name. Any
-/// other name may belong to an attacker's page.
+/// other name may be a DNS rebinding attack.
 fn is_own_host(host: &str, names: &[String]) -> bool {
     let bare = match host.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {

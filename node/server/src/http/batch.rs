@@ -39,7 +39,7 @@ use crate::{
 
 /// The maximum number of operations in a request (limit `batch_operations`).
 const OPERATIONS_MAX: usize = 1_000;
-/// The maximum number of operations in progress at a time.
+/// The maximum number of operations of one batch that run concurrently.
 const UNDER_WAY_MAX: usize = 32;
 /// The maximum number of bytes of all values in one answer (limit `batch_answer_bytes`).
 const ANSWER_BYTES_MAX: usize = 16 << 20;
@@ -355,7 +355,8 @@ fn write(
         pw: operation.pw,
         sloppy: operation.sloppy,
         op_id: Bytes::copy_from_slice(op_id.as_bytes()),
-        // A client that sets the operation's id may be repeating the operation.
+        // If the client chose the operation id, this may be a retry, so the node must check for an
+        // earlier attempt.
         retry: operation.op_id.is_some(),
         ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
         condition,

@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 
 /// The maximum number of connections that may send any kind of request (limit `http_connections`).
 pub(super) const CONNECTIONS_MAX: usize = 256;
-/// The number of additional connections for health and metrics.
+/// The number of extra connections beyond the limit, which may request only health checks and metrics.
 const RESERVED: usize = 16;
-/// A connection that is idle for less than this is probably still in use.
+/// A connection must be idle for at least this long before it is closed to make room for a new one.
 const IDLE_MIN: Duration = Duration::from_secs(1);
 
 /// All open connections.
@@ -29,7 +29,7 @@ struct ConnectionTable {
     open: BTreeMap<u64, Arc<Activity>>,
 }
 
-/// The activity of one connection.
+/// Tracks whether one HTTP connection is busy or idle, and since when.
 #[derive(Debug)]
 pub(super) struct Activity {
     /// The number of requests and answers in progress, and when that number last changed.
@@ -39,7 +39,7 @@ pub(super) struct Activity {
     pub(super) reserved: bool,
 }
 
-/// A request or an answer in progress. The connection is not idle until this is dropped.
+/// A guard that marks an HTTP connection as busy, and so protects it from eviction, until it is dropped.
 #[derive(Debug)]
 pub(super) struct Busy(Arc<Activity>);
 

@@ -182,7 +182,7 @@ fn multipart(web: &Web, versions: &[Version]) -> Response {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct KeysQuery {
-    /// Parsed separately by `bytes_of`, because a prefix need not be text.
+    /// Accepted but ignored here. `bytes_of` parses the key prefix separately, because it need not be UTF-8.
     #[serde(default, rename = "prefix")]
     _prefix: IgnoredAny,
     #[serde(default)]

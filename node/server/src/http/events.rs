@@ -25,11 +25,11 @@ use super::{
 };
 use crate::recent_events::RecentEvents;
 
-/// The number of entries that may wait for a reader.
+/// The number of events that may wait to be sent to one HTTP client.
 const QUEUE: usize = 16;
 /// The interval between keep-alive comments in the event stream.
 const BEAT: Duration = Duration::from_secs(5);
-/// The pause between two reads of the recent events.
+/// How long the stream pauses before it fetches new events, so that rapid repeats arrive as one entry.
 const PAUSE: Duration = Duration::from_millis(200);
 /// A reader that accepts no data for this time is disconnected.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -69,7 +69,7 @@ pub(super) async fn stream(
     let after = after.and_then(|after| after.to_str().ok()?.parse().ok());
     let (sender, body) = Channel::<Bytes, Infallible>::new(QUEUE);
     let (host, stop) = (web.host.clone(), web.stop.clone());
-    // The connection must not count as idle while there are no events.
+    // Mark the connection as busy for the whole stream, so that it is not evicted as idle between events.
     let busy = activity.begin();
     web.tasks.spawn(async move {
         let told = Box::pin(tell(sender, &host.recent_events, after.unwrap_or(0)));

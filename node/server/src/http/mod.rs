@@ -176,7 +176,8 @@ async fn finish(State(web): WebState, request: Request, next: Next) -> Response 
     let mut response = next.run(request).await;
     web.host.metrics.http_response(response.status().as_u16());
     if web.host.is_draining() {
-        // The client then sends its next request to another node.
+        // Closing the connection makes the client reconnect, so that a load balancer can send it to
+        // another node.
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(header::CONNECTION, close);
     }

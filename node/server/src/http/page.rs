@@ -14,7 +14,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The path, type and content of a script.
+/// Expands to the URL path, content type and source text of one dashboard script.
 macro_rules! script {
     ($name:literal) => {
         (
@@ -25,7 +25,7 @@ macro_rules! script {
     };
 }
 
-/// The path, type and content of every file.
+/// The URL path, content type and content of every file of the dashboard.
 const FILES: [(&str, &str, &str); 12] = [
     ("/", HTML, include_str!("dashboard/index.html")),
     (
@@ -64,7 +64,7 @@ mod tests {
 
     use super::*;
 
-    /// The paths on this node that appear, in quotes, in a text.
+    /// Finds the quoted local URL paths in the source of a dashboard file.
     fn named(text: &str) -> impl Iterator<Item = &str> {
         let words = text.split('"');
         words.filter(|word| word.starts_with("/dashboard/"))
@@ -81,7 +81,8 @@ mod tests {
     #[test]
     fn nothing_comes_from_elsewhere_and_no_text_becomes_markup() {
         for (path, _, text) in FILES {
-            // The content security policy would also block these constructs.
+            // The dashboard must not use these constructs, because its content security policy would
+            // block them.
             for refused in [
                 "https://",
                 "innerHTML",

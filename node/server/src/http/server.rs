@@ -30,9 +30,9 @@ use super::{
 };
 use crate::listener::accept;
 
-/// The maximum time from an answer to the end of the next request's headers. It is longer than load
-/// balancers keep idle connections (usually 60 s, at most 600 s): the side that sends requests must be
-/// the first to close, or it may send a request into a closing connection.
+/// How long a keep-alive connection may wait for the next request's headers. This is longer than load
+/// balancers keep idle connections (60 to 600 s), so that they close first, and never send a request
+/// into a connection that the node is closing.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(620);
 const HEADERS_MAX: usize = 64;
 /// The maximum size of the request line and headers. The request line contains the key, with up to

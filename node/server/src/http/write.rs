@@ -85,7 +85,7 @@ pub(super) async fn put(
         return Err(HttpError::bad("by is what op=increment adds"));
     }
     let mut write = prepare(web, &target, &query, request.headers())?;
-    // Keep the memory reserved until the node has answered.
+    // `_held` keeps the body's share of the memory budget reserved until the node has answered.
     let (body, _held) = receive(web, request).await?;
     (write.update, write.value) = match query.op {
         None => (Update::Set, Some(body)),
@@ -115,7 +115,8 @@ pub(super) async fn delete(
         && write.if_version.is_none()
     {
         let seen = seen(web, principal, &target).await?;
-        // Only a key outside strong buckets needs a context: a strong delete removes the current value.
+        // Only keys of strong buckets have a `version`, and deleting them needs no causal context.
+        // Any other delete uses the context of this read.
         if seen.version.is_none() {
             if write.retry {
                 return Err(HttpError::bad(
@@ -153,7 +154,8 @@ fn prepare(
         pw: query.pw,
         sloppy: query.sloppy,
         op_id: Bytes::copy_from_slice(op_id.as_bytes()),
-        // A client that sets the operation's id may be repeating the operation.
+        // If the client chose the operation id, this may be a retry, so the node must check for an
+        // earlier attempt.
         retry: named.is_some(),
         ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
         condition,
@@ -163,8 +165,8 @@ fn prepare(
     })
 }
 
-/// Returns a new operation id. The id contains the cluster's time, from which the replicas of a busy
-/// key in a strong bucket can tell that the operation is not a retry.
+/// Returns a new operation id that contains the cluster's time. The time shows the replicas of a
+/// strong bucket that the operation is new, and not a retry of one whose id they have forgotten.
 pub(super) fn new_op_id(time_ms: Option<u64>) -> Result<OpId, ServeError> {
     Ok(OpId::from_parts(time_ms.unwrap_or(0), random()?))
 }
@@ -183,7 +185,7 @@ fn context(headers: &HeaderMap) -> Result<(Option<Bytes>, Condition), HttpError>
             HttpError::from(ErrorBody::new(ErrorCode::BadContext, error.to_string()))
         })
     };
-    // Clients send an empty context for a key that they have not found.
+    // Treat an empty context header as absent: clients send one after a read that found no key.
     let plain = text(headers, &CONTEXT)?.filter(|context| !context.is_empty());
     let matching = text(headers, &header::IF_MATCH)?;
     let absent = text(headers, &header::IF_NONE_MATCH)?;
@@ -267,7 +269,7 @@ async fn collect(
 /// of the sockets does, and then the connection drops this future. So wait for that poll, in a
 /// separate task, because this task is also woken by parts of its body.
 pub(super) async fn client_is_there(web: &Web) {
-    // An error means that the node is stopping.
+    // Ignore a join error, which only means that the node is stopping.
     let _ = web.tasks.spawn(yield_now()).await;
 }
 

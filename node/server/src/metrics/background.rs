@@ -121,7 +121,8 @@ impl Background {
         }
     }
 
-    /// Counts one garbage collection: a removed tombstone if `gone`, else a compacted version vector.
+    /// Counts one garbage-collected key. `gone` is true if its tombstone was removed, false if only
+    /// its version vector was shortened.
     pub(crate) fn collected(&self, gone: bool) {
         if gone {
             self.tombstones[2].inc();

@@ -41,14 +41,14 @@ pub(crate) struct ClusterMetrics {
 pub(crate) struct ClusterState<'a> {
     pub(crate) config: &'a ClusterConfig,
     pub(crate) me: NodeId,
-    /// The replica placement that is wide enough to include the owners of every bucket.
+    /// The largest replication factor of any bucket, as a placement (a prefix of each preference list).
     pub(crate) placement: Placement,
     pub(crate) progress: Progress,
     /// The bytes that this node has received in partition transfers since it started.
     pub(crate) received_bytes: u64,
-    /// Whether this node is being rebuilt, and how many transfers are left.
+    /// Whether this node is being refilled after losing its data, and how many transfers are left.
     pub(crate) rebuilding: (bool, usize),
-    /// The number of quarantined records, and their bytes.
+    /// The number and total bytes of quarantined records, which are set aside as possibly outdated.
     pub(crate) quarantine: (u64, u64),
     pub(crate) pairs: &'a [PairReport],
     pub(crate) wall_ms: u64,

@@ -62,7 +62,8 @@ impl HintMetrics {
         self.replayed[usize::from(well)].inc();
     }
 
-    /// Updates the gauges. This node holds no hints for owners that are missing from `kept`.
+    /// Updates the hint gauges. The gauge of a replica that is missing from `kept` is cleared: no
+    /// hints are held for it.
     pub(crate) fn show(
         &self,
         kept: &[(NodeId, HintTotals)],

@@ -13,7 +13,7 @@ use crate::host::Host;
 pub(super) struct Who {
     pub(super) id: u64,
     pub(super) name: Bytes,
-    /// The version of the protocol.
+    /// The RESP protocol version of this connection: 2 or 3.
     pub(super) version: u8,
     pub(super) database: u32,
 }
@@ -33,8 +33,8 @@ const SETTINGS: [(&str, &str); 8] = [
     ("timeout", "0"),
 ];
 
-/// Parts of the names of settings that only choose how Redis keeps values in memory. Setting them
-/// changes nothing here, and clients cannot tell.
+/// Name fragments of the Redis settings that only tune in-memory encodings. `CONFIG SET` accepts and
+/// ignores these settings, since clients cannot observe their effect.
 const ENCODINGS: [&str; 5] = [
     "-listpack-",
     "-ziplist-",

@@ -65,7 +65,7 @@ where
         drop(ends);
     });
     let mut stranger = Some(stranger);
-    // The bytes of the commands received since all replies were last complete.
+    // The bytes of pipelined commands received since the client last had no unanswered ones.
     let mut ahead = 0;
     let mut session = RedisSession::new(front.clone(), answering);
     let mut parser = Parser::default();
@@ -227,8 +227,8 @@ async fn write<S: AsyncWrite>(
                         return;
                     }
                 }
-                // The estimate decays slowly, because a client that got one large reply may ask for
-                // more.
+                // Lower the estimated reply size only slowly: a client that got one large reply may
+                // ask for more.
                 let estimate = answer_bytes.load(Ordering::Relaxed) / 4 * 3;
                 answer_bytes.store(estimate.max(bytes), Ordering::Relaxed);
             }

@@ -23,7 +23,7 @@ use crate::config::REDIS_DATABASES;
 
 /// The maximum number of keys in one page of a listing.
 const PAGE: u32 = 1_000;
-/// The fewest keys to request for a page. A page costs a request to every node, whatever its size.
+/// The smallest page size for listing keys. Each page costs a request to every node, however small it is.
 const PAGE_MIN: u32 = 100;
 /// How many keys are deleted or read at the same time.
 const AT_ONCE: usize = 64;
@@ -199,7 +199,8 @@ impl RedisSession {
     async fn random_key(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
         let somewhere = self.front.keys.random();
         for mut from in [somewhere, 0] {
-            // A page can be empty although keys follow, if other buckets have many records.
+            // Keep fetching pages: a page can be empty although keys follow, if other buckets have
+            // many records.
             loop {
                 let page = self.page(database, from, PAGE).await?;
                 let any = usize::try_from(somewhere % page.keys.len().max(1) as u64).unwrap_or(0);
@@ -338,7 +339,7 @@ impl RedisSession {
         keys: &[Bytes],
         most: usize,
     ) -> Result<Reply, Reply> {
-        // Read the sets one after the other, so that only two are in memory.
+        // Fold the sets in one at a time, so that only the result so far and one more set are in memory.
         let mut sets = Vec::new();
         for (count, key) in (1..).zip(keys.chunks(1)) {
             sets.extend(self.each(database, "smembers", key).await);

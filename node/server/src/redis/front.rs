@@ -24,7 +24,7 @@ pub(crate) struct RedisSettings {
     pub(crate) seed: u64,
 }
 
-/// The node, and the limits of its Redis interface.
+/// The state that all Redis connections share: the handle of the node, and the limits.
 pub(crate) struct Front {
     pub(super) host: Arc<Host>,
     pub(super) keys: Arc<KeyQueues>,

@@ -38,7 +38,7 @@ const THREADS_MAX: usize = 4;
 pub(super) struct Database {
     pub(super) bucket: String,
     pub(super) is_strong: bool,
-    /// True if the bucket gives every value an expiry.
+    /// True if the bucket has a default time to live.
     pub(super) has_ttl: bool,
 }
 
@@ -58,8 +58,8 @@ pub(super) struct KeyQueues {
     names: Vec<String>,
     threads: Semaphore,
     inner: Mutex<QueueTable>,
-    /// The identity under which the queues send requests to the node. One request serves several
-    /// clients, so each Redis session checks its client's role first.
+    /// The user as which the key queues send requests to the node. One request may combine the
+    /// commands of several clients, so each connection checks its own client's role beforehand.
     principal: Principal,
 }
 
@@ -169,7 +169,7 @@ impl KeyQueues {
                 self.compute(advance).await
             };
             for (waiter, answers) in turn.done {
-                // An error means that the client is gone.
+                // Ignore a send error: the Redis client has disconnected.
                 drop(waiter.send(answers));
             }
             answer = match turn.ask {
@@ -220,8 +220,8 @@ impl KeyQueues {
                     Err(error) if error.code == ErrorCode::Conflict => {
                         self.bucket(user, show()).await
                     }
-                    // Do not answer as if the database were empty: the bucket may exist, unknown to a
-                    // node that was cut off.
+                    // This user may not create the bucket. Return an error instead of treating the database
+                    // as empty: the bucket may exist, and this node may just not have heard of it yet.
                     Err(error) if error.code == ErrorCode::Denied => {
                         return Err(Reply::Error(format!(
                             "NOPERM database {number} does not exist yet, and only the role admin \

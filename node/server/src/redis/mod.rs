@@ -38,7 +38,7 @@ use super::listener::accept;
 /// The first byte of a TLS handshake. No Redis command begins with this byte.
 const TLS_HANDSHAKE: u8 = 0x16;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a new connection waits for an evicted one to close.
+/// At the connection limit: how long a new connection waits for an evicted, unauthenticated one to close.
 const REPLACED_WITHIN: Duration = Duration::from_secs(1);
 
 /// Accepts connections until the node stops.

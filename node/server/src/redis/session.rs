@@ -82,7 +82,7 @@ impl PendingReply {
                 join(replies, joined, writes)
             }
             Self::Settled(waiting) => {
-                // An error means that the task that reads the connection is gone.
+                // Ignore a send error: the task that reads this connection has ended.
                 let _ = waiting.send(());
                 return None;
             }
@@ -95,7 +95,7 @@ impl PendingReply {
 struct Transaction {
     key: Option<Bytes>,
     steps: Vec<KeyCommand>,
-    /// The memory that the queued commands hold.
+    /// The bytes of memory that the queued commands occupy.
     bytes: usize,
     /// True if a command was refused while queuing, so that `EXEC` must fail.
     is_broken: bool,

@@ -29,8 +29,8 @@ const NOTE_EVERY: Duration = Duration::from_secs(5);
 pub(crate) struct ProgressTask(JoinHandle<()>);
 
 impl ProgressTask {
-    /// Starts the task. `unit` names what the tally counts. `part` returns the finished and the
-    /// total amount of work, if the total is known.
+    /// Starts the task that shows the progress. `unit` names the counted items, such as keys. `part`
+    /// returns the finished and the total amount of work, if the total is known.
     pub(crate) fn start(
         tally: Arc<BulkTally>,
         unit: &'static str,

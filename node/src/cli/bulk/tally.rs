@@ -21,7 +21,7 @@ pub(crate) struct BulkTally {
     failed: AtomicU64,
     /// The first failures, each with the number of its line.
     failures: Mutex<Vec<(u64, Failure)>>,
-    /// Why the last attempt failed. Cleared by a success.
+    /// Why the last failed request failed, for the progress display. Cleared by a success.
     trouble: Mutex<Option<String>>,
 }
 

@@ -27,12 +27,13 @@ pub(crate) struct CheckArgs {
     down: Vec<String>,
 }
 
-/// The cluster after the nodes have stopped.
+/// The state that the cluster would be in if the given nodes stopped.
 struct AfterStop<'a> {
     ring: &'a Ring,
     /// The nodes that are to stop, and those that are down or do not answer.
     gone: BTreeSet<String>,
-    /// The nodes that are being rebuilt. They count for writes, but not for reads.
+    /// The nodes that are being refilled after losing their data. They count for write quorums, but
+    /// not for reads.
     rebuilding: BTreeSet<String>,
 }
 
@@ -49,7 +50,7 @@ impl AfterStop<'_> {
         self.stays(id) && !self.rebuilding.contains(self.name(id))
     }
 
-    /// The number of members left, and of all members.
+    /// Returns how many members would still be running, and how many there are in total.
     fn members(&self) -> (usize, usize) {
         let members = self.ring.members();
         let left = members.iter().filter(|member| self.stays(member.id));
@@ -66,7 +67,7 @@ impl AfterStop<'_> {
 /// Whether a bucket would stay available, judged over all partitions.
 struct BucketOutlook {
     bucket: BucketInfo,
-    /// The number of replicas left in the worst partition.
+    /// The smallest number of replicas that any partition would have left.
     least: usize,
     /// The number of partitions without a quorum for reads.
     no_reads: u32,

@@ -429,7 +429,8 @@ fn blocked(answer: &RingStatus) -> Option<String> {
     ))
 }
 
-/// Returns why a ring change has not finished. Names only the first cause, because it blocks all later steps.
+/// Returns why a ring change has not finished. Names only the earliest unfinished step, because it
+/// blocks all later ones.
 fn delay(answer: &RingStatus) -> String {
     let cause = |what: &str, matches: fn(&TransferRow) -> bool| {
         names(answer, matches).map(|names| format!("{what} {names}"))

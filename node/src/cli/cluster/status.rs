@@ -64,7 +64,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
         Right("UPTIME"),
     ];
     let rows = nodes.iter().map(|node| {
-        // Only the node itself knows these values, so they are missing if it has not answered.
+        // Formats a figure that only the node itself can report, or "-" if the node has not answered.
         let own = |text: String| {
             if node.has_answered() {
                 text
@@ -100,7 +100,8 @@ fn status_lines(status: &ClusterStatus) -> Vec<String> {
         nodes.len()
     )];
     lines.extend(node_table(nodes));
-    // If most nodes look down, the answering node itself may be cut off or removed.
+    // If most nodes look down, the node that answered may itself be partitioned away, or removed from
+    // the ring.
     let down = nodes
         .iter()
         .filter(|node| node.state == NodeState::Down)
@@ -131,7 +132,8 @@ fn unreachable(nodes: &[NodeStatus]) -> Vec<String> {
     pairs.collect()
 }
 
-/// Returns a remark if most members are rebuilding. No majority is then left to agree on a rebuild.
+/// Returns a warning if most members have lost their data. Their rebuild needs the agreement of a
+/// majority, which then does not exist.
 fn stuck(nodes: &[NodeStatus]) -> Option<String> {
     let rebuilding = nodes.iter().filter(|node| node.rebuilding).count();
     (2 * rebuilding > nodes.len()).then(|| {

@@ -24,17 +24,17 @@ use crate::cli::{
     terminal::quoting::{program, quote, show_key},
 };
 
-/// The size at which the file of contexts is rewritten, and cut to half that size.
+/// When the file of remembered causal contexts reaches this many bytes, it is rewritten and cut to half.
 const CONTEXTS_BYTES_MAX: usize = 64 << 10;
 
 /// What the user saw in the last answer about a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LastAnswer {
-    /// The user saw all values that this context covers.
+    /// The user saw all values that this causal context covers, so a write with it is safe.
     All(Context),
     /// The key did not exist.
     Nothing,
-    /// The user saw only some of the values that the answer's context covers.
+    /// The user saw only some of the siblings, so reusing the answer's context would overwrite unseen values.
     Part,
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn last(client: &Client, bucket: &str, key: &[u8]) -> Result<Option<C
     })
 }
 
-/// Why there is no last context.
+/// Why `--context last` finds no usable causal context for a key.
 #[derive(Debug, PartialEq, Eq)]
 enum NoContext {
     Unknown,
@@ -138,7 +138,8 @@ fn append(path: &Path, cluster: u128, name: &str, seen: &LastAnswer) -> io::Resu
     replace_file(path, kept.as_bytes(), 0o600)
 }
 
-/// Returns the newest line of each key, without the oldest such lines if they exceed `bytes_max`.
+/// Compacts the file's text: keeps only the newest line for each key, and drops the oldest of these
+/// until the rest fits into `bytes_max`.
 fn newest(text: &str, bytes_max: usize) -> String {
     let (mut known, mut bytes) = (BTreeSet::new(), 0);
     let lines = text.lines().rev();

@@ -255,8 +255,8 @@ fn context(
 }
 
 impl WriteOptions {
-    /// Sets these options on a put or a delete. `context` parses the text of a context. Also returns the
-    /// value of `--context`.
+    /// Applies these command-line options to a put or a delete, and returns it together with the
+    /// causal context from `--context`. The callback `context` parses a context's text.
     fn apply<Kind>(
         &self,
         mut write: Write<Kind>,
@@ -370,7 +370,8 @@ impl DeleteArgs {
         let delete = client.delete(self.bucket.as_str(), &key);
         let (mut delete, mut seen) = self.options.apply(delete, |text| {
             let context = context(text, client, &self.bucket, &key)?;
-            // Without a context, the delete would remove versions that nobody has read.
+            // Fail if `--context last` finds no context. The delete would otherwise read the key
+            // itself, and remove versions that the user has never seen.
             context.map(Some).ok_or_else(|| {
                 let key = show_key(&key);
                 let message = format!("the last answer about key {key} showed nothing to delete");
@@ -447,8 +448,8 @@ async fn update(
 fn resolving(bucket: &str, key: &[u8]) -> [String; 2] {
     let (program, bucket) = (program(), quote(bucket.as_bytes()));
     let (last, merged) = ("--context last", "'<merged value>'");
-    // An argument cannot contain a NUL byte, and one that begins with a dash would be parsed as an
-    // option.
+    // Make the key usable as a command-line argument: use hex if it contains a NUL byte, and put `--`
+    // before it if it begins with a dash.
     let (before, key, merged) = match key {
         key if key.contains(&0) => ("--hex ", hex(key), "'<merged value in hex>'"),
         [b'-', ..] => ("-- ", quote(key), merged),
@@ -569,7 +570,8 @@ fn got_lines(bucket: &str, key: &[u8], got: &GetReply) -> Vec<String> {
         1 => format!("1 value    {answered}"),
         many => format!("{many} siblings, written concurrently    {answered}"),
     }];
-    // Sort by time, because the order of dots means nothing to people.
+    // Show the siblings in the order of their write times; the order of their version ids means
+    // nothing to people.
     let mut siblings: Vec<&Version> = got.siblings.iter().collect();
     siblings.sort_by_key(|sibling| sibling.written_at_ms);
     for (number, sibling) in (1..).zip(siblings) {

@@ -52,9 +52,9 @@ fn similar(group: &str, word: &str) -> Option<String> {
         let depth = path.matches(' ').count();
         (strsim::osa_distance(command.get_name(), word), depth, path)
     });
-    // Prefer the smallest distance, then the shortest path.
+    // Suggest the command with the smallest edit distance; among equals, the one with the shortest full name.
     let (change, _, path) = near.min()?;
-    // Up to a third of the letters may be wrong.
+    // Suggest it only if at most a third of the letters differ.
     (3 * change <= word.len()).then_some(path)
 }
 

@@ -37,8 +37,8 @@ struct NodeCompaction {
     /// The node's last answer.
     status: CompactionStatus,
     heard: Instant,
-    /// The number of the compaction request that the node must finish. `None` if the node has not
-    /// acknowledged one.
+    /// The sequence number of the compaction request that this node must finish. `None` until the
+    /// node has acknowledged a request.
     goal: Option<u64>,
     bytes_before: Option<u64>,
 }
@@ -48,7 +48,8 @@ impl NodeCompaction {
         if status.silent {
             return;
         }
-        // A node that has restarted has forgotten the request.
+        // If the node's request counter fell below our goal, the node has restarted and forgotten the
+        // request.
         self.goal = self.goal.filter(|goal| status.wished >= *goal);
         if started {
             self.goal.get_or_insert(status.wished);

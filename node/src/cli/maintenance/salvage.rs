@@ -61,7 +61,7 @@ pub(crate) struct SalvageArgs {
     limit: usize,
 }
 
-/// What has happened to a version since it was quarantined.
+/// What has happened to a quarantined version of a key in the cluster, since a node set it aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VersionFate {
     /// A replica holds the version.
@@ -299,7 +299,8 @@ async fn put(
         put = put.ttl(Duration::from_millis(ttl.max(1)));
     }
     let bucket = client.admin().bucket(bucket(row)).await;
-    // In a bucket without siblings, the old value must not replace a current one.
+    // In a last-write-wins or strong bucket, a put would overwrite the current value, so write only
+    // if the key has none.
     if bucket.map_err(tools::body)?.mode != Mode::Siblings {
         put = put.if_absent();
     }
@@ -321,8 +322,8 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
             *known = (*known).max(*n);
         }
     }
-    // A key in a strong bucket has a single history, so a version that no replica holds has been
-    // replaced. The key's clock names only the last version, and so cannot show the replacement.
+    // In a strong bucket, a version that no replica holds must have been replaced, because writes are
+    // totally ordered. The version vector cannot show that there: it names only the latest version.
     let replicas = &explained.replicas;
     let is_strong = replicas.iter().any(|replica| replica.agreement.is_some());
     let state = |version: &Version| {

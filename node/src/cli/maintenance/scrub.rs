@@ -113,8 +113,8 @@ impl ScrubArgs {
                 told = lines;
             }
             tokio::time::sleep(LOOK_EVERY).await;
-            // A node that has restarted, or did not answer before, does not know of the scrub request,
-            // so repeat the request.
+            // Request the scrub again if a node does not know of it, because it has restarted or
+            // missed the request.
             let lost = |row: &ScrubStatus| {
                 !row.silent && goals.get(&row.node).is_none_or(|goal| row.wished < *goal)
             };
@@ -131,7 +131,8 @@ impl ScrubArgs {
 fn note_goals(goals: &mut BTreeMap<String, u64>, rows: &[ScrubStatus]) {
     for row in rows.iter().filter(|row| !row.silent) {
         let known = goals.get(&row.node).copied();
-        // Keep the earlier number, unless the node has restarted and counts its scrubs from the start again.
+        // Keep waiting for the earlier scrub request, unless the node has restarted and reset its
+        // request counter.
         if known.is_none_or(|goal| row.wished <= goal) {
             goals.insert(row.node.clone(), row.wished);
         }
@@ -180,7 +181,7 @@ mod tests {
         let mut goals = BTreeMap::new();
         note_goals(&mut goals, &[row("n1", 5, 3), row("n2", 2, 1)]);
         assert_eq!(open(&[row("n1", 5, 5), row("n2", 2, 1)], &goals), ["n2"]);
-        // n2 has restarted, so both nodes were asked once more.
+        // n2 has restarted, so the scrub was requested again from both nodes.
         note_goals(&mut goals, &[row("n1", 6, 5), row("n2", 1, 0)]);
         assert_eq!(open(&[row("n1", 6, 5), row("n2", 1, 0)], &goals), ["n2"]);
         assert!(open(&[row("n1", 6, 5), row("n2", 1, 1)], &goals).is_empty());

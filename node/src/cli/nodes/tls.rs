@@ -200,7 +200,7 @@ impl Tls {
 /// The files that were written, and the expiry of the certificate among them.
 pub(crate) struct IssuedFiles {
     files: Vec<&'static str>,
-    /// In Unix seconds.
+    /// When the issued certificate expires, in Unix seconds.
     expires: u64,
 }
 
@@ -284,7 +284,7 @@ fn self_signed(
 
 /// Returns the Unix time, in seconds, at which `expires` will have passed.
 fn end(expires: Duration) -> Result<u64, Failure> {
-    // Certificates store the year with four digits.
+    // Limit the validity to 1,000 years, because certificates store the year with four digits.
     let most = Duration::from_hours(24 * 365 * 1_000);
     if expires > most {
         return Err(Failure::usage(
@@ -361,7 +361,7 @@ impl Authority {
         params
             .distinguished_name
             .push(DnType::CommonName, identity.name.clone());
-        // RFC 5280 requires this extension, and Python refuses a certificate without it.
+        // RFC 5280 requires this extension, and Python's TLS library refuses a certificate without it.
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

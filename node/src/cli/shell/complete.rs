@@ -37,7 +37,8 @@ struct ParsedPrefix<'g> {
 }
 
 impl<'g> ParsedPrefix<'g> {
-    /// The positional argument that is being completed, unless it is the value of an option.
+    /// Returns the positional argument that the next word would fill; `None` if that word is an
+    /// option's value.
     fn awaits(&self) -> Option<&'g Arg> {
         let argument = self.command.get_positionals().nth(self.positionals);
         argument.filter(|_| self.option.is_none())

@@ -150,7 +150,7 @@ pub(crate) fn program() -> String {
 
 fn from_here(typed: &Path, here: &Path) -> PathBuf {
     match typed.strip_prefix(here) {
-        // A shell would search for a bare name in PATH.
+        // Prefix a bare file name with `./`, or a shell would search for it in PATH.
         Ok(path) if path.components().count() == 1 => Path::new(".").join(path),
         Ok(path) if !here.as_os_str().is_empty() => path.to_owned(),
         Ok(_) | Err(_) => typed.to_owned(),

@@ -91,7 +91,8 @@ impl Screen {
         }
         for line in lines {
             text.push_str(line);
-            // Clear the rest of a line that was longer before.
+            // On a terminal, end the line with the escape code that erases what the previous answer
+            // left on it.
             text.push_str(if terminal { "\x1b[K\n" } else { "\n" });
         }
         if terminal {

@@ -57,7 +57,7 @@ fn group(engine: &mut FjallEngine, acknowledged: &mut Acknowledged, version: u32
     acknowledged.extend(keys.into_iter().map(|key| (key, version)));
 }
 
-/// An engine with some of its data in tables and some in the journal.
+/// Returns an engine with data in its journal and, if `tables` is set, also in SSTables.
 fn populated(tables: bool) -> (TempDir, FjallEngine, Acknowledged) {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
@@ -317,7 +317,8 @@ fn a_torn_group_that_was_never_acknowledged_costs_nothing() {
     let before = kill(dir.path());
     let journal = files(dir.path(), &is_journal).pop().unwrap();
     let start = used(&fs::read(&journal).unwrap());
-    // The copied mark file lacks this commit, as after a power cut before the commit was durable.
+    // Commit one more batch after the directory was copied. The copy has no record that this batch was
+    // acknowledged, as after a power cut in the middle of the commit.
     group(&mut engine, &mut Acknowledged::new(), 61);
     let bytes = fs::read(&journal).unwrap();
     let end = used(&bytes);

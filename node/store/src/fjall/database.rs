@@ -17,12 +17,12 @@ pub(super) const SEQUENCE_KEY: [u8; 1] = [0];
 
 pub(super) const MIB: u64 = 1024 * 1024;
 
-/// The number of fjall's threads for flushes and compactions. The default is one for each processor;
-/// with only two, one busy-waits while the other compacts, which wasted half of a two-processor machine.
+/// The number of fjall's threads for flushes and compactions. fjall's default of one per processor wastes
+/// half of a two-processor machine: with only two threads, one busy-waits while the other compacts.
 pub(super) const WORKERS: usize = 4;
 
-/// How many memtables are written to disk before they are compacted together. With the engine's
-/// default of four, memtables of this size would rewrite the first level twice as often.
+/// How many memtables are flushed to disk before they are compacted together. With fjall's default of
+/// four, our small memtables would cause twice as many rewrites of the first level.
 const MEMTABLES_PER_COMPACTION: u8 = 8;
 /// The target size of a compacted SSTable. The first level holds `MEMTABLES_PER_COMPACTION` of them.
 pub(super) const TABLE_BYTES: u64 = 32 * MIB;
@@ -30,22 +30,24 @@ pub(super) const TABLE_BYTES: u64 = 32 * MIB;
 /// Settings of the engine.
 #[derive(Clone, Copy, Debug)]
 pub struct FjallOptions {
-    /// The size of the block cache. 48 MiB.
+    /// The size of the block cache. The default is 48 MiB.
     pub cache_bytes: u64,
     /// The size at which a memtable is written to disk. 16 MiB. Two are in memory at once, and each
     /// running compaction may keep two more.
     pub memtable_bytes_max: u64,
-    /// The maximum size of all journals together. It also bounds the time to reopen. 256 MiB.
+    /// The maximum size of all journals together, which also bounds the time to reopen. The default is
+    /// 256 MiB.
     pub journal_bytes_max: u64,
-    /// Below this free disk space, objects and hints may not grow, so that compaction, deletes and
-    /// the node's own metadata still have room. Below half of it, they can only be removed. 512 MiB.
+    /// Below this free disk space, records and hints may not grow, so that compaction, deletes and the node's
+    /// own metadata still have room. Below half of it, they can only be removed. The default is 512 MiB.
     pub disk_reserve_bytes: u64,
-    /// Below this free disk space, the store compacts even to reclaim only a little space. 1 GiB.
+    /// Below this free disk space, the store compacts even to reclaim only a little space. The default
+    /// is 1 GiB.
     pub disk_low_bytes: u64,
     /// A store with at most this much live data is compacted as a whole. That blocks other compactions,
-    /// so a larger store rewrites its SSTables one by one. 512 MiB.
+    /// so a larger store rewrites its SSTables one by one. The default is 512 MiB.
     pub whole_compaction_bytes_max: u64,
-    /// The maximum number of table files kept open. 900.
+    /// The maximum number of SSTable files kept open. The default is 900.
     pub open_files_max: usize,
 }
 

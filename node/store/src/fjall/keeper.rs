@@ -23,11 +23,12 @@ use super::{database::MIB, mend::mend, orders::Orders, space::Space, writer::Sha
 const TICK: Duration = Duration::from_millis(250);
 /// The pause after a search for damage that repaired nothing. Such a search reads every SSTable.
 const SEARCH_PAUSE: Duration = Duration::from_secs(30);
-/// The minimum pause between two measurements of reclaimable space. The next constant applies instead on
-/// a nearly full disk.
+/// The minimum pause between two measurements of reclaimable disk space. On a nearly full disk,
+/// `LOW_LOOK_PAUSE` applies instead.
 const LOOK_PAUSE: Duration = Duration::from_secs(10);
 const LOW_LOOK_PAUSE: Duration = Duration::from_secs(2);
-/// Measuring reclaimable space should take 1% of the time, but never pauses longer than this.
+/// The maximum pause between two measurements of reclaimable disk space. Below it, the pause is chosen
+/// so that measuring takes 1% of the time.
 const LOOK_PAUSE_MAX: Duration = Duration::from_mins(2);
 /// One measurement of reclaimable space reads at most this many SSTables.
 const SAMPLE_TABLES: usize = 16;
@@ -84,7 +85,7 @@ struct Keeper {
     calm_until: Instant,
     looks_left: u8,
     turn: usize,
-    /// The writer's count of written bytes at the last measurement.
+    /// How many bytes the writer had committed when reclaimable space was last measured.
     written_bytes: u64,
 }
 
@@ -123,8 +124,8 @@ impl Keeper {
             return;
         }
         let error = match mend(&self.writer, &suspect.unwrap_or_default()) {
-            // Reads that failed meanwhile have probably met the same damage. Other damage is reported
-            // again by the next read.
+            // An SSTable was repaired. Discard read failures reported meanwhile, which probably hit the
+            // same damage. If there is other damage, the next read reports it again.
             Ok(true) => return self.orders.state().suspect = None,
             Ok(false) => "no file is damaged; the log has the engine's error".into(),
             Err(error) => error,
@@ -195,7 +196,7 @@ impl Keeper {
         } else if written < options.memtable_bytes_max {
             (4 * MIB, 10)
         } else {
-            // With this many writes, fjall compacts by itself.
+            // Under heavy writes fjall compacts by itself, so step in only if much space is reclaimable.
             (256 * MIB, 2)
         };
         let bytes: u64 = usages.iter().map(|usage| usage.bytes).sum();

@@ -149,7 +149,8 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
     let (mut lost, mut previous, mut errors, mut is_lost) =
         (Vec::new(), keys.min().clone(), 0, false);
     let mut failure = None;
-    // The iterator goes on after a damaged block, but repeats the error of a damaged index for ever.
+    // fjall's iterator continues after a damaged data block, but repeats the error for a damaged index
+    // for ever. So stop after more errors than the SSTable has blocks.
     let entries = file.iter().map_while(|entry| match entry.map_err(loss) {
         Ok(entry) => {
             let key = entry.key.user_key.clone();

@@ -18,11 +18,11 @@ pub(super) struct Orders {
 pub(super) struct KeeperState {
     /// True once the engine closes.
     pub(super) stop: bool,
-    /// A key at or after which a read has failed.
+    /// The key at which a read or scan has failed. The search for a damaged SSTable starts there.
     pub(super) suspect: Option<Vec<u8>>,
     /// True while the writer waits for the maintenance thread to look for damage.
     pub(super) is_awaited: bool,
-    /// The number of the last request for a compaction.
+    /// Compaction requests are numbered; this is the number of the latest one.
     pub(super) wished: u64,
     pub(super) compaction: Compaction,
 }

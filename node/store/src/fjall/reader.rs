@@ -26,7 +26,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A handle for reads, also while the writer commits. Clones share everything.
 #[derive(Clone)]
 pub struct FjallReader {
-    /// Every read holds this lock until it ends. None if reopening the database has failed.
+    /// The open fjall keyspace; none if reopening the database has failed. Every read holds this lock
+    /// until it ends.
     keyspace: Arc<RwLock<Option<Keyspace>>>,
     reads: Arc<Mutex<OpenReads>>,
     /// True if this handle repeats the reads that the operating system has failed.

@@ -139,8 +139,8 @@ impl Space<'_> {
         self.release()
     }
 
-    /// Writes copies without dead values of the SSTables in `usages[*done..]`, until the copies take
-    /// half of the free disk space.
+    /// Copies the SSTables in `usages[*done..]` without their overwritten or deleted values. Stops when
+    /// the copies take half of the free disk space.
     fn draft_some(&self, usages: &[Usage], done: &mut usize) -> SpaceResult<Vec<Draft>> {
         let (keyspace, folder) = (self.keyspace()?, self.writer.lock().directory.drafts());
         let (mut drafts, floor) = (Vec::new(), self.free_bytes()? / 2);
@@ -172,8 +172,8 @@ impl Space<'_> {
         Ok(drafts)
     }
 
-    /// Reports progress. The work has two halves, and `percent` (0 or 50) is where the current one
-    /// begins. Fails if the keeper must interrupt the compaction.
+    /// Reports the compaction's progress: `done` of `all` steps of its current half, which begins at
+    /// `percent` (0 or 50). Fails if the maintenance thread must interrupt the compaction.
     fn step(&self, percent: u8, done: usize, all: usize) -> SpaceResult<()> {
         let mut state = self.orders.state();
         state.compaction.percent = percent + u8::try_from(50 * done / all).unwrap_or(50);

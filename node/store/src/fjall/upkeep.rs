@@ -27,7 +27,7 @@ const VALUE_BYTES: usize = 10_000;
 fn options() -> FjallOptions {
     FjallOptions {
         disk_reserve_bytes: 0,
-        // Every read goes to the file.
+        // Disable the block cache, so that every read goes to the file.
         cache_bytes: 0,
         ..FjallOptions::default()
     }
@@ -37,7 +37,7 @@ fn key(number: u64) -> Bytes {
     RecordKey::new(number, BucketId(1), "key".into()).store_key()
 }
 
-/// Bytes that do not compress.
+/// Returns a pseudo-random value for this key number and version, so that it does not compress.
 fn value(number: u64, version: u64) -> Bytes {
     let mut bytes = vec![0; VALUE_BYTES];
     Pcg64Mcg::new(u128::from(number << 16 | version << 8)).fill_bytes(&mut bytes);
@@ -60,7 +60,7 @@ fn versions(numbers: Range<u64>, version: u64) -> Vec<Write> {
         .collect()
 }
 
-/// Commits the writes, and moves them into a table of their own. Returns its file.
+/// Commits the writes, and flushes them into a new SSTable. Returns the path of its file.
 fn table_of(engine: &mut FjallEngine, writes: &[Write]) -> PathBuf {
     engine.commit(writes, Persist::Now).unwrap();
     let keyspace = engine.reader.read(Keyspace::clone).unwrap();
@@ -77,7 +77,7 @@ fn filled(options: FjallOptions) -> (TempDir, FjallEngine, PathBuf) {
     (dir, engine, table)
 }
 
-/// The bytes of all files in the folder of this table.
+/// Returns the total size in bytes of all files in the folder that holds this SSTable.
 fn bytes_beside(table: &Path) -> u64 {
     let files = fs::read_dir(table.parent().unwrap()).unwrap();
     files
@@ -147,7 +147,8 @@ fn a_compaction_keeps_exactly_the_live_values_as_a_whole_and_table_by_table() {
             ..options()
         };
         let (dir, mut engine, table) = filled(options);
-        // No value of the second table stays, and only a third of the first.
+        // Overwrite and delete keys, until the second SSTable has no live value, and a third of the
+        // first is live.
         table_of(&mut engine, &versions(0..200, 2));
         table_of(&mut engine, &versions(0..100, 3));
         let deletes: Vec<Write> = (100..400).map(delete).collect();
@@ -207,7 +208,8 @@ fn a_damaged_block_costs_its_own_records_only_and_uncovers_no_older_ones() {
     let mut writes = versions(0..KEYS + 100, 2);
     writes.push(delete(300));
     let table = table_of(&mut engine, &writes);
-    // The first block has a tombstone and a value that hide older values. The other has a new key.
+    // Damage two blocks. The first holds a tombstone and a value, which both hide older values. The
+    // second holds a key that has no older value.
     for number in [301, 650] {
         damage(&table, &value(number, 2)[..32]);
     }
@@ -272,7 +274,7 @@ fn a_requested_compaction_mends_the_last_block_of_a_large_filter() {
 fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
     let (dir, mut engine, table) = filled(options());
     damage(&table, &value(300, 1)[..32]);
-    // Nothing reads the block, until there are enough tables for a compaction.
+    // No read touches the damaged block. Write more SSTables, until a compaction runs into it.
     for version in 2..=10 {
         engine
             .commit(&versions(0..1, version), Persist::Now)

@@ -29,8 +29,8 @@ use crate::{
     mark::Mark,
 };
 
-/// A record may grow by this much on a full disk, so that deletes still work: a tombstone has a larger
-/// clock, and may replace a tiny value. Deleting a strong key first adds a Paxos vote.
+/// On a full disk, a record may still grow by this many bytes, so that deletes work. A tombstone has a
+/// larger clock, and may replace a tiny value. Deleting a strong key first adds a Paxos vote.
 const GROWTH_BYTES_MAX: usize = 256;
 
 /// How often the writer checks whether a memtable has been written to disk.
@@ -38,7 +38,7 @@ const FLUSH_POLL: Duration = Duration::from_millis(1);
 
 /// The only writer of an engine. The commit thread and the maintenance thread share it under a mutex.
 pub(super) struct Writer {
-    /// None if reopening the database has failed.
+    /// The open fjall database and its keyspace. None if reopening the database has failed.
     pub(super) open: Option<(Database, Keyspace)>,
     pub(super) reader: FjallReader,
     pub(super) mark: Mark,
@@ -46,13 +46,14 @@ pub(super) struct Writer {
     pub(super) sequence: u64,
     /// The number of the last commit that the database holds. Lower than `sequence` after a loss of data.
     pub(super) journaled: u64,
-    /// True if commits were already missing from the journals at startup, which reported that loss.
+    /// True if commits were already missing from the journals at startup. That loss has been reported.
     pub(super) had_hole: bool,
     pub(super) unsynced: bool,
     pub(super) dead: Option<String>,
-    /// The `Meta` table without quarantined records; none until it has been read.
+    /// An in-memory copy of the `Meta` table, without quarantined records. None until the table has
+    /// been read.
     pub(super) meta: Option<BTreeMap<Bytes, Bytes>>,
-    /// The bytes of keys and values that were committed since the start, without Merkle trees.
+    /// The bytes of keys and values committed since the engine was opened, not counting Merkle tree hashes.
     pub(super) written_bytes: u64,
     pub(super) options: FjallOptions,
     // Must be the last field, so that the data directory stays locked until the database is closed.
@@ -231,7 +232,7 @@ impl Writer {
         workers: usize,
         change: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
-        // This waits for running compactions. Reads go on meanwhile.
+        // Closing the database waits for running compactions. Reads continue meanwhile.
         self.open = None;
         let engine = self.directory.engine();
         // Check the journals first: fjall would silently drop everything after damage in one. Fail
@@ -269,7 +270,7 @@ impl Writer {
             full_key.extend_from_slice(write.key());
             let key = Slice::from(&full_key[..]);
             match write {
-                // Copy the value: it may be a slice of a large frame.
+                // Copy the value: it may be a slice that would keep a large network frame in memory.
                 Write::Put { value, .. } => batch.insert(keyspace, key, Slice::from(&value[..])),
                 Write::Delete { .. } => batch.remove(keyspace, key),
             }

@@ -17,7 +17,8 @@ use crate::{
     world::{World, layout::TOKEN_SEED},
 };
 
-/// A write that takes longer than this may be sent to a second owner, as a retry.
+/// After this many nanoseconds without an answer, a node may retry a write to a strong key at a second
+/// replica.
 const LATE: u64 = 250_000_000;
 
 impl World {

@@ -4,7 +4,7 @@ use quorate_core::message::{Message, ReplicaState};
 
 use crate::world::trace::weight;
 
-/// Answers that replicas sent to reads.
+/// Counts of the answers that replicas sent to the coordinators of reads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DigestCounts {
     /// The number of answers with full records.

@@ -27,7 +27,7 @@ impl World {
             return;
         };
         if key.bucket != self.layout.bucket {
-            // For strong keys, the linearizability checker finds whatever was lost.
+            // Skip strong keys: for them, the linearizability check detects a wrong garbage collection.
             return;
         }
         let (generation, gone) = (*generation, *gone);
@@ -64,7 +64,8 @@ impl World {
             self.kept_dots.insert(number, kept);
             return;
         }
-        // Nodes refuse a configuration in which requests live longer than tombstones.
+        // A tombstone that lives shorter than a request takes operation ids with it that retries still need.
+        // Record that for the oracles. Real nodes refuse such a configuration.
         if self.options.limits.tombstone_age < self.options.workload.timeout {
             self.history.collected[place(number)] = self.now;
         }
@@ -106,8 +107,8 @@ impl World {
                 continue;
             };
             let ruling = collected.is_nowhere(&record.container, &self.processes[node].name);
-            // Records of a node outside the ring are too old to be merged. So are those of a restored
-            // data directory that is about to be quarantined.
+            // Old versions do no harm on a node outside the ring, or in a restored data directory that is
+            // about to be set aside: other nodes refuse their records.
             let outside = ring.member(self.processes[node].id).is_none();
             let is_old = outside || self.displaced.contains(&node);
             let reason = "the value is outside the ring, or in an old directory";
@@ -131,8 +132,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that no message in flight carries a garbage-collected version. Skips records of an older
-    /// write generation, which no node accepts any more.
+    /// Checks that no message in flight carries a garbage-collected version. Skips records whose write
+    /// generation (a counter that each collection raises) is older, because nodes refuse those.
     fn check_messages(&self, collected: &Collected<'_>, generation: u64) -> Ruling {
         for event in self.queue.events() {
             let Event::Deliver { payload, .. } = event else {
@@ -157,7 +158,8 @@ impl World {
     }
 }
 
-/// Returns the records of a key in a message, unless their write generation is below `least`.
+/// Returns the encoded records of one key that a message carries. Skips those whose write generation (a
+/// counter that garbage collection raises) is below `least`.
 fn records(message: &Message, name: &RecordKey, least: u64) -> Vec<Bytes> {
     let mut found = Vec::new();
     let mut look = |key: &RecordKey, record: &Bytes, generation: u64| {

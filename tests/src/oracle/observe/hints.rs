@@ -24,7 +24,7 @@ const SILENT: u64 = 10_000_000;
 pub struct HintCounts {
     /// Times that a fallback was asked to keep a hint.
     pub asked: u64,
-    /// Hints delivered.
+    /// The number of hints that were delivered to their replicas.
     pub handed: u64,
     /// Hints that were no longer readable.
     pub lost: u64,
@@ -36,9 +36,9 @@ pub struct HintCounts {
     pub read: u64,
 }
 
-/// The replicas that reported overload, and those for which a fallback was asked. Each entry has
-/// the coordinator, the number of its request, and the replica. `overloaded` also has the time at
-/// which the write was sent again after the last report.
+/// Tracks which replicas reported overload, and for which replicas a fallback was asked to keep a hint.
+/// Entries are (coordinator, request id, replica). `overloaded` also has the time at which the coordinator
+/// last resent the write to that replica.
 #[derive(Clone, Debug, Default)]
 pub struct AskedFallbacks {
     overloaded: BTreeMap<(usize, RpcId, NodeId), Option<u64>>,
@@ -97,7 +97,8 @@ impl World {
         };
         let asked = (node, *id, *owner);
         let first = self.asked.fallbacks_answered.insert(asked);
-        // After a ring change, a write starts again, so overload reports no longer apply.
+        // In runs with ring changes, a coordinator may restart a write, and then forgets which replicas
+        // reported overload.
         let moves = self.options.ring_interval.is_some();
         let silent = |sent: &Option<u64>| sent.is_some_and(|sent| sent + SILENT <= self.now);
         let overloaded = self.asked.overloaded.get(&asked);

@@ -18,7 +18,8 @@ impl World {
             return;
         }
         let ruling = self.moved(config);
-        // After the loss of a data directory, the oracle cannot say which copies existed.
+        // Tolerate a missing write if any node has lost its data directory: the oracle then cannot tell which
+        // copies existed.
         let has_lost = !self.message_oracle.lost_at.is_empty();
         if ruling.is_err() && !excuse_if(has_lost, moved::PROMISE, "a directory was lost") {
             self.rule(ruling);
@@ -39,8 +40,8 @@ impl World {
             let early = matches!(op.outcome, OpStatus::Acknowledged { at } if at < began);
             let index = OpIndex(number);
             let (before, after) = &owners[place(op.key)];
-            // A write that was acknowledged with hints may reach an old owner only after that owner
-            // was read.
+            // Skip writes whose quorum counted hints: they may reach an old replica only after the new one
+            // has copied its data.
             if !early || op.lent {
                 continue;
             }

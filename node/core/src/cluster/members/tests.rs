@@ -43,7 +43,7 @@ fn hear(cluster: &mut Cluster, number: usize) {
         .handle_message(cluster.now.mono, node(number), message);
 }
 
-/// Takes the members to which connections are wanted, and the lists of members that were sent.
+/// Drains the outbox. Returns the members that the node wants to connect to, and the member lists it sent.
 fn effects(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
     let (mut met, mut told) = (Vec::new(), Vec::new());
     while let Some(output) = out.poll_output() {
@@ -162,7 +162,7 @@ fn a_pending_member_that_gets_a_place_keeps_its_address() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
     cluster.welcome(out, &moved(4)).unwrap();
-    // The ring was planned before the node moved.
+    // The new ring still lists `n4` at its old address.
     let next = moving(&cluster.config, &[1, 2, 3, 4]);
     let before = cluster.adopt(&Arc::new(next));
     cluster.keep_those_who_left(out, &before);

@@ -8,8 +8,8 @@ use crate::{
     node::fixture::{Fixture, member, node},
 };
 
-/// Lets the node propose to drop a bucket that another node has already dropped, then learn the
-/// configuration of `later` epochs after that drop. Returns the node's answer to the client.
+/// Makes the node propose to drop a bucket, and then learn that another node dropped it first. The node
+/// learns this from a configuration `later` epochs after that drop. Returns its answer to the client.
 fn drop_what_is_dropped(later: usize) -> &'static str {
     let mut fixture = Fixture::new(3);
     let config = fixture.config();

@@ -59,7 +59,7 @@ impl ExplainOp {
                 id: RpcId(key.0),
                 epoch: cx.cluster.ring.epoch(),
                 key: address.clone(),
-                // Only the versions are shown, not their values.
+                // Ask for no values: the report shows only the versions.
                 full_max: Some(0),
                 known: None,
             };

@@ -79,7 +79,8 @@ pub(crate) fn begin(
         }
         MaintenanceRequest::Quarantine { node, after } => {
             let node = known_node(cx, &node)?;
-            // The answer says how long each value has left to live, which depends on the time.
+            // The listing shows each value's remaining time to live, so fail if the cluster's time is
+            // unknown.
             cx.cluster_time_ms()
                 .ok_or_else(crate::cluster::hybrid_clock::no_time)?;
             let body = MaintenanceMessage::ListQuarantine {
@@ -126,7 +127,7 @@ struct Scrubs {
 }
 
 impl Scrubs {
-    /// Asks all members for the progress of their scrubs; `begin` starts a new pass.
+    /// Asks all members for the progress of their scrubs (scans for disk damage). `begin` starts a new scrub.
     fn survey(cx: &mut Cx<'_>, key: OpKey, origin: Origin, begin: bool) -> Survey<Self> {
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
         let members = members.collect();

@@ -55,7 +55,7 @@ impl Question for AllStatus {
             row.weight = member.weight;
             row.owned_millionths = owned(cx, member.id);
             if has_left(cx.cluster, member.id) && row.hints_held == 0 {
-                // The node has left and holds no hints, so it need not be listed.
+                // Omit a node that has left the ring and holds no hints.
                 continue;
             }
             row.state = match state {
@@ -123,14 +123,15 @@ fn state_of_live(cx: &Cx<'_>, node: NodeId) -> NodeState {
     match (is_in(&cx.cluster.ring), is_in(&cx.cluster.config.ring)) {
         (true, true) => NodeState::Up,
         (true, false) => NodeState::Leaving,
-        // Reads no longer ask this node, but it still has data to deliver.
+        // The node is no longer in the ring that serves reads, but still has data to hand over.
         (false, false) if cx.cluster.other.as_deref().is_some_and(is_in) => NodeState::Leaving,
         (false, false) if has_left(cx.cluster, node) => NodeState::Leaving,
         (false, _) => NodeState::Joining,
     }
 }
 
-/// Returns the node's share of the first three replicas of all partitions, in millionths.
+/// Returns the node's share of all partition replicas, in millionths. Counts at most three replicas of
+/// each partition.
 fn owned(cx: &Cx<'_>, node: NodeId) -> u32 {
     let count = cx.cluster.ring.partitions().count();
     let n = cx.cluster.ring.replicas_max().min(3);

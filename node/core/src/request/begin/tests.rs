@@ -37,7 +37,8 @@ fn forwards(fixture: &mut Fixture) -> usize {
     forwards.len()
 }
 
-/// Delivers a put that another node has forwarded under this write generation.
+/// Delivers a put as if another node had forwarded it. `generation` is that node's write generation, a
+/// counter that tombstone collection raises.
 fn hand_on(fixture: &mut Fixture, key: &str, generation: u64) {
     let write = WriteRequest {
         bucket: "default".to_owned(),
@@ -63,7 +64,8 @@ fn hand_on(fixture: &mut Fixture, key: &str, generation: u64) {
     );
 }
 
-/// Counts the node's `Stale` refusals, which tell a sender that its ring or write generation is outdated.
+/// Counts the node's `Stale` refusals, which tell a sender that it has missed a ring change or a
+/// tombstone collection.
 fn stale(fixture: &mut Fixture) -> usize {
     let stale = fixture.take(|message| match message {
         Message::Ring {
@@ -85,7 +87,7 @@ fn a_request_needs_the_role_for_what_it_does() {
     }
     .within(0);
     let drop = BucketChange::Drop.of("b").within(0);
-    // Quarantined records may be deleted ones, so not every reader may see them.
+    // Quarantined records may hold deleted data, so the right to read is not enough to list them.
     let salvage = MaintenanceRequest::Quarantine {
         node: "n1".to_owned(),
         after: None,
@@ -231,7 +233,7 @@ fn a_write_from_before_a_collection_is_sent_back() {
     assert_eq!(told[0].1, 5);
 }
 
-/// A UUID of version 7 that was made at this time.
+/// Returns an operation id: a version 7 UUID with the timestamp `time_ms`.
 fn id_of(time_ms: u64) -> Bytes {
     let id = u128::from(time_ms) << 80 | 7 << 76 | 0b10 << 62;
     Bytes::copy_from_slice(&id.to_be_bytes())

@@ -202,7 +202,7 @@ fn an_old_refusal_says_nothing_about_a_later_attempt() {
     is_stale(&mut fixture, &first);
     fixture.pass(10);
     let second = forwarded(&mut fixture).remove(0);
-    // The refusal arrives again. The second attempt may have been executed all the same.
+    // Deliver a duplicate of the first attempt's refusal. It must not count for the second attempt.
     is_stale(&mut fixture, &first);
     fixture.pass(10);
     assert!(forwarded(&mut fixture).is_empty());

@@ -95,10 +95,10 @@ impl ReadOp {
         self.wait()
     }
 
-    /// True if another replica's suspect record (which may lack versions) counts for the recovery of the
-    /// local record. Whatever the suspect record has lost is on one of the other replicas, which are all
-    /// asked, or nowhere. A ring change is the exception: the data may be on a future owner, which is not
-    /// asked. An unreadable record never counts, since it may become readable later.
+    /// True if another replica's suspect record (which may lack versions) counts as an answer when this
+    /// node recovers its own damaged record. That is safe because all replicas are asked: a lost
+    /// version is on one of them, or nowhere. It is not safe during a ring change, since future owners
+    /// are not asked. An unreadable record never counts, since it may become readable later.
     fn recovers_by(&self, cx: &Cx<'_>, state: &ReplicaState) -> bool {
         self.is_recovery()
             && matches!(state, ReplicaState::Present(_))

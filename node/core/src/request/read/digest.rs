@@ -87,8 +87,8 @@ impl ReadOp {
     }
 }
 
-/// Chooses the nodes to ask for full records: a subset of `missing` whose clocks cover the clocks
-/// of all the others.
+/// Chooses which of the nodes that sent digests (`missing`) to ask for full records. Skips a node if a
+/// chosen node's clock covers its clock.
 fn enough(missing: &[(NodeId, &Clock)]) -> Vec<NodeId> {
     let mut chosen: Vec<(NodeId, &Clock)> = Vec::new();
     for (node, clock) in missing {

@@ -30,7 +30,8 @@ impl ReadOp {
         if !self.rules.sloppy {
             return 0;
         }
-        // A replica in `fallbacks` has answered, but counts only as a fallback for itself.
+        // A replica that is listed in `fallbacks` has answered, but its data is not trusted. Treat it
+        // as away; its answer counts as a fallback's.
         let is_away = |node| self.fallbacks.contains(&node) || self.is_away(cx, node);
         let has_failed = |node| matches!(self.asked.get(&node), Some(FetchState::Failed));
         let away = self
@@ -73,8 +74,8 @@ impl ReadOp {
             .max(usize::from(self.knows_nothing()))
     }
 
-    /// True if no replica has answered, and the reader would take "no value" as a fact. The read then
-    /// succeeds only if a fallback has a value.
+    /// True if only fallback nodes have answered, and the caller relies on a "not found" result. Fallbacks
+    /// cannot prove that a key is absent, so the read then succeeds only if one of them has a value.
     pub(super) fn needs_a_value(&self) -> bool {
         self.rules.trusts_absence && self.replicas_answered() == 0
     }

@@ -69,7 +69,8 @@ impl ReadOp {
                     self.is_late(cx);
                 }
                 self.wake = self.next_wake(now);
-                // A silent replica may be overdue by now. The answer of its fallback then counts.
+                // Check the quorum again: if a replica has now been silent for too long, a fallback
+                // node's answer counts in its place.
                 return self.check(cx);
             }
             ReadPhase::Repairing { .. } => {
@@ -118,8 +119,8 @@ impl ReadOp {
         }
     }
 
-    /// Returns the fastest replica that has not been asked yet. None in a recovery, which asks all
-    /// at once.
+    /// Returns the fastest replica that has not been asked yet. None if the read recovers a damaged
+    /// record, because such a read asks all replicas at once.
     pub(super) fn next(&self, cx: &Cx<'_>) -> Option<NodeId> {
         cx.by_speed(self.quorum.owners())
             .into_iter()
@@ -158,9 +159,9 @@ impl ReadOp {
         self.late = cx.now.mono + pause + cx.jitter(pause);
     }
 
-    /// Returns when the read is hedged if `node` is still silent. The local replica mostly answers
-    /// from memory, so its latency is not tracked. It gets a fixed time limit, because a tight
-    /// limit would only cause useless timeouts.
+    /// Returns when to ask another replica as well (hedge) if `node` has not answered. The local
+    /// replica gets a fixed time limit: it mostly answers from memory, so a limit based on its latency
+    /// would cause useless timeouts.
     pub(super) fn hedge_at(&self, cx: &Cx<'_>, node: NodeId) -> Option<Instant> {
         if self.is_recovery() || !self.quorum.owners().contains(&node) {
             return None;

@@ -57,8 +57,8 @@ impl ReadOp {
         if stale.is_empty() {
             return self.end(cx, Ok(&merged));
         }
-        // Only a majority of owners promises that later reads see this result. A read that needed
-        // fallbacks promises nothing, so it does not wait.
+        // Only a read that a majority of the owners has answered guarantees that later reads see its
+        // result. A read that needed fallback nodes does not, so it need not wait for its repairs.
         let majority =
             self.quorum.is_majority() && self.quorum.is_met(|node| self.counts_as_replica(node));
         let blocking = majority && !self.holders_quorum().is_met(|node| holders.contains(&node));
@@ -186,8 +186,8 @@ impl ReadOp {
         next.is_some()
     }
 
-    /// Handles an answer that arrives during the repair. If its replica lacks the result, it is
-    /// repaired too.
+    /// Handles a replica's answer that arrives while the read waits for read repairs. If that replica
+    /// lacks the read's result, it is repaired too.
     pub(super) fn may_hold(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return self.wait();

@@ -1,4 +1,4 @@
-//! How replicas that lack something are brought up to date.
+//! Tests read repair: how stale replicas are brought up to date.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -29,12 +29,12 @@ use crate::{
     },
 };
 
-/// One version, written through the replica with this number.
+/// Returns a key's state with one version, which the replica with the number `by` has coordinated.
 fn version(by: u8) -> Container {
     put(None, &mut minter(by), u128::from(by), &[], Some("value"))
 }
 
-/// A read has found that `n2` lacks `container`, and waits until `n2` has it.
+/// Starts a read repair that sends `container` to node `n2`, for the waiting read `waiter`.
 fn repair(shared: &mut Shared, container: &Container, waiter: u64) -> RecordKey {
     let address = address(&shared.cluster, "cart");
     let record = Record::of(container.clone());
@@ -54,7 +54,7 @@ fn repair(shared: &mut Shared, container: &Container, waiter: u64) -> RecordKey 
     address
 }
 
-/// The repairs that were sent: the id of the message, and how many versions it carries.
+/// Takes the read repairs that were sent: each message's id, and how many versions it carries.
 fn repairs(shared: &mut Shared) -> Vec<(RpcId, usize)> {
     let sent = sent(&mut shared.out).into_iter();
     let repairs = sent.filter_map(|(to, message)| match message {

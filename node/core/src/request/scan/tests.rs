@@ -66,7 +66,7 @@ fn an_answer_may_end_at_any_record() {
             .of("other")
             .within(0),
     );
-    // Records before, between and after those of the bucket.
+    // Write records of another bucket. Their tokens lie before, between and after those of the listed bucket.
     for number in 0..20 {
         let put = fixture.put(&format!("other-{number}"), |write| {
             write.w = Some(1);
@@ -91,7 +91,8 @@ fn question(fixture: &Fixture, id: u64, after: Option<RecordKey>) -> Message {
     })
 }
 
-/// Takes the answers that the node has sent: the number of keys in each, and its end.
+/// Takes the scan answers that the node has sent: the number of keys in each, and the key at which it
+/// stopped.
 fn answers(fixture: &mut Fixture) -> Vec<(usize, Option<RecordKey>)> {
     let answers = fixture.take(|message| match message {
         Message::Scanned { items, end, .. } => Some((items.len(), end.clone())),
@@ -208,7 +209,7 @@ fn a_page_ends_in_time_although_it_is_not_full() {
     let request = list(&mut fixture, Bytes::new());
     let asked = questions(&mut fixture);
     fixture.pass(4_000);
-    // Answer the first step late. The node leaves the remaining partitions to the next page.
+    // The answers for the first partitions arrive late, so the node leaves the others to the next page.
     for asked in asked {
         answer(&mut fixture, asked, Vec::new());
     }

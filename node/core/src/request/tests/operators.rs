@@ -167,8 +167,8 @@ fn a_node_that_has_read_its_store_and_has_no_peers_has_converged() {
     );
 }
 
-/// Verifies a page on which all other nodes hold a key, and this node does not. `end` gives the key
-/// at which their answers end in each check of the page.
+/// Runs `verify` on a page with a key that all other nodes hold, and this node lacks. `verify` checks a
+/// page several times; `end` gives the key at which the other nodes' answers end in each check.
 fn verify(fixture: &mut Fixture, key: &str, end: fn(u32) -> Bytes) -> Verified {
     let request = fixture.ask(MaintenanceRequest::Verify { after: None }.within(8_000));
     for _ in 0..3 {

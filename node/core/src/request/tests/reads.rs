@@ -1,4 +1,4 @@
-//! Reads: sessions, digests, damaged records, and when a read begins again.
+//! Tests reads: session guarantees, digest reads, damaged records, and restarts of a read.
 
 use super::*;
 use crate::{

@@ -48,7 +48,8 @@ fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongMessage))> {
     })
 }
 
-/// The other owners promise and accept, until nothing more is asked. Returns the proposed records.
+/// Plays the key's other owners: grants every Paxos `Prepare` and `Accept` until the node sends no
+/// more. Returns the proposed records.
 fn agree(fixture: &mut Fixture, key: &str) -> Vec<Bytes> {
     let mut proposed = Vec::new();
     while let Some((from, (id, question))) = questions(fixture).pop() {
@@ -271,7 +272,8 @@ fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
     assert_eq!(agree(&mut fixture, &key).len(), 1);
 }
 
-/// Otherwise the collection would fence off Paxos rounds of an epoch that the ring has not reached.
+/// A node must not agree to garbage-collect a state from a ring epoch that it has not reached. The
+/// collection would block the Paxos rounds of that epoch.
 #[test]
 fn a_state_from_a_later_epoch_is_not_collected() {
     let (mut writer, key) = first_owner();

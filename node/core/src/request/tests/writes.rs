@@ -80,7 +80,8 @@ fn a_fallback_that_coordinates_counts_its_hint_under_a_new_configuration() {
     assert_eq!(fixture.written(put).durable_on, ["n1"]);
 }
 
-/// A strict write that reads first, while both other replicas have a damaged record.
+/// Starts a strict-quorum write that must read the key first, while both other replicas report a
+/// damaged record.
 fn after_failed_read(change: fn(&mut WriteRequest)) -> (Fixture, u64) {
     let mut fixture = Fixture::new(3);
     let put = fixture.put("cart", |write| {

@@ -116,8 +116,8 @@ impl WriteOp {
         self.reuse_fallback(cx);
     }
 
-    /// Reuses a fallback whose owner has stored the write after all, for a silent owner that has no
-    /// fallback left.
+    /// If no fallback node is left for a silent owner, reuses one whose own owner has stored the write
+    /// after all.
     fn reuse_fallback(&mut self, cx: &mut Cx<'_>) {
         let is_spare = |(holder, owner): &(&NodeId, &NodeId)| {
             // A fallback that has left the ring still delivers its old hint, but accepts no new hint.
@@ -127,7 +127,8 @@ impl WriteOp {
         let Some((&holder, _)) = self.fallbacks.iter().find(is_spare) else {
             return;
         };
-        // The replicas that may still answer, themselves or through a fallback.
+        // Collect the replicas for which an acknowledgement may still come, from them or from their
+        // fallback node.
         let awaited: Vec<NodeId> = self
             .waiting
             .iter()
@@ -152,9 +153,9 @@ impl WriteOp {
         self.ask_fallback(cx, holder, owner);
     }
 
-    /// After a ring change, forgets the fallbacks that no longer count: their replica is no owner
-    /// any more, they are owners themselves, or they may have lost their hints. It also forgets
-    /// fallbacks that have not answered yet, so that they are asked again with the new message id.
+    /// After a ring change, stops counting a fallback node if its hint is for a former owner, if it is
+    /// now an owner itself, or if it may have lost its hints. Also forgets fallbacks that have not
+    /// answered yet, so that they are asked again with the new message id.
     pub(super) fn forget_fallbacks(&mut self, cx: &Cx<'_>, holders: &[NodeId]) {
         let useful = |holder: &NodeId, owner: &mut NodeId| {
             let has_hint = self.hinted.contains(holder) && !cx.cluster.config.suspends(*holder);

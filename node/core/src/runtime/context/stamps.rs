@@ -27,7 +27,8 @@ impl Cx<'_> {
             return;
         }
         self.clock.heard(from, wall_ms, self.now);
-        // In a small cluster, nodes that have left the ring help to outvote a wrong clock.
+        // Also keep the clocks of known nodes outside the ring: they help a small cluster outvote a
+        // wrong clock.
         let cluster = self.cluster;
         self.clock.retain(|peer| cluster.knows(peer));
         self.correct_stamps();

@@ -14,11 +14,12 @@ use std::{collections::VecDeque, time::Duration};
 const BUCKETS: usize = 160;
 const BUCKET_FIRST_US: u64 = 64;
 const PER_OCTAVE: usize = 8;
-/// Requests that are faster than this are never slow.
+/// A request that takes fewer microseconds than this never counts as slow.
 const SLOW_LEAST_US: u64 = 500;
-/// The threshold for slow requests while the usual latency is unknown; network time comes on top.
+/// While the usual latency is unknown, a request is slow above this many microseconds plus network time.
 const SLOW_UNKNOWN_US: u64 = 25_000;
-/// Minimum number of requests in one latency measurement; windows with fewer requests are joined.
+/// Minimum number of requests for one measurement of the 99th percentile latency. Requests of
+/// several time windows are pooled until there are this many.
 const USUAL_REQUESTS: u32 = 12;
 /// Number of latency measurements kept. The `USUAL_DECIDE`th lowest of them is the usual latency.
 const USUAL_WINDOWS: usize = 8;
@@ -27,7 +28,7 @@ const USUAL_DECIDE: usize = 6;
 const USUAL_RISE: u64 = 20;
 /// Counts of recent requests decay over about this many measurement windows.
 const MEMORY: u64 = 64;
-/// One request in this many may be slow.
+/// One request in this many may be slow without counting as a sign of overload.
 const MAY_BE_SLOW: u64 = 100;
 /// Number of slow requests tolerated beyond `MAY_BE_SLOW`, so that one or two outliers do not count as
 /// overload under light traffic.
@@ -88,7 +89,8 @@ pub(super) struct RequestLatency {
     /// The latest measurements: 99th percentiles in microseconds, the newest last.
     percentiles: VecDeque<u64>,
     usual_us: Option<u64>,
-    /// Recent requests, and the slow ones among them; decaying counts, multiplied by [`MEMORY`].
+    /// Exponentially decaying counts of all recent requests (`seen`) and of the slow ones (`slow`),
+    /// both multiplied by [`MEMORY`].
     seen: u64,
     slow: u64,
     /// True if too many requests of the last window were slow.
@@ -113,9 +115,9 @@ impl RequestLatency {
         self.window.add(us);
     }
 
-    /// Ends a measurement window, and returns true if it had requests. If all background jobs
-    /// `rested`, the window updates the usual latency. `travel` is the longest time that a request
-    /// may spend on the network.
+    /// Ends a measurement window, and returns true if it had requests. `rested` is true if all
+    /// background jobs paused during it; only then is the usual latency updated. `travel` is the
+    /// longest time that a request may spend on the network.
     pub(super) fn close(&mut self, rested: bool, travel: Duration) -> bool {
         let travel_us = u64::try_from(travel.as_micros()).unwrap_or(u64::MAX);
         let slow = u64::from(self.window.from(self.limit_us(travel_us)));
@@ -161,8 +163,8 @@ impl RequestLatency {
     /// Returns the latency above which a request counts as slow, in microseconds.
     fn limit_us(&self, travel_us: u64) -> u64 {
         let unknown = SLOW_UNKNOWN_US.saturating_add(travel_us);
-        // The measured requests may all have gone to nearby nodes, so the limit is at least the
-        // network time.
+        // The usual latency may stem from requests to nearby nodes only, so allow at least the
+        // network time to the farthest node.
         self.usual_us.map_or(unknown, |usual| {
             SLOW_LEAST_US.max(usual.max(travel_us).saturating_mul(3) / 2)
         })
@@ -179,7 +181,7 @@ fn bucket(us: u64) -> usize {
     usize::try_from(bucket).map_or(BUCKETS - 1, |bucket| bucket.min(BUCKETS - 1))
 }
 
-/// The lowest latency of a bucket.
+/// Returns the lowest latency in a histogram bucket, in microseconds.
 fn begin_us(bucket: usize) -> u64 {
     let Some(before) = bucket.checked_sub(1) else {
         return 0;
@@ -196,7 +198,8 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Windows of 100 requests, of which `slow` take 50 ms and the others 4 ms.
+    /// Simulates `windows` measurement windows of 100 requests each; `slow` of them take 50 ms, the
+    /// others 4 ms.
     fn windows(latency: &mut RequestLatency, windows: u32, slow: u32, rested: bool) {
         for _ in 0..windows {
             for request in 0..100 {

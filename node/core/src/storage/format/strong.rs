@@ -1,4 +1,5 @@
-//! The encoding of what only strong records have: remembered operations, and the replica's vote.
+//! Encodes the parts of a record that only strongly consistent keys have: the outcomes of recent
+//! operations, and the replica's Paxos vote.
 
 use bytes::{BufMut as _, BytesMut};
 
@@ -8,15 +9,17 @@ use crate::versions::{
     strong::{KnownOp, OpOutcome, OpRefusal, Round, Strong},
 };
 
-/// Minimum and typical encoded size of an operation that a strong key remembers.
+/// Minimum and typical encoded size, in bytes, of a recent operation in a strong key's record.
 const OP_BYTES_MIN: usize = 8 + 4 + 1 + 1;
 const OP_BYTES: usize = OP_BYTES_MIN + 8 + 2;
 const VOTE_BYTES: usize = 1 + 8 + 16 + 3;
-/// The outcome byte of an applied operation. Lower values are `OpRefusal` codes.
+/// The byte that encodes the outcome of a successful operation. Lower values are `OpRefusal` codes.
 const APPLIED: u8 = 0x80;
-/// The outcome byte of an applied increment. The encoded operation ends with the resulting number.
+/// The byte that encodes the outcome of a successful increment. The encoded operation then ends with
+/// the resulting number.
 const COUNTED: u8 = 0x81;
-/// Set in the outcome byte if the ballot hash is omitted, because it equals the previous operation's.
+/// Flag in an encoded operation's outcome byte: its ballot hash is omitted, because it equals the
+/// previous operation's.
 const SAME_BALLOT: u8 = 0x40;
 
 /// A replica's Paxos acceptor state for a strong key.
@@ -29,7 +32,7 @@ pub struct KeyVote {
     pub accepted: bool,
 }
 
-/// Returns the approximate size of an encoded state and vote.
+/// Returns the approximate size in bytes of a strong key's encoded state and Paxos vote.
 pub(super) const fn bytes_likely(strong: &Strong) -> usize {
     16 + OP_BYTES * strong.ops.len() + VOTE_BYTES
 }
@@ -53,7 +56,8 @@ pub(super) fn put_strong(out: &mut BytesMut, strong: &Strong) {
         }
         out.put_u64_le(known.op.get());
         out.put_u32_le(known.request_hash);
-        // Store differences, which are nearly always small. Wrapping keeps negative ones decodable.
+        // Store the time and version as differences from the key's current ones, which keeps the
+        // varints short. Wrapping subtraction keeps negative differences decodable.
         codec::put_varint(out, strong.touched_ms.wrapping_sub(known.sent_ms));
         if let OpOutcome::Applied { version, number } = known.outcome {
             codec::put_varint(out, strong.version.wrapping_sub(version));

@@ -56,7 +56,7 @@ fn golden_latest() -> Record {
     Record::of(put(Some(&first), 2))
 }
 
-/// A strong key with an increment and a refused write, accepted and promised.
+/// Returns the record of a strong key that remembers an increment and a refused write, with a Paxos vote.
 fn golden_strong() -> Record {
     let round = Round {
         stamp: Stamp::new(3 << 32 | 4),
@@ -192,7 +192,7 @@ fn a_value_is_part_of_the_record_it_was_read_from() {
 
 #[test]
 fn other_shapes_of_the_same_content_are_refused() {
-    // An empty record is three zero counts.
+    // The body of an empty record is three zeros: the counts of clock entries, versions and operations.
     assert_eq!(decode(&KEY, &sealed(0, &[0, 0, 0])), Ok(Record::default()));
     let uuid = [7; 16];
     let clock = |entries: &[u8]| [&[1][..], &uuid, entries, &[0, 0]].concat();

@@ -1,4 +1,4 @@
-//! Tests with one node that is the only replica.
+//! Tests reads and writes of strong keys on a single node, which is their only replica.
 
 use bytes::Bytes;
 use quorate_wire::{

@@ -22,7 +22,7 @@ use crate::{
     sync::merkle::leaves::{LeafScan, Room},
 };
 
-/// Maximum number of keys in one answer to `AskLeaves`.
+/// Maximum number of keys in one answer to `AskLeaves`, a peer's request for the keys in some Merkle leaves.
 const ENTRIES_MAX: usize = 512;
 
 /// An answer to a peer's request, pending until the local store or replica has done its work.
@@ -172,8 +172,8 @@ impl PendingAnswer {
         }
     }
 
-    /// Records the result of one replica job. `generation` is the write generation under which the
-    /// job ran.
+    /// Records the result of reading or merging one record for this answer. `generation` is the current
+    /// write generation, a counter that tombstone collection raises.
     pub(super) fn done(&mut self, address: &RecordKey, done: Done, generation: u64) {
         match &mut self.making {
             PendingWork::Pull {
@@ -198,7 +198,8 @@ impl PendingAnswer {
                     ReplicaState::Present(bytes) => bytes.len(),
                     ReplicaState::Absent | ReplicaState::Known | ReplicaState::Unreadable => 0,
                 };
-                // The peer asks again for records that do not fit. A single record always fits.
+                // Leave out records that exceed the answer's size limit; the peer asks for them again.
+                // The first record is always included.
                 if records.is_empty() || *bytes + size <= PARCEL_BYTES_MAX {
                     *bytes += size;
                     records.push((address.clone(), state, generation));

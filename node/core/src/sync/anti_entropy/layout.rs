@@ -9,10 +9,11 @@ use quorate_ring::{NodeId, Partition, Placement, Ring, RingEpoch};
 
 use crate::storage::trie::{LEAF_BITS, Span};
 
-/// Identifies one anti-entropy relationship: a peer, and the placement of the compared buckets.
+/// Identifies one anti-entropy relationship: a peer, and the replica count (placement) of the compared
+/// buckets.
 pub(super) type PairKey = (NodeId, Placement);
 
-/// For each peer and placement, the token ranges that this node and the peer both own.
+/// For each peer and each replica count (placement), the token ranges that this node and the peer both own.
 #[derive(Debug, Default)]
 pub(super) struct Layout {
     made_of: Option<(RingEpoch, Vec<Placement>)>,

@@ -62,10 +62,10 @@ const ANSWERS_MAX: usize = 32;
 const TICK: Duration = Duration::from_millis(250);
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(512);
-/// Interval for storing the leaf hashes that could not be stored together with their record.
+/// Interval for storing the Merkle leaf hashes that could not be written in the same batch as their record.
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The state of synchronisation with one peer, for one placement.
+/// The state of anti-entropy with one peer, for the buckets with one replica count (placement).
 #[derive(Debug)]
 struct Pair {
     next: Instant,
@@ -95,13 +95,13 @@ pub(crate) struct AntiEntropy {
     scan_begun: Instant,
     /// When this node next writes the Merkle leaf hashes that are outdated on disk.
     next_save: Instant,
-    /// Schedules the scan that reads all records again.
+    /// Schedules the scrub: the periodic scan of all records for disk damage.
     scrub: Scrub,
-    /// Records with expired values.
+    /// The records whose expired values wait for removal.
     expiry: Expiry,
     /// Number of records of dropped buckets that this pass of the background scan has found.
     removed: u64,
-    /// Number of comparisons that were requested by operators.
+    /// How many times operators have requested anti-entropy with all peers.
     generation: u64,
     /// The number of keys known to differ from a peer. Also the peer whose last successful
     /// comparison is the oldest, and the time of that comparison.
@@ -135,7 +135,7 @@ impl AntiEntropy {
         self.next_task
     }
 
-    /// Updates the list of peers and placements to compare, after a change of the ring or the buckets.
+    /// Updates which peers this node compares Merkle trees with, after a change of the ring or the buckets.
     fn refresh(&mut self, cx: &mut Cx<'_>) {
         let placements = cx.cluster.catalogue.placements();
         if !self
@@ -211,7 +211,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Stores the leaf hashes that could not be stored together with their record.
+    /// Stores the Merkle leaf hashes that could not be written in the same batch as their record.
     fn save(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         if now < self.next_save {
@@ -554,7 +554,7 @@ impl AntiEntropy {
                     });
                 }
             }
-            // `Roots` answers an operator's request, so the node routes it to the operation that asked.
+            // A `Roots` message carries Merkle roots for an operator's status request, and is handled there.
             TreeMessage::Roots { .. } => {}
         }
     }
@@ -597,8 +597,8 @@ impl AntiEntropy {
     ) {
         if self.forest.loads(ticket) {
             self.forest.loaded(items, more, &cx.cluster.catalogue);
-            // Loading the stored leaf hashes takes half of the time, however busy the node is.
-            // Peers cannot compare with this node until the hashes are loaded.
+            // Pause as long as this page took, so that loading the stored leaf hashes gets half of the time
+            // however busy the node is. Peers cannot compare with this node until the hashes are loaded.
             let now = cx.now.mono;
             self.scan_rests = now + now.since(self.scan_begun);
             return;
@@ -636,7 +636,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Brings the comparisons with a peer forward. The peer was down, and may have missed writes.
+    /// Schedules the Merkle tree comparisons with a peer earlier, because it was down and may have
+    /// missed writes.
     pub(crate) fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
         for (_, pair) in self.pairs.iter_mut().filter(|((node, _), _)| *node == peer) {
             let soon = cx.now.mono + cx.jitter(Duration::from_secs(1));
@@ -692,7 +693,8 @@ impl AntiEntropy {
         self.pairs_of(me, now)
     }
 
-    /// Returns the progress of the scrub. `begin` requests a new pass first.
+    /// Returns the progress of the scrub, the scan of all records for damage. With `begin`, first
+    /// requests a new scan.
     pub(crate) fn scrub(&mut self, cx: &Cx<'_>, begin: bool) -> ScrubProgress {
         let now = cx.now.mono;
         if begin {
@@ -704,7 +706,7 @@ impl AntiEntropy {
         self.scrub.progress(now, self.forest.reached_millionths())
     }
 
-    /// Returns the name, size and maximum of each bounded table.
+    /// Returns the name, current size and size limit of each of anti-entropy's in-memory collections.
     pub(crate) fn load(&self) -> Vec<(&'static str, usize, usize)> {
         vec![
             ("tree_sessions", self.sessions.len(), SESSIONS_MAX),
@@ -719,13 +721,13 @@ impl AntiEntropy {
         self.behind
     }
 
-    /// Returns true once the scrub request with this number has had a complete pass, and the
-    /// expired values that the pass found are removed.
+    /// True once the scrub (a scan of all records) that was requested under the number `wish` has
+    /// finished, and the expired values that it found are removed.
     pub(crate) fn has_scrubbed(&self, wish: u64) -> bool {
         self.scrub.has_fulfilled(wish) && self.expiry.wakes(self.next_tick).is_none()
     }
 
-    /// When the last pass of the scrub ended.
+    /// When the last scrub, a scan of all records for damage, ended.
     pub(crate) fn scrubbed(&self) -> Option<Instant> {
         self.scrub.ended()
     }

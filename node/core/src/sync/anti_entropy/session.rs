@@ -38,14 +38,14 @@ use crate::{
 const PASSES_MAX: u8 = 4;
 /// How often the session sends an unanswered request to the peer before it fails.
 const TRIES_MAX: u32 = 4;
-/// Maximum number of local keys listed for one batch of leaves.
+/// Maximum number of local keys that a comparison lists for one batch of differing Merkle leaves.
 const OWN_ENTRIES_MAX: usize = 1 << 20;
 
 /// The state of a comparison after one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SessionStatus {
     Going,
-    /// The roots were equal, or all differences were repaired.
+    /// The Merkle root hashes were equal, or all differences were repaired.
     Agreed,
     Failed(&'static str),
 }
@@ -98,7 +98,8 @@ pub(super) struct Session {
     pub(super) generation: u64,
     pub(super) begun: Instant,
     pub(super) tally: Tally,
-    /// Tags the replica jobs of this session, so that their results find it.
+    /// The session's id. Its jobs for the local replica carry it, so that their results return to this
+    /// session.
     id: u64,
     /// Subtrees whose hashes differ, and whose children have not been compared yet.
     work: Vec<Prefix>,
@@ -109,7 +110,7 @@ pub(super) struct Session {
     phase: SessionPhase,
     own_scan: Option<(Ticket, LeafScan)>,
     asked: Option<OpenQuestion>,
-    /// The governor has paused the session until this instant.
+    /// The session pauses until this instant, so that it does not slow down client requests.
     rests: Instant,
     moved_in_pass: bool,
     blind_in_pass: bool,
@@ -478,8 +479,8 @@ impl Session {
             };
             pulls.remove(at);
             let ReplicaState::Present(bytes) = state else {
-                // The record was deleted or became unreadable: the next comparison will show what
-                // is left.
+                // The peer's record has been deleted or become unreadable since it was listed. Skip it;
+                // the next comparison finds any remaining difference.
                 self.tally.behind = self.tally.behind.saturating_sub(1);
                 continue;
             };
@@ -519,7 +520,8 @@ impl Session {
         match done {
             Done::Stored { .. } => {
                 self.tally.moved_keys += 1;
-                // A key that has to be pushed as well is not repaired yet.
+                // The pulled record is merged. If the key must also be pushed to the peer, it still
+                // counts as differing.
                 let goes_on = pushes.contains(address);
                 self.tally.behind -= u64::from(!goes_on && self.tally.behind > 0);
             }

@@ -1,4 +1,4 @@
-//! The Merkle trees and shared ranges that anti-entropy lends to its comparisons and to its answers.
+//! Bundles the local Merkle trees and the token ranges shared with peers, for use in comparisons.
 
 use super::layout::Layout;
 use crate::sync::merkle::forest::Forest;

@@ -47,11 +47,12 @@ const TOUCHED_MAX: usize = 32_768;
 enum Reason {
     /// The leaf has never been scanned.
     First,
-    /// The leaf's hash was not stored before a restart, or lacks the records of a new bucket.
+    /// The leaf must be scanned because its hash was not saved before a restart, or lacks the records
+    /// of a new bucket.
     Unread,
     /// The hash of the leaf may be wrong.
     Doubt,
-    /// Routine check of the leaf.
+    /// The leaf is scanned by the routine background check of hashes against records.
     Audit,
 }
 
@@ -64,15 +65,15 @@ struct Scan {
     span: Span,
     /// The store key at which the requested page begins.
     start: Bytes,
-    /// During a binary search for a damaged block: the span in which the first unlistable leaf
-    /// lies.
+    /// During a binary search for a damaged disk block: the range of leaves that contains the first
+    /// leaf whose records cannot be read.
     search: Option<Span>,
     found: Vec<(RecordKey, u64)>,
     /// Keys written since the scan began, with the hashes of their latest states.
     touched: BTreeMap<RecordKey, u64>,
 }
 
-/// The progress of a scan after a page.
+/// How far a scan of Merkle leaves has got after one page of records.
 enum Reach {
     /// The scan's first leaf has more records. This store command reads the next page of them.
     Further(Command),
@@ -126,7 +127,7 @@ impl Scan {
     }
 }
 
-/// The middle of a span of at least two leaves.
+/// Returns the middle leaf of a range of at least two Merkle leaves.
 const fn middle(span: Span) -> u32 {
     span.first + (span.end - span.first) / 2
 }
@@ -138,7 +139,7 @@ pub(crate) struct PageFindings {
     pub(crate) next: Option<Command>,
     /// Number of leaves whose hashes were wrong.
     pub(crate) corrected: u64,
-    /// Unreadable or suspect records.
+    /// The keys of records that are unreadable, or marked as possibly lacking writes.
     pub(crate) damaged: Vec<RecordKey>,
     /// Records with expiring values, each with its first expiry time.
     pub(crate) mortal: Vec<(RecordKey, u64)>,
@@ -152,23 +153,23 @@ pub(crate) struct PageFindings {
     pub(crate) round: bool,
 }
 
-/// This node's Merkle trees: one hash trie for each placement that a bucket uses.
+/// This node's Merkle trees: one for each replica count (placement) that a bucket uses.
 #[derive(Debug)]
 pub(crate) struct Forest {
     /// The uuid of this node's data directory, and its boot counter.
     life: (NodeUuid, u64),
     hasher: Hasher,
     tries: BTreeMap<Placement, Trie>,
-    /// The placement of each bucket, which never changes.
+    /// The placement (replica count) of each bucket, which never changes.
     placements: BTreeMap<BucketId, Placement>,
-    /// The leaves with records of a bucket that this node does not know yet, and the catalogue's
-    /// hash at that time. They are rescanned when the catalogue changes.
+    /// The Merkle leaves with records of buckets that this node does not know yet, and the hash of the
+    /// bucket catalogue when they were scanned. They are rescanned when the catalogue changes.
     strange: Option<(u64, LeafSet)>,
     /// The initial scan has covered all Merkle leaves below this leaf number.
     frontier: u32,
     unread: LeafSet,
     doubts: LeafSet,
-    /// The leaf at which the background audit continues.
+    /// The Merkle leaf at which the background check of hashes against records continues.
     cursor: u32,
     scan: Option<Scan>,
     saved: Saved,
@@ -238,13 +239,14 @@ impl Forest {
         }
     }
 
-    /// Restarts the background audit at the first leaf, and ignores any page that the audit is reading.
+    /// Restarts the audit, the background check of hashes against records, at the first leaf. A page
+    /// that the audit is still reading will be ignored.
     pub(crate) fn rewind(&mut self) {
         self.cursor = 0;
         self.scan.take_if(|scan| scan.reason == Reason::Audit);
     }
 
-    /// The part of the token space that the audit has covered, in millionths.
+    /// The part of the token space that the current background scan has covered, in millionths.
     pub(crate) fn reached_millionths(&self) -> u32 {
         let leaves = u64::from(if self.is_built() {
             self.cursor
@@ -274,8 +276,8 @@ impl Forest {
         let before = self.placements.len();
         self.placements.retain(|id, _| !catalogue.is_dropped(*id));
         if self.placements.len() < before {
-            // Keep the leaf hashes until the scan replaces them, because they must equal the hashes
-            // on disk.
+            // Reset only the scan's progress. The leaf hashes stay until the scan replaces them,
+            // because they must equal the hashes on disk.
             self.unread = LeafSet::default();
             self.doubts = LeafSet::default();
             self.frontier = 0;
@@ -284,7 +286,8 @@ impl Forest {
         }
     }
 
-    /// The placement of a record's bucket. None if the bucket was dropped, or is unknown.
+    /// Returns the placement (replica count) of a record's bucket, which selects its Merkle tree. None
+    /// if the bucket was dropped, or is unknown.
     fn placement(
         &mut self,
         bucket: BucketId,
@@ -528,8 +531,8 @@ impl Forest {
         wrong
     }
 
-    /// Describes a difference between the tries and these records, which must be all records
-    /// stored.
+    /// Checks the Merkle trees against the given records, which must be all stored records. Describes a
+    /// difference, if there is one.
     pub(crate) fn differs(
         &self,
         secret: &ContextKey,
@@ -572,7 +575,7 @@ impl Forest {
     }
 }
 
-/// The lowest store key of a leaf; empty for the leaf after the last.
+/// Returns the lowest store key in a Merkle leaf. Empty if `leaf` is one past the last leaf.
 pub(crate) fn edge(leaf: u32) -> Bytes {
     first_token(leaf).map_or_else(Bytes::new, |token| RecordKey::first(token).store_key())
 }

@@ -94,8 +94,8 @@ impl Hasher {
         self.finish()
     }
 
-    /// Returns the hash of a record's stored bytes. Unlike a leaf hash, it covers the remembered
-    /// operation ids.
+    /// Returns the hash of a record's stored bytes. Unlike the record's Merkle hash, it also covers the
+    /// ids of recent operations.
     pub(crate) fn stored(&mut self, store_key: &[u8], record: &[u8]) -> u64 {
         self.begin_other(0, store_key);
         self.scratch.put_slice(record);
@@ -127,7 +127,8 @@ impl Hasher {
         key.bind(|part| self.scratch.put_slice(part));
     }
 
-    /// Starts hashing an input that is not a record. `kind` keeps it apart from other inputs.
+    /// Starts hashing an input that is not a record. `kind` is hashed too, so that different kinds of
+    /// input get different hashes.
     fn begin_other(&mut self, kind: u64, name: &[u8]) {
         self.scratch.clear();
         self.scratch.put_u64_le(kind);

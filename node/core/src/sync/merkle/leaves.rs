@@ -20,7 +20,7 @@ use crate::{
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 512 << 10;
 
-/// The maximum size of one list of keys.
+/// Limits on the size of the key list for some Merkle leaves.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Room {
     pub(crate) entries: usize,
@@ -39,7 +39,7 @@ pub(crate) struct LeafScan {
     pub(crate) more: bool,
     /// True if damage has kept the store from listing some keys.
     pub(crate) blind: bool,
-    /// Unreadable or suspect records.
+    /// The keys of records that are unreadable, or marked as possibly lacking writes.
     pub(crate) damaged: Vec<RecordKey>,
 }
 
@@ -206,7 +206,8 @@ fn directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
         (Some((_, ours)), Some((_, theirs))) if ours == theirs => (false, false),
         (Some((ours, _)), Some((theirs, _))) => {
             let (above, below) = (ours.dominates(&theirs), theirs.dominates(&ours));
-            // Equal clocks with different versions: only a merge shows which versions are left.
+            // Transfer from the node whose clock is ahead. If the clocks are concurrent, or equal
+            // although the versions differ, transfer in both directions.
             (!above || below, !below || above)
         }
     }

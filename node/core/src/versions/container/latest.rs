@@ -66,8 +66,8 @@ impl Container {
         }
     }
 
-    /// Removes the live version's operation from the list of superseded ones, and returns true if it was
-    /// listed. That happens if it was coordinated twice, and its second version is the last write.
+    /// Removes the live version's operation from the list of superseded operations; true if it was listed. It
+    /// is listed if a retried write created two versions, and the second one is the last write.
     pub(super) fn recall_live(&mut self) -> bool {
         let live = self.siblings.first().map(|(_, live)| live.op.hash());
         live.is_some_and(|op| self.recent.remove(op))

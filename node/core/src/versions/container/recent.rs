@@ -14,11 +14,12 @@ pub const RECENT_MIN: usize = 64;
 /// A key keeps at most this many ids of superseded operations.
 pub const RECENT_MAX: usize = 1_024;
 
-/// A key keeps more than [`RECENT_MIN`] operation ids only if they are at most this much older than the
-/// newest. A request that the client has retried at another node may still be in transit for that long.
+/// A key keeps more than [`RECENT_MIN`] operation ids only if they are at most this many milliseconds
+/// older than the newest. A request that the client has retried at another node may still be in transit
+/// for that long.
 pub const RECENT_BURST_MS: u64 = 10_000;
 
-/// How long the id of a superseded operation is kept. A later retry may create a duplicate.
+/// How long a key keeps the id of a superseded write, in milliseconds. A later retry may create a duplicate.
 pub const RECENT_WINDOW_MS: u64 = 15 * 60 * 1_000;
 
 /// An operation whose version was superseded.
@@ -47,9 +48,9 @@ impl RecentOp {
 /// The superseded operations that a key remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RecentOps {
-    /// Strictly ascending by operation.
+    /// The remembered operations, strictly ascending by the hash of their id.
     pub(super) ops: Vec<RecentOp>,
-    /// Operations sent up to this time, in unix milliseconds, may have been forgotten.
+    /// The ids of operations sent up to this time, in unix milliseconds, may have been dropped from `ops`.
     pub(super) forgotten_ms: u64,
 }
 
@@ -143,7 +144,8 @@ impl RecentOps {
         self.forgotten_ms = self.forgotten_ms.max(last_forgotten.0);
     }
 
-    /// Returns the time after which operation ids are too new to forget, even beyond [`RECENT_MIN`] ids.
+    /// Returns the time, in unix milliseconds, after which operation ids are kept even if the list has
+    /// more than [`RECENT_MIN`] of them.
     fn burst_since_ms(&self) -> u64 {
         let newest = self.ops.iter().map(|known| known.at_ms).max();
         newest.unwrap_or(0).saturating_sub(RECENT_BURST_MS)

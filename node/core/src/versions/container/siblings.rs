@@ -69,15 +69,15 @@ impl Container {
         found.ok()
     }
 
-    /// True if this state has seen the dot or superseded the operation. Only valid for a dot that
-    /// is not live here.
+    /// True if this state has superseded the version: its clock covers `dot`, or it lists `op` as
+    /// superseded. Call it only for a version that this state does not hold.
     fn let_go(&self, dot: Dot, op: OpId) -> bool {
         self.clock.covers(dot) || self.recent.holds(op.hash())
     }
 
-    /// Handles the retry of a write whose id this state knows only from the context of a later write.
-    /// The state never learned which operations the retried write replaced, and learns them from
-    /// `context` now. Returns true if the state changed.
+    /// Records which operations a retried write has replaced, from the write's `context`. This state
+    /// may not know them, if it has learnt the write's id only from the context of a later write.
+    /// Returns true if the state changed.
     ///
     /// No version is added here, so a reused id must not remove one. The context is therefore used only
     /// if every version that it covers is already superseded.
@@ -104,8 +104,8 @@ impl Container {
     /// Returns a copy without tombstones and expired values. Returns `None` if there is nothing to drop,
     /// and in the other modes, which have only one version.
     ///
-    /// This node's clock may be wrong about what has expired. So the values that expire last stay, as
-    /// many as `kept` allows. Values that only a wrong clock considers expired are among them.
+    /// The most recently expired values stay, as many as `kept` allows. If this node's wall clock is
+    /// ahead, they may not really have expired.
     #[must_use]
     pub(crate) fn without_spent(&self, now_ms: u64, kept: ExpiredLimits) -> Option<Self> {
         let is_spent = |(_, sibling): &&(_, Sibling)| !sibling.is_live_value(now_ms);
@@ -113,7 +113,8 @@ impl Container {
         if spent.is_empty() || self.mode != ModeState::Siblings {
             return None;
         }
-        // Tombstones have no value. They sort last and are never kept.
+        // Sort the most recently expired values first, because they are kept. Tombstones sort last, and
+        // are never kept.
         spent.sort_by_key(|(dot, sibling)| {
             let expires = sibling.expires_at_ms.filter(|_| sibling.value.is_some());
             (Reverse(expires), *dot)
@@ -140,9 +141,9 @@ impl Container {
         Some(rest)
     }
 
-    /// Keeps one version of each request: the one with the lowest dot. Different values under one
-    /// operation id are a client's mistake, and all stay, so that no value is lost. An expired version
-    /// has no value left, so its request hash is compared instead.
+    /// Removes the duplicate versions of retried writes, and keeps the one with the lowest dot.
+    /// Different values under one operation id are a client's mistake, and all stay, so that no value
+    /// is lost. An expired version has no value left, so its request hash is compared instead.
     pub(super) fn collapse(&mut self) {
         let siblings = &mut self.siblings;
         let mut index = 1;
@@ -161,7 +162,7 @@ impl Container {
     }
 }
 
-/// True if two versions of one operation come from the same request.
+/// True if two versions with the same operation id are duplicates from a retry, not from a reused id.
 fn is_twin(one: &Sibling, other: &Sibling) -> bool {
     let expired = one.is_expired_form() || other.is_expired_form();
     one.value == other.value || (expired && one.request_hash == other.request_hash)

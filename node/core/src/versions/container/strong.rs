@@ -72,9 +72,9 @@ impl Container {
         Context::default().with_stamp(Some(Stamp::new(strong.version)))
     }
 
-    /// Merges two states of a strong key: the greater ballot wins, and replaces the whole state. Uniting
-    /// the remembered operations would make a lost proposal look applied. True if this container
-    /// changed.
+    /// Merges two states of a strong key: the one with the greater ballot replaces the other entirely.
+    /// Their lists of recent operations are not merged, or a proposal that was never chosen would look
+    /// as if it had taken effect. True if this container changed.
     pub(super) fn sync_strong(&mut self, other: &Self) -> bool {
         let newer = self.ballot() < other.ballot();
         if newer {

@@ -32,11 +32,11 @@ pub enum Condition {
     /// The operation is unconditional.
     #[default]
     None,
-    /// If the key has this version, with or without a value.
+    /// The key must have this version number, whether or not it has a value.
     Version(u64),
-    /// If the key was never written, or its tombstone has been garbage-collected.
+    /// The key must never have been written, or its tombstone must have been garbage-collected.
     New,
-    /// If the key has no value.
+    /// The key must have no value.
     Absent,
 }
 
@@ -46,8 +46,8 @@ pub enum Condition {
 pub struct VersionFloor {
     /// A number above all versions in the cluster from which the bucket was restored.
     pub bucket: u64,
-    /// The key's write generation, which tombstone collection raises. Added to `bucket`, it is above the
-    /// version number of every collected tombstone.
+    /// The key's write generation, a counter that each tombstone collection raises. Its sum with the
+    /// field `bucket` is above the version number of every collected tombstone.
     pub generation: u64,
 }
 
@@ -73,10 +73,10 @@ pub struct StrongCommand {
     pub expires_at_ms: Option<u64>,
     /// Maximum size of the result in bytes.
     pub value_bytes_max: usize,
-    /// True if another proposer may be working on the same operation. A refusal is then recorded in the
-    /// state, so that every attempt gets the same answer.
+    /// True if another Paxos proposer may be handling a retry of this operation. If the operation is
+    /// refused, the key then remembers the refusal, so that every attempt gets the same answer.
     pub is_elsewhere: bool,
-    /// The evidence that the operation was not applied earlier and forgotten since.
+    /// Evidence that this is not the retry of an operation whose id the key has already forgotten.
     pub anchor: Anchor,
     /// When the client first sent the operation, in unix milliseconds; the same in every attempt. Zero
     /// if unknown.
@@ -85,17 +85,18 @@ pub struct StrongCommand {
     pub keeps_expiry: bool,
 }
 
-/// Evidence that a request is not the retry of a forgotten operation: the operations that the key
-/// remembered when the request reached the proposer. A key forgets operations oldest first. So if it
-/// still remembers one of these, it remembers all later ones, and a request that it does not know is
-/// new.
+/// Evidence that a request is not the retry of an operation whose id the key has forgotten. The
+/// evidence is the list of operations that the key remembered when the request arrived. A key forgets
+/// oldest first: while it remembers one of these, it has forgotten nothing that was applied later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Anchor {
-    /// The key's state has not changed since the request arrived, so nothing was forgotten meanwhile.
+    /// The key's state has not changed since the request arrived, so no operation id was forgotten meanwhile.
     Now,
-    /// When the request arrived, the key remembered operations with these ballot hashes.
+    /// Identifies, by the hashes of their ballots, the operations that the key remembered when the
+    /// request arrived.
     After(Arc<[u64]>),
-    /// The proposer did not know the key's state. Only the operation's send time can prove it new.
+    /// The proposer did not know the key's state when the request arrived. Only the request's send time
+    /// can then show that it is not the retry of a forgotten operation.
     Nothing,
 }
 
@@ -108,25 +109,28 @@ pub(crate) fn marks(state: &Container) -> Arc<[u64]> {
 /// The answer to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpAnswer {
-    /// The operation has this outcome, now or since an earlier attempt.
+    /// The operation's outcome. For a retry, it is the remembered outcome of the earlier attempt.
     Done(OpOutcome),
     /// The id was used for another request.
     OpIdReused,
-    /// The outcome is unknown: the key may have applied the operation earlier, and forgotten it since.
+    /// The outcome is unknown: an earlier attempt may have taken effect, but the key no longer
+    /// remembers operations that old.
     Unknown,
     /// The operation was a read: the caller answers with the state.
     Read,
 }
 
 impl Strong {
-    /// True if the key would still know this operation, had it been applied.
+    /// True if the list of recent operations reaches back far enough to recognise `command` as a retry.
+    /// If the command is not in the list, it is then certainly new.
     fn remembers(&self, command: &StrongCommand, now_ms: u64) -> bool {
         let known = match &command.anchor {
             Anchor::Now => true,
             Anchor::After(marks) => self.ops.iter().any(|known| marks.contains(&known.mark)),
             Anchor::Nothing => false,
         };
-        // An operation that was forgotten was sent no later than `forgot_ms`.
+        // Every operation that was dropped from the list was sent no later than `forgot_ms`, so a
+        // command that was sent later is not one of them.
         known || self.forgot_ms < command.sent_ms || self.forgot_ms + RECENT_WINDOW_MS < now_ms
     }
 }
@@ -141,7 +145,8 @@ struct NextState {
     expires_at_ms: Option<u64>,
     strong: Strong,
     floor: VersionFloor,
-    /// The operations of this proposal, which may be more than the key remembers.
+    /// All operations in this Paxos proposal. There may be more than fit into the key's list of recent
+    /// operations.
     applied: Vec<KnownOp>,
     changed: bool,
 }
@@ -181,7 +186,8 @@ impl NextState {
         self.expires_at_ms = expires_at_ms;
         self.written_at_ms = now_ms;
         // A key restored from a backup keeps its old version number until its first write, so that
-        // conditions still match. That write jumps above the bucket's version floor.
+        // conditional writes still match. That write jumps above all version numbers of the backed-up
+        // cluster.
         if self.strong.version < self.floor.bucket {
             self.strong.version = self.floor.first();
         }

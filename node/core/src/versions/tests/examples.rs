@@ -153,7 +153,7 @@ fn replacing_one_of_two_values_under_one_id_leaves_the_other() {
     let one = put(None, &mut a, 1, &[], Some("one"));
     let other = put(None, &mut b, 1, &[], Some("other"));
     let later = put(Some(&other), &mut b, 2, &[&other], Some("later"));
-    // The context of the last version no longer contains the id of the version it replaced.
+    // After a second overwrite, the key's context no longer lists operation id 1.
     let last = put(Some(&later), &mut b, 3, &[&later], Some("last"));
     let mut write = write(4, Some("new"));
     write.context = Context::new(last.clock().clone(), vec![op(3)]);

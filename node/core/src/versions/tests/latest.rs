@@ -54,7 +54,8 @@ struct World {
     held: Vec<Option<Container>>,
     known: Vec<SeenWrites>,
     minters: Vec<Minter>,
-    /// The latest context of the only client, and the pair it stands for in the model.
+    /// The only client's latest causal context, and the (timestamp, dot) pairs that it represents in
+    /// the model.
     read: (Context, SeenWrites),
     writes: u128,
 }
@@ -159,7 +160,8 @@ fn a_request_executed_late_does_not_come_out_above_what_has_replaced_it() {
     delete.stamp = Some(Stamp::at_ms(20));
     delete.context = first.context();
     let deleted = sample::coordinated(Some(&first), &mut sample::minter(1), delete);
-    // The replica that received the first attempt resumes. It has since seen only a later write.
+    // A stalled replica now executes its copy of the old write. It has seen a later write, but not the
+    // delete.
     let mut another = sample::write(3, Some("another"));
     another.stamp = Some(Stamp::at_ms(25));
     let held = sample::coordinated(None, &mut sample::minter(2), another);

@@ -1,4 +1,5 @@
-//! Tests that a `Minter` hands out each actor epoch once, and only from a range reserved on disk.
+//! Tests that a `Minter` hands out each actor epoch (number for a version-vector id) only once, and
+//! only from a range reserved on disk.
 
 use proptest::prelude::*;
 
@@ -10,7 +11,7 @@ enum Step {
     Take(u16),
     AskForMore,
     MoreIsDurable,
-    /// A crash. The requested reservation of epochs may or may not have reached the disk.
+    /// The node crashes. The flag says whether its pending reservation of actor epochs has reached the disk.
     Crash(bool),
 }
 

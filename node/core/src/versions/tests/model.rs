@@ -81,7 +81,7 @@ pub(super) struct World {
     minters: Vec<Minter>,
     known: Vec<Events>,
     read: Vec<(Context, Events)>,
-    /// Every write with its context and its past.
+    /// Every write so far: its operation id, its causal context, and the writes that its author had seen.
     writes: Vec<(OpId, Context, Events)>,
     past: BTreeMap<OpId, Events>,
     /// The delta of every new version, with all that its coordinator knew afterwards.

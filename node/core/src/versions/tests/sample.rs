@@ -18,7 +18,7 @@ pub(crate) fn uuid(node: u8) -> NodeUuid {
     NodeUuid::new(u128::from(node) << 96 | 0xabcd)
 }
 
-/// Returns the source of actor epochs for a node that has never restarted.
+/// Returns the generator of version-vector ids for a test node that has never restarted.
 pub(crate) fn minter(node: u8) -> Minter {
     Minter::new(uuid(node), 1, 10_001)
 }
@@ -46,7 +46,7 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
     }
 }
 
-/// The state after a write, which must mint a dot.
+/// Applies a write to `local`, and returns the key's new state. The write must create a new version.
 pub(crate) fn coordinated(
     local: Option<&Container>,
     minter: &mut Minter,

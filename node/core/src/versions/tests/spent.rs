@@ -81,7 +81,7 @@ impl World {
         }
     }
 
-    /// The values that readers see, by operation.
+    /// Returns the operation ids of the values that a reader sees at replica `at`.
     fn shown(&self, at: usize) -> Vec<u128> {
         let live = self.held[at].live_values(NOW_MS);
         let mut ops: Vec<_> = live.map(|(_, sibling)| sibling.op.id).collect();

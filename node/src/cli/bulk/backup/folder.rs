@@ -90,8 +90,8 @@ impl Folder {
         let lock = File::create(path.join("lock")).map_err(|e| self.trouble("lock", &e))?;
         match lock.try_lock() {
             Ok(()) => {
-                // Only with the lock is it certain that no other process is still writing these
-                // temporary files.
+                // Remove leftover temporary files only now: the lock proves that no other backup is
+                // still writing them.
                 remove_drafts(path).map_err(|error| self.trouble("", &error))?;
                 Ok(BackupLock(Some(lock)))
             }
@@ -162,7 +162,7 @@ impl Folder {
     /// Writes a file atomically and durably.
     pub(super) fn write(&self, file: &str, bytes: &[u8]) -> Result<(), Failure> {
         let written = match &self.files {
-            // Backups are as secret as the data.
+            // Only the owner may read the file, because a backup contains all the data.
             Files::Directory(path) => replace_file(&path.join(file), bytes, 0o600),
             #[cfg(feature = "object-store")]
             Files::Objects(objects) => objects.write(file, bytes),

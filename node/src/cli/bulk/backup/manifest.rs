@@ -56,15 +56,15 @@ pub(super) struct Since {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct BucketBackup {
     pub(super) settings: BucketInfo,
-    /// The number of keys in the bucket, including those that only an earlier backup holds.
+    /// The number of keys in the bucket, including unchanged keys that are stored only in a base backup.
     pub(super) keys: u64,
     /// The number of keys whose values were read. The other keys were unchanged since the base backup.
     pub(super) read: u64,
     pub(super) siblings: u64,
-    /// Bytes of keys and values.
+    /// The total size of the keys and values in bytes.
     pub(super) bytes: u64,
     pub(super) files: Vec<FilePair>,
-    /// Keys that no replica could read, in base64.
+    /// The keys that the backup lacks because no replica could read them, in base64.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) unreadable: Vec<String>,
     /// Where an interrupted backup of this bucket continues; absent if the bucket is complete.
@@ -76,21 +76,21 @@ pub(super) struct BucketBackup {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ResumePoint {
     cursor: String,
-    /// The last key, in base64; empty if there was none.
+    /// The last key that the backup has covered, in base64; empty if there was none yet.
     key: String,
 }
 
 /// A file of records, and the index file with their keys.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct FilePair {
-    /// The name of both files, without the extension.
+    /// The common name of the record file and its index file, without the extension.
     pub(super) name: String,
     pub(super) records: u64,
-    /// Size of the file with the records.
+    /// The size of the record file in bytes.
     pub(super) bytes: u64,
-    /// BLAKE3 of the file with the records.
+    /// The BLAKE3 hash of the record file.
     pub(super) blake3: String,
-    /// BLAKE3 of the file with their keys.
+    /// The BLAKE3 hash of the index file, which lists the keys.
     pub(super) keys_blake3: String,
 }
 

@@ -284,7 +284,7 @@ struct BucketCopy {
     folder: Arc<Folder>,
     earlier: Arc<Option<BackupChain>>,
     name: String,
-    /// The position of the progress bar at the bucket's start. Each bucket takes 2^32 steps.
+    /// The position of the progress bar when the copy of this bucket begins. Each bucket takes 2^32 steps.
     place: u64,
     retry_for: Option<Duration>,
 }
@@ -371,7 +371,8 @@ impl BucketCopy {
             }
             Ok::<(), Failure>(())
         };
-        // Wait for the writing thread even after a failed read: the caller may remove its files.
+        // Wait for the writing thread even if reading failed, because the caller may then delete the
+        // files that this thread is writing.
         let (read, written) = (reading.await, writing.await);
         read?;
         written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?

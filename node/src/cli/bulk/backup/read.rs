@@ -22,13 +22,13 @@ use crate::cli::{
     failure::Failure,
 };
 
-/// The hash that the index stores for a deleted key.
+/// The special hash value that marks a key as deleted in a backup's index file.
 pub(super) const DELETED: u64 = 0;
 
-/// What the index file stores about one key.
+/// What a backup's index file stores about one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct KeySummary {
-    /// The hash of the key's record line, or [`DELETED`].
+    /// The hash of the key's JSON line in the record file, or [`DELETED`].
     pub(super) hash: u64,
     /// The digest and size of the key's values. `None` for a deleted key.
     pub(super) outline: Option<Outline>,
@@ -90,7 +90,7 @@ impl BackupChain {
         &self.layers[0].1
     }
 
-    /// Returns the newest index entry of each key of a bucket, in the backup's order.
+    /// Returns the newest index entry of each key of a bucket, sorted by ring token and key.
     pub(super) fn known<'a>(
         &'a self,
         bucket: &'a str,
@@ -107,7 +107,7 @@ impl BackupChain {
     }
 
     /// Returns a function that looks up the digest and size of a key's values in the backup. Call the
-    /// function with keys in the backup's order.
+    /// function with keys sorted by ring token and key.
     pub(super) fn outlines<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Bytes) -> Option<Outline> {
         let mut known = self.known(bucket).peekable();
         move |key| {
@@ -117,8 +117,8 @@ impl BackupChain {
         }
     }
 
-    /// Returns the newest record of each key of a bucket, in the backup's order. Adds all damage
-    /// that it meets to `damage`.
+    /// Returns the newest record of each key of a bucket, sorted by ring token and key. Adds all
+    /// damage that it meets to `damage`.
     pub(super) fn records<'a>(
         &'a self,
         bucket: &'a str,
@@ -135,9 +135,8 @@ impl BackupChain {
     }
 }
 
-/// Checks that a backup can be continued or used as a base: its keys can be read, and no file is
-/// missing or truncated. For an unfinished backup, also hashes the records, because they become part of
-/// the result.
+/// Checks that a backup can be resumed, or be the base of an incremental one: its keys can be read, and no
+/// file is missing or truncated. For an unfinished backup, also verifies the hashes of the record files.
 pub(super) fn check(folder: &Folder, manifest: &Manifest, advice: &str) -> Result<(), Failure> {
     for pair in manifest.buckets.iter().flat_map(|part| &part.files) {
         let records = pair.records_file();

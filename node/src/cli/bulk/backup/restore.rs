@@ -97,8 +97,8 @@ impl RestoreArgs {
         let began = Instant::now();
         let chain = BackupChain::open(Folder::open(&self.target)?)?;
         let goals = self.goals(client, &chain).await?;
-        // The start time has three uses. `--replace` keeps values written after it, writes to lww
-        // buckets are dated before it, and the versions of strong keys derive from it.
+        // Only some restores need their start time. `--replace` keeps values written after it. Writes to
+        // last-write-wins buckets are backdated before it. Version numbers in strong buckets derive from it.
         let is_timed = goals
             .iter()
             .any(|goal| goal.part.settings.mode != Mode::Siblings);
@@ -143,8 +143,8 @@ impl RestoreArgs {
         format!("repeat the restore with {option}. Until then, some keys may lack siblings")
     }
 
-    /// Returns an error once full disks have stopped the restore, and otherwise never returns. `keys`
-    /// is the total number of keys.
+    /// Waits until full disks have stalled the restore, and returns the error to report. Otherwise it
+    /// never returns. `keys` is the total number of keys to restore.
     async fn stuck(&self, client: &Client, tally: &BulkTally, keys: u64) -> Failure {
         let mut failure = stuck_on_full_disks(client, tally, &self.resume()).await;
         let done = tally.done_count();
@@ -249,9 +249,9 @@ impl RestoreArgs {
         let settings = &goal.part.settings;
         let is_plain = !(self.merge || self.replace || self.dry_run);
         let is_default = goal.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
-        // The versions of keys in a strong bucket must keep rising, and the old cluster may have issued
-        // more after the backup. So they restart above the current time, and above the version floor
-        // in the backup, in case a clock that was ahead set that floor.
+        // Version numbers in a strong bucket serve as fencing tokens, so they must exceed all that
+        // the old cluster issued, even after the backup. So start them above the current time in
+        // microseconds. Also start above the backup's own minimum, in case a fast clock set that.
         let strong = began.filter(|_| settings.mode == Mode::Strong && !self.dry_run);
         let above_backup = settings
             .version_floor
@@ -307,7 +307,7 @@ impl RestoreArgs {
     ) -> Result<RestoreCounts, Failure> {
         let mut counts = RestoreCounts::default();
         let settings = &goal.part.settings;
-        // A dry run creates no bucket, so it checks records against these settings.
+        // The bucket as it would be created. A dry run creates none, so it checks the records against this.
         let planned = BucketInfo {
             name: goal.name.to_owned(),
             ..settings.clone()
@@ -316,7 +316,8 @@ impl RestoreArgs {
         let (mut writes, mut bytes) = (JoinSet::new(), 0);
         for ((_, key), found) in chain.records(&settings.name, &damage) {
             let record = match found {
-                // The key was deleted before the backup.
+                // A record without siblings marks a key that was deleted before the backup, so there
+                // is nothing to restore.
                 StoredRecord::Intact(record) if record.siblings.is_empty() => continue,
                 StoredRecord::Intact(record) => record,
                 StoredRecord::Damaged => {
@@ -400,7 +401,7 @@ impl RestoreArgs {
     }
 }
 
-/// The last line of a restore without failures.
+/// Returns the summary line that a restore without failures prints last.
 fn verdict(rows: &[(&str, RestoreCounts)]) -> String {
     let sum = |count: fn(&RestoreCounts) -> u64| {
         rows.iter().map(|(_, counts)| count(counts)).sum::<u64>()

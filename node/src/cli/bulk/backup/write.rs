@@ -24,13 +24,13 @@ use crate::cli::{
 
 /// Lines are compressed in blocks of about this size, so that a damaged byte destroys only one block.
 const BLOCK_BYTES: usize = 64 << 10;
-/// A file is closed after about this many uncompressed bytes. An interrupted backup repeats only
-/// the open file.
+/// A backup file is closed after about this many uncompressed bytes. A resumed backup then has to
+/// redo only the file that was open.
 const FILE_BYTES: usize = 16 << 20;
 /// A file is also closed after this time, so that a slow backup saves its progress too.
 const FILE_TIME: Duration = Duration::from_secs(30);
 
-/// One line of the index file. It describes one compressed block.
+/// One line of a backup's index file. It describes one compressed block of the record file.
 #[derive(Serialize)]
 struct IndexBlockView<'a> {
     /// The offset of the block in the file of records.
@@ -46,14 +46,14 @@ struct KeySummaryView<'a> {
     known: KeySummary,
 }
 
-/// Writes the files of the bucket that is last in the manifest.
+/// Writes the backup files of one bucket: the bucket that was added to the manifest last.
 pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> {
     folder: &'a Folder,
     tag: String,
     manifest: &'a mut Manifest,
-    /// The index entries of this bucket in earlier backups, in the backup's order.
+    /// This bucket's index entries in the base backups, sorted by ring token and key.
     earlier: Peekable<I>,
-    /// The last key that was listed.
+    /// The last key that the bucket's listing has returned so far.
     last: Bytes,
     lines: Vec<u8>,
     keys: Vec<(Bytes, KeySummary)>,
@@ -81,7 +81,8 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
             bytes: 0,
             began: Instant::now(),
         };
-        // After an interruption, skip the keys of the earlier backup that were already compared.
+        // When resuming an interrupted incremental backup, skip the base backup's keys that were
+        // already compared.
         if let Some(next) = writer.part().next.clone()
             && !next.key().is_empty()
         {
@@ -145,8 +146,8 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         }
     }
 
-    /// Records as deleted each key that an earlier backup has and the bucket's listing lacks. Covers
-    /// the keys before `place`, or all remaining keys if `place` is `None`.
+    /// Writes a deletion marker for each key that the base backup has, but the bucket no longer
+    /// lists. Covers the keys before `place`, or all remaining keys if `place` is `None`.
     fn delete_before(&mut self, place: Option<&KeyPosition>) -> Result<(), Failure> {
         let before = |there: &KeyPosition| place.is_none_or(|place| there < place);
         while let Some(((_, key), known)) = self.earlier.next_if(|(there, _)| before(there)) {

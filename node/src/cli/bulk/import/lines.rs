@@ -28,7 +28,7 @@ use crate::cli::{bulk::record::BulkRecord, failure::Failure};
 
 /// The number of lines that are read ahead.
 const QUEUE: usize = 64;
-/// The reader does not read ahead past a line with more bytes than this.
+/// A line with more bytes than this is queued only once the read-ahead queue is empty, to bound memory.
 const LONG_BYTES: usize = 8 << 20;
 /// The bytes with which some editors begin UTF-8 files.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -106,7 +106,7 @@ pub(crate) struct LineReader {
 pub(crate) type LineResult = Result<Result<ImportLine, BadLine>, Failure>;
 
 impl LineReader {
-    /// Whether each line is a record, as `export` writes it.
+    /// Whether the input is the output of `export`, in which each line holds a key with all its siblings.
     pub(crate) fn has_records(&self) -> bool {
         self.format == LineFormat::Jsonl && self.field.is_none()
     }
@@ -154,7 +154,8 @@ impl LineReader {
                     line.drain(..BYTE_ORDER_MARK.len());
                 }
             }
-            // Queue a long line only behind an empty queue, so that few of them are in memory.
+            // Before queuing a very long line, wait until the queue is empty, so that few such lines
+            // are in memory.
             while line.len() > LONG_BYTES && sender.capacity() < QUEUE && !sender.is_closed() {
                 std::thread::sleep(Duration::from_millis(1));
             }
@@ -444,7 +445,7 @@ mod tests {
         let text = b"\xef\xbb\xbf{\"id\":1}\r\n{\"id\":2}\r\n";
         let expected = [Ok(pair("1", b"{\"id\":1}")), Ok(pair("2", b"{\"id\":2}"))];
         assert_eq!(all(LineFormat::Jsonl, text), expected);
-        // A single line that ends with LF.
+        // A CR inside a line that ends with LF is part of the value, not a line break.
         let text = b"k\ta\rb\tc\n";
         assert_eq!(all(LineFormat::Tsv, text), [Ok(pair("k", b"a\rb\tc"))]);
     }

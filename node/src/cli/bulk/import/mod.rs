@@ -235,7 +235,7 @@ impl ImportArgs {
             let queue = xxh3_64(&line.key) % u64::from(self.concurrency);
             let queue = &queues[usize::try_from(queue).unwrap_or(0)];
             if queue.send(QueuedLine { line, _room: room }).await.is_err() {
-                // A worker has stopped at an error that would affect every line.
+                // The worker's queue is closed: it has stopped at a fatal error, which is returned below.
                 break;
             }
         }

@@ -3,7 +3,7 @@
 //! The checks guess from the beginning of a file. They never change how a file is read: they stop the
 //! import, so that the user can name the format.
 
-/// The number of rows that are compared with the first line.
+/// The number of rows that are sampled to guess whether the first line is a header.
 const ROWS: usize = 20;
 
 /// Whether the file begins with `REDIS` and the four digits of a version, and goes on in binary.

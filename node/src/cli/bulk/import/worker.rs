@@ -31,37 +31,38 @@ use crate::cli::{
     failure::Failure,
 };
 
-/// The maximum number of lines that a worker postpones to the end. It writes further lines at once.
+/// The maximum number of input lines that a worker postpones to the end of the import. It postpones
+/// lines that an earlier import wrote and that were overwritten since.
 const LATER_MAX: usize = 256;
 
-/// A line, and the memory reserved for it.
+/// An input line that waits for its worker, with its share of the import's memory budget.
 pub(super) struct QueuedLine {
     pub(super) line: ImportLine,
     pub(super) _room: OwnedSemaphorePermit,
 }
 
-/// The result of the first write of a line.
+/// The result of the first attempt to import a line, which writes only if the key has no value.
 enum FirstWrite {
     /// The write is acknowledged.
     Yes,
     /// An earlier import has applied this line, and its value has been replaced since.
     Before,
-    /// The key has a live value, which this line must replace.
+    /// The key already has another value, so the line must read the key and replace that value.
     Taken,
 }
 
 pub(super) struct ImportWorker {
     client: Client,
     bucket: String,
-    /// The bytes from which all operation ids derive: the bucket's name, and a random id if the
-    /// bucket has a time to live.
+    /// The seed from which the import derives its operation ids: the bucket's name, plus a random id
+    /// if the bucket has a time to live.
     scope: Vec<u8>,
-    /// The writer for lines of an export. `None` for other input.
+    /// Writes lines that `export` produced, each a key with all its siblings. `None` for other input.
     apply: Option<RecordWriter>,
     retry_for: Option<Duration>,
     tally: Arc<BulkTally>,
-    /// The number of lines so far for each key, by the key's hash. A collision costs only an extra
-    /// read.
+    /// How many input lines each key has had so far, indexed by the key's hash. A hash collision
+    /// costs only an extra read.
     seen: HashMap<u64, u32>,
     later: BTreeMap<Bytes, (ImportLine, u32)>,
 }
@@ -105,7 +106,8 @@ impl ImportWorker {
             let nth = *times;
             *times += 1;
             if self.later.remove(&line.key).is_some() {
-                // This line supersedes the key's postponed line, so count the postponed line as done.
+                // An earlier line for this key was postponed to the end of the import. This line
+                // supersedes it, so count it as done.
                 self.tally.done(1);
             }
             let result = self.write(&line, nth).await;
@@ -121,7 +123,8 @@ impl ImportWorker {
         Ok(())
     }
 
-    /// Counts the result of a line. `Ok(false)` means that the line was postponed.
+    /// Counts an input line as imported or failed. `Ok(false)` means that it was postponed to the end
+    /// of the import.
     fn note(&self, number: u64, result: Result<bool, Failure>) -> Result<(), Failure> {
         match result {
             Ok(true) => self.tally.done(1),
@@ -209,7 +212,7 @@ impl ImportWorker {
                         error.code(),
                         ErrorCode::TooManySiblings | ErrorCode::OpIdReused
                     ) {
-                        // Another write came in between, so read the key again first.
+                        // Another client has written the key meanwhile, so read it again before the retry.
                         attempts.pause(error.into()).await?;
                         seen = self.read(line, &mut attempts).await?;
                     } else {

@@ -13,9 +13,10 @@ use crate::cli::{
     failure::Failure,
 };
 
-/// The length of the record's [`mark`] in an operation id. 42 bits of the id stay random.
+/// How many bytes of an operation id hold the [`mark`] that identifies the record being written. 42
+/// bits of the id stay random.
 const MARK_BYTES: usize = 4;
-/// How far the clock of another client may be off.
+/// The largest clock error that a restore allows for in the timestamps of concurrent writes, in milliseconds.
 const SKEW_MAX_MS: u64 = 60_000;
 /// How long a restore waits for the cluster's time, unless `--timeout` is given.
 const WAIT_FOR_TIME: Duration = Duration::from_secs(30);
@@ -44,10 +45,10 @@ pub(crate) enum RecordResult {
     Expired,
 }
 
-/// The start of a restore in the cluster's time, because the clock of this machine may be wrong.
+/// When a restore began, by the cluster's clock, because the clock of this machine may be wrong.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RestoreStart {
-    /// Unix milliseconds.
+    /// The cluster's time at the start of the restore, in Unix milliseconds.
     ms: u64,
     at: Instant,
 }
@@ -73,15 +74,16 @@ impl RestoreStart {
                     majority of the nodes must be up: see quorate cluster status, then try again";
                 let failure = Failure::new(ErrorCode::Unavailable, message);
                 attempts.pause(failure).await?;
-                // A node that is asked for the status reads the clocks of all members.
+                // A status request makes the node compare clocks with all members, so the next
+                // attempt may get the time.
                 let _ = client.admin().status().await;
             }
         }
     }
 
-    /// Returns a strong key version above all that any cluster can have issued so far: the time in
-    /// microseconds. No key is written once per microsecond, and JavaScript still represents the number
-    /// exactly.
+    /// Returns a version number for strong buckets that exceeds every version issued so far: the
+    /// start time in microseconds. That suffices because no key is written once per microsecond.
+    /// JavaScript still represents the number exactly.
     pub(crate) const fn version_floor(self) -> u64 {
         self.ms.saturating_mul(1_000)
     }
@@ -97,7 +99,7 @@ pub(crate) struct RecordWriter {
     pub(crate) client: Client,
     pub(crate) bucket: BucketInfo,
     pub(crate) policy: ConflictPolicy,
-    /// The start of the restore. Values that clients write later are kept under either policy.
+    /// When the restore began. Values that clients write after this time are never replaced.
     pub(crate) began: Option<RestoreStart>,
     /// If set, nothing is written, and the result says what would be done.
     pub(crate) dry_run: bool,
@@ -148,9 +150,9 @@ impl RecordWriter {
             return Ok(RecordResult::Expired);
         }
         let mut attempts = Attempts::new(tally, self.retry_for);
-        // Most keys have no value yet, so try `if_absent` first, which saves a read. Backdated
-        // last-write-wins writes must read first: without a tombstone's context, they would lose
-        // against it.
+        // Most keys have no value yet, so try `if_absent` first, which saves a read. A backdated
+        // write to a last-write-wins bucket cannot do that: it would lose to a newer tombstone unless
+        // it reads its context.
         if !self.dry_run
             && self.dated_ms().is_none()
             && check_limits(&self.bucket, record).is_ok()
@@ -191,8 +193,8 @@ impl RecordWriter {
             // The client's estimate of the cluster's time expires after some minutes without a write,
             // so also derive the time from the start of the restore.
             let now_ms = tools::time_ms(&self.client).max(began.ms + elapsed_ms(began.at));
-            // A timestamp beyond this range comes from a wrong clock. It must not protect its value
-            // from every restore.
+            // Ignore timestamps that lie far in the future. They come from a wrong clock, and would
+            // otherwise keep every restore from replacing the value.
             let meanwhile = began.ms..=now_ms + SKEW_MAX_MS;
             got.siblings
                 .iter()
@@ -208,7 +210,7 @@ impl RecordWriter {
     }
 
     /// Returns a new operation id. If the record has siblings, the id ends with the record's
-    /// [`mark`].
+    /// [`mark`], by which a later run recognises a partly written record.
     fn op_id(&self, record: &BulkRecord) -> OpId {
         let id = self.client.op_id();
         if record.siblings.len() < 2 {
@@ -223,7 +225,8 @@ impl RecordWriter {
     fn put(&self, record: &BulkRecord, sibling: &BulkSibling) -> Put {
         let bucket = self.bucket.name.as_str();
         let put = self.client.put(bucket, &record.key, sibling.value.clone());
-        // Use a strict quorum: a fallback does not know which values the replicas have.
+        // Disable the sloppy quorum, because a fallback node does not know which values the key's
+        // replicas have.
         let put = if self.is_strong() {
             put
         } else {
@@ -275,7 +278,7 @@ impl RecordWriter {
             self.put(record, sibling).if_absent()
         );
         match written {
-            // A key with too many siblings has values, so the condition has failed.
+            // `TooManySiblings` proves that the key has values, so treat it as a failed `if_absent`.
             Err(failure) if failure.code == ErrorCode::TooManySiblings => Ok(false),
             written => settled(written),
         }
@@ -355,16 +358,15 @@ pub(crate) fn check_limits(bucket: &BucketInfo, record: &BulkRecord) -> Result<(
     ))
 }
 
-/// Returns the mark of a record: the last bytes of the operation ids of all its siblings. It lets a
-/// later run recognise an interrupted write of the record.
+/// Returns a short fingerprint (mark) of a record. The operation ids of all its siblings end with it,
+/// so that a later run can recognise a partly written record.
 fn mark(record: &BulkRecord) -> [u8; MARK_BYTES] {
     let sum = xxh3_64(&record.key) ^ record.bytes();
     std::array::from_fn(|at| sum.to_le_bytes()[at])
 }
 
-/// True if all values of the key are from an interrupted attempt to write the record. A client that has
-/// resolved the siblings by choosing one leaves the same values, but without the record's mark in their
-/// operation ids.
+/// True if all values of the key come from an interrupted attempt to write this record. The operation ids
+/// show that: a client that wrote the same values would not have put the record's fingerprint in them.
 fn is_unfinished(got: &GetReply, record: &BulkRecord) -> bool {
     let mark = mark(record);
     got.siblings.iter().all(|live| live.op_id.ends_with(&mark))

@@ -23,10 +23,10 @@ const READS: usize = 128;
 const KEYS: u64 = 1_000;
 /// The target size of a page in bytes. The number of keys is estimated from the previous page.
 const BYTES: u64 = 16 << 20;
-/// All of a node's time, in thousandths: the largest share that a throttled reader may use.
+/// 100 %, in thousandths. At this share of the nodes' time, reading a bucket is not throttled at all.
 const SHARE_ALL: u32 = 1_000;
-/// The smallest share of a node's time that a throttled reader uses, in thousandths. It is higher than
-/// the minimum for the nodes' own background work, because a person waits for a backup.
+/// The smallest fraction of the time that a throttled backup still reads, in thousandths. It is
+/// higher than the minimum for the nodes' own background work, because a person waits for a backup.
 const SHARE_LEAST: u32 = 200;
 const REST_MAX: Duration = Duration::from_secs(2);
 
@@ -34,7 +34,7 @@ const REST_MAX: Duration = Duration::from_secs(2);
 /// the next one is listed.
 pub(crate) struct Pages<'a> {
     reader: ValueReader<'a>,
-    /// The rest of the listing; `None` after its last page.
+    /// The request for the next page of the key listing; `None` after the last page.
     keys: Option<Keys>,
     next: Option<KeysReply>,
     /// The number of keys in the next page. The first page is small, to learn how long values are.
@@ -51,7 +51,7 @@ pub(crate) struct Outline {
     /// The digest of the key's versions, as a listing reports it.
     digest: u64,
     pub(crate) siblings: u64,
-    /// Bytes of the key and its values.
+    /// The total size of the key and its values in bytes.
     pub(crate) bytes: u64,
 }
 
@@ -66,7 +66,7 @@ struct ValueReader<'a> {
     tally: &'a BulkTally,
 }
 
-/// A page that has been read.
+/// One page of a bucket's keys, with the values that were read for them.
 #[derive(Debug, Default)]
 pub(crate) struct ValuePage {
     pub(crate) records: Vec<BulkRecord>,
@@ -76,7 +76,7 @@ pub(crate) struct ValuePage {
     pub(crate) damaged: Vec<(Bytes, Failure)>,
     /// Where the next page begins.
     pub(crate) cursor: Option<Bytes>,
-    /// The smallest share of its time that any node can spare for background reads, in thousandths.
+    /// The fraction of the time that the busiest node can spare for background reads, in thousandths.
     share: u32,
 }
 
@@ -141,7 +141,8 @@ impl<'a> Pages<'a> {
             (self.earlier)(&item.key).filter(|outline| Some(outline.digest) == item.digest)
         });
         let mut unchanged: Vec<_> = unchanged.collect();
-        // Always read the first key of a page: only answers to reads say how busy the nodes are.
+        // Read the first key of each page even if it is unchanged: throttling needs the nodes' load,
+        // which only answers to reads report.
         if let Some(first) = unchanged.first_mut() {
             *first = None;
         }
@@ -211,8 +212,8 @@ impl<'a> ValueReader<'a> {
             if let Some((_, error)) = failed.last()
                 && let Err(failure) = attempts.again(error.clone().into()).await
             {
-                // A key without a digest has damaged copies. Report such keys as damaged, so that
-                // they do not stop the command. Any other failure ends it.
+                // The retries are used up. If the listing had no digest for any failed key, their
+                // copies are damaged: report them and go on. Any other failure ends the command.
                 if failed
                     .iter()
                     .any(|(at, _)| page.items[*at].digest.is_some())
@@ -246,8 +247,9 @@ impl<'a> ValueReader<'a> {
                 // A key may have been deleted after it was listed.
                 Ok(got) if got.siblings.is_empty() => {}
                 Ok(got) => {
-                    // Compute the digest from this read. The listing's digest may cover a newer
-                    // write that the backup lacks.
+                    // Compute the key's digest from the values just read. The digest in the listing
+                    // may describe another state of the key, and the next incremental backup would
+                    // then skip a change.
                     let digest = listed_digest(got.siblings.iter().map(|version| &version.dot));
                     let record = BulkRecord::new(key.clone(), got.siblings);
                     let outline = Outline {

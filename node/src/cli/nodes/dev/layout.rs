@@ -21,7 +21,7 @@ const PROFILE: &str = "client.toml";
 const MARKER: &str = ".incomplete";
 const LOCK: &str = ".lock";
 const TOKEN: &str = "http.token";
-/// The default distance between a node's Redis port and its QUIC port.
+/// By default, a node's Redis port is this much lower than its QUIC port.
 const REDIS_BELOW: u16 = 1_000;
 
 /// The ports of a node for QUIC, HTTP and Redis clients.
@@ -312,6 +312,7 @@ fn clear(dir: &Path) -> Result<(), Failure> {
             fs::remove_file(entry.path())?;
         }
     }
-    // Remove the marker file last, so that an interrupted removal can be continued.
+    // Remove the file that marks the directory as unfinished last, so that the next start can
+    // complete an interrupted removal.
     marked.map_or(Ok(()), |path| Ok(fs::remove_file(path)?))
 }

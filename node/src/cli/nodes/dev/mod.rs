@@ -128,8 +128,8 @@ impl Dev {
         let node = layout.add()?;
         let started = async {
             node.check_ports()?;
-            // Assign the new node to one side of an existing network cut before it starts, or it would
-            // connect the sides.
+            // Put the new node on one side of any simulated network partition before it starts, or it
+            // would bridge the sides.
             DevNetwork::of(&self.dir)?.apply().await?;
             node.spawn()?;
             node.wait_ready().await
@@ -177,7 +177,8 @@ impl Dev {
         let text = self.banner(format, &cluster)?;
         let written = io::stdout().write_all(text.as_bytes());
         if let Err(error) = written.and_then(|()| io::stdout().flush()) {
-            // Nobody reads the output, so nobody would stop the cluster later. Stop the cluster now.
+            // Printing the banner failed, so nobody knows that the cluster is running. Stop it,
+            // unless it is meant to outlive this command.
             if !self.detach && !cluster.shared {
                 stop_all(&self.dir)?;
             }
@@ -338,7 +339,7 @@ impl Dev {
                 }
             }
             if !terminal {
-                // The input has ended, but a signal can still stop the cluster.
+                // The input has ended. Keep the cluster running until a signal stops it.
                 std::future::pending::<()>().await;
             }
         };
@@ -347,7 +348,8 @@ impl Dev {
             biased;
             () = end.wanted() => {
                 if terminal {
-                    // The line editor cannot restore the terminal while it waits for a key.
+                    // The line editor is still waiting for a key and cannot reset the terminal, so
+                    // reset it with `stty`.
                     let _ = Command::new("stty").arg("sane").status();
                 }
             }

@@ -12,10 +12,10 @@ use quorate_server::cut::{READING_AGE_MAX, Sides};
 use super::node::DevNode;
 use crate::cli::{failure::Failure, files::replace_file};
 
-/// The name of the file, in the dev cluster's directory, that describes the network cuts.
+/// The name of the file, in the dev cluster's directory, that describes the simulated network partitions.
 pub(super) const FILE: &str = "cut";
 
-/// The network of a dev cluster.
+/// The simulated network partitions (cuts) of a dev cluster: which nodes can reach each other.
 pub(super) struct DevNetwork {
     file: PathBuf,
     nodes: Vec<DevNode>,
@@ -24,7 +24,8 @@ pub(super) struct DevNetwork {
 }
 
 impl DevNetwork {
-    /// Reads the current network cuts. A node that was added since the last cut belongs to the largest side.
+    /// Reads the current simulated network partition. A node that was added since belongs to the
+    /// largest side.
     pub(super) fn of(dir: &Path) -> Result<Self, Failure> {
         let mut network = Self::whole(dir)?;
         let Sides(mut sides) = Sides::read(&network.file)?;
@@ -41,7 +42,7 @@ impl DevNetwork {
         Ok(network)
     }
 
-    /// Returns the network without cuts, whatever the cut file says.
+    /// Returns the dev cluster's network without any simulated partition, whatever the file says.
     pub(super) fn whole(dir: &Path) -> Result<Self, Failure> {
         let nodes = DevNode::all(dir)?;
         Ok(Self {
@@ -51,7 +52,7 @@ impl DevNetwork {
         })
     }
 
-    /// Returns the current network with one more cut, between these nodes and all others.
+    /// Returns the current network with one more simulated partition, between these nodes and all others.
     pub(super) fn cut(dir: &Path, numbers: &[u16]) -> Result<Self, Failure> {
         let mut network = Self::of(dir)?;
         if let Some(node) = network.nodes.iter().find(|node| !node.can_be_cut) {
@@ -78,7 +79,8 @@ impl DevNetwork {
         Ok(network)
     }
 
-    /// Writes the cut file, and waits until no node can still be using a cached copy of the old file.
+    /// Writes the file that describes the simulated network partition, and waits until every node's
+    /// cached copy of the old file has expired.
     pub(super) async fn apply(&self) -> Result<(), Failure> {
         let text = Sides(self.sides.clone()).to_string();
         replace_file(&self.file, text.as_bytes(), 0o644)?;
@@ -90,7 +92,7 @@ impl DevNetwork {
         self.sides.len() > 1
     }
 
-    /// The names of the nodes on each side.
+    /// Returns the names of the nodes on each side of the simulated network partition.
     pub(super) fn names(&self) -> Vec<Vec<&str>> {
         let names = self.sides.iter().map(|side| {
             let nodes = self.nodes.iter().filter(|node| side.contains(&node.quic));
@@ -99,7 +101,8 @@ impl DevNetwork {
         names.collect()
     }
 
-    /// Describes the cut, and how to reach each side. `heal` is the command that ends the cut.
+    /// Describes the simulated network partition, and how to reach each side. `heal` is the command
+    /// that ends it.
     pub(super) fn describe(&self, heal: &str) -> String {
         if !self.is_cut() {
             return "the network is whole".to_owned();

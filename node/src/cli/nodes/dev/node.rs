@@ -46,7 +46,8 @@ pub(super) struct DevNode {
     pub(super) http: SocketAddr,
     pub(super) redis: SocketAddr,
     pub(super) zone: String,
-    /// Whether the node's configuration names the file that `dev cut` writes.
+    /// Whether the node's configuration sets `dev_cut_file`, without which it ignores simulated
+    /// network partitions.
     pub(super) can_be_cut: bool,
     /// The node's directory, as an absolute path.
     dir: PathBuf,
@@ -196,7 +197,8 @@ impl DevNode {
             .spawn()?;
         let mut file = File::create(self.dir.join("node.pid"))?;
         writeln!(file, "{}", child.id())?;
-        // A new process has no command line for a moment, and `pid` would not find it.
+        // Wait until `pid` finds the child. It looks at the command line in `/proc`, which is empty
+        // just after the start.
         while self.pid().is_none() && child.try_wait()?.is_none() {
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -309,8 +311,8 @@ impl DevNode {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
-        // A dying process loses its command line before it closes its ports, so wait for its end
-        // too.
+        // Also wait until the process has really ended: its command line vanishes from `/proc` before
+        // its ports close.
         while !has_ended(pid) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }

@@ -21,7 +21,7 @@ use crate::{
     },
 };
 
-/// Maximum number of reasons in an answer.
+/// Maximum number of reasons that a reply gives for replicas not being in sync.
 const REASONS_MAX: usize = 20;
 
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub(crate) struct Roots {
 #[derive(Debug)]
 pub(crate) struct RepairStatus {
     origin: Origin,
-    /// If set, the reply covers only the replica pairs of buckets with this placement.
+    /// If set, the reply covers only the replica pairs of buckets with this replica count (placement).
     placement: Option<Placement>,
 }
 
@@ -130,7 +130,8 @@ fn compare(
         pairs.find(|their| their.peer == node && their.placement == pair.placement)
     });
     let equal = mirror.is_some_and(|mirror| mirror.root == pair.root);
-    // Use the report of the pair's leader, or the other node's if the leader has not answered.
+    // Both nodes of a replica pair report on it. Use the report of the node that starts their
+    // anti-entropy, or the other node's if that one has not answered.
     if !pair.leads && mirror.is_some() {
         return;
     }

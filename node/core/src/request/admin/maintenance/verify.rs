@@ -46,7 +46,7 @@ struct NodePage {
 /// suspect (may lack versions).
 type Copied = (NodeId, Option<u64>, bool);
 
-/// The problems with a key, and the copies of all nodes.
+/// The problems that `verify` has found with one key, and each node's copy of that key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyFinding {
     wrong: Vec<(NodeId, Defect)>,
@@ -60,7 +60,7 @@ pub(crate) struct VerifyOp {
     key: OpKey,
     origin: Origin,
     first: Bytes,
-    /// Where the page ends; empty for the end of the token space.
+    /// The store key at which the verified page ends; empty for the end of the token space.
     end: Bytes,
     asked: Vec<NodeId>,
     /// Nodes that are down or silent.
@@ -111,7 +111,7 @@ impl VerifyOp {
         op
     }
 
-    /// Requests the page from all nodes that have not answered in this check.
+    /// Requests the page of records from every node that has not yet sent it in the current check.
     fn ask(&mut self, cx: &mut Cx<'_>) {
         self.resting = false;
         self.asks += 1;
@@ -301,7 +301,7 @@ impl Operation for VerifyOp {
             self.ask(cx);
             return self.wait();
         }
-        // Nodes that have not answered are silent; the pages of the others still count.
+        // List the nodes that have not answered as down. The pages of the other nodes are still checked.
         let pages = &self.pages;
         let silent = self.asked.extract_if(.., |node| !pages.contains_key(node));
         self.down.extend(silent);

@@ -114,7 +114,8 @@ impl Forest {
         };
         self.placements.clone_from(sealed);
         self.frontier = LEAVES;
-        // Give each unknown leaf a hash that no peer can have, so that it never compares as equal.
+        // Until a leaf without a stored hash is rescanned, give it a hash that no peer can have, so
+        // that it never compares as equal.
         let mut next = self.unread.next(0);
         while let Some(leaf) = next {
             let sum = self.hasher.doubt_of_leaf(leaf);
@@ -176,7 +177,8 @@ impl Forest {
         catalogue: &Catalogue,
     ) -> Option<(Placement, u64)> {
         let (address, old, write) = replica.writes(leaf).find(|(.., w)| w.ticket == ticket)?;
-        // Other writes to the same record do not matter: each write replaces the whole record.
+        // The leaf's new hash is certain only if no other record of the leaf is being written. Earlier
+        // writes to this record do not matter, because each write replaces the whole record.
         let is_alone = replica.writes(leaf).all(|(other, ..)| other == address);
         let certain = is_alone && self.is_certain(leaf) && self.saved.may_include(address.bucket);
         if !certain || matches!(old, Held::Unreadable) {
@@ -205,9 +207,8 @@ impl Forest {
             return None;
         }
         let sealed = self.saved.sealed.as_ref();
-        // The seal (the validity marker) holds while buckets are only added. The first seal, and the
-        // first after a bucket is dropped, must wait until every leaf on disk is correct or marked
-        // unknown.
+        // The seal, the marker that the stored hashes are valid, stays true unless a bucket is dropped. If
+        // there is no such seal, a new one must wait until every leaf on disk is correct or marked unknown.
         let holds = sealed.is_some_and(|sealed| {
             let mut buckets = sealed.keys();
             buckets.all(|id| self.placements.contains_key(id))

@@ -47,9 +47,8 @@ impl Default for Saved {
 }
 
 impl Saved {
-    /// Returns true if the stored leaf hashes may include records of this bucket. Their validity marker
-    /// (the seal) must list such a bucket, or the next process would not notice that the bucket was
-    /// dropped.
+    /// True if the stored leaf hashes may include records of this bucket. That requires the bucket to be
+    /// listed in their validity marker (the seal); otherwise a restart would not notice that it was dropped.
     pub(super) fn may_include(&self, bucket: BucketId) -> bool {
         let next = self.saving.as_ref().and_then(|saving| saving.seal.as_ref());
         let mut seals = self.sealed.iter().chain(next);

@@ -176,7 +176,7 @@ impl ForestFixture {
             .scanned(ticket, &items, more, &self.replica, &self.catalogue)
     }
 
-    /// Scans to the end of the token space. Counts pages and corrected leaves.
+    /// Scans to the end of the token space. Returns the numbers of pages read and of leaf hashes corrected.
     fn round(&mut self) -> (u64, u64) {
         let (mut pages, mut corrected) = (0, 0);
         loop {

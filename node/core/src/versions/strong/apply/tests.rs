@@ -1,4 +1,4 @@
-//! Operations on one key, without a cluster.
+//! Tests how operations change one strong key's state, without a cluster.
 
 use super::*;
 use crate::versions::strong::Round;
@@ -186,7 +186,7 @@ fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
     key.run(&add, NOW_MS);
     let mut known = marks(&key.0);
     for _ in 0..OPS_MAX {
-        // The last state that a proposer knew before the next operation arrived.
+        // Note which operations the key remembers just before the next operation is applied.
         known = marks(&key.0);
         key.new_op(Update::Increment(1));
     }

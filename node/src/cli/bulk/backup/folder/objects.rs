@@ -27,7 +27,8 @@ pub(super) struct Objects {
     store: Box<dyn ObjectStore>,
     prefix: Path,
     pub(super) tag: String,
-    /// For each file that this process has read or written: the condition for its next write.
+    /// For each object that this process has read or written: the precondition for overwriting it,
+    /// which fails if another process has written it since.
     seen: Mutex<BTreeMap<String, PutMode>>,
     /// The runtime that runs the requests to the object store. `None` only during `drop`.
     runtime: Option<Runtime>,

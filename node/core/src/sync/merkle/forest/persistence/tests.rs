@@ -49,7 +49,7 @@ fn is_ready(fixture: &Fixture) -> bool {
 enum Step {
     Put(usize),
     Delete(usize),
-    /// The disk withholds write completions until the next `Hold` step.
+    /// The simulated disk stops completing writes, until the next `Hold` step.
     Hold,
     /// The disk is full until the next `Fill` step.
     Fill,
@@ -101,8 +101,8 @@ proptest! {
         }
         fixture.is_disk_full = false;
         fixture.release_disk();
-        // Outwait the scan's pause, which equals the time its last page took: at most all test steps
-        // together.
+        // Wait until the background scan resumes. It pauses as long as its last page took, which is at
+        // most the duration of all test steps.
         fixture.pass(60 * 1_500 + 5_000);
         prop_assert!(check(&fixture) && is_ready(&fixture));
         let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { .. });
@@ -118,7 +118,8 @@ fn a_start_loads_the_trees_and_reads_no_record() {
     }
     fixture.pass(2_000);
     assert!(check(&fixture));
-    // Plant a record behind the node's back: a rebuilt Merkle tree would include it, a loaded one not.
+    // Put a record directly into the store. A Merkle tree rebuilt from the records would include it; a
+    // tree loaded from stored hashes would not.
     let planted = fixture.record("unknown", "value");
     fixture.plant("unknown", planted);
     fixture.restart();
