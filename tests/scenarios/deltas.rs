@@ -96,11 +96,11 @@ fn what_a_put_sends_does_not_grow_with_the_past_of_its_key() {
 fn with_a_replica_behind(seed: u64) -> (Story, Option<Seen>) {
     let mut story = Story::begin(seed);
     let [a, _, c] = owners(&story);
-    let seen = overwrite(&mut story, a, None, 30);
+    let context = overwrite(&mut story, a, None, 30);
     story.wait(50);
     story.world.isolate(c);
-    let seen = overwrite(&mut story, a, seen, 3);
-    (story, seen)
+    let context = overwrite(&mut story, a, context, 3);
+    (story, context)
 }
 
 #[test]

@@ -313,7 +313,7 @@ impl NodeConfig {
         // `available_parallelism` respects the process's CPU affinity and the quota of its cgroup.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         self.threads
-            .unwrap_or((cores - 1).clamp(1, DEFAULT_THREADS_MAX))
+            .unwrap_or_else(|| (cores - 1).clamp(1, DEFAULT_THREADS_MAX))
     }
 
     fn check_threads(&self, problems: &mut Vec<String>) {

@@ -219,6 +219,7 @@ fn register_constants(registry: &mut Registry, name: &str, memory: usize) {
 }
 
 impl Metrics {
+    #[expect(clippy::too_many_lines, reason = "a list of series")]
     pub(super) fn new(name: &str, memory: usize) -> Self {
         let mut registry = Registry::with_prefix("quorate");
         register_constants(&mut registry, name, memory);

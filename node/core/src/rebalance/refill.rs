@@ -70,7 +70,9 @@ impl Refill {
         let Some(first) = self.tasks.first() else {
             // Keep the lost ranges (gaps) marked until all earlier store scans have ended. Such a
             // scan may miss the refetched records, and only the mark tells its reader so.
-            let complete_from = *self.complete_from.get_or_insert(cx.out.next_ticket());
+            let complete_from = *self
+                .complete_from
+                .get_or_insert_with(|| cx.out.next_ticket());
             if !cx.out.is_scanning_since_before(complete_from) {
                 close(cx);
             }
