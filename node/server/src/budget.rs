@@ -62,17 +62,17 @@ impl MemoryBudget {
         (self.total / parts).min(max)
     }
 
-    /// The bytes of clients' writes, from their arrival to their answer.
+    /// The most bytes of clients' writes, from their arrival to their answer.
     pub(crate) fn request_bytes(self) -> usize {
         self.share(32, 128 * MIB)
     }
 
-    /// The bytes of answers, from the start of their request until the client has them.
+    /// The most bytes of answers, from the start of their request until the client has them.
     pub(crate) fn answer_bytes(self) -> usize {
         self.share(16, 256 * MIB)
     }
 
-    /// The bytes of messages that the peers have not received yet.
+    /// The most bytes of messages that wait to be sent, for all peers together.
     pub(crate) fn peer_bytes(self) -> usize {
         self.share(8, 256 * MIB)
     }
@@ -85,14 +85,14 @@ impl MemoryBudget {
         self.share(128 * KIB, 10_000)
     }
 
-    /// The bytes that a client may send ahead on its connection, while this many are open.
+    /// The most bytes that a client may send ahead on its connection, while this many are open.
     pub(crate) fn client_window(self, connections: usize) -> usize {
         // A power of two seldom changes when clients come and go.
         let share = self.total / 64 / connections.max(1);
         1 << share.clamp(32 * KIB, 16 * MIB).ilog2()
     }
 
-    /// The bytes that a peer may send ahead, while this many are connected.
+    /// The most bytes that a peer may send ahead, while this many are connected.
     pub(crate) fn peer_window(self, peers: usize) -> usize {
         (self.total / 32 / peers.max(1)).clamp(MIB, 16 * MIB)
     }
@@ -105,7 +105,7 @@ impl MemoryBudget {
         self.share(32, 64 * MIB)
     }
 
-    /// The bytes of both caches together.
+    /// The most bytes of both caches together.
     fn cache_bytes(self) -> usize {
         // A quarter is for connections, the index of hints, and memory that the allocator keeps.
         let reserve = FIXED_BYTES + self.total / 4;

@@ -112,11 +112,17 @@ impl Frames {
         &mut self,
         frames: &mut Vec<Frame>,
     ) -> Result<(), ReceiveError> {
-        while !self.complete(frames)? {
-            let read = timeout(STALL_TIMEOUT, self.read()).await;
-            read.map_err(|_| ReceiveError::Stalled)??;
-        }
-        Ok(())
+        let body = async {
+            while !self.complete(frames)? {
+                let read = timeout(STALL_TIMEOUT, self.read()).await;
+                read.map_err(|_| ReceiveError::Stalled)??;
+            }
+            Ok(())
+        };
+        // The body's memory is reserved, so a client that sends a byte now and then must not keep it.
+        timeout(3 * STALL_TIMEOUT, body)
+            .await
+            .unwrap_or(Err(ReceiveError::Stalled))
     }
 
     /// Appends the complete frames. Returns false if there is none.

@@ -15,6 +15,10 @@ use tokio::sync::{Mutex, Notify};
 /// do not hold up those with small ones.
 pub(super) const SMALL_BYTES: usize = 16 << 10;
 
+/// A part does not count as full below this many bytes, even if the node's pool is. So one slow peer does
+/// not make the lanes to the others drop their messages.
+const FLOOR_BYTES: usize = 512 << 10;
+
 /// A number of bytes that buffers share.
 #[derive(Debug)]
 pub(super) struct BytePool {
@@ -64,7 +68,7 @@ impl BytePool {
 
     pub(super) fn is_full(&self) -> bool {
         let is_whole_full = || self.whole.as_ref().is_some_and(|whole| whole.is_full());
-        self.max <= self.used() || (SMALL_BYTES < self.used() && is_whole_full())
+        self.max <= self.used() || (FLOOR_BYTES < self.used() && is_whole_full())
     }
 
     /// True if bytes that were charged without waiting have filled the node's pool twice over.

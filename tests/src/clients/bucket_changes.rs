@@ -19,7 +19,7 @@ const BUDGET: u64 = 4_000_000_000;
 /// the first such number; it is above all ordinary values of that setting.
 const FIRST_MARK: u32 = 70_000;
 
-/// Chooses random changes of buckets, and keeps their history.
+/// Creates, alters and drops buckets at random, and records each of these requests for the oracle.
 #[derive(Debug)]
 pub(crate) struct BucketChanges {
     rng: Rng,

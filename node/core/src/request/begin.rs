@@ -50,7 +50,7 @@ pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usiz
     if cx.load().requests >= cx.limits.requests_max {
         return Err(Limit::RequestsInFlight);
     }
-    if cx.load().bytes + bytes > cx.limits.request_bytes_max {
+    if is_data(request) && cx.load().bytes + bytes > cx.limits.request_bytes_max {
         return Err(Limit::RequestBytesInFlight);
     }
     Ok(bytes)

@@ -91,7 +91,12 @@ impl Repairs {
             }
             return;
         }
-        if self.running.len() >= cluster.limits.repairs_max && !self.running.contains_key(&slot) {
+        // Repairs that nobody waits for must leave room for those that hold up a read.
+        let room = cluster
+            .limits
+            .repairs_max
+            .div_ceil(if waiter.is_some() { 1 } else { 2 });
+        if self.running.len() >= room && !self.running.contains_key(&slot) {
             tell(
                 out,
                 replica,

@@ -1,8 +1,9 @@
 //! The operations in progress: requests of clients, and work that the node does by itself.
 //!
 //! An operation receives the answers of replicas, the results of the local replica, and timeouts.
-//! It returns when it wants to be woken, or that it is over. Its key is also the id of its messages
-//! to peers, so answers find their operation. Late and duplicate answers change nothing.
+//! Each of its methods returns a `Flow`: the time of its next timeout, or the news that it has ended. An
+//! operation's id (`OpKey`) is also the id of its messages to peers, so answers find their operation.
+//! Late and duplicate answers change nothing.
 
 pub(crate) mod survey;
 

@@ -87,6 +87,11 @@ impl Container {
         if !local.clock.dominates(base) {
             return false;
         }
+        // A version that the sender has not seen may duplicate an operation that the sender has replaced.
+        // Only the whole state has the id that removes it.
+        if local.siblings().any(|(dot, _)| !self.clock.covers(dot)) {
+            return false;
+        }
         for (dot, sibling) in &mut self.siblings {
             if sibling.value.is_none() || !base.covers(*dot) {
                 continue;
