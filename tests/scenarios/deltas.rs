@@ -1,7 +1,7 @@
 //! A write sends what is new: deltas, and whole records for replicas that lack their base.
 
 use bytes::Bytes;
-use quorate_core::storage::format;
+use quorate_core::storage::{Table, format};
 use quorate_sim::{
     clients::history::Seen,
     oracle::observe::{deltas::DeltaCounts, digests::DigestCounts},
@@ -262,4 +262,34 @@ fn a_strong_write_sends_only_its_own_operations() {
     let answers = counter.story.world.answers;
     assert!(answers.known > 0 && answers.whole == 0, "{answers:?}");
     counter.story.end();
+}
+
+#[test]
+fn a_damaged_piece_is_repaired_and_a_replaced_one_is_deleted() {
+    let mut story = Story::begin(7);
+    let [a, b, _] = owners(&story);
+    story.put_large(a, KEY, None, LARGE);
+    let (_, both) = story.put_large(a, KEY, None, SMALL);
+    story.wait(50);
+    let key = story.world.layout.store_keys[0].clone();
+    assert!(story.world.processes[b].disk.rot_piece(&key));
+    assert!(!are_equal(&story));
+    story.world.rotted.insert((b, KEY));
+    story.world.crash(b, None);
+    story.world.start(b);
+    story.wait(5_000);
+    assert_eq!(story.get(a, KEY, 3).ops().len(), 2);
+    story.wait(5_000);
+    assert!(are_equal(&story));
+    story.put_large(a, KEY, Some(both.seen()), SMALL);
+    story.wait(50);
+    for node in owners(&story) {
+        assert!(
+            story.world.processes[node]
+                .disk
+                .keys(Table::Pieces)
+                .is_empty()
+        );
+    }
+    story.end();
 }

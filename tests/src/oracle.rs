@@ -37,6 +37,7 @@ pub mod observe;
 pub mod outcome;
 pub mod outside;
 pub mod phantom;
+pub mod pieces;
 pub mod rebuilt;
 pub mod receipts;
 pub mod ring;

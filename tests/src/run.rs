@@ -406,6 +406,7 @@ impl World {
                 return Err(ring::stray(&self.processes[node].name, key, self.now));
             }
         }
+        self.check_pieces()?;
         self.compare_buckets()?;
         self.check_the_dead()?;
         let mut live: BTreeMap<u32, Vec<OpIndex>> = BTreeMap::new();

@@ -2,7 +2,14 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use quorate_core::storage::{Command, Completion, Table, Ticket, Unreadable, Write};
+use quorate_core::{
+    storage::{
+        Command, Completion, RecordKey, Table, Ticket, Unreadable, Write,
+        format::{self, Record},
+        pieces,
+    },
+    versions::{Context, Coordinated, Minter, OpId, VersionWrite, coordinate},
+};
 
 use crate::{
     engine::{Bounds, CommitError, Engine, Page, Persist},
@@ -297,6 +304,50 @@ impl Engine for Failing<'_> {
     }
 }
 
+fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn Subject) {
+    let write = VersionWrite {
+        op: OpId {
+            principal: 1,
+            id: 1,
+        },
+        request_hash: 1,
+        context: Context::default(),
+        value: Some(vec![7; 100_000].into()),
+        written_at_ms: 1,
+        expires_at_ms: None,
+        stamp: None,
+        repeated: false,
+        now_ms: 1,
+    };
+    let mut minter = Minter::new(quorate_ring::NodeUuid::new(1), 1, 9);
+    let Coordinated::Minted { container, .. } = coordinate(None, &mut minter, write) else {
+        panic!("a first write is applied");
+    };
+    let record = format::encode(&RecordKey::first(0), &Record::of(container));
+    let engine = subject.engine();
+    for key in ["a", "b"] {
+        let writes = pieces::writes(bytes(key), Some(&record), [&[][..]].into_iter());
+        engine.commit(&writes, Persist::Now).unwrap();
+    }
+    assert_eq!(engine.get(Table::Objects, b"a"), Ok(Some(record.clone())));
+    let page = engine
+        .scan(Table::Objects, &bounds("", "", 9, 50_000))
+        .unwrap();
+    assert_eq!(
+        (page.items, page.more),
+        (vec![(bytes("a"), record.clone())], true)
+    );
+
+    let (table, key) = (Table::Pieces, pieces::keys(b"a", &record).next().unwrap());
+    engine
+        .commit(&[Write::Delete { table, key }], Persist::Now)
+        .unwrap();
+    let head = engine.get(Table::Objects, b"a").unwrap().unwrap();
+    assert!(head.len() < 200 && record.starts_with(&head));
+    let page = engine.scan(Table::Objects, &Bounds::everything()).unwrap();
+    assert_eq!(page.items, [(bytes("a"), head), (bytes("b"), record)]);
+}
+
 macro_rules! conformance {
     ($($name:ident)*) => {
         mod memory {
@@ -315,6 +366,7 @@ conformance! {
     scans_are_ordered_and_keep_their_bounds
     a_deleted_key_is_absent_also_after_a_kill
     large_values_and_keys_come_back_whole
+    a_record_is_read_and_scanned_with_its_pieces
     a_worker_serves_a_group_of_commands
 }
 

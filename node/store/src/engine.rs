@@ -10,7 +10,8 @@ use quorate_core::storage::{Table, Unreadable, Write};
 /// An ordered map of bytes per table.
 pub trait Engine {
     /// Reads one key. A missing record is reported as unreadable if it lies in a token range that the
-    /// store has lost (a [gap](quorate_core::storage::gap)).
+    /// store has lost (a [gap](quorate_core::storage::gap)). Reads and scans return a record with its
+    /// [pieces](quorate_core::storage::pieces).
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable>;
 
     /// Reads keys in ascending order. A scan stops before the first damaged item; it fails only if

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use quorate_core::storage::{
     AMNESIA_KEY, Table, Unreadable, Write,
     gap::{GAP_PREFIX, Gap, token_of},
+    pieces,
 };
 use rand::Rng;
 
@@ -47,6 +48,7 @@ pub struct Image {
     meta: Map,
     hints: Map,
     trees: Map,
+    pieces: Map,
     unreadable: BTreeSet<(Table, Bytes)>,
     sequence: u64,
     mark: u64,
@@ -327,7 +329,7 @@ impl MemoryEngine {
             Write::Put { table, key, value } => {
                 let fault = match table {
                     Table::Objects => self.armed.put.take(),
-                    Table::Meta | Table::Hints | Table::Trees => None,
+                    Table::Meta | Table::Hints | Table::Trees | Table::Pieces => None,
                 };
                 let other = match fault {
                     Some(Astray::Lost) => return None,
@@ -376,7 +378,7 @@ impl Engine for MemoryEngine {
         if value.is_none() && table == Table::Objects {
             self.gaps().try_for_each(|gap| gap.check_absent(key))?;
         }
-        Ok(value.cloned())
+        Ok(value.map(|value| self.image.whole(table, key, value)))
     }
 
     fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
@@ -408,8 +410,9 @@ impl Engine for MemoryEngine {
                 page.more = true;
                 break;
             }
+            let value = self.image.whole(table, key, value);
             bytes += key.len() + value.len();
-            page.items.push((key.clone(), value.clone()));
+            page.items.push((key.clone(), value));
         }
         Ok(page)
     }
@@ -451,6 +454,7 @@ impl Image {
             Table::Meta => &self.meta,
             Table::Hints => &self.hints,
             Table::Trees => &self.trees,
+            Table::Pieces => &self.pieces,
         }
     }
 
@@ -460,7 +464,21 @@ impl Image {
             Table::Meta => &mut self.meta,
             Table::Hints => &mut self.hints,
             Table::Trees => &mut self.trees,
+            Table::Pieces => &mut self.pieces,
         }
+    }
+
+    /// Returns a stored value, with its pieces if it is a record. Unreadable pieces are left out.
+    fn whole(&self, table: Table, key: &[u8], value: &Bytes) -> Bytes {
+        let get = |table, key: &[u8]| {
+            let found = self.table(table).get(key).cloned();
+            (!self.is_unreadable(table, key)).then_some(found).ok_or(())
+        };
+        let whole = (table == Table::Objects).then(|| pieces::complete(key, value.clone(), get));
+        whole
+            .and_then(Result::ok)
+            .flatten()
+            .unwrap_or_else(|| value.clone())
     }
 
     fn put(&mut self, table: Table, key: Bytes, value: Bytes) -> Option<Bytes> {

@@ -31,7 +31,7 @@ use crate::{
     options::Extras,
     oracle::{
         Broken, Listing, Ruling, availability, bounds, causality, conditional, contexts,
-        durability, excuse, excuse_if, idempotence, identity, merkle, outcome, phantom,
+        durability, excuse, excuse_if, idempotence, identity, merkle, outcome, phantom, pieces,
         session::Read, sizes,
     },
     process::{CLUSTER, CONTEXT_SECRET},
@@ -153,6 +153,17 @@ impl World {
         if ruling.is_err() && !self.excuses_tree(node) {
             self.rule(ruling);
         }
+    }
+
+    /// Checks the pieces on every disk. A record that was destroyed by damage may leave its pieces behind.
+    pub(crate) fn check_pieces(&self) -> Ruling {
+        let mut rulings = self
+            .processes
+            .iter()
+            .map(|process| pieces::match_records(process, self.now))
+            .enumerate();
+        let broken = rulings.find(|(node, ruling)| ruling.is_err() && !self.excuses_tree(*node));
+        broken.map_or(Ok(()), |(_, ruling)| ruling)
     }
 
     /// Handles a node's report that its Merkle tree differed from its stored records. That fails the run,

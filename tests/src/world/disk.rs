@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    Command, Completion, Table, Write, gap::Gap, quarantine::QUARANTINE_PREFIX,
+    Command, Completion, Table, Write, gap::Gap, pieces, quarantine::QUARANTINE_PREFIX,
 };
 use quorate_store::{
     Bounds, Durability, Engine, MemoryEngine, Opened, Persist, Worker,
@@ -223,8 +223,13 @@ impl Disk {
     /// Returns the keys of all hints.
     #[must_use]
     pub fn hints(&self) -> Vec<Bytes> {
-        let engine = self.worker.engine();
-        let page = engine.scan(Table::Hints, &Bounds::everything());
+        self.keys(Table::Hints)
+    }
+
+    /// Returns the keys of a table.
+    #[must_use]
+    pub fn keys(&self, table: Table) -> Vec<Bytes> {
+        let page = self.worker.engine().scan(table, &Bounds::everything());
         let items = page.map(|page| page.items).unwrap_or_default();
         items.into_iter().map(|(key, _)| key).collect()
     }
@@ -336,11 +341,23 @@ impl Disk {
         engine.crash_with_damage(&mut self.chance);
     }
 
-    /// Damages one stored object; false if it is not there.
+    /// Damages one stored object, or one of its pieces; false if it is not there.
     pub fn rot(&mut self, key: &Bytes) -> bool {
+        if self.rng.chance(500_000) && self.rot_piece(key) {
+            return true;
+        }
         let rot = *self.rng.pick(&[Rot::Flip, Rot::Truncate, Rot::Unreadable]);
         let engine = self.worker.engine_mut();
         engine.rot_key(&mut self.chance, Table::Objects, key, rot)
+    }
+
+    /// Damages the first piece of a stored object; false if it has none.
+    pub fn rot_piece(&mut self, key: &Bytes) -> bool {
+        let record = self.synced(Table::Objects, key).unwrap_or_default();
+        let rot = *self.rng.pick(&[Rot::Flip, Rot::Remove, Rot::Unreadable]);
+        let engine = self.worker.engine_mut();
+        let first = pieces::keys(key, &record).next();
+        first.is_some_and(|piece| engine.rot_key(&mut self.chance, Table::Pieces, &piece, rot))
     }
 
     /// Simulates a destroyed disk block: the records in the range `gap` are lost.

@@ -36,6 +36,7 @@ use crate::{
     storage::{
         Command, RecordKey, Table, Ticket, Unreadable, Write,
         generations::META_GENERATIONS_KEY,
+        pieces,
         quarantine::{self, Quarantined},
         trees,
         trie::{LEAVES, leaf_of},
@@ -258,7 +259,7 @@ fn quarantine_writes(
 ) -> Vec<Write> {
     let parsed = match table {
         Table::Hints => RecordKey::parse_hint(store_key).map(|(owner, key)| (Some(owner), key)),
-        Table::Objects | Table::Meta | Table::Trees => {
+        Table::Objects | Table::Meta | Table::Trees | Table::Pieces => {
             RecordKey::parse(store_key).map(|key| (None, key))
         }
     };
@@ -274,7 +275,7 @@ fn quarantine_writes(
         hint_for,
         since_ms: cx.now.wall_ms,
     };
-    vec![
+    let mut writes = vec![
         Write::Put {
             table: Table::Meta,
             key: quarantined.store_key(),
@@ -284,7 +285,12 @@ fn quarantine_writes(
             table,
             key: store_key.clone(),
         },
-    ]
+    ];
+    if table == Table::Objects {
+        let table = Table::Pieces;
+        writes.extend(pieces::keys(store_key, record).map(|key| Write::Delete { table, key }));
+    }
+    writes
 }
 
 /// The store key at which to continue after an unreadable range; `None` if nothing follows.

@@ -47,6 +47,7 @@ use crate::{
     storage::{
         Command, Completion, RecordKey, Table, Write,
         format::{self, Record},
+        pieces,
         quarantine::QUARANTINE_PREFIX,
     },
     versions::{
@@ -471,7 +472,7 @@ impl Fixture {
             Command::Read {
                 ticket, table, key, ..
             } => {
-                let value = Ok(self.disk.get(&(table, key)).cloned());
+                let value = Ok(self.read(table, &key));
                 let done = Completion::Read { ticket, value };
                 if let Some(held) = self.held.as_mut().filter(|_| self.holds_reads) {
                     return held.push_back(done);
@@ -503,7 +504,7 @@ impl Fixture {
                     .take_while(|((at, key), _)| *at == table && (end.is_empty() || *key < end));
                 let mut items: Vec<_> = within
                     .take(items_max + 1)
-                    .map(|((_, key), value)| (key.clone(), value.clone()))
+                    .filter_map(|((_, key), _)| Some((key.clone(), self.read(table, key)?)))
                     .collect();
                 let mut bytes = 0;
                 let fit = items.iter().take(items_max).take_while(|(key, value)| {
@@ -551,9 +552,16 @@ impl Fixture {
 
     /// The bytes that the disk has for a key.
     pub(crate) fn raw(&self, key: &str) -> Option<Bytes> {
-        let address = self.place(key);
-        let at = (Table::Objects, address.store_key());
-        self.disk.get(&at).cloned()
+        self.read(Table::Objects, &self.place(key).store_key())
+    }
+
+    fn read(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+        let get = |table, key: &[u8]| self.disk.get(&(table, key.to_vec().into())).cloned();
+        let value = get(table, key)?;
+        if table != Table::Objects {
+            return Some(value);
+        }
+        pieces::complete::<()>(key, value, |table, key| Ok(get(table, key))).ok()?
     }
 
     /// Returns all keys and values in one table of the simulated disk.

@@ -6,14 +6,10 @@ use std::sync::Arc;
 use super::{
     Replica,
     held::{Held, hold},
-    job::{ActiveKey, Caller, Done, GcRequest, Refusal, WriteInFlight},
+    job::{ActiveKey, Caller, Done, GcRequest, Refusal},
     location::Location,
 };
-use crate::{
-    message::gc::Goal,
-    storage::{Table, Write, format::KeyVote},
-    versions::digest,
-};
+use crate::{message::gc::Goal, storage::format::KeyVote, versions::digest};
 
 impl Replica {
     /// Deletes a tombstone or drops old clock entries, if the record is durable, is not suspected of
@@ -44,33 +40,16 @@ impl Replica {
         if digest(container) != agreed.digest {
             return self.not_collected(location, caller);
         }
-        let ticket = match agreed.goal {
+        entry.latest = match agreed.goal {
             Goal::Collect if !container.is_all_tombstones() => {
                 return self.not_collected(location, caller);
             }
-            Goal::Collect => {
-                entry.latest = Held::Absent;
-                let write = Write::Delete {
-                    table: Table::Objects,
-                    key: location.store_key(),
-                };
-                self.write(tickets, location, vec![write])
-            }
-            Goal::Compact => {
-                entry.latest = hold(&location.key, container.compacted(), false);
-                let Held::Present(compacted) = &entry.latest else {
-                    return self.not_collected(location, caller);
-                };
-                self.put(tickets, location, &compacted.bytes.clone(), false)
-            }
+            Goal::Collect => Held::Absent,
+            Goal::Compact => hold(&location.key, container.compacted(), false),
         };
         let done = Done::GcRequest(stored);
         self.done.push_back((caller, location.clone(), done));
-        entry.writes.push(WriteInFlight {
-            ticket,
-            state: entry.latest.clone(),
-            callers: [(caller, None)].into(),
-        });
+        self.store(tickets, entry, location, None, [(caller, None)].into());
     }
 
     fn not_collected(&mut self, location: &Location, caller: Caller) {

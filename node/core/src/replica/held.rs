@@ -69,6 +69,14 @@ impl Held {
         }
     }
 
+    /// Returns the encoded record, if there is a readable one.
+    pub(crate) fn bytes(&self) -> Option<&Bytes> {
+        match self {
+            Self::Present(stored) => Some(&stored.bytes),
+            Self::Absent | Self::Unreadable => None,
+        }
+    }
+
     pub(crate) fn is_suspect(&self) -> bool {
         match self {
             Self::Present(stored) => stored.record.suspect,

@@ -308,10 +308,12 @@ pub(crate) enum Done {
 pub(crate) struct WriteInFlight {
     pub(crate) ticket: Ticket,
     pub(crate) state: Held,
-    /// The callers to answer when this write completes. A caller that is listed with a Paxos vote gets
-    /// that vote; the others get [`Done::Stored`].
-    pub(crate) callers: SmallVec<[(Caller, Option<Voted>); 1]>,
+    pub(crate) callers: Callers,
 }
+
+/// The callers to answer when a write completes. A caller that is listed with a Paxos vote gets that vote;
+/// the others get [`Done::Stored`].
+pub(crate) type Callers = SmallVec<[(Caller, Option<Voted>); 1]>;
 
 /// A key that has jobs or writes in progress.
 #[derive(Debug)]
@@ -353,6 +355,13 @@ impl ActiveKey {
             durable: Held::Absent,
             writes: SmallVec::new(),
         }
+    }
+
+    /// Returns every state that the disk may hold when the next write of this key is applied. A full disk
+    /// may refuse any of the writes in progress.
+    pub(crate) fn on_disk(&self) -> impl Iterator<Item = &Held> {
+        let written = self.writes.iter().map(|write| &write.state);
+        written.chain([&self.durable])
     }
 
     /// True if the record must be read from disk before this job, although it is cached. A peer may

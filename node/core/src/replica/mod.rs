@@ -47,7 +47,7 @@ use self::{
     expiry::expire,
     held::hold,
     hints::HintIndex,
-    job::{ActiveKey, NextWrite, StoreWork, Waits, WriteInFlight, next_ticket},
+    job::{ActiveKey, Callers, NextWrite, StoreWork, Waits, WriteInFlight, next_ticket},
 };
 use crate::{
     identity::{Identity, state::Lifecycle},
@@ -56,6 +56,7 @@ use crate::{
         Command, RecordKey, Ticket, Unreadable, Write,
         format::Record,
         generations::{Generations, slot_of},
+        pieces,
         trie::{first_token, leaf_of},
     },
     versions::{Minter, receive},
@@ -408,8 +409,8 @@ impl Replica {
                 let Some(mut entry) = self.entries.remove(&location) else {
                     return true;
                 };
-                // Each write stores the whole record, so this write also completes all earlier writes of
-                // the key.
+                // Each write leaves the whole record on disk, so this write also completes all earlier
+                // writes of the key.
                 let at = entry.writes.iter().position(|w| w.ticket == ticket);
                 let count = at.map_or(entry.writes.len(), |at| at + 1);
                 for write in entry.writes.drain(..count) {
@@ -534,15 +535,15 @@ impl Replica {
             } else {
                 self.damages.recovered(&location);
             }
-            let state = entry.latest.clone();
             // A Paxos vote is always synced: losing it could undo what a majority has agreed on.
             let sync = next.must_sync || !self.durable_writes && stored.record.vote.is_some();
-            let ticket = self.put(tickets, &location, &stored.bytes, sync);
-            entry.writes.push(WriteInFlight {
-                ticket,
-                state,
+            self.store(
+                tickets,
+                &mut entry,
+                &location,
+                sync.then(hints::receipt),
                 callers,
-            });
+            );
         }
         self.extend_lease(tickets);
         self.put_back(location, entry);
@@ -625,34 +626,47 @@ impl Replica {
         }
     }
 
-    /// Sends the write of a record to the store. With `sync`, the store syncs it whatever the node's
-    /// durability setting.
-    fn put(&mut self, tickets: &mut u64, location: &Location, bytes: &Bytes, sync: bool) -> Ticket {
-        let write = Write::Put {
-            table: location.table(),
-            key: location.store_key(),
-            value: bytes.clone(),
+    /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
+    /// batch also has the write `with`. `callers` are answered when it completes.
+    fn store(
+        &mut self,
+        tickets: &mut u64,
+        entry: &mut ActiveKey,
+        location: &Location,
+        with: Option<Write>,
+        callers: Callers,
+    ) {
+        let (table, key, new) = (location.table(), location.store_key(), entry.latest.bytes());
+        let mut writes = match new {
+            // A hint is stored whole. It lives briefly, and is read to be sent.
+            Some(value) if location.is_hint() => {
+                let value = value.clone();
+                vec![Write::Put { table, key, value }]
+            }
+            None if location.is_hint() => vec![Write::Delete { table, key }],
+            Some(_) | None => {
+                let earlier = entry
+                    .on_disk()
+                    .map(|held| held.bytes().map_or(&[][..], |bytes| bytes));
+                pieces::writes(key, new, earlier)
+            }
         };
-        // Leave room for the new sum of the record's Merkle leaf, which the `sync` module adds to this
-        // batch.
-        let mut writes = Vec::with_capacity(2);
-        writes.push(write);
-        if sync {
-            writes.push(hints::receipt());
-        }
-        self.write(tickets, location, writes)
-    }
-
-    fn write(&mut self, tickets: &mut u64, location: &Location, writes: Vec<Write>) -> Ticket {
+        writes.extend(with);
+        // The whole record stays in memory until the write completes, however little of it is written.
+        let written: usize = writes.iter().map(Write::bytes).sum();
+        let size = written.max(new.map_or(0, Bytes::len));
         let ticket = next_ticket(tickets);
         self.written += 1;
-        let size = writes.iter().map(Write::bytes).sum();
         self.store_bytes += size;
         self.hints.begun(location, size);
         self.commands.push_back(Command::Write { ticket, writes });
         self.tickets
             .insert(ticket, (StoreWork::Key, location.clone(), size));
-        ticket
+        entry.writes.push(WriteInFlight {
+            ticket,
+            state: entry.latest.clone(),
+            callers,
+        });
     }
 
     /// Merges a state from another node into the key's latest state.

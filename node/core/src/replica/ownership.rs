@@ -11,7 +11,7 @@ use quorate_wire::QuarantineReason;
 use super::{
     Replica,
     held::Held,
-    job::{ActiveKey, Caller, Job, Refusal, WriteInFlight},
+    job::{ActiveKey, Caller, Job, Refusal},
     location::Location,
 };
 use crate::{
@@ -70,11 +70,7 @@ impl Replica {
         caller: Caller,
         record: &Bytes,
     ) {
-        let write = Write::Delete {
-            table: location.table(),
-            key: location.store_key(),
-        };
-        self.take_out(tickets, entry, location, caller, record, vec![write]);
+        self.take_out(tickets, entry, location, caller, record, None);
     }
 
     /// Sets the record aside for an operator (quarantines it), if its durable bytes still equal `record`.
@@ -92,19 +88,12 @@ impl Replica {
             hint_for: location.hint_for,
             since_ms,
         };
-        let writes = vec![
-            Write::Put {
-                table: Table::Meta,
-                key: quarantined.store_key(),
-                value: quarantine::wrap(QuarantineReason::Away, record),
-            },
-            Write::Delete {
-                table: location.table(),
-                key: location.store_key(),
-            },
-        ];
-
-        self.take_out(tickets, entry, location, caller, record, writes);
+        let kept = Write::Put {
+            table: Table::Meta,
+            key: quarantined.store_key(),
+            value: quarantine::wrap(QuarantineReason::Away, record),
+        };
+        self.take_out(tickets, entry, location, caller, record, Some(kept));
     }
 
     /// Deletes the record, whatever its state.
@@ -113,19 +102,10 @@ impl Replica {
             return;
         }
         entry.latest = Held::Absent;
-        let write = Write::Delete {
-            table: Table::Objects,
-            key: location.store_key(),
-        };
-        let ticket = self.write(tickets, location, vec![write]);
-        entry.writes.push(WriteInFlight {
-            ticket,
-            state: Held::Absent,
-            callers: <_>::default(),
-        });
+        self.store(tickets, entry, location, None, <_>::default());
     }
 
-    /// Sends `writes`, which remove a record, to the store. Does so only if the record's durable bytes
+    /// Deletes a record, in one batch with the write `with`. Does so only if the record's durable bytes
     /// still equal `record`.
     fn take_out(
         &mut self,
@@ -134,7 +114,7 @@ impl Replica {
         location: &Location,
         caller: Caller,
         record: &Bytes,
-        writes: Vec<Write>,
+        with: Option<Write>,
     ) {
         // A record that changed since the caller read it may contain writes that no other node has.
         let same = match &entry.durable {
@@ -146,12 +126,7 @@ impl Replica {
             return self.refuse_for(caller, location.clone(), Refusal::PreconditionFailed);
         }
         entry.latest = Held::Absent;
-        let ticket = self.write(tickets, location, writes);
-        entry.writes.push(WriteInFlight {
-            ticket,
-            state: Held::Absent,
-            callers: [(caller, None)].into(),
-        });
+        self.store(tickets, entry, location, with, [(caller, None)].into());
     }
 }
 

@@ -37,11 +37,19 @@ pub enum Table {
     Hints = 3,
     /// The hash sums of the Merkle trees' leaves, written in the same batches as the records.
     Trees = 4,
+    /// The [pieces](super::pieces) of the records in `Objects`. A read or scan of `Objects` includes them.
+    Pieces = 5,
 }
 
 impl Table {
     /// All tables.
-    pub const ALL: [Self; 4] = [Self::Objects, Self::Meta, Self::Hints, Self::Trees];
+    pub const ALL: [Self; 5] = [
+        Self::Objects,
+        Self::Meta,
+        Self::Hints,
+        Self::Trees,
+        Self::Pieces,
+    ];
 }
 
 /// One change in a batch.

@@ -1,16 +1,19 @@
 //! The encoding of a record: what is stored for a key, and what replicas send each other.
 //!
 //! ```text
-//! magic 'Q' | version 1 | mode and flags | crc32c u32 | body
+//! magic 'Q' | version 1 | mode and flags | crc32c u32 | list of pieces? | body | pieces
 //! body: clock | versions | recent operations | forgotten time? | state of the mode | vote? | base?
 //! ```
 //!
 //! Only a [`Delta`] has a base. It is sent, but never stored, and [`decode`] refuses it.
 //!
-//! The checksum covers the bucket, the key, the first three bytes and the body. So it also detects
-//! a record stored under the wrong key, and damage to dots. There is only one valid encoding for
-//! each record, and a reader refuses all others, so equal records have equal bytes. A reader never
-//! panics, and allocates no more than its input justifies.
+//! The [pieces](super::pieces) are the large values in the order of their versions, and then the page of
+//! operation ids.
+//!
+//! The checksum covers the bucket, the key, the first three bytes, the list of pieces with their hashes,
+//! and the body. So it also detects a record stored under the wrong key, and damage to dots. A decoded
+//! record is encoded to the same bytes again. A reader never panics, and allocates no more than its input
+//! justifies.
 //!
 //! The checksum detects accidents. It does not protect against an attacker who can write to the
 //! disk.
@@ -21,17 +24,19 @@ use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
 pub use self::strong::KeyVote;
-use super::key::RecordKey;
+use super::{
+    key::RecordKey,
+    pieces::{self, Division, FLAG_PIECES, HEADER_BYTES, MAGIC},
+};
 use crate::versions::{
-    Actor, Clock, Container, Delta, Dot, ModeState, OpHash, OpId, RecentOp, Sibling, Stamp,
+    Actor, Clock, Container, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling,
+    Stamp,
     codec::{self, Malformed, Reader},
 };
 
 /// The format version that this release writes.
 pub const RECORD_VERSION: u8 = 1;
 
-const MAGIC: u8 = b'Q';
-const HEADER_BYTES: usize = 7;
 const FLAG_SUSPECT: u8 = 1;
 /// Flag bit: the record has dropped old ids from its list of recent operations. The body then includes
 /// the time up to which ids were dropped.
@@ -40,13 +45,20 @@ const FLAG_FORGOTTEN: u8 = 2;
 const FLAG_VOTE: u8 = 4;
 /// The bytes are a delta, and the body ends with its base.
 const FLAG_DELTA: u8 = 8;
-/// The upper four bits of the flags byte hold the record's mode: siblings, last write wins, or strong.
-const MODE_MASK: u8 = 0xf0;
+/// Three bits of the flags byte hold the record's mode: siblings, last write wins, or strong.
+const MODE_MASK: u8 = 0x70;
 const MODE_SIBLINGS: u8 = 0x00;
 const MODE_LATEST: u8 = 0x10;
 const MODE_STRONG: u8 = 0x20;
 const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
+/// The version's value is the next piece.
+const HAS_PIECE: u8 = 4;
+
+/// A value of this many bytes is a piece if it has siblings, because it will probably outlast a write.
+const SIBLING_PIECE_BYTES: usize = 512;
+/// A value of this many bytes is always a piece. A second read of the disk matters little at this size.
+const PIECE_BYTES: usize = 32 << 10;
 
 /// Minimum encoded size of a version without its value, in bytes.
 const SIBLING_BYTES_MIN: usize = 36;
@@ -94,7 +106,7 @@ pub enum CorruptRecord {
     /// The record's format version is unknown: the record is damaged, or a newer release wrote it.
     #[error("the record has format {0}; this release knows {RECORD_VERSION}")]
     UnknownVersion(u8),
-    /// The checksum does not match: the record is damaged, or belongs to another key.
+    /// The checksum or the hash of a piece does not match: the record is damaged, or belongs to another key.
     #[error("the record's checksum does not fit its content and key")]
     Checksum,
     /// The checksum matches, but the content is invalid.
@@ -111,7 +123,7 @@ impl From<Malformed> for CorruptRecord {
 /// Encodes a record. The checksum binds it to its bucket and key.
 #[must_use]
 pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
-    encode_with(key, record, &Clock::new(), |_| {})
+    encode_with(key, record, &Clock::new()).bytes
 }
 
 /// Encodes the delta of a record that has `record_bytes`. Returns `None` if the record itself should be
@@ -122,7 +134,7 @@ pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Optio
     let bytes = bytes_likely(&outline) + codec::clock_bytes(&base);
     let is_worth =
         !base.is_empty() && bytes + DELTA_SAVES_MIN.max(record_bytes / 5) <= record_bytes;
-    is_worth.then(|| encode_with(key, &Record::of(outline), &base, |_| {}))
+    is_worth.then(|| encode_with(key, &Record::of(outline), &base).bytes)
 }
 
 /// True if the header says that the bytes are a delta. Checks nothing else.
@@ -131,28 +143,66 @@ pub fn is_delta(bytes: &[u8]) -> bool {
     bytes.get(2).is_some_and(|flags| flags & FLAG_DELTA != 0)
 }
 
-/// Encodes a record like [`encode`], and replaces its values by slices of the result. Otherwise each
-/// value would keep alive the buffer of the request or older record that it came from.
+/// Encodes a record like [`encode`], and replaces its values and its page of operation ids by slices of the
+/// result. Otherwise each would keep alive the buffer of the request or older record that it came from.
 pub(crate) fn encode_and_share(key: &RecordKey, record: &mut Record) -> Bytes {
-    let mut ends = SmallVec::<[usize; 4]>::new();
-    let bytes = encode_with(key, record, &Clock::new(), |end| ends.push(end));
+    let Encoded { bytes, head, ends } = encode_with(key, record, &Clock::new());
+    let siblings = record.container.siblings().len();
+    let mut next_piece = head;
     for (value, end) in record.container.values_mut().zip(ends) {
-        if let Some(value) = value {
-            *value = bytes.slice(end - value.len()..end);
+        match value {
+            Some(value) if is_piece(value, siblings) => {
+                next_piece += value.len();
+                *value = bytes.slice(next_piece - value.len()..next_piece);
+            }
+            Some(value) => *value = bytes.slice(end - value.len()..end),
+            None => {}
         }
+    }
+    if record.container.strong().is_none() {
+        let recent = record.container.recent_ops_mut();
+        recent.share_page(bytes.slice(next_piece..));
     }
     bytes
 }
 
-/// Encodes a record, and calls `ended` with the offset at which each version ends. The value is the
-/// last field of a version. `base` is empty unless the record is the outline of a delta.
-fn encode_with(
-    key: &RecordKey,
-    record: &Record,
-    base: &Clock,
-    mut ended: impl FnMut(usize),
-) -> Bytes {
+/// An encoded record, with the places of its values.
+struct Encoded {
+    bytes: Bytes,
+    /// The offset of the first piece.
+    head: usize,
+    /// The offset at which each version ends. A value that is no piece is the last field of its version.
+    ends: SmallVec<[usize; 4]>,
+}
+
+/// True if a value is stored as a piece, in a record with this many siblings.
+const fn is_piece(value: &Bytes, siblings: usize) -> bool {
+    value.len()
+        >= if siblings > 1 {
+            SIBLING_PIECE_BYTES
+        } else {
+            PIECE_BYTES
+        }
+}
+
+fn pieces_of(container: &Container) -> SmallVec<[Bytes; 2]> {
+    let siblings = container.siblings();
+    let count = siblings.len();
+    let values = siblings.filter_map(|(_, sibling)| sibling.value.as_ref());
+    let (page, _) = container.recent_ops().parts();
+    let page = container
+        .strong()
+        .map_or_else(|| page.clone(), strong::page);
+    let large = values.filter(|value| is_piece(value, count)).cloned();
+    large
+        .chain(Some(page).filter(|page| !page.is_empty()))
+        .collect()
+}
+
+/// Encodes a record. `base` is empty unless the record is the outline of a delta.
+fn encode_with(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
     let container = &record.container;
+    let pieces = pieces_of(container);
     let mut out = BytesMut::with_capacity(bytes_likely(container) + codec::clock_bytes(base));
     out.put_u8(MAGIC);
     out.put_u8(RECORD_VERSION);
@@ -167,13 +217,17 @@ fn encode_with(
     // Placeholders: the flags and the checksum are known only after the body is encoded.
     out.put_u8(0);
     out.put_u32_le(0);
+    if !pieces.is_empty() {
+        pieces::put_list(&mut out, &pieces);
+    }
     codec::put_clock(&mut out, container.clock());
     codec::put_count(&mut out, container.siblings().len());
+    let mut ends = SmallVec::new();
     for (dot, sibling) in container.siblings() {
-        put_sibling(&mut out, container.clock(), dot, sibling);
-        ended(out.len());
+        put_sibling(&mut out, container, dot, sibling);
+        ends.push(out.len());
     }
-    put_recent(&mut out, container.recent());
+    put_recent(&mut out, container.recent_ops().parts().1);
     if forgotten != 0 {
         codec::put_varint(&mut out, container.forgotten_ms());
     }
@@ -186,20 +240,29 @@ fn encode_with(
         out[2] |= FLAG_DELTA;
         codec::put_clock(&mut out, base);
     }
-    let crc = checksum(key, &out);
+    let head = out.len();
+    if !pieces.is_empty() {
+        out[2] |= FLAG_PIECES;
+        pieces::append(&mut out, &pieces);
+    }
+    let crc = checksum(key, &out[..head]);
     out[3..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
-    out.freeze()
+    let bytes = out.freeze();
+    Encoded { bytes, head, ends }
 }
 
 /// Estimates the size of the encoded record, to allocate its buffer. Excess capacity would stay
 /// allocated as long as the bytes live.
 fn bytes_likely(container: &Container) -> usize {
+    let listed = |length| length + if length < SIBLING_PIECE_BYTES { 0 } else { 16 };
     let values: usize = container
         .siblings()
-        .map(|(_, sibling)| SIBLING_BYTES + sibling.value.as_ref().map_or(0, Bytes::len))
+        .map(|(_, sibling)| SIBLING_BYTES + listed(sibling.value.as_ref().map_or(0, Bytes::len)))
         .sum();
     let forgotten = if container.forgotten_ms() == 0 { 0 } else { 6 };
-    let recent = container.recent().len() * RECENT_BYTES + 8 + forgotten;
+    let (page, tail) = container.recent_ops().parts();
+    let page = if page.is_empty() { 0 } else { page.len() + 16 };
+    let recent = page + tail.len() * RECENT_BYTES + 8 + forgotten;
     let mode = 8 + container.strong().map_or(0, strong::bytes_likely);
     HEADER_BYTES + codec::clock_bytes(container.clock()) + 2 + values + recent + mode
 }
@@ -220,29 +283,30 @@ fn put_mode(out: &mut BytesMut, mode: &ModeState) -> u8 {
     }
 }
 
-fn read_mode(reader: &mut Reader<'_>, code: u8) -> Result<ModeState, Malformed> {
+fn read_mode(reader: &mut Reader<'_>, code: u8, page: &mut Bytes) -> Result<ModeState, Malformed> {
     let mut stamp = || Ok(Stamp::new(u64::from_le_bytes(reader.array()?)));
     Ok(match code {
         MODE_SIBLINGS => ModeState::Siblings,
         MODE_LATEST => ModeState::Latest { stamp: stamp()? },
         MODE_STRONG => ModeState::Strong {
             round: stamp()?,
-            state: Box::new(strong::read_strong(reader)?),
+            state: Box::new(strong::read_strong(reader, &std::mem::take(page))?),
         },
         _ => return Err(Malformed),
     })
 }
 
-fn put_sibling(out: &mut BytesMut, clock: &Clock, dot: Dot, sibling: &Sibling) {
-    let index = clock
+fn put_sibling(out: &mut BytesMut, container: &Container, dot: Dot, sibling: &Sibling) {
+    let index = container
+        .clock()
         .position(dot.actor)
         .expect("a container's clock covers its versions");
     codec::put_count(out, index);
     codec::put_varint(out, dot.n);
-    let value = if sibling.value.is_some() {
-        HAS_VALUE
-    } else {
-        0
+    let value = match &sibling.value {
+        Some(value) if is_piece(value, container.siblings().len()) => HAS_PIECE,
+        Some(_) => HAS_VALUE,
+        None => 0,
     };
     let expiry = if sibling.expires_at_ms.is_some() {
         HAS_EXPIRY
@@ -259,14 +323,13 @@ fn put_sibling(out: &mut BytesMut, clock: &Clock, dot: Dot, sibling: &Sibling) {
         codec::put_varint(out, at);
     }
 
-    if let Some(value) = &sibling.value {
-        codec::put_count(out, value.len());
-        out.put_slice(value);
+    if let Some(bytes) = sibling.value.as_ref().filter(|_| value == HAS_VALUE) {
+        codec::put_count(out, bytes.len());
+        out.put_slice(bytes);
     }
 }
 
-/// Encodes recent operations. Times are stored as differences from the newest, because a frequently
-/// written key has many operations.
+/// Encodes the tail of the recent operations. Times are stored as differences from the newest.
 fn put_recent(out: &mut BytesMut, recent: &[RecentOp]) {
     codec::put_count(out, recent.len());
     let Some(newest) = recent.iter().map(|known| known.at_ms).max() else {
@@ -280,7 +343,7 @@ fn put_recent(out: &mut BytesMut, recent: &[RecentOp]) {
     }
 }
 
-/// Computes a record's checksum: over its bucket, its key, and all its bytes except the checksum field.
+/// Computes a record's checksum: over its bucket, its key, and its head except the checksum field.
 fn checksum(key: &RecordKey, bytes: &[u8]) -> u32 {
     let mut crc = 0;
     key.bind(|part| crc = crc32c::crc32c_append(crc, part));
@@ -306,7 +369,7 @@ pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, CorruptRecord> {
 ///
 /// If the bytes are not what [`encode`] or [`encode_delta`] produces for this bucket and key.
 pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock), CorruptRecord> {
-    let Some((header, body)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
+    let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
         return Err(CorruptRecord::NotARecord);
     };
     let [magic, version, flags, crc @ ..] = *header;
@@ -316,20 +379,27 @@ pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock
     if version != RECORD_VERSION {
         return Err(CorruptRecord::UnknownVersion(version));
     }
-    if u32::from_le_bytes(crc) != checksum(key, bytes) {
+    let division = Division::read(bytes).map_err(|Malformed| CorruptRecord::Checksum)?;
+    let head = &bytes[..division.body.end];
+    if u32::from_le_bytes(crc) != checksum(key, head) || !division.matches(bytes) {
         return Err(CorruptRecord::Checksum);
     }
-    let mut reader = Reader::new(body);
+    let mut pieces = division
+        .pieces
+        .into_iter()
+        .map(|piece| bytes.slice(piece.range));
+    let mut reader = Reader::new(&bytes[division.body]);
     let clock = reader.clock()?;
-    let siblings = read_siblings(&mut reader, &clock, bytes)?;
-    let recent = read_recent(&mut reader)?;
+    let siblings = read_siblings(&mut reader, &clock, bytes, &mut pieces)?;
+    let mut page = pieces.next().unwrap_or_default();
+    let tail = read_recent(&mut reader)?;
     let forgotten_ms = match flags & FLAG_FORGOTTEN {
         0 => 0,
         _ => Some(reader.varint()?)
             .filter(|at| *at != 0)
             .ok_or(Malformed)?,
     };
-    let mode = read_mode(&mut reader, flags & MODE_MASK)?;
+    let mode = read_mode(&mut reader, flags & MODE_MASK, &mut page)?;
     let has_vote = flags & FLAG_VOTE != 0;
     let vote = has_vote
         .then(|| strong::read_vote(&mut reader))
@@ -341,8 +411,11 @@ pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock
             .ok_or(Malformed)?,
     };
     reader.end()?;
-    let container =
-        Container::from_parts(mode, siblings, clock, recent, forgotten_ms).ok_or(Malformed)?;
+    let recent =
+        RecentOps::from_parts(page, tail, forgotten_ms).filter(|_| pieces.next().is_none());
+    let container = recent
+        .and_then(|recent| Container::from_parts(mode, siblings, clock, recent))
+        .ok_or(Malformed)?;
     let record = Record {
         container,
         suspect: flags & FLAG_SUSPECT != 0,
@@ -355,6 +428,7 @@ fn read_siblings(
     reader: &mut Reader<'_>,
     clock: &Clock,
     bytes: &Bytes,
+    pieces: &mut impl Iterator<Item = Bytes>,
 ) -> Result<Vec<(Dot, Sibling)>, Malformed> {
     let count = reader.count(SIBLING_BYTES_MIN)?;
     let mut siblings = Vec::with_capacity(count);
@@ -363,9 +437,6 @@ fn read_siblings(
         let (actor, _): (Actor, u64) = *clock.entries().get(index).ok_or(Malformed)?;
         let n = reader.varint()?;
         let flags = reader.byte()?;
-        if flags & !(HAS_VALUE | HAS_EXPIRY) != 0 {
-            return Err(Malformed);
-        }
         let op = OpId {
             principal: u64::from_le_bytes(reader.array()?),
             id: u128::from_le_bytes(reader.array()?),
@@ -375,12 +446,18 @@ fn read_siblings(
         let has_expiry = flags & HAS_EXPIRY != 0;
         let expires_at_ms = has_expiry.then(|| reader.varint()).transpose()?;
 
-        let value = if flags & HAS_VALUE != 0 {
-            let length = reader.count(1)?;
-            Some(bytes.slice_ref(reader.slice(length)?))
-        } else {
-            None
+        let value = match flags & !HAS_EXPIRY {
+            0 => None,
+            HAS_VALUE => {
+                let length = reader.count(1)?;
+                Some(bytes.slice_ref(reader.slice(length)?))
+            }
+            HAS_PIECE => Some(pieces.next().ok_or(Malformed)?),
+            _ => return Err(Malformed),
         };
+        if value.as_ref().is_some_and(|value| is_piece(value, count)) != (flags & HAS_PIECE != 0) {
+            return Err(Malformed);
+        }
         let sibling = Sibling {
             value,
             op,

@@ -10,6 +10,7 @@ pub mod format;
 pub mod gap;
 pub mod generations;
 pub mod key;
+pub mod pieces;
 pub mod quarantine;
 pub(crate) mod ring;
 pub(crate) mod trees;

@@ -171,6 +171,11 @@ impl<'a> Reader<'a> {
         Clock::from_sorted(entries).ok_or(Malformed)
     }
 
+    /// Returns the number of bytes that have not been read.
+    pub(crate) const fn remaining(&self) -> usize {
+        self.rest.len()
+    }
+
     /// Succeeds if the whole input was read.
     pub(crate) const fn end(&self) -> Result<(), Malformed> {
         if self.rest.is_empty() {

@@ -23,7 +23,7 @@ use smallvec::SmallVec;
 
 pub use self::recent::{RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS, RecentOp};
 
-use self::recent::RecentOps;
+pub(crate) use self::recent::RecentOps;
 use super::{
     clock::Clock,
     context::Context,
@@ -153,15 +153,9 @@ impl Container {
         mode: ModeState,
         siblings: Vec<(Dot, Sibling)>,
         clock: Clock,
-        recent: Vec<RecentOp>,
-        forgotten_ms: u64,
+        recent: RecentOps,
     ) -> Option<Self> {
-        let sorted = siblings.is_sorted_by(|(a, _), (b, _)| a < b)
-            && recent.is_sorted_by(|a, b| a.op < b.op);
-        let recent = RecentOps {
-            ops: recent,
-            forgotten_ms,
-        };
+        let sorted = siblings.is_sorted_by(|(a, _), (b, _)| a < b);
         let covered = siblings
             .iter()
             .all(|(dot, live)| dot.n > 0 && clock.covers(*dot) && !recent.holds(live.op.hash()));
@@ -177,19 +171,6 @@ impl Container {
             ModeState::Strong { .. } => container.has_strong_shape(),
         };
         (sorted && covered && fits_mode).then_some(container)
-    }
-
-    /// Clones the container with spare capacity for the operation ids that a write adds, to avoid a
-    /// second allocation.
-    pub(super) fn copy_to_write(&self, seen: usize) -> Self {
-        let mut ops = Vec::with_capacity(self.recent.ops.len() + self.siblings.len() + seen);
-        ops.extend_from_slice(&self.recent.ops);
-        Self {
-            siblings: self.siblings.clone(),
-            clock: self.clock.clone(),
-            recent: RecentOps { ops, ..self.recent },
-            mode: self.mode.clone(),
-        }
     }
 
     /// Returns how this record resolves concurrent writes, with the state that only this mode has.
@@ -236,9 +217,18 @@ impl Container {
     }
 
     /// Returns the operations whose versions were superseded recently.
-    #[must_use]
-    pub fn recent(&self) -> &[RecentOp] {
-        &self.recent.ops
+    pub fn recent(&self) -> impl Iterator<Item = RecentOp> {
+        self.recent.iter()
+    }
+
+    /// Returns the list of superseded operations, for its encoding.
+    pub(crate) const fn recent_ops(&self) -> &RecentOps {
+        &self.recent
+    }
+
+    /// Returns the list of superseded operations, so that the caller can move its page to another buffer.
+    pub(crate) const fn recent_ops_mut(&mut self) -> &mut RecentOps {
+        &mut self.recent
     }
 
     /// Returns the time, in unix milliseconds, up to which this key has dropped old operation ids. A
@@ -368,7 +358,7 @@ impl Container {
         let mut gone = Superseded::new();
         let mut changed = sync_versions(self, other, &mut gone);
         changed |= self.clock.join(&other.clock);
-        changed |= self.recent.merge(&other.recent.ops);
+        changed |= self.recent.merge(&other.recent);
         for known in gone {
             // Remember the discarded version's operation as superseded, unless it still has a live
             // version. In that case only a duplicate was discarded.
@@ -421,7 +411,7 @@ impl Container {
             let expires = sibling.expires_at_ms.unwrap_or(0);
             sibling.written_at_ms.max(expires)
         });
-        let recent = self.recent().iter().map(|known| known.at_ms);
+        let recent = self.recent().map(|known| known.at_ms);
         let strong = self.strong().map(|strong| strong.touched_ms);
         written.chain(recent).chain(strong).max().unwrap_or(0)
     }

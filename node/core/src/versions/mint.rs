@@ -212,8 +212,7 @@ pub fn coordinate_under(
         Ok(fresh) => fresh,
         Err(LeaseExhausted) => return Coordinated::LeaseExhausted,
     };
-    let seen = write.context.seen.len();
-    let mut container = local.map_or_else(Container::new, |local| local.copy_to_write(seen));
+    let mut container = local.cloned().unwrap_or_default();
     // The last-write-wins timestamp must be above everything that the writer has read. A first attempt
     // must also be above all local versions. A retry keeps its timestamp: a higher one could replace a
     // version that superseded the first attempt.

@@ -28,7 +28,7 @@ pub mod strong;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use container::ExpiredLimits;
+pub(crate) use container::{ExpiredLimits, RecentOps};
 pub(crate) use digest::digest;
 pub use digest::listed_digest;
 

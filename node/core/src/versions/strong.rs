@@ -20,8 +20,12 @@ use super::{
     stamp::Stamp,
 };
 
-/// How many of its latest operations a strong key remembers, with their outcomes, to answer retries.
-pub const OPS_MAX: usize = 64;
+/// A strong key remembers at least this many of its latest operations, with their outcomes, for retries.
+pub const OPS_KEPT: usize = 64;
+
+/// A strong key forgets this many operations at once. In between, the older part of its list does not
+/// change, and need not be stored again.
+pub const OPS_STEP: usize = 16;
 
 /// A Paxos round: a series of proposals by one proposer for one key. A replica that has promised a
 /// round refuses lower ones.
@@ -97,6 +101,13 @@ pub struct Strong {
 }
 
 impl Strong {
+    /// Forgets the oldest operations, in steps of [`OPS_STEP`], as long as [`OPS_KEPT`] remain.
+    pub(super) fn forget_oldest(&mut self) {
+        let excess = self.ops.len().saturating_sub(OPS_KEPT) / OPS_STEP * OPS_STEP;
+        let forgotten = self.ops.drain(..excess);
+        self.forgot_ms = forgotten.fold(self.forgot_ms, |at, known| at.max(known.sent_ms));
+    }
+
     /// Returns the remembered operations that the proposal with this ballot has added. They are the last.
     pub(super) fn applied_under(&self, ballot: Ballot) -> &[KnownOp] {
         let mark = ballot.mark();

@@ -207,11 +207,14 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
             Some(Table::Meta) if writer.meta.is_some() => {
                 batch.push(delete(Table::Meta, &key[1..]));
             }
-            Some(Table::Meta | Table::Trees) | None => {}
+            Some(Table::Meta | Table::Trees | Table::Pieces) | None => {}
         }
     }
-    if meets(Table::Objects) {
-        let token = |key: &Slice| (key[0] == Table::Objects as u8).then(|| token_of(&key[1..]));
+    for table in [Table::Objects, Table::Pieces]
+        .into_iter()
+        .filter(|table| meets(*table))
+    {
+        let token = |key: &Slice| (key[0] == table as u8).then(|| token_of(&key[1..]));
         let gap = Gap {
             first: token(first).unwrap_or(0),
             last: token(end).unwrap_or(u64::MAX),

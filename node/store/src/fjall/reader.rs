@@ -11,7 +11,7 @@ use bytes::Bytes;
 use fjall::{AbstractTree as _, Guard, Keyspace};
 use quorate_core::{
     runtime::api::Compaction,
-    storage::{Table, Unreadable, gap::Gap},
+    storage::{Table, Unreadable, gap::Gap, pieces},
 };
 
 use super::{
@@ -67,6 +67,15 @@ impl FjallReader {
 
     /// Reads one key, like [`Engine::get`](crate::Engine::get).
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
+        match self.get_entry(table, key)? {
+            Some(head) if table == Table::Objects => {
+                pieces::complete(key, head, |table, key| self.get_entry(table, key))
+            }
+            value => Ok(value),
+        }
+    }
+
+    fn get_entry(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
         let full_key = &prefixed(table as u8, key)[..];
 
         let value = self.read_at(full_key, |keyspace| keyspace.get(full_key))?;
@@ -89,7 +98,7 @@ impl FjallReader {
             prefixed(table as u8, &bounds.end)
         };
         self.read_at(&start, |keyspace| {
-            page(keyspace.range(&start[..]..&end[..]), bounds)
+            page(keyspace, keyspace.range(&start[..]..&end[..]), bounds)
         })
     }
 
@@ -173,19 +182,26 @@ impl FjallReader {
 }
 
 /// Collects the first items, as many as the bounds allow.
-fn page(items: impl Iterator<Item = Guard>, bounds: &Bounds) -> fjall::Result<Page> {
+fn page(
+    keyspace: &Keyspace,
+    items: impl Iterator<Item = Guard>,
+    bounds: &Bounds,
+) -> fjall::Result<Page> {
     let (mut page, mut bytes) = (Page::default(), 0);
     for item in items {
         if page.items.len() >= bounds.items_max || bytes >= bounds.bytes_max {
             page.more = true;
             break;
         }
-        match item.into_inner() {
-            Ok((key, value)) => {
-                bytes += key.len() - 1 + value.len();
-                let key = Bytes::copy_from_slice(&key[1..]);
-                page.items.push((key, Bytes::copy_from_slice(&value)));
+        match item
+            .into_inner()
+            .and_then(|(key, value)| whole(keyspace, &key, &value))
+        {
+            Ok(Some((key, value))) => {
+                bytes += key.len() + value.len();
+                page.items.push((key, value));
             }
+            Ok(None) => {}
             Err(error) if page.items.is_empty() => return Err(error),
             Err(_) => {
                 page.more = true;
@@ -194,4 +210,27 @@ fn page(items: impl Iterator<Item = Guard>, bounds: &Bounds) -> fjall::Result<Pa
         }
     }
     Ok(page)
+}
+
+/// Returns a scanned entry without the byte of its table, and with its pieces if it is a record. `None` if
+/// the record has been deleted since.
+fn whole(keyspace: &Keyspace, key: &[u8], value: &[u8]) -> fjall::Result<Option<(Bytes, Bytes)>> {
+    let is_record = key[0] == Table::Objects as u8;
+    let (key, head) = (
+        Bytes::copy_from_slice(&key[1..]),
+        Bytes::copy_from_slice(value),
+    );
+    if !is_record {
+        return Ok(Some((key, head)));
+    }
+    let get = |table, key: &[u8]| {
+        let value = keyspace.get(&prefixed(table as u8, key)[..])?;
+        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+    };
+    match pieces::complete(&key, head.clone(), get) {
+        Ok(record) => Ok(record.map(|record| (key, record))),
+        // The head alone tells the node which record is damaged. Its read of that key calls the keeper.
+        Err(error) if is_damage(&error) => Ok(Some((key, head))),
+        Err(error) => Err(error),
+    }
 }

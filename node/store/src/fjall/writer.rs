@@ -33,6 +33,10 @@ use crate::{
 /// larger clock, and may replace a tiny value. Deleting a strong key first adds a Paxos vote.
 const GROWTH_BYTES_MAX: usize = 256;
 
+/// On a full disk, the pieces of a batch may still grow by this many bytes. A delete may start a new page of
+/// operation ids.
+const PIECES_GROWTH_BYTES_MAX: usize = 4 << 10;
+
 /// How often the writer checks whether a memtable has been written to disk.
 const FLUSH_POLL: Duration = Duration::from_millis(1);
 
@@ -155,7 +159,7 @@ impl Writer {
                 value,
             } => Some((*table, key, value)),
             Write::Put {
-                table: Table::Meta | Table::Trees,
+                table: Table::Meta | Table::Trees | Table::Pieces,
                 ..
             }
             | Write::Delete { .. } => None,
@@ -170,15 +174,23 @@ impl Writer {
                 "cannot ask for disk space: {error}"
             )))
         })?;
-        let replaces = |(table, key, value): (Table, &Bytes, &Bytes)| {
-            let key = prefixed(table as u8, key);
-            let size = self
-                .open
-                .as_ref()
-                .and_then(|(_, space)| space.size_of(key).ok()?);
-            size.is_some_and(|size| value.len() <= size as usize + GROWTH_BYTES_MAX)
+        let size_of = |table: Table, key: &Bytes| {
+            let (_, keyspace) = self.open.as_ref()?;
+            let size = keyspace.size_of(prefixed(table as u8, key)).ok()??;
+            Some(size as usize)
         };
-        if left >= reserve || (left >= reserve / 2 && puts.all(replaces)) {
+        let replaces = |(table, key, value): (Table, &Bytes, &Bytes)| {
+            size_of(table, key).is_some_and(|size| value.len() <= size + GROWTH_BYTES_MAX)
+        };
+        let replaces_pieces = || {
+            let (mut added, mut freed) = (0, 0);
+            for write in writes.iter().filter(|write| write.table() == Table::Pieces) {
+                freed += size_of(Table::Pieces, write.key()).unwrap_or(0);
+                added += write.bytes() - write.key().len();
+            }
+            added <= freed + PIECES_GROWTH_BYTES_MAX
+        };
+        if left >= reserve || (left >= reserve / 2 && puts.all(replaces) && replaces_pieces()) {
             Ok(())
         } else {
             Err(Halt::Error(CommitError::Full))

@@ -1,12 +1,12 @@
 //! Encodes the parts of a record that only strongly consistent keys have: the outcomes of recent
 //! operations, and the replica's Paxos vote.
 
-use bytes::{BufMut as _, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 
 use crate::versions::{
     Actor, OpHash, Stamp,
     codec::{self, Malformed, Reader},
-    strong::{KnownOp, OpOutcome, OpRefusal, Round, Strong},
+    strong::{KnownOp, OPS_STEP, OpOutcome, OpRefusal, Round, Strong},
 };
 
 /// Minimum and typical encoded size, in bytes, of a recent operation in a strong key's record.
@@ -34,16 +34,50 @@ pub struct KeyVote {
 
 /// Returns the approximate size in bytes of a strong key's encoded state and Paxos vote.
 pub(super) const fn bytes_likely(strong: &Strong) -> usize {
-    16 + OP_BYTES * strong.ops.len() + VOTE_BYTES
+    48 + OP_BYTES * strong.ops.len() + VOTE_BYTES
 }
 
+/// Returns how many of a key's operations, the oldest, are in its page. They change only every
+/// [`OPS_STEP`] operations.
+const fn paged(ops: usize) -> usize {
+    if ops < 2 * OPS_STEP {
+        0
+    } else {
+        ops / OPS_STEP * OPS_STEP
+    }
+}
+
+/// Encodes the page of a strong key: its older operations, after the version and time to which they refer.
+/// Empty if it has few operations.
+pub(super) fn page(strong: &Strong) -> Bytes {
+    let ops = &strong.ops[..paged(strong.ops.len())];
+    let Some(sent_ms) = ops.iter().map(|known| known.sent_ms).max() else {
+        return Bytes::new();
+    };
+    let version = ops.iter().rev().find_map(|known| match known.outcome {
+        OpOutcome::Applied { version, .. } => Some(version),
+        OpOutcome::Refused(_) => None,
+    });
+    let mut out = BytesMut::with_capacity(16 + OP_BYTES * ops.len());
+    codec::put_varint(&mut out, version.unwrap_or(0));
+    codec::put_varint(&mut out, sent_ms);
+    put_ops(&mut out, ops, version.unwrap_or(0), sent_ms);
+    out.freeze()
+}
+
+/// Encodes a strong key's state without its [`page`].
 pub(super) fn put_strong(out: &mut BytesMut, strong: &Strong) {
     codec::put_varint(out, strong.version);
     codec::put_varint(out, strong.touched_ms);
     codec::put_varint(out, strong.forgot_ms);
-    codec::put_count(out, strong.ops.len());
+    let tail = &strong.ops[paged(strong.ops.len())..];
+    put_ops(out, tail, strong.version, strong.touched_ms);
+}
+
+fn put_ops(out: &mut BytesMut, ops: &[KnownOp], newest_version: u64, newest_ms: u64) {
+    codec::put_count(out, ops.len());
     let mut before = None;
-    for known in &strong.ops {
+    for known in ops {
         let outcome = match known.outcome {
             OpOutcome::Refused(why) => why as u8,
             OpOutcome::Applied { number: None, .. } => APPLIED,
@@ -56,11 +90,11 @@ pub(super) fn put_strong(out: &mut BytesMut, strong: &Strong) {
         }
         out.put_u64_le(known.op.get());
         out.put_u32_le(known.request_hash);
-        // Store the time and version as differences from the key's current ones, which keeps the
+        // Store the time and version as differences from the newest ones, which keeps the
         // varints short. Wrapping subtraction keeps negative differences decodable.
-        codec::put_varint(out, strong.touched_ms.wrapping_sub(known.sent_ms));
+        codec::put_varint(out, newest_ms.wrapping_sub(known.sent_ms));
         if let OpOutcome::Applied { version, number } = known.outcome {
-            codec::put_varint(out, strong.version.wrapping_sub(version));
+            codec::put_varint(out, newest_version.wrapping_sub(version));
             if let Some(number) = number {
                 out.put_i64_le(number);
             }
@@ -68,10 +102,35 @@ pub(super) fn put_strong(out: &mut BytesMut, strong: &Strong) {
     }
 }
 
-pub(super) fn read_strong(reader: &mut Reader<'_>) -> Result<Strong, Malformed> {
+pub(super) fn read_strong(reader: &mut Reader<'_>, page: &[u8]) -> Result<Strong, Malformed> {
     let version = reader.varint()?;
     let touched_ms = reader.varint()?;
     let forgot_ms = reader.varint()?;
+    let mut ops = Vec::new();
+    if !page.is_empty() {
+        let mut page = Reader::new(page);
+        let (version, sent_ms) = (page.varint()?, page.varint()?);
+        ops = read_ops(&mut page, version, sent_ms)?;
+        page.end()?;
+    }
+    let older = ops.len();
+    ops.append(&mut read_ops(reader, version, touched_ms)?);
+    if older != paged(ops.len()) {
+        return Err(Malformed);
+    }
+    Ok(Strong {
+        version,
+        ops,
+        forgot_ms,
+        touched_ms,
+    })
+}
+
+fn read_ops(
+    reader: &mut Reader<'_>,
+    newest_version: u64,
+    newest_ms: u64,
+) -> Result<Vec<KnownOp>, Malformed> {
     let count = reader.count(OP_BYTES_MIN)?;
     let mut ops: Vec<KnownOp> = Vec::with_capacity(count);
     for _ in 0..count {
@@ -85,10 +144,10 @@ pub(super) fn read_strong(reader: &mut Reader<'_>) -> Result<Strong, Malformed> 
         };
         let op = OpHash::new(u64::from_le_bytes(reader.array()?));
         let request_hash = u32::from_le_bytes(reader.array()?);
-        let sent_ms = touched_ms.wrapping_sub(reader.varint()?);
+        let sent_ms = newest_ms.wrapping_sub(reader.varint()?);
         let outcome = match code & !SAME_BALLOT {
             code @ (APPLIED | COUNTED) => OpOutcome::Applied {
-                version: version.wrapping_sub(reader.varint()?),
+                version: newest_version.wrapping_sub(reader.varint()?),
                 number: if code == COUNTED {
                     Some(i64::from_le_bytes(reader.array()?))
                 } else {
@@ -108,12 +167,7 @@ pub(super) fn read_strong(reader: &mut Reader<'_>) -> Result<Strong, Malformed> 
             sent_ms,
         });
     }
-    Ok(Strong {
-        version,
-        ops,
-        forgot_ms,
-        touched_ms,
-    })
+    Ok(ops)
 }
 
 pub(super) fn put_vote(out: &mut BytesMut, vote: KeyVote) {

@@ -21,6 +21,7 @@ const GOLDEN: &str = include_str!("../../../../../tests/fixtures/format-v1/recor
 const GOLDEN_LATEST: &str = include_str!("../../../../../tests/fixtures/format-v1/latest.hex");
 const GOLDEN_STRONG: &str = include_str!("../../../../../tests/fixtures/format-v1/strong.hex");
 const GOLDEN_DELTA: &str = include_str!("../../../../../tests/fixtures/format-v1/delta.hex");
+const GOLDEN_PIECES: &str = include_str!("../../../../../tests/fixtures/format-v1/pieces.hex");
 const BUCKET: u64 = 7;
 static KEY: RecordKey = RecordKey::new(0, BucketId(BUCKET), Bytes::from_static(b"key"));
 
@@ -42,6 +43,16 @@ fn golden() -> Record {
         suspect: true,
         vote: None,
     }
+}
+
+/// A key with a large sibling and a page of operation ids.
+fn golden_pieces() -> Record {
+    let (mut minter, large) = (sample::minter(1), "l".repeat(SIBLING_PIECE_BYTES));
+    let mut held = sample::put(None, &mut minter, 1, &[], Some("small"));
+    for id in 2..36 {
+        held = sample::put(Some(&held), &mut minter, id, &[&held], Some("small"));
+    }
+    Record::of(sample::put(Some(&held), &mut minter, 36, &[], Some(&large)))
 }
 
 /// A key whose second write has won over the first.
@@ -121,6 +132,7 @@ fn a_record_keeps_its_bytes_for_ever() {
         (golden(), GOLDEN),
         (golden_latest(), GOLDEN_LATEST),
         (golden_strong(), GOLDEN_STRONG),
+        (golden_pieces(), GOLDEN_PIECES),
     ] {
         let bytes = encode(&KEY, &record);
         assert_eq!(hex(&bytes), golden.trim_end());
@@ -157,7 +169,7 @@ fn a_delta_keeps_its_bytes_for_ever_and_is_never_taken_for_a_record() {
 
 #[test]
 fn every_flipped_bit_and_every_truncation_is_noticed() {
-    for record in [golden(), golden_latest(), golden_strong()] {
+    for record in [golden(), golden_latest(), golden_strong(), golden_pieces()] {
         let bytes = encode(&KEY, &record);
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.to_vec();
@@ -237,7 +249,8 @@ fn a_mode_is_refused_without_its_one_version_and_so_is_an_unknown_mode() {
 
 fn record() -> impl Strategy<Value = Record> {
     let latest = Just(golden_latest().container);
-    let container = prop_oneof![3 => sample::container(), 1 => strong_container(), 1 => latest];
+    let golden = prop_oneof![latest, Just(golden_pieces().container)];
+    let container = prop_oneof![3 => sample::container(), 1 => strong_container(), 1 => golden];
     (container, any::<bool>()).prop_map(|(container, suspect)| Record {
         container,
         suspect,
@@ -262,22 +275,27 @@ fn strong_container() -> impl Strategy<Value = Container> {
             sent_ms,
         },
     );
-    (any::<[u64; 3]>(), prop::collection::vec(op, 0..6)).prop_map(|(numbers, ops)| {
-        let [version, forgot_ms, touched_ms] = numbers;
-        let last = golden_strong().container;
-        let (_, sibling) = last.siblings().next().expect("it has one version");
-        let strong = Strong {
-            version,
-            ops,
-            forgot_ms,
-            touched_ms,
-        };
-        Container::of_strong(
-            last.ballot().expect("it is strong"),
-            sibling.clone(),
-            strong,
-        )
-    })
+    (
+        any::<[u64; 3]>(),
+        prop_oneof![0..6_usize, 30..50_usize]
+            .prop_flat_map(move |count| prop::collection::vec(op.clone(), count)),
+    )
+        .prop_map(|(numbers, ops)| {
+            let [version, forgot_ms, touched_ms] = numbers;
+            let last = golden_strong().container;
+            let (_, sibling) = last.siblings().next().expect("it has one version");
+            let strong = Strong {
+                version,
+                ops,
+                forgot_ms,
+                touched_ms,
+            };
+            Container::of_strong(
+                last.ballot().expect("it is strong"),
+                sibling.clone(),
+                strong,
+            )
+        })
 }
 
 proptest! {

@@ -13,12 +13,8 @@
 
 use bytes::Bytes;
 
-use super::{Container, Delta, ModeState, RecentOps};
-use crate::versions::{
-    clock::Clock,
-    dot::OpId,
-    strong::{OPS_MAX, Strong},
-};
+use super::{Container, Delta, ModeState};
+use crate::versions::{clock::Clock, dot::OpId, strong::Strong};
 
 impl Container {
     /// Returns the delta of the write that made this state from `before`. `named` has the ids of that write
@@ -34,14 +30,11 @@ impl Container {
                 sibling.value = sibling.value.as_ref().map(|_| Bytes::new());
             }
         }
-        let mut recent = RecentOps {
-            ops: Vec::new(),
-            forgotten_ms: self.forgotten_ms(),
-        };
+        let mut recent = self.recent.emptied();
         let was_live = before.siblings().map(|(_, sibling)| &sibling.op);
         for op in was_live.chain(named) {
             if let Some(known) = self.recent.find(op.hash()) {
-                recent.remember(*known);
+                recent.remember(known);
             }
         }
         let mode = match (&self.mode, self.ballot()) {
@@ -60,7 +53,13 @@ impl Container {
             recent,
             mode,
         };
-        let base = before.clock.clone();
+        // A proposal with so many operations that none of the older ones is left needs no base.
+        let is_whole = self.strong().is_some() && outline == *self;
+        let base = if is_whole {
+            Clock::new()
+        } else {
+            before.clock.clone()
+        };
         Delta { base, outline }
     }
 
@@ -80,8 +79,8 @@ impl Container {
             let Some(before) = local.strong().filter(|_| local.clock == *base) else {
                 return false;
             };
-            let forgotten = (before.ops.len() + state.ops.len()).saturating_sub(OPS_MAX);
-            state.ops = [before.ops.get(forgotten..).unwrap_or_default(), &state.ops].concat();
+            state.ops = [&before.ops[..], &state.ops].concat();
+            state.forget_oldest();
             return true;
         }
         if !local.clock.dominates(base) {
@@ -112,6 +111,6 @@ impl Container {
     /// Returns how many operations this state remembers, apart from those of its live siblings.
     #[must_use]
     pub fn remembered(&self) -> usize {
-        self.recent.ops.len() + self.strong().map_or(0, |strong| strong.ops.len())
+        self.recent.len() + self.strong().map_or(0, |strong| strong.ops.len())
     }
 }

@@ -2,16 +2,26 @@
 //!
 //! The list is limited by count and by age. Forgetting an id can bring back a duplicate, but cannot lose
 //! a version.
+//!
+//! A write must not pay for the length of the list. So the list has two parts: a short *tail*, which
+//! writes change, and an immutable *page*, which they share. Now and then the tail is *folded* into a new
+//! page, and only then are ids forgotten.
 
-use std::mem;
+mod page;
 
+use std::{iter, mem};
+
+use bytes::Bytes;
+
+use self::page::Page;
+pub use self::page::RecentOp;
 use crate::versions::dot::OpHash;
 
 /// A key keeps at least this many ids of superseded operations, the newest ones, until they are older
 /// than [`RECENT_WINDOW_MS`].
 pub const RECENT_MIN: usize = 64;
 
-/// A key keeps at most this many ids of superseded operations.
+/// A fold keeps at most this many ids of superseded operations.
 pub const RECENT_MAX: usize = 1_024;
 
 /// A key keeps more than [`RECENT_MIN`] operation ids only if they are at most this many milliseconds
@@ -22,42 +32,80 @@ pub const RECENT_BURST_MS: u64 = 10_000;
 /// How long a key keeps the id of a superseded write, in milliseconds. A later retry may create a duplicate.
 pub const RECENT_WINDOW_MS: u64 = 15 * 60 * 1_000;
 
-/// An operation whose version was superseded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecentOp {
-    /// Hash of the operation's id.
-    pub op: OpHash,
-    /// 32 bits of the hash of its request; zero if only the id is known.
-    pub request_hash: u32,
-    /// When the client first sent the operation, or a write that replaced it, in unix milliseconds. The
-    /// time only decides when the id is forgotten.
-    pub at_ms: u64,
-}
+/// A list with fewer ids has no page.
+const PAGE_OPS_MIN: usize = 32;
 
-impl RecentOp {
-    /// Combines what two replicas remember of one operation.
-    fn merged(self, other: Self) -> Self {
-        Self {
-            op: self.op,
-            request_hash: self.request_hash.max(other.request_hash),
-            at_ms: self.at_ms.max(other.at_ms),
-        }
-    }
-}
+/// Expired ids stay in a page for this many more milliseconds, so that not each of them costs a new page.
+const PAGE_GRACE_MS: u64 = 60 * 1_000;
 
-/// The superseded operations that a key remembers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct RecentOps {
-    /// The remembered operations, strictly ascending by the hash of their id.
-    pub(super) ops: Vec<RecentOp>,
-    /// The ids of operations sent up to this time, in unix milliseconds, may have been dropped from `ops`.
+/// The superseded operations that a key remembers. Two lists are equal if they have the same ids, however
+/// these are divided between page and tail.
+#[derive(Clone, Debug, Default, Eq)]
+pub(crate) struct RecentOps {
+    page: Page,
+    /// The ids since the last fold, strictly ascending by hash. An entry overrides that of the page.
+    tail: Vec<RecentOp>,
+    /// The ids of operations sent up to this time, in unix milliseconds, may have been dropped.
     pub(super) forgotten_ms: u64,
 }
 
+impl PartialEq for RecentOps {
+    fn eq(&self, other: &Self) -> bool {
+        let is_same = self.tail == other.tail && self.page == other.page;
+        self.forgotten_ms == other.forgotten_ms && (is_same || self.iter().eq(other.iter()))
+    }
+}
+
 impl RecentOps {
-    pub(super) fn find(&self, op: OpHash) -> Option<&RecentOp> {
-        let found = self.ops.binary_search_by(|known| known.op.cmp(&op));
-        found.ok().map(|index| &self.ops[index])
+    /// Makes a list from an encoded page, which may be empty, and a tail. `None` if either is malformed.
+    pub(crate) fn from_parts(page: Bytes, tail: Vec<RecentOp>, forgotten_ms: u64) -> Option<Self> {
+        let page = Page::decode(page)?;
+        tail.is_sorted_by(|a, b| a.op < b.op).then_some(Self {
+            page,
+            tail,
+            forgotten_ms,
+        })
+    }
+
+    /// Returns a list without ids that has forgotten as much as this one.
+    pub(super) fn emptied(&self) -> Self {
+        Self {
+            forgotten_ms: self.forgotten_ms,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the encoded page, which is empty if there is none, and the tail.
+    pub(crate) fn parts(&self) -> (&Bytes, &[RecentOp]) {
+        (self.page.bytes(), &self.tail)
+    }
+
+    /// Replaces the page by equal bytes in another buffer.
+    pub(crate) fn share_page(&mut self, bytes: Bytes) {
+        self.page.share(bytes);
+    }
+
+    /// Returns an upper bound of the number of ids.
+    pub(super) fn len(&self) -> usize {
+        self.page.len() + self.tail.len()
+    }
+
+    /// Returns all operations, ascending by hash.
+    pub(super) fn iter(&self) -> impl Iterator<Item = RecentOp> {
+        let (mut page, mut tail) = (self.page.iter().peekable(), self.tail.iter().peekable());
+        iter::from_fn(move || {
+            let next = tail.peek().map(|known| known.op);
+            page.next_if(|known| Some(known.op) == next);
+            page.next_if(|known| next.is_none_or(|next| known.op < next))
+                .or_else(|| tail.next().copied())
+        })
+    }
+
+    pub(super) fn find(&self, op: OpHash) -> Option<RecentOp> {
+        match self.tail.binary_search_by(|known| known.op.cmp(&op)) {
+            Ok(index) => Some(self.tail[index]),
+            Err(_) => self.page.find(op),
+        }
     }
 
     pub(super) fn holds(&self, op: OpHash) -> bool {
@@ -66,111 +114,119 @@ impl RecentOps {
 
     /// Removes an operation because it has a live version. Returns true if it was listed.
     pub(super) fn remove(&mut self, op: OpHash) -> bool {
-        let before = self.ops.len();
-        self.ops.retain(|known| known.op != op);
-        self.ops.len() != before
+        let is_listed = self.holds(op);
+        if self.page.find(op).is_some() {
+            self.unfold();
+        }
+        self.tail.retain(|known| known.op != op);
+        is_listed
     }
 
     /// Forgets the ids that are older than [`RECENT_WINDOW_MS`].
     pub(super) fn forget_expired(&mut self, now_ms: u64) {
-        let is_old = |known: &mut RecentOp| known.at_ms.saturating_add(RECENT_WINDOW_MS) < now_ms;
-        let forgotten = self.ops.extract_if(.., is_old);
+        let since = now_ms.saturating_sub(RECENT_WINDOW_MS);
+        let times = self.page.times_ms();
+        if times.is_some_and(|(oldest, _)| oldest.saturating_add(PAGE_GRACE_MS) < since) {
+            self.unfold();
+        }
+        let forgotten = self.tail.extract_if(.., |known| known.at_ms < since);
         self.forgotten_ms = forgotten.fold(self.forgotten_ms, |at, known| at.max(known.at_ms));
     }
 
     /// Adds the ids that another replica remembers. Returns true if the list changed.
-    pub(super) fn merge(&mut self, theirs: &[RecentOp]) -> bool {
-        if self.remembers(theirs) {
-            return false;
-        }
-        let ours = mem::take(&mut self.ops);
-        if ours.len() <= 2 && ours.len() < theirs.len() {
-            // These are the ids of a delta. Copying the long list is faster than walking it.
-            self.ops.reserve(ours.len() + theirs.len());
-            self.ops.extend_from_slice(theirs);
+    pub(super) fn merge(&mut self, theirs: &Self) -> bool {
+        if self.page.is_empty() && !theirs.page.is_empty() {
+            // The usual case is a delta that meets a whole list. Sharing the page makes that cheap.
+            let ours = mem::replace(&mut self.tail, theirs.tail.clone());
+            self.page = theirs.page.clone();
             for known in ours {
                 self.remember(known);
             }
             return true;
         }
-        self.ops.reserve(ours.len() + theirs.len());
-        let mut theirs = theirs.iter().peekable();
+        let page = (self.page != theirs.page).then(|| theirs.page.iter());
         let mut changed = false;
-        for known in ours {
-            while let Some(new) = theirs.next_if(|their| their.op < known.op) {
-                changed = true;
-                self.ops.push(*new);
-            }
-            let twin = theirs.next_if(|their| their.op == known.op);
-            let merged = twin.map_or(known, |twin| known.merged(*twin));
-            changed |= merged != known;
-            self.ops.push(merged);
+        for known in page
+            .into_iter()
+            .flatten()
+            .chain(theirs.tail.iter().copied())
+        {
+            changed |= !self.has_outlived(known) && self.remember(known);
         }
-        changed |= theirs.peek().is_some();
-        self.ops.extend(theirs);
         changed
     }
 
     /// Adds one id. Returns true if the list changed.
     pub(super) fn remember(&mut self, known: RecentOp) -> bool {
-        match self.ops.binary_search_by(|held| held.op.cmp(&known.op)) {
+        match self.tail.binary_search_by(|held| held.op.cmp(&known.op)) {
             Ok(index) => {
-                let held = &mut self.ops[index];
+                let held = &mut self.tail[index];
                 let merged = held.merged(known);
                 mem::replace(held, merged) != merged
             }
             Err(index) => {
-                self.ops.insert(index, known);
-                true
+                let paged = self.page.find(known.op);
+                let merged = paged.map_or(known, |held| held.merged(known));
+                let is_news = paged != Some(merged);
+                if is_news {
+                    self.tail.insert(index, merged);
+                }
+                is_news
             }
         }
     }
 
-    /// Forgets the oldest ids beyond the limits, and notes the time up to which ids were forgotten.
+    /// Folds the tail into a new page if that is due. A fold forgets the oldest ids beyond the limits, and
+    /// notes the time up to which ids were forgotten.
     pub(super) fn forget_oldest(&mut self) {
-        let count = self.ops.len();
-        if count <= RECENT_MIN {
+        if !self.is_fold_due() {
             return;
         }
-        let since = self.burst_since_ms();
-        let young = self.ops.iter().filter(|known| since <= known.at_ms);
-        let excess = count - young.count().clamp(RECENT_MIN, RECENT_MAX);
-        if excess == 0 {
-            return;
+        let mut ops: Vec<_> = self.iter().collect();
+        let newest = ops.iter().map(|known| known.at_ms).max().unwrap_or(0);
+        let since = newest.saturating_sub(RECENT_BURST_MS);
+        let young = ops.iter().filter(|known| since <= known.at_ms).count();
+        let excess = ops
+            .len()
+            .saturating_sub(young.clamp(RECENT_MIN, RECENT_MAX));
+        if excess > 0 {
+            let mut ages: Vec<_> = ops.iter().map(age).collect();
+            let last_forgotten = *ages.select_nth_unstable(excess - 1).1;
+            ops.retain(|known| last_forgotten < age(known));
+            self.forgotten_ms = self.forgotten_ms.max(last_forgotten.0);
         }
-        let mut ages: Vec<_> = self.ops.iter().map(age).collect();
-        let last_forgotten = *ages.select_nth_unstable(excess - 1).1;
-        self.ops.retain(|known| last_forgotten < age(known));
-        self.forgotten_ms = self.forgotten_ms.max(last_forgotten.0);
+        (self.page, self.tail) = (Page::of(&ops), Vec::new());
     }
 
-    /// Returns the time, in unix milliseconds, after which operation ids are kept even if the list has
-    /// more than [`RECENT_MIN`] of them.
-    fn burst_since_ms(&self) -> u64 {
-        let newest = self.ops.iter().map(|known| known.at_ms).max();
-        newest.unwrap_or(0).saturating_sub(RECENT_BURST_MS)
+    /// The ids themselves decide when a fold is due, not their number. So replicas fold at the same write
+    /// even if they have come by different ways, and then have equal pages again.
+    fn is_fold_due(&self) -> bool {
+        if self.page.is_empty() {
+            return self.tail.len() >= PAGE_OPS_MIN;
+        }
+        // Each write stores the tail, and each fold the page. Their sum is least near the square root.
+        let interval = self.page.len().isqrt().next_power_of_two();
+        let ends_tail = |known: &RecentOp| known.op.get().is_multiple_of(interval as u64);
+        self.tail.len() >= 4 * interval || self.tail.iter().any(ends_tail)
     }
 
-    /// True if merging the operation ids in `theirs`, and then forgetting the oldest, would change nothing.
-    fn remembers(&self, theirs: &[RecentOp]) -> bool {
-        let oldest = self.ops.iter().map(age).min();
-        let since = match self.ops.len() {
-            ..RECENT_MIN => 0,
-            RECENT_MIN..RECENT_MAX => self.burst_since_ms(),
-            RECENT_MAX.. => u64::MAX,
+    /// Moves the ids of the page into the tail.
+    fn unfold(&mut self) {
+        self.tail = self.iter().collect();
+        self.page = Page::default();
+    }
+
+    /// True if this list has forgotten the ids of that time, and the next fold would forget `known` again.
+    fn has_outlived(&self, known: RecentOp) -> bool {
+        let Some((oldest, newest)) = self.page.times_ms() else {
+            return false;
         };
-        let is_too_old = |known: &RecentOp| {
-            let is_oldest = oldest.is_some_and(|oldest| age(known) < oldest);
-            is_oldest && known.at_ms < since && known.at_ms <= self.forgotten_ms
+        let has_no_room = match self.page.len() {
+            ..RECENT_MIN => false,
+            RECENT_MIN..RECENT_MAX => known.at_ms < newest.saturating_sub(RECENT_BURST_MS),
+            RECENT_MAX.. => true,
         };
-        let mut ours = self.ops.iter().peekable();
-        theirs.iter().all(|known| {
-            while ours.next_if(|held| held.op < known.op).is_some() {}
-            match ours.next_if(|held| held.op == known.op) {
-                Some(held) => held.merged(*known) == *held,
-                None => is_too_old(known),
-            }
-        })
+        has_no_room && known.at_ms <= oldest.min(self.forgotten_ms)
     }
 }
 

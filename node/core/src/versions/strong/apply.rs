@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use super::{Ballot, KnownOp, OPS_MAX, OpOutcome, OpRefusal, Strong};
+use super::{Ballot, KnownOp, OpOutcome, OpRefusal, Strong};
 use crate::versions::{
     container::{Container, RECENT_WINDOW_MS, Sibling},
     dot::{OpId, short_hash},
@@ -288,11 +288,8 @@ impl NextState {
     }
 
     fn remember(&mut self, known: KnownOp) {
-        if self.strong.ops.len() >= OPS_MAX {
-            let forgotten = self.strong.ops.remove(0);
-            self.strong.forgot_ms = self.strong.forgot_ms.max(forgotten.sent_ms);
-        }
         self.strong.ops.push(known);
+        self.strong.forget_oldest();
         self.applied.push(known);
         self.changed = true;
     }

@@ -249,11 +249,12 @@ fn overwritten(times: u128, pause_ms: u64) -> Container {
 #[test]
 fn ids_are_kept_by_count_and_in_a_burst_for_a_while() {
     let slow = overwritten(200, 1_000);
-    assert_eq!(slow.recent().len(), RECENT_MIN);
+    // Ids are forgotten at folds, so the tail since the last fold comes on top.
+    assert!((RECENT_MIN..RECENT_MIN + 32).contains(&slow.recent().count()));
     let burst = overwritten(200, 10);
-    assert_eq!(burst.recent().len(), 199, "all within ten seconds");
+    assert_eq!(burst.recent().count(), 199, "all within ten seconds");
     let flood = overwritten(1_200, 1);
-    assert_eq!(flood.recent().len(), RECENT_MAX);
+    assert!((RECENT_MAX..RECENT_MAX + 128).contains(&flood.recent().count()));
     assert!(flood.knows(op(1_198)).is_some());
     assert!(burst.forgotten_ms() == 0 && flood.forgotten_ms() != 0);
 }
@@ -264,8 +265,38 @@ fn after_a_quarter_of_an_hour_only_live_ids_are_known() {
     let mut late = write(100, Some("v"));
     late.now_ms += 1_000 + RECENT_WINDOW_MS;
     let held = coordinated(Some(&held), &mut minter(1), late);
-    assert!(held.recent().is_empty());
+    assert_eq!(held.recent().count(), 0);
     assert!(held.knows(op(2)).is_some(), "it is live still");
+}
+
+#[test]
+fn the_ids_of_a_page_expire_too() {
+    let mut late = write(1_000, Some("v"));
+    late.now_ms += 2 * RECENT_WINDOW_MS;
+    let held = coordinated(Some(&overwritten(200, 10)), &mut minter(1), late);
+    assert_eq!(held.recent().count(), 0);
+}
+
+#[test]
+fn a_replica_that_has_missed_writes_ends_with_the_same_page() {
+    let mut behind = overwritten(100, 1_000);
+    let mut held = overwritten(150, 1_000);
+    behind.sync(&held).expect("no dot is reused");
+    assert!((86..149).all(|id| behind.knows(op(id)).is_some()));
+    let mut minter = minter(2);
+    for id in 150..200 {
+        let mut next = write(id, Some("v"));
+        next.context = held.context();
+        next.written_at_ms += 1_000 * u64::try_from(id).unwrap();
+        let named = next.context.seen.clone();
+        let before = std::mem::take(&mut held);
+        held = coordinated(Some(&before), &mut minter, next);
+        let mut delta = held.since(&before, &named);
+        assert!(delta.outline.complete(&delta.base, Some(&behind)));
+        delta.outline.sync(&behind).expect("no dot is reused");
+        behind = delta.outline;
+    }
+    assert_eq!(behind.recent_ops().parts(), held.recent_ops().parts());
 }
 
 #[test]

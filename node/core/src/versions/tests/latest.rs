@@ -238,8 +238,8 @@ fn a_request_coordinated_twice_is_live_once_and_can_be_stored() {
         assert_eq!(merged.siblings().len(), 1);
         assert_eq!(merged.stamp(), Some(Stamp::at_ms(30)));
         let parts: Vec<_> = merged.siblings().map(|(dot, s)| (dot, s.clone())).collect();
-        let (clock, recent) = (merged.clock().clone(), merged.recent().to_vec());
-        assert!(Container::from_parts(merged.mode().clone(), parts, clock, recent, 0).is_some());
+        let (clock, recent) = (merged.clock().clone(), merged.recent_ops().clone());
+        assert!(Container::from_parts(merged.mode().clone(), parts, clock, recent).is_some());
     }
     let known = coordinate(Some(&replaced), &mut one, stamped(1, 40));
     assert_eq!(known, crate::versions::Coordinated::AlreadyApplied);

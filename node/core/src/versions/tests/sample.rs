@@ -8,7 +8,7 @@ use quorate_ring::NodeUuid;
 
 use crate::versions::{
     Actor, Clock, Container, Context, Coordinated, Dot, Minter, ModeState, OpHash, OpId, RecentOp,
-    Sibling, VersionWrite, coordinate,
+    RecentOps, Sibling, VersionWrite, coordinate,
 };
 
 /// The time of all test writes, in unix milliseconds.
@@ -140,8 +140,7 @@ pub(crate) fn container() -> impl Strategy<Value = Container> {
             ModeState::Siblings,
             siblings.into_iter().collect(),
             clock,
-            recent,
-            forgotten_ms,
+            RecentOps::from_parts(Bytes::new(), recent, forgotten_ms).expect("a map is sorted"),
         )
         .expect("the parts obey the invariants")
     })

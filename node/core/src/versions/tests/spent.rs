@@ -148,6 +148,6 @@ fn a_dropped_tombstone_is_remembered_unless_a_live_version_has_its_id() {
         let mut both = put(None, &mut minter(2), id, &[], None);
         both.sync(&value).unwrap();
         let rest = both.without_spent(NOW_MS, KEPT).unwrap();
-        assert_eq!(rest.recent().len(), remembered);
+        assert_eq!(rest.recent().count(), remembered);
     }
 }

@@ -86,8 +86,7 @@ fn record(n: u64) -> Record {
         ModeState::Siblings,
         vec![(dot, sibling)],
         clock,
-        Vec::new(),
-        0,
+        <_>::default(),
     );
     let container = parts.expect("the clock covers the version");
     Record::of(container)

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::versions::strong::Round;
+use crate::versions::strong::{OPS_KEPT, OPS_STEP};
 
 const NOW_MS: u64 = 1_000;
 
@@ -185,7 +186,7 @@ fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
     let add = command(7, Update::Increment(1));
     key.run(&add, NOW_MS);
     let mut known = marks(&key.0);
-    for _ in 0..OPS_MAX {
+    for _ in 1..OPS_KEPT + OPS_STEP {
         // Note which operations the key remembers just before the next operation is applied.
         known = marks(&key.0);
         key.new_op(Update::Increment(1));
@@ -201,14 +202,14 @@ fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
     };
     assert_eq!(key.run(&sent(NOW_MS), NOW_MS), OpAnswer::Unknown);
     let arrived = Anchor::After(known);
-    assert_eq!(key.run(&retry(arrived), NOW_MS), sum(66, 66));
+    assert_eq!(key.run(&retry(arrived), NOW_MS), sum(81, 81));
 }
 
 #[test]
 fn the_time_of_an_operation_proves_that_it_was_not_forgotten() {
     let forgot = || {
         let mut key = Key::default();
-        for _ in 0..=OPS_MAX {
+        for _ in 0..OPS_KEPT + OPS_STEP {
             key.new_op(Update::Increment(1));
         }
         key
@@ -218,10 +219,10 @@ fn the_time_of_an_operation_proves_that_it_was_not_forgotten() {
         sent_ms,
         ..command(7, Update::Increment(1))
     };
-    assert_eq!(forgot().run(&retry(NOW_MS + 1), NOW_MS), sum(66, 66));
+    assert_eq!(forgot().run(&retry(NOW_MS + 1), NOW_MS), sum(81, 81));
     assert_eq!(forgot().run(&retry(0), NOW_MS), OpAnswer::Unknown);
     let later = NOW_MS + RECENT_WINDOW_MS + 1;
-    assert_eq!(forgot().run(&retry(0), later), sum(66, 66));
+    assert_eq!(forgot().run(&retry(0), later), sum(81, 81));
 }
 
 #[test]

@@ -1,0 +1,202 @@
+//! Stores the parts of a record that outlast a write only once.
+//!
+//! A large value, or a page of operation ids, is a *piece* of its record. Pieces lie at the end of the
+//! encoded record. The bytes before them are the *head*, which lists them:
+//!
+//! ```text
+//! header | length of the head u32 | count | for each piece: length, hash u64 | body | pieces
+//! ```
+//!
+//! [`Table::Objects`] has the head, and [`Table::Pieces`] each piece, under the record's key and the piece's
+//! hash. A write stores the head and the new pieces, and deletes those that are no longer listed, in one
+//! batch. Reads and scans return whole records, so nothing else knows of this division.
+
+use std::ops::Range;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::command::{Table, Write};
+use crate::versions::codec::{self, Malformed, Reader};
+
+/// The length of a record's header: magic, version, flags and checksum.
+pub(super) const HEADER_BYTES: usize = 7;
+/// The first byte of a record.
+pub(super) const MAGIC: u8 = b'Q';
+/// The flag of a record that has pieces.
+pub(super) const FLAG_PIECES: u8 = 0x80;
+
+/// The place of a piece in its record.
+#[derive(Clone, Debug)]
+pub(super) struct Piece {
+    pub(super) range: Range<usize>,
+    hash: u64,
+}
+
+impl Piece {
+    /// Returns the piece's key in [`Table::Pieces`]. `record` is the key of its record.
+    fn key(&self, record: &[u8]) -> Bytes {
+        [record, &self.hash.to_be_bytes()].concat().into()
+    }
+}
+
+/// How the bytes of a record are divided.
+#[derive(Clone, Debug)]
+pub(super) struct Division {
+    /// The place of the body. The head ends with it.
+    pub(super) body: Range<usize>,
+    pub(super) pieces: SmallVec<[Piece; 2]>,
+}
+
+impl Division {
+    /// Reads the division from a record or its head, without checking the checksum.
+    pub(super) fn read(bytes: &[u8]) -> Result<Self, Malformed> {
+        let mut reader = Reader::new(bytes);
+        let [magic, _, flags, ..] = reader.array::<HEADER_BYTES>()?;
+        let mut pieces = SmallVec::new();
+        if magic != MAGIC || flags & FLAG_PIECES == 0 {
+            let body = HEADER_BYTES..bytes.len();
+            return Ok(Self { body, pieces });
+        }
+        let head = u32::from_le_bytes(reader.array()?) as usize;
+        let mut start = head;
+        for _ in 0..reader.count(1 + 8)? {
+            let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
+            let end = start.checked_add(length).ok_or(Malformed)?;
+            let hash = u64::from_le_bytes(reader.array()?);
+            let range = start..end;
+            pieces.push(Piece { range, hash });
+            start = end;
+        }
+        let body = bytes.len() - reader.remaining()..head;
+        let fits = body.start <= head && head <= bytes.len() && !pieces.is_empty();
+        fits.then_some(Self { body, pieces }).ok_or(Malformed)
+    }
+
+    /// Returns the division of stored bytes that list pieces.
+    fn of(bytes: &[u8]) -> Option<Self> {
+        Self::read(bytes)
+            .ok()
+            .filter(|division| !division.pieces.is_empty())
+    }
+
+    /// True if `bytes` end with exactly the listed pieces.
+    pub(super) fn matches(&self, bytes: &[u8]) -> bool {
+        let end = self
+            .pieces
+            .last()
+            .map_or(self.body.end, |last| last.range.end);
+        let is_intact = |piece: &Piece| xxh3_64(&bytes[piece.range.clone()]) == piece.hash;
+        end == bytes.len() && self.pieces.iter().all(is_intact)
+    }
+}
+
+/// Appends the list of pieces to a header. [`append`] must follow after the body.
+pub(super) fn put_list(out: &mut BytesMut, pieces: &[Bytes]) {
+    out.put_u32_le(0);
+    codec::put_count(out, pieces.len());
+    for piece in pieces {
+        codec::put_count(out, piece.len());
+        out.put_u64_le(xxh3_64(piece));
+    }
+}
+
+/// Ends the head, and appends the pieces.
+pub(super) fn append(out: &mut BytesMut, pieces: &[Bytes]) {
+    let head = u32::try_from(out.len()).expect("a record is far smaller than 4 GiB");
+    out[HEADER_BYTES..][..4].copy_from_slice(&head.to_le_bytes());
+    for piece in pieces {
+        out.put_slice(piece);
+    }
+}
+
+/// Returns the keys in [`Table::Pieces`] that a record lists. `key` is its key in [`Table::Objects`].
+pub fn keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
+    listed(record).into_iter().map(|piece| piece.key(key))
+}
+
+fn listed(record: &[u8]) -> SmallVec<[Piece; 2]> {
+    Division::read(record).map_or_else(|_| SmallVec::new(), |division| division.pieces)
+}
+
+/// Returns the writes that store the record `new` under `key`, or delete the record if `new` is `None`.
+///
+/// `earlier` has every record that the disk may hold when these writes are applied: the durable one, and
+/// those of writes in progress, which a full disk may refuse. Empty bytes stand for no record.
+pub fn writes<'a>(
+    key: Bytes,
+    new: Option<&Bytes>,
+    earlier: impl Iterator<Item = &'a [u8]>,
+) -> Vec<Write> {
+    let earlier: SmallVec<[_; 2]> = earlier.map(listed).collect();
+    let division = new.and_then(|new| Division::of(new));
+    let pieces = division
+        .as_ref()
+        .map_or(&[][..], |division| &division.pieces);
+    let lists = |pieces: &[Piece], one: &Piece| pieces.iter().any(|piece| piece.hash == one.hash);
+    // Leave room for the new sum of the record's Merkle leaf, which the `sync` module adds to the batch.
+    let mut writes = Vec::with_capacity(2);
+    let table = Table::Pieces;
+    for piece in earlier
+        .iter()
+        .flatten()
+        .filter(|piece| !lists(pieces, piece))
+    {
+        let key = piece.key(&key);
+        let write = Write::Delete { table, key };
+        if !writes.contains(&write) {
+            writes.push(write);
+        }
+    }
+    let Some(new) = new else {
+        let table = Table::Objects;
+        writes.push(Write::Delete { table, key });
+        return writes;
+    };
+    for piece in pieces {
+        if !earlier.iter().all(|stored| lists(stored, piece)) {
+            let (key, value) = (piece.key(&key), new.slice(piece.range.clone()));
+            writes.push(Write::Put { table, key, value });
+        }
+    }
+    let head = division
+        .as_ref()
+        .map_or(new.len(), |division| division.body.end);
+    let (table, value) = (Table::Objects, new.slice(..head));
+    writes.push(Write::Put { table, key, value });
+    writes
+}
+
+/// Completes a value of [`Table::Objects`] with its pieces, which `get` reads from the store.
+///
+/// A write may replace the record between these reads. The result is then the newer record, or `None` if
+/// it was deleted. If a piece is lost, the result is the head alone, which decodes as a damaged record.
+///
+/// # Errors
+///
+/// If `get` fails.
+pub fn complete<E>(
+    key: &[u8],
+    mut head: Bytes,
+    get: impl Fn(Table, &[u8]) -> Result<Option<Bytes>, E>,
+) -> Result<Option<Bytes>, E> {
+    while let Some(division) = Division::of(&head).filter(|parts| parts.body.end == head.len()) {
+        let found = division
+            .pieces
+            .iter()
+            .map(|piece| get(Table::Pieces, &piece.key(key)));
+        if let Some(mut parts) = found.collect::<Result<Option<Vec<Bytes>>, E>>()? {
+            parts.insert(0, head);
+            return Ok(Some(parts.concat().into()));
+        }
+        match get(Table::Objects, key)? {
+            Some(newer) if newer != head => head = newer,
+            same => return Ok(same),
+        }
+    }
+    Ok(Some(head))
+}
+
+#[cfg(test)]
+mod tests;

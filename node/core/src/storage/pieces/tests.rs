@@ -1,0 +1,148 @@
+//! Tests what a write of a record with pieces stores, and what a read finds.
+
+use std::{cell::Cell, collections::BTreeMap, convert::Infallible};
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::{
+    storage::{
+        BucketId, RecordKey,
+        format::{self, CorruptRecord, Record},
+    },
+    versions::{Container, tests::sample},
+};
+
+static KEY: RecordKey = RecordKey::new(0, BucketId(1), Bytes::from_static(b"key"));
+
+#[derive(Clone, Default)]
+struct Disk(BTreeMap<(Table, Bytes), Bytes>);
+
+impl Disk {
+    fn apply(&mut self, writes: Vec<Write>) {
+        for write in writes {
+            match write {
+                Write::Put { table, key, value } => self.0.insert((table, key), value),
+                Write::Delete { table, key } => self.0.remove(&(table, key)),
+            };
+        }
+    }
+
+    fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+        self.0.get(&(table, Bytes::copy_from_slice(key))).cloned()
+    }
+
+    fn record(&self) -> Option<Bytes> {
+        let head = self.get(Table::Objects, &KEY.store_key())?;
+        let get = |table, key: &[u8]| Ok::<_, Infallible>(self.get(table, key));
+        complete(&KEY.store_key(), head, get).unwrap()
+    }
+}
+
+/// Returns a key's record after each of these writes: the size of the value, and whether it is blind.
+fn history(writes: impl IntoIterator<Item = (usize, bool)>) -> Vec<Bytes> {
+    let (mut minter, mut held) = (sample::minter(1), Container::new());
+    let write = |(id, (bytes, is_blind)): (u128, (usize, bool))| {
+        let value = " ".repeat(bytes) + &id.to_string();
+        let seen = if is_blind { vec![] } else { vec![&held] };
+        let local = (id > 1).then_some(&held);
+        held = sample::put(local, &mut minter, id, &seen, Some(&value));
+        format::encode(&KEY, &Record::of(held.clone()))
+    };
+    (1..).zip(writes).map(write).collect()
+}
+
+fn replace(old: &[u8], new: &Bytes) -> Vec<Write> {
+    writes(KEY.store_key(), Some(new), [old].into_iter())
+}
+
+fn stored_bytes(records: &[Bytes]) -> usize {
+    let all = records
+        .windows(2)
+        .flat_map(|pair| replace(&pair[0], &pair[1]));
+    all.map(|write| write.bytes()).sum::<usize>() / (records.len() - 1)
+}
+
+#[test]
+fn a_small_sibling_does_not_store_the_large_one_again() {
+    let records = history([(100_000, true), (100, true)]);
+    assert!(stored_bytes(&records) < 300);
+}
+
+#[test]
+fn a_write_to_a_busy_key_stores_a_fraction_of_its_ids() {
+    let records = history([(100, false); 3_000]);
+    assert!(records[2_000].len() > 12_000);
+    let each = stored_bytes(&records[2_000..]);
+    assert!(each < 1_200, "{each}");
+}
+
+#[test]
+fn a_lost_or_changed_piece_is_damage() {
+    let (record, mut disk) = (&history([(100_000, true)])[0], Disk::default());
+    disk.apply(replace(&[], record));
+    let key = keys(&KEY.store_key(), record).next().unwrap();
+    let (table, value) = (Table::Pieces, vec![0; 100_000].into());
+    let key_again = key.clone();
+    for write in [
+        Write::Put { table, key, value },
+        Write::Delete {
+            table,
+            key: key_again,
+        },
+    ] {
+        disk.apply(vec![write]);
+        let decoded = format::decode(&KEY, &disk.record().unwrap());
+        assert_eq!(decoded, Err(CorruptRecord::Checksum));
+    }
+}
+
+#[test]
+fn a_read_that_a_write_overtakes_returns_the_newer_record() {
+    let records = history([(100_000, true), (100_000, false)]);
+    let mut disk = Disk::default();
+    disk.apply(replace(&[], &records[0]));
+    let head = disk.get(Table::Objects, &KEY.store_key()).unwrap();
+    for new in [Some(&records[1]), None] {
+        let (mut disk, reads) = (disk.clone(), Cell::new(0));
+        disk.apply(writes(KEY.store_key(), new, [&records[0][..]].into_iter()));
+        let get = |table, key: &[u8]| {
+            reads.set(reads.get() + 1);
+            Ok::<_, Infallible>(disk.get(table, key))
+        };
+        assert_eq!(
+            complete(&KEY.store_key(), head.clone(), get),
+            Ok(new.cloned())
+        );
+        assert!(reads.get() <= 3);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    /// All writes are in progress at once, and the disk refuses some of them.
+    #[test]
+    fn the_disk_has_exactly_the_pieces_of_its_record(
+        steps in prop::collection::vec(
+            (prop::sample::select(vec![10, 600, 40_000]), any::<bool>(), any::<bool>()),
+            1..50,
+        ),
+    ) {
+        let records = history(steps.iter().map(|(bytes, is_blind, _)| (*bytes, *is_blind)));
+        let (mut disk, mut earlier) = (Disk::default(), vec![&[][..]]);
+        for (record, (_, _, is_refused)) in records.iter().zip(&steps) {
+            let batch = writes(KEY.store_key(), Some(record), earlier.iter().copied());
+            earlier.push(record);
+            if *is_refused {
+                continue;
+            }
+            disk.apply(batch);
+            prop_assert_eq!(disk.record(), Some(record.clone()));
+            prop_assert_eq!(disk.0.len(), 1 + keys(&KEY.store_key(), record).count());
+            prop_assert!(format::decode(&KEY, record).is_ok());
+        }
+        disk.apply(writes(KEY.store_key(), None, earlier.into_iter()));
+        prop_assert!(disk.0.is_empty());
+    }
+}

@@ -1,0 +1,164 @@
+//! An immutable set of operation ids that is searched in its encoded form.
+//!
+//! ```text
+//! oldest time u64 | newest time u64 | for each id: hash u64 | request hash u32 | time after the oldest
+//! ```
+//!
+//! The ids ascend by hash. Their times take as many bytes as the newest one needs.
+
+use std::cmp::Ordering;
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+
+use crate::versions::dot::OpHash;
+
+const HEADER_BYTES: usize = 16;
+const HASHES_BYTES: usize = 8 + 4;
+
+/// An operation whose version was superseded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecentOp {
+    /// Hash of the operation's id.
+    pub op: OpHash,
+    /// 32 bits of the hash of its request; zero if only the id is known.
+    pub request_hash: u32,
+    /// When the client first sent the operation, or a write that replaced it, in unix milliseconds. The
+    /// time only decides when the id is forgotten.
+    pub at_ms: u64,
+}
+
+impl RecentOp {
+    /// Combines what two replicas remember of one operation.
+    pub(super) fn merged(self, other: Self) -> Self {
+        Self {
+            op: self.op,
+            request_hash: self.request_hash.max(other.request_hash),
+            at_ms: self.at_ms.max(other.at_ms),
+        }
+    }
+}
+
+/// A set of operations. A clone shares the bytes.
+#[derive(Clone, Debug, Default, Eq)]
+pub(super) struct Page {
+    bytes: Bytes,
+    oldest_ms: u64,
+    newest_ms: u64,
+}
+
+impl PartialEq for Page {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(&raw const *self.bytes, &raw const *other.bytes) || self.bytes == other.bytes
+    }
+}
+
+impl Page {
+    /// Encodes operations that ascend strictly by hash. There must be at least one.
+    pub(super) fn of(ops: &[RecentOp]) -> Self {
+        let times = || ops.iter().map(|known| known.at_ms);
+        let mut page = Self {
+            bytes: Bytes::new(),
+            oldest_ms: times().min().unwrap_or(0),
+            newest_ms: times().max().unwrap_or(0),
+        };
+        let mut out = Vec::with_capacity(HEADER_BYTES + ops.len() * page.entry_bytes());
+        out.put_u64_le(page.oldest_ms);
+        out.put_u64_le(page.newest_ms);
+        for known in ops {
+            out.put_u64_le(known.op.get());
+            out.put_u32_le(known.request_hash);
+            out.put_uint_le(known.at_ms - page.oldest_ms, page.time_bytes());
+        }
+        page.bytes = out.into();
+        page
+    }
+
+    /// Checks an encoded page. Empty bytes are the empty page.
+    pub(super) fn decode(bytes: Bytes) -> Option<Self> {
+        if bytes.is_empty() {
+            return Some(Self::default());
+        }
+        let mut header = bytes.get(..HEADER_BYTES)?;
+        let (oldest_ms, newest_ms) = (header.get_u64_le(), header.get_u64_le());
+        newest_ms.checked_sub(oldest_ms)?;
+        let page = Self {
+            bytes,
+            oldest_ms,
+            newest_ms,
+        };
+        let is_whole = page.entries().len().is_multiple_of(page.entry_bytes());
+        let hashes = page.entries().chunks_exact(page.entry_bytes());
+        let is_sorted = hashes
+            .map(|mut entry| entry.get_u64_le())
+            .is_sorted_by(|a, b| a < b);
+        (is_whole && is_sorted).then_some(page)
+    }
+
+    pub(super) const fn bytes(&self) -> &Bytes {
+        &self.bytes
+    }
+
+    /// Replaces the bytes by equal ones in another buffer.
+    pub(super) fn share(&mut self, bytes: Bytes) {
+        debug_assert_eq!(self.bytes, bytes);
+        self.bytes = bytes;
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries().len() / self.entry_bytes()
+    }
+
+    /// Returns the times of the oldest and of the newest operation.
+    pub(super) fn times_ms(&self) -> Option<(u64, u64)> {
+        (!self.is_empty()).then_some((self.oldest_ms, self.newest_ms))
+    }
+
+    /// Returns the operations, ascending by hash.
+    pub(super) fn iter(&self) -> impl Iterator<Item = RecentOp> {
+        let entries = self.entries().chunks_exact(self.entry_bytes());
+        entries.map(|entry| self.read(entry))
+    }
+
+    pub(super) fn find(&self, op: OpHash) -> Option<RecentOp> {
+        let (entries, size) = (self.entries(), self.entry_bytes());
+        let (mut low, mut high) = (0, self.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            let entry = &entries[middle * size..][..size];
+            match (&mut &*entry).get_u64_le().cmp(&op.get()) {
+                Ordering::Less => low = middle + 1,
+                Ordering::Greater => high = middle,
+                Ordering::Equal => return Some(self.read(entry)),
+            }
+        }
+        None
+    }
+
+    fn read(&self, mut entry: &[u8]) -> RecentOp {
+        let (op, request_hash) = (OpHash::new(entry.get_u64_le()), entry.get_u32_le());
+        let after = entry
+            .iter()
+            .rfold(0, |after, byte| after << 8 | u64::from(*byte));
+        RecentOp {
+            op,
+            request_hash,
+            at_ms: self.oldest_ms.saturating_add(after).min(self.newest_ms),
+        }
+    }
+
+    fn entries(&self) -> &[u8] {
+        self.bytes.get(HEADER_BYTES..).unwrap_or_default()
+    }
+
+    const fn time_bytes(&self) -> usize {
+        8 - (self.newest_ms - self.oldest_ms).leading_zeros() as usize / 8
+    }
+
+    const fn entry_bytes(&self) -> usize {
+        HASHES_BYTES + self.time_bytes()
+    }
+}

@@ -1,0 +1,32 @@
+//! A disk has exactly the pieces that its records list: none is missing, and none outlives its record.
+
+use std::collections::BTreeSet;
+
+use quorate_core::storage::{Table, pieces};
+
+use super::{Broken, Ruling};
+use crate::process::Process;
+
+const PROMISE: &str = "pieces (P1)";
+
+/// Checks the pieces on the disk of a process.
+pub fn match_records(process: &Process, at: u64) -> Ruling {
+    let records = process.disk.objects().unwrap_or_default();
+    let listed = records
+        .iter()
+        .flat_map(|(key, record)| pieces::keys(key, record));
+    let listed: BTreeSet<_> = listed.collect();
+    let stored: BTreeSet<_> = process.disk.keys(Table::Pieces).into_iter().collect();
+    if listed == stored {
+        return Ok(());
+    }
+    let (missing, stray) = (
+        listed.difference(&stored).count(),
+        stored.difference(&listed).count(),
+    );
+    let detail = format!(
+        "{}: {missing} pieces are missing, {stray} have no record",
+        process.name
+    );
+    Err(Broken::new(PROMISE, at, detail))
+}
