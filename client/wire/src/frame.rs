@@ -274,6 +274,8 @@ pub struct FrameReader {
     head_filled: usize,
     header: Option<Header>,
     body: BytesMut,
+    /// The bytes of a skipped frame that have yet to arrive.
+    unwanted: usize,
 }
 
 impl Default for FrameReader {
@@ -303,6 +305,7 @@ impl FrameReader {
             head_filled: 0,
             header: None,
             body: BytesMut::new(),
+            unwanted: 0,
         }
     }
 
@@ -312,7 +315,10 @@ impl FrameReader {
     }
 
     /// Gives the reader the next chunk of bytes received from the stream.
-    pub fn feed(&mut self, chunk: Bytes) {
+    pub fn feed(&mut self, mut chunk: Bytes) {
+        let skipped = self.unwanted.min(chunk.len());
+        self.unwanted -= skipped;
+        chunk.advance(skipped);
         if !chunk.is_empty() {
             self.input.push_back(chunk);
         }
@@ -321,13 +327,24 @@ impl FrameReader {
     /// True if no frame is incomplete, so that the stream may end here.
     #[must_use]
     pub fn is_at_boundary(&self) -> bool {
-        self.input.is_empty() && self.head_filled == 0
+        self.input.is_empty() && self.head_filled == 0 && self.unwanted == 0
     }
 
     /// The length of the body that is arriving, once its header has been read.
     #[must_use]
     pub fn awaited(&self) -> Option<usize> {
         self.header.map(|header| header.length as usize)
+    }
+
+    /// Discards the frame whose body is arriving, and returns its id. The rest of it takes no memory.
+    pub fn skip(&mut self) -> Option<u64> {
+        let header = self.header.take()?;
+        self.head_filled = 0;
+        self.unwanted = header.length as usize - std::mem::take(&mut self.body).len();
+        for chunk in std::mem::take(&mut self.input) {
+            self.feed(chunk);
+        }
+        Some(header.id)
     }
 
     /// The next complete frame; `None` until more bytes are fed. After an error, the stream cannot
@@ -411,6 +428,22 @@ mod tests {
             frames.push(frame);
         }
         frames
+    }
+
+    #[test]
+    fn the_frame_behind_a_skipped_one_is_read() {
+        let mut out = BytesMut::new();
+        append(&mut out, kind::PUT, 1, "unwanted").unwrap();
+        append(&mut out, kind::GET, 2, "wanted").unwrap();
+        let mut reader = FrameReader::new();
+        reader.feed(out.split_to(HEADER_BYTES + 2).freeze());
+        assert!(frames_of(&mut reader).is_empty());
+        reader.feed(out.split_to(2).freeze());
+        assert_eq!(reader.skip(), Some(1));
+        assert!(!reader.is_at_boundary());
+        reader.feed(out.freeze());
+        assert_eq!(frames_of(&mut reader)[0].id, 2);
+        assert!(reader.is_at_boundary());
     }
 
     #[test]

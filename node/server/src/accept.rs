@@ -19,11 +19,12 @@ use quorate_client::{
 use quorate_core::message::{Principal, Role};
 use quorate_ring::NodeId;
 use quorate_wire::{FrameReader, Hello, Limit};
-use tokio::time::timeout;
+use tokio::{sync::Mutex, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     budget::MemoryBudget,
+    codec::ANSWER_PARTS,
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, code},
     host::Host,
     intake::{Intake, set_window},
@@ -37,8 +38,6 @@ const HANDSHAKES_BEFORE_RETRY: usize = 64;
 /// The most connections, and the most bytes of their packets, that wait to be accepted.
 const INCOMING_MAX: usize = 4_096;
 const INCOMING_BYTES_MAX: u64 = 4 << 20;
-/// A client may fill this part of the memory for answers. So one that does not read leaves room for others.
-const CLIENT_PARTS: usize = 2;
 /// The maximum number of concurrent streams of a client.
 const CLIENT_STREAMS_MAX: u32 = 64;
 const PEER_STREAMS_MAX: u32 = 8;
@@ -279,11 +278,15 @@ impl QuicAcceptor {
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         self.host.metrics.connected("client", 1);
-        let pool = self.host.buffers.answers.part(CLIENT_PARTS);
-        let lane = self.spawn_client_lane(connection, &principal, &pool, send, frames);
+        let pool = self.host.buffers.answers.part(ANSWER_PARTS);
+        let turn = Arc::default();
+        let spawn = |send, frames| {
+            self.spawn_client_lane(connection, &principal, &pool, &turn, send, frames)
+        };
+        let lane = spawn(send, frames);
         self.host.clients.add(&lane);
         while let Ok((send, recv)) = connection.accept_bi().await {
-            self.spawn_client_lane(connection, &principal, &pool, send, Frames::new(recv));
+            spawn(send, Frames::new(recv));
         }
         self.host.metrics.connected("client", -1);
         Ok(())
@@ -294,6 +297,7 @@ impl QuicAcceptor {
         connection: &Connection,
         principal: &Arc<Principal>,
         pool: &Arc<BytePool>,
+        large_turn: &Arc<Mutex<()>>,
         mut send: quinn::SendStream,
         requests: Frames,
     ) -> Arc<Lane> {
@@ -316,6 +320,7 @@ impl QuicAcceptor {
             connection: connection.clone(),
             principal: principal.clone(),
             answers: lane.clone(),
+            large_turn: large_turn.clone(),
         };
         let (budget, connections) = (self.host.buffers.budget, self.connections.clone());
         self.tasks.spawn(async move {

@@ -77,6 +77,11 @@ impl MemoryBudget {
         self.share(8, 256 * MIB)
     }
 
+    /// The most bytes of records that the threads which read the store hold. They are part of the reserve.
+    pub(crate) fn read_bytes(self) -> usize {
+        self.share(32, 512 * MIB)
+    }
+
     pub(crate) fn quic_connections(self) -> usize {
         self.share(256 * KIB, 8_192)
     }
@@ -107,7 +112,7 @@ impl MemoryBudget {
 
     /// The most bytes of both caches together.
     fn cache_bytes(self) -> usize {
-        // A quarter is for connections, the index of hints, and memory that the allocator keeps.
+        // A quarter is for connections, reads, the index of hints, and memory that the allocator keeps.
         let reserve = FIXED_BYTES + self.total / 4;
         // The queues for the peers and the store are full at different times: a coordinator waits for
         // the slower one.

@@ -11,11 +11,30 @@ use super::{
     pool::ByteLease,
 };
 
+/// A client's requests wait while it holds one of this many parts of the memory for answers.
+pub(super) const ANSWER_PARTS: usize = 4;
+/// Answers that are larger than expected may fill this many parts. So a client that does not read leaves
+/// room for others.
+const ANSWER_PARTS_MAX: usize = ANSWER_PARTS - 1;
+
 /// Requests of one client that start together. Each holds a reference until it is answered.
 pub(super) struct ClientBatch {
     pub(super) lane: Arc<Lane>,
-    /// The memory for the requests, and for their answers.
-    pub(super) _leases: Option<[ByteLease; 2]>,
+    /// The memory for the answers, and for the requests.
+    pub(super) leases: Option<[ByteLease; 2]>,
+}
+
+impl ClientBatch {
+    /// Returns the size of the largest answer that the connection may still take. A connection within
+    /// its part of the memory takes any, and no other gets beyond `ANSWER_PARTS_MAX` parts.
+    pub(super) fn room(&self) -> usize {
+        let pool = &self.lane.pool;
+        let reserved = self.leases.as_ref().map_or(0, |[own, _]| own.bytes());
+        match pool.used().saturating_sub(reserved) {
+            held if held < pool.max() => usize::MAX,
+            held => (ANSWER_PARTS_MAX * pool.max()).saturating_sub(held),
+        }
+    }
 }
 
 /// For each request that is cancelled in this batch of frames: the position of its cancel frame.

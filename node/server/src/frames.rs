@@ -14,6 +14,8 @@ use tokio::time::timeout;
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A stream that makes no progress for this long, while it occupies memory, loses its connection.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest time for which a large request may arrive, while it occupies memory.
+pub(super) const ARRIVAL_TIMEOUT: Duration = Duration::from_mins(1);
 /// The maximum number of chunks read from a stream at once. Each is about a packet.
 const CHUNKS_MAX: usize = 64;
 
@@ -120,9 +122,14 @@ impl Frames {
             Ok(())
         };
         // The body's memory is reserved, so a client that sends a byte now and then must not keep it.
-        timeout(3 * STALL_TIMEOUT, body)
+        timeout(ARRIVAL_TIMEOUT, body)
             .await
             .unwrap_or(Err(ReceiveError::Stalled))
+    }
+
+    /// Discards the frame whose header has arrived, and returns its id.
+    pub(super) fn skip_body(&mut self) -> Option<u64> {
+        self.reader.skip()
     }
 
     /// Appends the complete frames. Returns false if there is none.

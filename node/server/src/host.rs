@@ -7,6 +7,8 @@
 //!
 //! No code touches the disk or awaits while it holds the lock.
 
+mod gauges;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
@@ -20,7 +22,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use quorate_client::tls::{Alpn, Credentials, Expiry, TlsError};
 use quorate_core::{
     cluster::pending::Welcome,
@@ -32,9 +33,9 @@ use quorate_core::{
     },
     storage::{Command, Completion},
 };
-use quorate_gossip::{Instant, State};
+use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
-use quorate_wire::{ErrorBody, Frame, Hello, Request, Response, frame::kind};
+use quorate_wire::{ErrorBody, Frame, Hello, Request, Response};
 use rustc_hash::FxHashMap;
 use tokio::{
     sync::{Notify, mpsc, oneshot},
@@ -46,11 +47,11 @@ use super::{
     buffers::Buffers,
     clients::Clients,
     clock::Clock,
-    codec::{ClientBatch, answer, cancelled, decode_message, decode_request},
+    codec::{ClientBatch, answer, decode_message},
+    estimates::BucketSlot,
     link::Link,
-    metrics::{ClusterState, Metrics, Op, Snapshot},
-    process,
-    readers::Readers,
+    metrics::{Metrics, Op},
+    readers::{ReadResult, Readers},
     recent_events::{Names, RecentEvents},
     report::report,
     store_thread::Store,
@@ -110,8 +111,13 @@ impl HostState {
     fn begin(&mut self, now: Moment, asker: Recipient, from: &Principal, request: Request) -> u64 {
         self.next_request += 1;
         let id = self.next_request;
-        let (op, since) = (Op::of(&request), now.mono);
-        self.waiting.insert(id, OpenRequest { asker, op, since });
+        let open = OpenRequest {
+            asker,
+            op: Op::of(&request),
+            bucket: BucketSlot::of(&request),
+            since: now.mono,
+        };
+        self.waiting.insert(id, open);
         self.node.handle_request(now, RequestId(id), from, request);
         id
     }
@@ -128,6 +134,7 @@ enum Outgoing {
 struct OpenRequest {
     asker: Recipient,
     op: Op,
+    bucket: Option<BucketSlot>,
     since: Instant,
 }
 
@@ -312,34 +319,39 @@ impl Host {
     fn send(&self, outgoing: Outgoing, now: Instant) {
         match outgoing {
             Outgoing::Message(link, class, message) => link.send(class, &message, &self.metrics),
-            Outgoing::Answer(OpenRequest { asker, op, since }, mut response) => match asker {
-                Recipient::Nobody => self.metrics.cancelled(op, now.since(since)),
-                Recipient::Lane { batch, frame } => {
-                    self.buffers.check(&mut response, &self.metrics);
-                    self.metrics.served(op, &response, now.since(since));
-                    answer(&batch.lane, frame, &response);
-                }
-                Recipient::Task(task) => {
-                    self.metrics.served(op, &response, now.since(since));
-                    // Ignore a send error: the task that asked no longer waits for the answer.
-                    drop(task.send(response));
-                }
-            },
+            Outgoing::Answer(request, response) => self.deliver(request, response, now),
+        }
+    }
+
+    fn deliver(&self, request: OpenRequest, mut response: Response, now: Instant) {
+        let (op, took) = (request.op, now.since(request.since));
+        if let Some(bucket) = request.bucket {
+            self.buffers.sizes.learn(bucket, &response);
+        }
+        match request.asker {
+            Recipient::Nobody => self.metrics.cancelled(op, took),
+            Recipient::Lane { batch, frame } => {
+                self.buffers
+                    .check(&mut response, batch.room(), &self.metrics);
+                self.metrics.served(op, &response, took);
+                answer(&batch.lane, frame, &response);
+            }
+            Recipient::Task(task) => {
+                self.metrics.served(op, &response, took);
+                // Ignore a send error: the task that asked no longer waits for the answer.
+                drop(task.send(response));
+            }
         }
     }
 
     /// Passes the requests of one client to the node, in the order of their arrival.
     pub(super) fn requests(
         &self,
-        frames: &mut Vec<Frame>,
+        requests: Vec<(u64, Request)>,
+        cancelled: &BTreeMap<u64, usize>,
         batch: &Arc<ClientBatch>,
         from: &Principal,
     ) {
-        let cancelled = cancelled(frames);
-        let mut requests = Vec::with_capacity(frames.len());
-        for frame in frames.drain(..).filter(|frame| frame.kind != kind::CANCEL) {
-            requests.extend(decode_request(&frame, &batch.lane).map(|request| (frame.id, request)));
-        }
         self.input(|inner, now| {
             for (frame, request) in requests {
                 let batch = batch.clone();
@@ -349,7 +361,7 @@ impl Host {
             if !cancelled.is_empty() {
                 let mut ids = BTreeSet::new();
                 for (id, waiting) in &mut inner.waiting {
-                    if waiting.asker.is_among(batch, &cancelled) {
+                    if waiting.asker.is_among(batch, cancelled) {
                         waiting.asker = Recipient::Nobody;
                         ids.insert(RequestId(*id));
                     }
@@ -377,13 +389,10 @@ impl Host {
         request: Request,
         from: &Principal,
     ) -> Result<Response, oneshot::error::RecvError> {
+        let expected = self.buffers.sizes.expect(&request);
         if let Request::Get(_) = request {
             let ask = || self.ask(request, from);
-            return self.buffers.get(&self.metrics, ask).await;
-        }
-        if let Request::Put(write) = &request {
-            self.buffers
-                .observe(write.value.as_ref().map_or(0, Bytes::len));
+            return self.buffers.get(expected, &self.metrics, ask).await;
         }
         self.ask(request, from).await
     }
@@ -621,10 +630,10 @@ impl Host {
     }
 
     /// Passes the results of reads and scans to the node.
-    pub(super) async fn run_reads(&self, mut results: mpsc::Receiver<Completion>) {
+    pub(super) async fn run_reads(&self, mut results: mpsc::Receiver<ReadResult>) {
         let mut batch = Vec::with_capacity(READS_MAX);
         while results.recv_many(&mut batch, READS_MAX).await != 0 {
-            self.completions(batch.drain(..));
+            self.completions(batch.drain(..).map(|(completion, _memory)| completion));
             // A long scan can deliver results without a break for minutes, so let the thread's other
             // tasks run.
             tokio::task::yield_now().await;
@@ -718,6 +727,13 @@ impl Host {
         (view.ring_size(), names)
     }
 
+    /// The size of the largest value that a bucket takes. `None` if there is no such bucket.
+    pub(super) fn value_bytes_max(&self, bucket: &str) -> Option<usize> {
+        let buckets = self.inner().node.view().buckets();
+        let info = buckets.iter().find(|info| info.name == bucket)?;
+        Some(info.value_bytes_max as usize)
+    }
+
     pub(super) fn is_rebuilding(&self) -> bool {
         self.inner().node.view().is_rebuilding()
     }
@@ -761,71 +777,5 @@ impl Host {
     /// Ends the threads that read the store. Never returns if a read hangs.
     pub(super) async fn close_readers(&self) {
         self.readers.close().await;
-    }
-
-    /// Updates the gauges that are too expensive to update with every request.
-    fn show_cluster(&self) {
-        let inner = self.inner();
-        let node = &inner.node;
-        let (config, pairs) = (node.view().config().clone(), node.view().pairs());
-        let (placement, progress) = (
-            node.view().widest_placement(),
-            node.view().progress_of_moves(),
-        );
-        let rebuilding = (node.view().is_rebuilding(), node.view().rebuild_left());
-        let (quarantine, received_bytes) = (node.view().quarantine(), node.view().received_bytes());
-        let links = inner.links.values();
-        let rtt = links.filter_map(|link| link.round_trip());
-        let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
-        let (kept, most) = node.view().hints_by_owner();
-        let name = |id| node.view().name_of(id);
-        self.metrics.hints.show(&kept, most, &name);
-        drop(inner);
-        self.metrics.cluster.show(&ClusterState {
-            config: &config,
-            me: NodeId::of_name(&self.name),
-            placement,
-            progress,
-            received_bytes,
-            rebuilding,
-            quarantine,
-            pairs: &pairs,
-            wall_ms: self.clock.now().wall_ms,
-            rtt,
-            expiry: self.expiry(),
-        });
-    }
-
-    pub(super) fn metrics_text(&self) -> String {
-        let snapshot = {
-            let inner = self.inner();
-            let mut members = [0; 3];
-            for member in inner.node.view().members() {
-                let state = inner
-                    .node
-                    .view()
-                    .member_state(member.id)
-                    .unwrap_or(State::Up);
-                members[state as usize - State::Up as usize] += 1;
-            }
-            Snapshot {
-                in_flight: inner.node.view().in_flight(),
-                epoch: inner.node.view().config().epoch.get(),
-                members,
-                out_of_reach: inner.node.view().out_of_reach().len(),
-                uptime: self.clock.mono().since(Instant::START),
-                busy: inner.busy,
-                reading: inner.reading,
-                disk_bytes: inner.disk.used,
-                disk_free: inner.disk.free.unwrap_or(0),
-                share: inner.node.view().background_share(),
-                mended: inner.node.view().mended(),
-                spent: inner.node.view().background_spent(),
-                tombstones: inner.node.view().tombstones(),
-                hedging: inner.node.view().hedging(),
-            }
-        };
-        self.show_cluster();
-        process::text() + &self.metrics.encode(&snapshot)
     }
 }

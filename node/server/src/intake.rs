@@ -7,11 +7,15 @@ use std::sync::Arc;
 use quinn::{Connection, VarInt};
 use quorate_core::message::Principal;
 use quorate_wire::{Frame, Limit, Response, frame::kind};
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::{Mutex, MutexGuard},
+    time::{Instant, timeout, timeout_at},
+};
 
 use super::{
     buffers::{MEMORY_WAIT, no_memory},
-    codec::{ClientBatch, answer, remove_cancelled},
+    codec::{ClientBatch, answer, cancelled, decode_request, remove_cancelled},
+    estimates::BucketSlot,
     frames::{Arrived, Frames, ReceiveError},
     host::Host,
     lane::Lane,
@@ -28,6 +32,9 @@ pub(super) struct Intake {
     pub(super) connection: Connection,
     pub(super) principal: Arc<Principal>,
     pub(super) answers: Arc<Lane>,
+    /// Held by the one stream of the connection that may receive a large frame. So a client that sends
+    /// slowly keeps the memory of only one, and the smallest pool has room for two.
+    pub(super) large_turn: Arc<Mutex<()>>,
 }
 
 impl Intake {
@@ -43,15 +50,23 @@ impl Intake {
             if std::mem::replace(&mut granted, window) != window {
                 set_window(&self.connection, window);
             }
+            let arrived = stream.receive_up_to(SMALL_BYTES, &mut frames).await?;
             let mut large = None;
-            match stream.receive_up_to(SMALL_BYTES, &mut frames).await? {
+            let _turn = match arrived {
                 Arrived::End => return Ok(()),
-                Arrived::Frames => {}
+                Arrived::Frames => None,
                 Arrived::Header(length) => {
-                    large = Some(self.host.buffers.requests.reserve(length).await);
+                    let Some((turn, lease)) = self.reserve_large(length).await else {
+                        if let Some(id) = stream.skip_body() {
+                            self.refuse(id, Limit::RequestBytesInFlight);
+                        }
+                        continue;
+                    };
+                    large = Some(lease);
                     stream.receive_body(&mut frames).await?;
+                    Some(turn)
                 }
-            }
+            };
             remove_cancelled(&mut frames);
             let deadline = Instant::now() + MEMORY_WAIT;
             while !frames.is_empty() {
@@ -70,55 +85,65 @@ impl Intake {
         large: Option<ByteLease>,
         deadline: Instant,
     ) {
-        let (buffers, metrics) = (&self.host.buffers, &self.host.metrics);
+        let buffers = &self.host.buffers;
+        let mut requests = Vec::with_capacity(frames.len());
         let (mut count, mut written, mut read) = (0, 0, 0);
         for frame in frames.iter() {
+            count += 1;
             if frame.kind == kind::PUT {
-                buffers.observe(frame.body.len());
                 written += frame.body.len();
             }
-            if needs_memory(frame) {
-                read += buffers.estimate();
+            if frame.kind != kind::CANCEL
+                && let Some(request) = decode_request(frame, &self.answers)
+            {
+                read += buffers.sizes.expect(&request);
+                requests.push((frame.id, request));
             }
-            count += 1;
             if large.is_some() || BATCH_BYTES <= written + read {
                 break;
             }
         }
-        let mut batch: Vec<Frame> = frames.drain(..count).collect();
-        let mut limit = Limit::RequestBytesInFlight;
+        let cancelled = cancelled(&frames[..count]);
+        frames.drain(..count);
+        let mut limit = Limit::AnswerBytes;
         let reserve = async {
-            let request = match large {
+            // Answers come first, so that a client that does not read keeps no memory for requests.
+            let answers = self.answers.pool.reserve(read).await;
+            limit = Limit::RequestBytesInFlight;
+            let requests = match large {
                 Some(lease) => lease,
                 None if written <= SMALL_BYTES => buffers.requests.charge(written),
                 None => buffers.requests.reserve(written).await,
             };
-            limit = Limit::AnswerBytes;
-            [request, self.answers.pool.reserve(read).await]
+            [answers, requests]
         };
         let leases = timeout_at(deadline, reserve).await.ok();
         if leases.is_none() {
-            for frame in batch.extract_if(.., |frame| needs_memory(frame)) {
-                let error = no_memory(limit, metrics);
-                answer(&self.answers, frame.id, &Response::Error(error));
+            // The requests of operators pass even if there is no memory.
+            let is_data = |(_, request): &mut (u64, _)| BucketSlot::of(request).is_some();
+            for (id, _) in requests.extract_if(.., is_data) {
+                self.refuse(id, limit);
             }
-            // Without this the estimate would stay high, and small answers would wait as well.
-            buffers.observe(0);
         }
-        let asker = Arc::new(ClientBatch {
-            lane: self.answers.clone(),
-            _leases: leases,
-        });
-        self.host.requests(&mut batch, &asker, &self.principal);
+        let lane = self.answers.clone();
+        let batch = Arc::new(ClientBatch { lane, leases });
+        self.host
+            .requests(requests, &cancelled, &batch, &self.principal);
     }
-}
 
-/// True for requests that read records. Those of operators pass even if there is no memory.
-const fn needs_memory(frame: &Frame) -> bool {
-    matches!(
-        frame.kind,
-        kind::GET | kind::PUT | kind::DELETE | kind::KEYS
-    )
+    /// Waits for the connection's turn, and for the memory of a large frame. `None` after `MEMORY_WAIT`.
+    async fn reserve_large(&self, length: usize) -> Option<(MutexGuard<'_, ()>, ByteLease)> {
+        let reserve = async {
+            let turn = self.large_turn.lock().await;
+            (turn, self.host.buffers.requests.reserve(length).await)
+        };
+        timeout(MEMORY_WAIT, reserve).await.ok()
+    }
+
+    fn refuse(&self, id: u64, limit: Limit) {
+        let error = no_memory(limit, &self.host.metrics);
+        answer(&self.answers, id, &Response::Error(error));
+    }
 }
 
 /// Sets how many bytes the other side may send that this node has not read yet.

@@ -7,7 +7,7 @@
 use std::{
     collections::VecDeque,
     mem,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, Weak},
 };
 
 use bytes::{Bytes, BytesMut};
@@ -36,7 +36,18 @@ struct LaneState {
     complete: VecDeque<Bytes>,
     /// The chunk that takes new frames.
     buffer: BytesMut,
+    /// The large frames, which live until the other side has acknowledged them.
+    large: Vec<Weak<Bytes>>,
     open: bool,
+}
+
+/// A large frame, which its lane can still see while the stream has it.
+struct SharedFrame(Arc<Bytes>);
+
+impl AsRef<[u8]> for SharedFrame {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
 }
 
 /// Why a frame was refused.
@@ -82,6 +93,35 @@ impl Lane {
             return Err(PushError::Full);
         }
         self.push(encode)
+    }
+
+    /// Like [`offer`](Self::offer), for one large frame. Skips it if the same frame is still on its way.
+    /// Protocols repeat a message sooner than a large one arrives, and its copies would fill the lane.
+    pub(super) fn offer_large(&self, frame: Bytes) -> Result<(), PushError> {
+        let mut state = self.state();
+        if !state.open {
+            return Err(PushError::Closed);
+        }
+        state.large.retain(|sent| sent.strong_count() > 0);
+        let mut on_their_way = state.large.iter().filter_map(Weak::upgrade);
+        if on_their_way.any(|sent| *sent == frame) {
+            return Ok(());
+        }
+        if self.pool.is_full() {
+            return Err(PushError::Full);
+        }
+        let (lease, frame) = (self.pool.charge(frame.len()), Arc::new(frame));
+        state.large.push(Arc::downgrade(&frame));
+        if !state.buffer.is_empty() {
+            // Earlier frames go first, or a flow of large ones would keep them waiting.
+            let earlier = self.finish(&mut state.buffer);
+            state.complete.push_back(earlier);
+        }
+        let chunk = lease.attach(Bytes::from_owner(SharedFrame(frame)));
+        state.complete.push_back(chunk);
+        drop(state);
+        self.filled.notify_one();
+        Ok(())
     }
 
     /// Appends the frames that `encode` writes to the send buffer, and wakes the writer task.
@@ -183,6 +223,21 @@ mod tests {
         assert!(matches!(offer(&lane, b"ef"), Err(PushError::Full)));
         drop(unacknowledged);
         offer(&lane, b"ef").unwrap();
+    }
+
+    #[test]
+    fn a_large_frame_is_repeated_only_after_it_has_arrived() {
+        let lane = Lane::new(BytePool::new(CHUNK_BYTES));
+        lane.open();
+        let offer = |frame| lane.offer_large(Bytes::from_static(frame)).unwrap();
+        offer(b"one");
+        let unacknowledged = lane.take();
+        offer(b"one");
+        offer(b"two");
+        assert_eq!(lane.take().unwrap(), &b"two"[..]);
+        drop(unacknowledged);
+        offer(b"one");
+        assert_eq!(lane.take().unwrap(), &b"one"[..]);
     }
 
     #[test]

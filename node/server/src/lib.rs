@@ -29,6 +29,7 @@ mod codec;
 pub mod config;
 pub mod cut;
 mod error;
+mod estimates;
 mod files;
 mod frames;
 mod host;
@@ -65,7 +66,6 @@ use std::{
 
 use quinn::{Endpoint, Runtime as _, TokioRuntime};
 use quorate_client::{transport, transport::close};
-use quorate_core::storage::Completion;
 use quorate_ring::NodeId;
 use quorate_wire::Hello;
 use tokio::{
@@ -90,7 +90,7 @@ use self::{
     join::Joiner,
     link::Link,
     metrics::Metrics,
-    readers::Readers,
+    readers::{ReadResult, Readers},
     redis::Front,
     reload::Reload,
     store_thread::{StoreJoin, StoreThread},
@@ -246,7 +246,7 @@ struct Server {
     me: NodeId,
     record: MembershipFile,
     store: StoreThread,
-    reads: mpsc::Receiver<Completion>,
+    reads: mpsc::Receiver<ReadResult>,
 }
 
 async fn live(
@@ -263,7 +263,7 @@ async fn live(
     let ended = CancellationToken::new();
     if process == ProcessUse::Own {
         let buffers = &host.buffers;
-        let pools = [buffers.requests.clone(), buffers.answers.clone()];
+        let pools = [&buffers.requests, &buffers.answers, &buffers.reads].map(Arc::clone);
         resident::watch(buffers.budget.total(), pools).map_err(ServeError::Start)?;
         tasks.spawn(signals(stop.clone()));
         if let Some(file) = config.file.clone() {
@@ -382,7 +382,9 @@ fn assemble(
     let (commands, store) = store_thread::start(booted.engine, durability, metrics.syncs.clone())
         .map_err(ServeError::Start)?;
     let reader = commands.reader().clone();
-    let (readers, reads) = Readers::new(move |command| store_thread::read(&reader, command));
+    let buffers = Buffers::new(booted.budget);
+    let read = move |command| store_thread::read(&reader, command);
+    let (readers, reads) = Readers::new(&buffers.reads, read);
     let host = Arc::new(Host::new(HostParts {
         node: booted.node,
         store: commands,
@@ -390,7 +392,7 @@ fn assemble(
         dialler,
         clock,
         metrics,
-        buffers: Buffers::new(booted.budget),
+        buffers,
         cluster,
         name: config.name.clone(),
         disk: DiskSpace {

@@ -145,7 +145,7 @@ impl Link {
         let pushed = lane.offer(|buffer| {
             let start = buffer.len();
             wire::append(message, buffer)?;
-            if class == Class::Data && LARGE_BYTES < buffer.len() - start {
+            if class != Class::Control && LARGE_BYTES < buffer.len() - start {
                 // The earlier frames are copied, so that they do not keep the large buffer alive.
                 let mut frame = std::mem::take(buffer);
                 buffer.extend_from_slice(&frame[..start]);
@@ -155,10 +155,7 @@ impl Link {
             Ok(())
         });
         let pushed = match large {
-            Some(frame) => self.bulk.offer(|buffer| {
-                buffer.unsplit(frame);
-                Ok(())
-            }),
+            Some(frame) => self.bulk.offer_large(frame.freeze()),
             None => pushed,
         };
         match pushed {

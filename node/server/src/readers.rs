@@ -7,6 +7,9 @@
 //! Most reads take microseconds, because the operating system has their block. Waking a thread for each
 //! would cost more than the read. So one thread works through the queue while reads are fast, and each
 //! read gets a thread of its own while they are slow.
+//!
+//! The size of a record is known only when it has been read. So a pool expects records as large as the
+//! largest recent one, and runs only as many reads at once as fit into the memory for reads.
 
 use std::{
     collections::VecDeque,
@@ -17,6 +20,8 @@ use std::{
 
 use quorate_core::storage::{Command, Completion};
 use tokio::{sync::mpsc, time::sleep};
+
+use super::pool::{ByteLease, BytePool};
 
 /// The maximum number of threads that read the store for clients. Network disks need this many
 /// concurrent reads to reach their full throughput.
@@ -33,6 +38,15 @@ const BLOCKED: Duration = Duration::from_micros(500);
 const SAMPLES: u32 = 32;
 /// The maximum number of finished reads that may wait for the node to take their results.
 const RESULTS_MAX: usize = 64;
+/// A read holds its record twice: in the store's block, and as the result.
+const READ_COPIES: usize = 2;
+/// A scan holds one record of each file that it merges.
+const SCAN_COPIES: usize = 16;
+/// The expected size of a record falls by this fraction with each smaller one.
+const FORGETTING: usize = 32;
+
+/// A finished read or scan. Its records count as memory until the node takes them.
+pub(super) type ReadResult = (Completion, ByteLease);
 
 /// Carries out one read or scan, and blocks until the disk has answered.
 type ReadFn = dyn Fn(Command) -> Completion + Send + Sync;
@@ -46,22 +60,25 @@ pub(super) struct Readers {
 impl Readers {
     /// Returns the readers, and the receiver of their results. Threads start when they are needed.
     pub(super) fn new(
+        memory: &Arc<BytePool>,
         read: impl Fn(Command) -> Completion + Send + Sync + 'static,
-    ) -> (Self, mpsc::Receiver<Completion>) {
+    ) -> (Self, mpsc::Receiver<ReadResult>) {
         let (results, received) = mpsc::channel(RESULTS_MAX);
         let read: Arc<ReadFn> = Arc::new(read);
-        let pool = |threads_max| {
+        let pool = |threads_max, copies| {
             Arc::new(Pool {
                 state: Mutex::new(PoolState::new()),
                 work: Condvar::new(),
                 threads_max,
+                copies,
+                memory: memory.clone(),
                 read: read.clone(),
                 results: results.clone(),
             })
         };
         let readers = Self {
-            clients: pool(CLIENT_THREADS),
-            background: pool(BACKGROUND_THREADS),
+            clients: pool(CLIENT_THREADS, READ_COPIES),
+            background: pool(BACKGROUND_THREADS, SCAN_COPIES),
         };
         (readers, received)
     }
@@ -93,8 +110,11 @@ struct Pool {
     /// Wakes idle reader threads; notified once for each thread that is needed.
     work: Condvar,
     threads_max: usize,
+    /// How many records one thread holds while it reads.
+    copies: usize,
+    memory: Arc<BytePool>,
     read: Arc<ReadFn>,
-    results: mpsc::Sender<Completion>,
+    results: mpsc::Sender<ReadResult>,
 }
 
 struct PoolState {
@@ -108,6 +128,8 @@ struct PoolState {
     begun: Instant,
     /// The moving average of the reads' durations.
     mean: Duration,
+    /// The size of the largest recent record.
+    largest: usize,
     is_closed: bool,
 }
 
@@ -120,6 +142,7 @@ impl PoolState {
             waking: 0,
             begun: Instant::now(),
             mean: Duration::ZERO,
+            largest: 0,
             is_closed: false,
         }
     }
@@ -142,10 +165,19 @@ impl Pool {
         self.state.lock().expect("a panic ends the process")
     }
 
+    /// Returns how many threads may read now. One always may, unless the node has results to take, after
+    /// which it calls `submit` again.
+    fn allowed(&self, state: &PoolState) -> usize {
+        let room = self.memory.max().saturating_sub(self.memory.used());
+        let each = (self.copies * state.largest).max(1);
+        room.div_ceil(each).min(self.threads_max)
+    }
+
     fn submit(self: &Arc<Self>, commands: Vec<Command>) {
         let mut state = self.state();
         state.queue.extend(commands);
-        let count = state.lacking().min(self.threads_max - state.awake);
+        let spare = self.allowed(&state).saturating_sub(state.awake);
+        let count = state.lacking().min(spare);
         state.awake += count;
         state.waking += count;
         let new = state.awake.saturating_sub(state.threads);
@@ -185,21 +217,45 @@ impl Pool {
                 return;
             }
             state.waking -= 1;
-            while let Some(command) = state.queue.pop_front() {
+            while state.awake <= self.allowed(&state)
+                && let Some(command) = state.queue.pop_front()
+            {
                 let begun = Instant::now();
                 state.begun = begun;
                 drop(state);
                 let completion = (self.read)(command);
                 let took = begun.elapsed().min(BLOCKED);
-                if self.results.blocking_send(completion).is_err() {
+                let (bytes, largest) = record_sizes(&completion);
+                let result = (completion, self.memory.charge(bytes));
+                if self.results.blocking_send(result).is_err() {
                     // The receiver of the results is gone, so the node is stopping.
                     return;
                 }
                 state = self.state();
                 state.mean = (state.mean * (SAMPLES - 1) + took) / SAMPLES;
+                state.largest = largest.max(state.largest - state.largest / FORGETTING);
             }
             state.awake -= 1;
         }
+    }
+}
+
+/// Returns the total size of the records that were read, and the size of the largest.
+fn record_sizes(completion: &Completion) -> (usize, usize) {
+    if let Completion::Read {
+        value: Ok(Some(value)),
+        ..
+    } = completion
+    {
+        (value.len(), value.len())
+    } else if let Completion::Scanned {
+        items: Ok(items), ..
+    } = completion
+    {
+        let sizes = items.iter().map(|(_, value)| value.len());
+        (sizes.clone().sum(), sizes.max().unwrap_or(0))
+    } else {
+        (0, 0)
     }
 }
 
@@ -218,22 +274,25 @@ mod tests {
     /// In these tests, a read whose id (ticket) is at least this number simulates a hanging disk.
     const HANGING: u64 = 1_000;
 
+    const MEMORY: usize = 6_000;
+
     /// A disk whose reads hang while `gate` is locked for writing.
     #[derive(Default)]
     struct Disk {
         gate: RwLock<()>,
         hanging: AtomicUsize,
+        record: Option<Bytes>,
     }
 
-    fn readers(disk: &Arc<Disk>) -> (Readers, mpsc::Receiver<Completion>) {
+    fn readers(disk: &Arc<Disk>) -> (Readers, mpsc::Receiver<ReadResult>) {
         let disk = disk.clone();
-        Readers::new(move |command| {
+        Readers::new(&BytePool::new(MEMORY), move |command| {
             let ticket = command.ticket();
             if ticket.0 >= HANGING {
                 disk.hanging.fetch_add(1, Ordering::SeqCst);
                 drop(disk.gate.read());
             }
-            let value = Ok(None);
+            let value = Ok(disk.record.clone());
             Completion::Read { ticket, value }
         })
     }
@@ -258,13 +317,14 @@ mod tests {
 
     fn completed(
         readers: &Readers,
-        results: &mut mpsc::Receiver<Completion>,
+        results: &mut mpsc::Receiver<ReadResult>,
         count: usize,
     ) -> Vec<u64> {
         let mut tickets = Vec::new();
         drive(readers, || {
-            tickets
-                .extend(std::iter::from_fn(|| results.try_recv().ok()).map(|done| done.ticket().0));
+            tickets.extend(
+                std::iter::from_fn(|| results.try_recv().ok()).map(|(done, _)| done.ticket().0),
+            );
             tickets.len() >= count
         });
         tickets.sort_unstable();
@@ -285,6 +345,31 @@ mod tests {
         );
         drop(gate);
         assert_eq!(completed(&readers, &mut results, 1), [HANGING]);
+    }
+
+    #[test]
+    fn large_records_are_read_by_few_threads_and_wait_for_the_node() {
+        let record = Some(Bytes::from(vec![0; MEMORY / READ_COPIES / 3]));
+        let disk = Arc::new(Disk {
+            record,
+            ..Disk::default()
+        });
+        let (readers, mut results) = readers(&disk);
+        readers.submit(reads(0..100, false));
+        drive(&readers, || {
+            let state = readers.clients.state();
+            readers.clients.memory.is_full() && state.awake == 0
+        });
+        assert!(!readers.clients.state().queue.is_empty());
+        completed(&readers, &mut results, 100);
+        let gate = disk.gate.write();
+        readers.submit(reads(HANGING..HANGING + 100, false));
+        drive(&readers, || 3 <= disk.hanging.load(Ordering::SeqCst));
+        thread::sleep(2 * BLOCKED);
+        readers.submit(Vec::new());
+        assert_eq!(readers.clients.state().awake, 3);
+        drop(gate);
+        completed(&readers, &mut results, 100);
     }
 
     #[test]

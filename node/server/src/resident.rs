@@ -29,8 +29,8 @@ const HUGE_PAGES_ROOM: usize = 256 << 20;
 /// Starts a thread that runs until the process ends.
 ///
 /// When the process is large, the allocator returns freed memory to the system at once, which costs page
-/// faults. If it still grows, the `pools` admit only one large request at a time.
-pub(super) fn watch(budget: usize, pools: [Arc<BytePool>; 2]) -> io::Result<()> {
+/// faults. If it still grows, the `pools` admit only one large request or read at a time.
+pub(super) fn watch(budget: usize, pools: [Arc<BytePool>; 3]) -> io::Result<()> {
     let large = budget - (budget / 3).min(1 << 30);
     let critical = budget - (budget / 4).min(512 << 20);
     // The delay in milliseconds, and the smallest piece in KiB. Usually only whole huge pages are returned.

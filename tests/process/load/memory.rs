@@ -1,9 +1,14 @@
 //! A node stays within its setting `memory`, however much its clients ask for at once.
 
-use std::fs;
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpStream,
+};
 
-use bytes::Bytes;
-use quorate_harness::{Dev, wait_until_async};
+use bytes::{Bytes, BytesMut};
+use quorate_harness::{Dev, embedded::FrameClient, wait_until_async};
+use quorate_wire::{GetRequest, Limit, Request, Response, WriteRequest};
 use tokio::task::JoinSet;
 
 const BUDGET: usize = 256 << 20;
@@ -72,6 +77,127 @@ async fn many_clients_with_large_values_do_not_take_a_node_over_its_budget() {
     let get = async || client.get("default", "0").send().await.ok();
     let got = wait_until_async("the node serves large values again", get).await;
     assert_eq!(got.siblings[0].value, value);
+}
+
+/// Starts one node with the smallest budget.
+fn smallest_node() -> Dev {
+    let dev = Dev::of(1);
+    dev.node("stop", 1);
+    set_memory(&dev, 1, "\"256MiB\"");
+    dev.node("start", 1);
+    dev.insist(&["put", "default", "ready", "yes"]);
+    dev
+}
+
+async fn frame_client(dev: &Dev) -> FrameClient {
+    FrameClient::connect(dev.ports.quic(1), &dev.profile().credentials().unwrap()).await
+}
+
+fn put(key: &str, bytes: usize) -> Request {
+    Request::Put(WriteRequest {
+        bucket: "default".to_owned(),
+        key: key.to_owned().into(),
+        value: Some(vec![7; bytes].into()),
+        op_id: vec![1; 16].into(),
+        ..WriteRequest::default()
+    })
+}
+
+fn get(key: &str) -> Request {
+    Request::Get(GetRequest {
+        bucket: "default".to_owned(),
+        key: key.to_owned().into(),
+        ..GetRequest::default()
+    })
+}
+
+/// Writes and reads large values on a new connection, which repeats no request.
+async fn is_served(dev: &Dev, prefix: &str) {
+    let mut client = frame_client(dev).await;
+    for number in 0..3 {
+        let key = format!("{prefix}{number}");
+        for request in [put(&key, 1_000_000), get(&key)] {
+            if let Response::Error(error) = client.ask(&request).await {
+                panic!("{key}: {error:?}");
+            }
+        }
+    }
+}
+
+/// Sends commands, and returns the connection with the first line of each of the first `replies`.
+fn redis(dev: &Dev, commands: &str, replies: usize) -> (TcpStream, Vec<String>) {
+    let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
+    let all = format!("AUTH {}\r\n{commands}", dev.token());
+    stream.write_all(all.as_bytes()).unwrap();
+    let lines = BufReader::new(&stream).lines().skip(1).take(replies);
+    let lines = lines.map(Result::unwrap).collect();
+    (stream, lines)
+}
+
+fn redis_set(bytes: usize) -> String {
+    let value = "x".repeat(bytes);
+    format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${bytes}\r\n{value}\r\n")
+}
+
+#[tokio::test]
+async fn a_connection_that_sends_slowly_leaves_memory_for_others() {
+    let dev = smallest_node();
+    let mut frame = BytesMut::new();
+    put("slow", 4_000_000).append_to(&mut frame, 9).unwrap();
+    let slow = frame_client(&dev).await;
+    let (mut streams, mut refusals) = (Vec::new(), JoinSet::new());
+    for _ in 0..8 {
+        let (mut send, mut receive) = slow.connection.open_bi().await.unwrap();
+        send.write_all(&frame[..100]).await.unwrap();
+        streams.push(send);
+        refusals.spawn(async move { receive.read_chunk(1 << 10, true).await.unwrap().unwrap() });
+    }
+    // Only one of the requests gets memory.
+    for _ in 1..streams.len() {
+        let answer = refusals.join_next().await.unwrap().unwrap().bytes;
+        let limit = Limit::RequestBytesInFlight.to_string();
+        assert!(String::from_utf8_lossy(&answer).contains(&limit));
+    }
+    is_served(&dev, "quic").await;
+    slow.connection.close(0_u8.into(), b"");
+
+    // Each command of a transaction counts once, and all of them may take half of the memory.
+    let set = redis_set(1_000_000);
+    let open = format!("MULTI\r\n{}", set.repeat(4));
+    let (mut slow, replies) = redis(&dev, &open, 5);
+    assert_eq!(replies[4], "+QUEUED");
+    is_served(&dev, "redis").await;
+    slow.write_all(&set.as_bytes()[..1_000]).unwrap();
+    let refusal = BufReader::new(slow).lines().next().unwrap().unwrap();
+    assert!(
+        refusal.contains("too large for the node's memory"),
+        "{refusal}"
+    );
+}
+
+#[tokio::test]
+async fn a_connection_that_does_not_read_leaves_memory_for_others() {
+    let dev = smallest_node();
+    let client = dev.client().await;
+    let stored = client.put("default", "large", vec![7; 1_000_000]);
+    stored.send().await.unwrap();
+    // Absent keys come first, so the node expects small answers.
+    let mut deaf = frame_client(&dev).await;
+    for _ in 0..200 {
+        deaf.ask(&get("absent")).await;
+    }
+    let mut frames = BytesMut::new();
+    for id in 1_000..1_100 {
+        get("large").append_to(&mut frames, id).unwrap();
+    }
+    deaf.write(&frames).await.unwrap();
+    deaf.read().await.unwrap();
+    is_served(&dev, "quic").await;
+    deaf.connection.close(0_u8.into(), b"");
+
+    assert_eq!(redis(&dev, &redis_set(1_000_000), 1).1, ["+OK"]);
+    let _deaf = redis(&dev, &format!("MGET{}\r\n", " k".repeat(30)), 1);
+    is_served(&dev, "redis").await;
 }
 
 #[test]

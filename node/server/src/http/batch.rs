@@ -26,7 +26,7 @@ use super::{
     write::{client_is_there, new_op_id, receive},
 };
 use crate::{
-    buffers::bytes_of,
+    estimates::bytes_of,
     host::PendingResponse,
     pool::ByteLease,
     text::{hex, parse_duration},
@@ -149,12 +149,16 @@ impl Results {
             }),
             Err(error) => quorate_wire::Response::Error(error),
         };
-        web.host.buffers.check(&mut answer, &web.host.metrics);
+        web.host
+            .buffers
+            .check(&mut answer, usize::MAX, &web.host.metrics);
         let (bucket, key) = (&begun.bucket, &begun.key);
         let (status, mut json) = match answer {
             quorate_wire::Response::Got(reply) => {
                 let bytes = bytes_of(&reply.siblings);
-                if self.held.bytes() + bytes > ANSWER_BYTES_MAX {
+                // A client that does not read its answer must leave room for others.
+                let bytes_max = ANSWER_BYTES_MAX.min(web.host.buffers.answers.max() / 2);
+                if self.held.bytes() + bytes > bytes_max {
                     web.host.metrics.refused(Limit::BatchAnswerBytes);
                     failed(ErrorBody::overloaded(
                         Limit::BatchAnswerBytes,

@@ -67,6 +67,14 @@ impl HttpError {
         }
         self
     }
+
+    /// Turns a 400 into 413 if the request's value `is_too_large`.
+    pub(super) fn or_too_large(mut self, is_too_large: impl FnOnce() -> bool) -> Self {
+        if self.status == StatusCode::BAD_REQUEST && is_too_large() {
+            self.status = StatusCode::PAYLOAD_TOO_LARGE;
+        }
+        self
+    }
 }
 
 pub(super) const fn status(code: ErrorCode) -> StatusCode {

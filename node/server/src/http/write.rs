@@ -286,10 +286,16 @@ async fn send(
     let op_id = hex(&write.op_id);
     let (bucket, key) = (write.bucket.clone(), write.key.clone());
     let conditional = write.condition != Condition::None || write.if_version.is_some();
+    let size = write.value.as_ref().map_or(0, Bytes::len);
+    let is_too_large = || {
+        web.host
+            .value_bytes_max(&bucket)
+            .is_some_and(|max| max < size)
+    };
     client_is_there(web).await;
     let answer = web.ask(wrap(write), principal).await;
     let refused = |refusal: HttpError| {
-        let refusal = refusal.with(OP_ID, &op_id);
+        let refusal = refusal.or_too_large(is_too_large).with(OP_ID, &op_id);
         if conditional {
             refusal.conditional()
         } else {

@@ -15,24 +15,24 @@ use std::{
 
 use bytes::BytesMut;
 use quorate_redis::resp::{Encoder, Parser, Reply, Words, held_by};
-use quorate_wire::Limit;
+use quorate_wire::{Limit, frame::BODY_BYTES_MAX};
 use tokio::{
     io::{
         AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, WriteHalf, copy, sink, split,
     },
     sync::mpsc,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
     front::{Front, Stranger},
-    session::{PendingReply, RedisSession},
+    session::{PendingReply, QueuedBytes, RedisSession},
 };
 use crate::{
-    buffers::reserve_in_time,
-    frames::STALL_TIMEOUT,
-    pool::{ByteLease, SMALL_BYTES},
+    buffers::{MEMORY_WAIT, TINY_BYTES, reserve_in_time},
+    frames::{ARRIVAL_TIMEOUT, STALL_TIMEOUT},
+    pool::{ByteLease, BytePool, SMALL_BYTES},
 };
 
 /// The maximum number of commands of one connection that wait for their replies.
@@ -59,9 +59,13 @@ where
     let gone = CancellationToken::new();
     let ends = gone.clone().drop_guard();
     let answer_bytes = Arc::new(AtomicUsize::new(ANSWER_BYTES));
-    let estimate = answer_bytes.clone();
+    let writer = ReplyWriter {
+        stream: writer,
+        answers: front.host.buffers.answers.clone(),
+        answer_bytes: answer_bytes.clone(),
+    };
     let writing = front.tasks.spawn(async move {
-        write(writer, queued, &estimate).await;
+        write(writer, queued).await;
         drop(ends);
     });
     let mut stranger = Some(stranger);
@@ -69,7 +73,8 @@ where
     let mut ahead = 0;
     let mut session = RedisSession::new(front.clone(), answering);
     let mut parser = Parser::default();
-    let mut large = None;
+    // The memory of a large command or transaction, and when that began to arrive.
+    let (mut large, mut since) = (None, None);
     'connection: loop {
         loop {
             match parser.command() {
@@ -86,6 +91,7 @@ where
                     if session.handle(words).await.is_err() {
                         break 'connection;
                     }
+                    since.take_if(|_| session.held().all == 0);
                     parser.trusted = session.is_known();
                     if parser.trusted {
                         stranger = None;
@@ -99,9 +105,12 @@ where
                 }
             }
         }
-        if let Err(error) = make_room(front, &mut parser, session.held(), &mut large).await {
-            let _ = session.answer(PendingReply::Ready(error)).await;
-            break;
+        match make_room(front, &mut parser, session.held(), &mut large).await {
+            Ok(is_large) => since = is_large.then(|| since.unwrap_or_else(Instant::now)),
+            Err(error) => {
+                let _ = session.answer(PendingReply::Ready(error)).await;
+                break;
+            }
         }
         // Biased: stopping comes first. Reading is cancel-safe.
         let read = tokio::select! {
@@ -110,13 +119,13 @@ where
             () = gone.cancelled() => break,
             () = replaced(stranger.as_ref()) => break,
             read = reader.read_buf(parser.buffer()) => read,
-            () = stalled(large.is_some()) => break,
+            () = stalled(since) => break,
         };
         if !matches!(read, Ok(1..)) {
             break;
         }
     }
-    drop(session);
+    drop((session, parser, large));
     // Let the writer task send the replies to the last commands.
     let _ = writing.await;
     // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
@@ -137,48 +146,57 @@ fn hold(front: &Front, words: &mut Words) -> usize {
     bytes
 }
 
-/// Reserves the memory for a large command that is arriving, and for the `queued` bytes of a transaction.
+/// Reserves the memory for a large command that is arriving, and for the `queued` commands of a
+/// transaction. Returns true if the connection holds much memory.
 async fn make_room(
     front: &Front,
     parser: &mut Parser,
-    queued: usize,
+    queued: QueuedBytes,
     held: &mut Option<ByteLease>,
-) -> Result<(), Reply> {
+) -> Result<bool, Reply> {
     let (pool, missing) = (&front.host.buffers.requests, parser.missing());
-    let needed = parser.held() + missing + queued;
     // An announced length alone reserves nothing.
-    if needed - missing <= SMALL_BYTES || held.as_ref().is_some_and(|held| needed <= held.bytes()) {
-        return Ok(());
+    if parser.held() + queued.all <= SMALL_BYTES {
+        return Ok(false);
     }
     if !parser.trusted {
         return Err(Reply::error(
             "Protocol error: unauthenticated request is too big",
         ));
     }
-    if pool.max() < needed {
+    // One connection leaves room for others, but may always send a value of the largest size.
+    let room = (pool.max() / 2).max(BODY_BYTES_MAX);
+    let room = room.saturating_sub(queued.all - queued.small);
+    let needed = parser.held() + missing + queued.small;
+    if room < needed {
         return Err(Reply::error(
             "the command or transaction is too large for the node's memory",
         ));
     }
+    if held.as_ref().is_some_and(|held| needed <= held.bytes()) {
+        return Ok(true);
+    }
     // Connections that kept their memory while they wait for more would block each other.
     *held = None;
     // A command with many words should seldom have to reserve again.
-    *held = reserve_in_time(pool, needed + (needed - missing) / 2).await;
+    *held = reserve_in_time(pool, room.min(needed + (needed - missing) / 2)).await;
     if held.is_none() {
         front.host.metrics.refused(Limit::RequestBytesInFlight);
         let message = "TRYAGAIN too many large commands arrive at the same time";
         return Err(Reply::Error(message.to_owned()));
     }
     parser.buffer().reserve(missing);
-    Ok(())
+    Ok(true)
 }
 
-/// Waits until a silent client has kept reserved memory for too long. Never returns if it has none.
-async fn stalled(has_memory: bool) {
-    if has_memory {
-        sleep(STALL_TIMEOUT).await;
-    } else {
-        pending::<()>().await;
+/// Waits until a client that has held much memory `since` then is silent or slow for too long. Never
+/// returns for other clients.
+async fn stalled(since: Option<Instant>) {
+    match since {
+        Some(since) => {
+            sleep(STALL_TIMEOUT.min(ARRIVAL_TIMEOUT.saturating_sub(since.elapsed()))).await
+        }
+        None => pending().await,
     }
 }
 
@@ -193,10 +211,10 @@ async fn replaced(stranger: Option<&Stranger>) {
 /// Writes the replies in the order of their commands. Replies that are already complete share one
 /// write.
 async fn write<S: AsyncWrite>(
-    mut writer: WriteHalf<S>,
+    mut writer: ReplyWriter<S>,
     mut waiting: mpsc::Receiver<(u8, PendingReply)>,
-    answer_bytes: &AtomicUsize,
 ) {
+    let answer_bytes = writer.answer_bytes.clone();
     let mut buffer = BytesMut::new();
     while let Some((version, awaited)) = waiting.recv().await {
         let mut next = Some((version, awaited));
@@ -209,7 +227,7 @@ async fn write<S: AsyncWrite>(
                 () = std::future::ready(()), if !buffer.is_empty() => {
                     // This reply is not ready. Send the buffered replies now, so that they do not wait
                     // for it.
-                    if !send(&mut writer, &mut buffer).await {
+                    if !writer.send(&mut buffer).await {
                         return;
                     }
                     reply.await
@@ -223,7 +241,7 @@ async fn write<S: AsyncWrite>(
                     is_complete = encoder.fill(&mut buffer, WRITE_BYTES);
                     bytes += buffer.len() - before;
                     answer_bytes.fetch_max(bytes, Ordering::Relaxed);
-                    if buffer.len() >= WRITE_BYTES && !send(&mut writer, &mut buffer).await {
+                    if buffer.len() >= WRITE_BYTES && !writer.send(&mut buffer).await {
                         return;
                     }
                 }
@@ -234,7 +252,7 @@ async fn write<S: AsyncWrite>(
             }
             next = waiting.try_recv().ok();
         }
-        if !send(&mut writer, &mut buffer).await {
+        if !writer.send(&mut buffer).await {
             return;
         }
         // An idle connection keeps no large buffer.
@@ -242,16 +260,42 @@ async fn write<S: AsyncWrite>(
             buffer = BytesMut::new();
         }
     }
-    let _ = timeout(WRITE_TIMEOUT, writer.shutdown()).await;
+    let _ = timeout(WRITE_TIMEOUT, writer.stream.shutdown()).await;
 }
 
-/// Sends the buffer to the client and clears it. Returns false if the client is gone or does not read.
-async fn send<S: AsyncWrite>(writer: &mut WriteHalf<S>, buffer: &mut BytesMut) -> bool {
-    let written = timeout(WRITE_TIMEOUT, async {
-        writer.write_all(buffer).await?;
-        writer.flush().await
-    });
-    let written = matches!(written.await, Ok(Ok(())));
-    buffer.clear();
-    written
+/// The sending side of a connection.
+struct ReplyWriter<S> {
+    stream: WriteHalf<S>,
+    answers: Arc<BytePool>,
+    /// The estimated size of a reply.
+    answer_bytes: Arc<AtomicUsize>,
+}
+
+impl<S: AsyncWrite> ReplyWriter<S> {
+    /// Sends the buffer to the client and clears it. Returns false if the client is gone or does not read.
+    async fn send(&mut self, buffer: &mut BytesMut) -> bool {
+        let written = async {
+            self.stream.write_all(buffer).await?;
+            self.stream.flush().await
+        };
+        // Replies come from queues that connections share, so a connection has no part of the memory
+        // for answers. One that does not read its large replies must go before others are refused.
+        let given_up = async {
+            let since = Instant::now();
+            while since.elapsed() < WRITE_TIMEOUT {
+                sleep(MEMORY_WAIT / 2).await;
+                let is_large = TINY_BYTES < self.answer_bytes.load(Ordering::Relaxed);
+                if is_large && self.answers.is_full() {
+                    break;
+                }
+            }
+        };
+        let is_written = tokio::select! {
+            biased;
+            written = written => written.is_ok(),
+            () = given_up => false,
+        };
+        buffer.clear();
+        is_written
+    }
 }

@@ -24,7 +24,7 @@ use super::{
     front::Front,
     keys::{Database, unexpected},
 };
-use crate::config::REDIS_DATABASES;
+use crate::{config::REDIS_DATABASES, pool::SMALL_BYTES};
 
 /// The interval at which a session checks that its bearer token is still valid.
 const CHECKED_FOR: Duration = Duration::from_secs(10);
@@ -90,13 +90,20 @@ impl PendingReply {
     }
 }
 
+/// The memory that the commands queued since `MULTI` occupy.
+#[derive(Clone, Copy, Default)]
+pub(super) struct QueuedBytes {
+    pub(super) all: usize,
+    /// The part of the small commands. A large command is counted by a lease of its own.
+    pub(super) small: usize,
+}
+
 /// The commands queued since `MULTI`.
 #[derive(Default)]
 struct Transaction {
     key: Option<Bytes>,
     steps: Vec<KeyCommand>,
-    /// The bytes of memory that the queued commands occupy.
-    bytes: usize,
+    bytes: QueuedBytes,
     /// True if a command was refused while queuing, so that `EXEC` must fail.
     is_broken: bool,
 }
@@ -153,8 +160,11 @@ impl RedisSession {
     }
 
     /// Returns the memory held by the commands queued since `MULTI`.
-    pub(super) fn held(&self) -> usize {
-        self.transaction.as_ref().map_or(0, |open| open.bytes)
+    pub(super) fn held(&self) -> QueuedBytes {
+        self.transaction
+            .as_ref()
+            .map(|open| open.bytes)
+            .unwrap_or_default()
     }
 
     /// Returns the number of commands whose replies have not been written yet.
@@ -297,6 +307,7 @@ impl RedisSession {
                 return Err(Reply::error(&message));
             }
         };
+        let bytes = held_by(&words);
         let rest = words.split_off(2);
         let key = words.remove(1);
         let watched = self.watched.as_ref();
@@ -308,7 +319,10 @@ impl RedisSession {
             return Err(crossing());
         }
         transaction.key = Some(key);
-        transaction.bytes += held_by(&rest);
+        transaction.bytes.all += bytes;
+        if bytes <= SMALL_BYTES {
+            transaction.bytes.small += bytes;
+        }
         transaction
             .steps
             .push(KeyCommand::whole(command, apply, rest));

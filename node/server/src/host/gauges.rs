@@ -1,0 +1,78 @@
+//! Reads the state of the node for its metrics, when they are asked for.
+
+use quorate_gossip::{Instant, State};
+use quorate_ring::NodeId;
+
+use super::Host;
+use crate::{
+    metrics::{ClusterState, Snapshot},
+    process,
+};
+
+impl Host {
+    /// Updates the gauges that are too expensive to update with every request.
+    fn show_cluster(&self) {
+        let inner = self.inner();
+        let node = &inner.node;
+        let (config, pairs) = (node.view().config().clone(), node.view().pairs());
+        let (placement, progress) = (
+            node.view().widest_placement(),
+            node.view().progress_of_moves(),
+        );
+        let rebuilding = (node.view().is_rebuilding(), node.view().rebuild_left());
+        let (quarantine, received_bytes) = (node.view().quarantine(), node.view().received_bytes());
+        let links = inner.links.values();
+        let rtt = links.filter_map(|link| link.round_trip());
+        let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
+        let (kept, most) = node.view().hints_by_owner();
+        let name = |id| node.view().name_of(id);
+        self.metrics.hints.show(&kept, most, &name);
+        drop(inner);
+        self.metrics.cluster.show(&ClusterState {
+            config: &config,
+            me: NodeId::of_name(&self.name),
+            placement,
+            progress,
+            received_bytes,
+            rebuilding,
+            quarantine,
+            pairs: &pairs,
+            wall_ms: self.clock.now().wall_ms,
+            rtt,
+            expiry: self.expiry(),
+        });
+    }
+
+    pub(crate) fn metrics_text(&self) -> String {
+        let snapshot = {
+            let inner = self.inner();
+            let mut members = [0; 3];
+            for member in inner.node.view().members() {
+                let state = inner
+                    .node
+                    .view()
+                    .member_state(member.id)
+                    .unwrap_or(State::Up);
+                members[state as usize - State::Up as usize] += 1;
+            }
+            Snapshot {
+                in_flight: inner.node.view().in_flight(),
+                epoch: inner.node.view().config().epoch.get(),
+                members,
+                out_of_reach: inner.node.view().out_of_reach().len(),
+                uptime: self.clock.mono().since(Instant::START),
+                busy: inner.busy,
+                reading: inner.reading,
+                disk_bytes: inner.disk.used,
+                disk_free: inner.disk.free.unwrap_or(0),
+                share: inner.node.view().background_share(),
+                mended: inner.node.view().mended(),
+                spent: inner.node.view().background_spent(),
+                tombstones: inner.node.view().tombstones(),
+                hedging: inner.node.view().hedging(),
+            }
+        };
+        self.show_cluster();
+        process::text() + &self.metrics.encode(&snapshot)
+    }
+}
