@@ -293,3 +293,28 @@ fn a_damaged_piece_is_repaired_and_a_replaced_one_is_deleted() {
     }
     story.end();
 }
+
+#[test]
+fn a_key_that_is_being_written_gets_its_lost_pieces_back() {
+    let mut story = Story::begin(8);
+    let [a, ..] = owners(&story);
+    story.put_large(a, KEY, None, LARGE);
+    story.wait(50);
+    let key = story.world.layout.store_keys[0].clone();
+    story.world.processes[a].disk.set_slow(true);
+    let op = story.prepare(KEY, false, None, Condition::None);
+    let serial = story.start(a, op);
+    while !story.world.processes[a].disk.is_writing(&key) {
+        story.world.step();
+    }
+    assert!(story.world.processes[a].disk.rot_piece(&key));
+    story.world.lose_block(a, KEY);
+    story.world.processes[a].disk.set_slow(false);
+    // No other replica can mend the record.
+    story.world.isolate(a);
+    story.hear(serial);
+    story.wait(1_000);
+    assert!(story.world.record(a, KEY).is_some());
+    story.world.network.mend();
+    story.end();
+}

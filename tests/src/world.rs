@@ -5,6 +5,7 @@
 //! wrong, and `run` describes a whole run.
 
 pub mod clock;
+mod codec;
 pub mod disk;
 mod disk_answers;
 pub mod event_queue;
@@ -18,7 +19,7 @@ use std::{
     sync::Arc,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use quorate_core::{
     message::{Message, Principal, Role, wire},
     node::Node,
@@ -27,10 +28,7 @@ use quorate_core::{
 };
 use quorate_ring::{Member, NodeId, Ring};
 use quorate_store::memory::Image;
-use quorate_wire::{
-    KeysReply, Request, Response, Verified,
-    frame::{Frame, FrameReader},
-};
+use quorate_wire::{KeysReply, Request, Response, Verified};
 
 use crate::{
     clients::{
@@ -437,7 +435,7 @@ impl World {
         }
         let message = match payload {
             Payload::Plain(message) => message,
-            Payload::Encoded(bytes) => Box::new(wire::decode(&bytes).expect(CODEC)),
+            Payload::Encoded(bytes) => Box::new(wire::decode(&bytes).expect(codec::CODEC)),
         };
         let print = fingerprint(&message);
         self.trace.mix(self.now, to as u64, print);
@@ -567,7 +565,7 @@ impl World {
         if let Some(at) = self.network.client_send(self.now) {
             let mut attempt = Box::new(attempt);
             if self.options.encode {
-                attempt.request = reencode_request(&attempt.request);
+                attempt.request = codec::reencode_request(&attempt.request);
             }
             self.queue.plan(at, Event::Request(attempt));
         }
@@ -576,7 +574,7 @@ impl World {
     /// Sends an answer back to its client.
     pub(crate) fn send_answer(&mut self, serial: u64, response: Response, seen: Option<Seen>) {
         let response = if self.options.encode {
-            reencode_response(&response)
+            codec::reencode_response(&response)
         } else {
             response
         };
@@ -721,7 +719,7 @@ impl World {
         };
         let first = first + self.strong.delay(self.now, to, &message);
         let payload = if self.options.encode {
-            Payload::Encoded(wire::encode(&message).expect(CODEC))
+            Payload::Encoded(wire::encode(&message).expect(codec::CODEC))
         } else {
             Payload::Plain(Box::new(message))
         };
@@ -760,31 +758,6 @@ const AUDIT_INTERVAL: u64 = 1_000_000_000;
 pub(crate) const REFUSAL: u64 = 2_000_000;
 /// How long a node stays down after it stopped itself, in nanoseconds.
 pub(crate) const RESTART: u64 = 1_000_000_000;
-
-const CODEC: &str = "the codec takes every message of the product, and reads what it wrote";
-
-/// Encodes and decodes a request with the product's codec, as the network does.
-fn reencode_request(request: &Request) -> Request {
-    let mut out = BytesMut::new();
-    request.append_to(&mut out, 1).expect(CODEC);
-    let frame = one_frame(out);
-    Request::decode(frame.kind, &frame.body).expect(CODEC)
-}
-
-/// Encodes and decodes an answer with the product's codec, as the network does.
-fn reencode_response(response: &Response) -> Response {
-    let mut out = BytesMut::new();
-    response.append_to(&mut out, 1).expect(CODEC);
-    let frame = one_frame(out);
-    Response::decode(frame.kind, &frame.body).expect(CODEC)
-}
-
-fn one_frame(bytes: BytesMut) -> Frame {
-    let mut reader = FrameReader::new();
-    reader.feed(bytes.freeze());
-    let frame = reader.next_frame().expect(CODEC);
-    frame.expect(CODEC)
-}
 
 fn skew(rng: &mut Rng, options: &Options) -> i64 {
     if !options.classes.clock {

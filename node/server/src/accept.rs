@@ -19,7 +19,7 @@ use quorate_client::{
 use quorate_core::message::{Principal, Role};
 use quorate_ring::NodeId;
 use quorate_wire::{FrameReader, Hello, Limit};
-use tokio::{sync::Mutex, time::timeout};
+use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
@@ -38,6 +38,8 @@ const HANDSHAKES_BEFORE_RETRY: usize = 64;
 /// The most connections, and the most bytes of their packets, that wait to be accepted.
 const INCOMING_MAX: usize = 4_096;
 const INCOMING_BYTES_MAX: u64 = 4 << 20;
+/// A client's next large frame waits while those that are arriving fill this part of the memory for requests.
+const ARRIVING_PARTS: usize = 4;
 /// The maximum number of concurrent streams of a client.
 const CLIENT_STREAMS_MAX: u32 = 64;
 const PEER_STREAMS_MAX: u32 = 8;
@@ -279,9 +281,9 @@ impl QuicAcceptor {
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         self.host.metrics.connected("client", 1);
         let pool = self.host.buffers.answers.part(ANSWER_PARTS);
-        let turn = Arc::default();
+        let arriving = BytePool::new(self.host.buffers.requests.max() / ARRIVING_PARTS);
         let spawn = |send, frames| {
-            self.spawn_client_lane(connection, &principal, &pool, &turn, send, frames)
+            self.spawn_client_lane(connection, &principal, &pool, &arriving, send, frames)
         };
         let lane = spawn(send, frames);
         self.host.clients.add(&lane);
@@ -297,7 +299,7 @@ impl QuicAcceptor {
         connection: &Connection,
         principal: &Arc<Principal>,
         pool: &Arc<BytePool>,
-        large_turn: &Arc<Mutex<()>>,
+        arriving: &Arc<BytePool>,
         mut send: quinn::SendStream,
         requests: Frames,
     ) -> Arc<Lane> {
@@ -320,7 +322,7 @@ impl QuicAcceptor {
             connection: connection.clone(),
             principal: principal.clone(),
             answers: lane.clone(),
-            large_turn: large_turn.clone(),
+            arriving: arriving.clone(),
         };
         let (budget, connections) = (self.host.buffers.budget, self.connections.clone());
         self.tasks.spawn(async move {

@@ -76,6 +76,15 @@ impl AnswerSizes {
         means[slot].load(Ordering::Relaxed)
     }
 
+    /// Lowers the estimates of a bucket whose request was refused. Without an answer to learn from, they
+    /// would stay too high, and small answers would go on waiting for memory.
+    pub(super) fn lower(&self, bucket: Option<BucketSlot>) {
+        if let Some(BucketSlot(slot)) = bucket {
+            add_sample(&self.reads[slot], 0);
+            add_sample(&self.writes[slot], 0);
+        }
+    }
+
     /// Learns from the answer to a request in this bucket.
     pub(super) fn learn(&self, BucketSlot(slot): BucketSlot, response: &Response) {
         if let Response::Got(got) = response {

@@ -7,10 +7,7 @@ use std::sync::Arc;
 use quinn::{Connection, VarInt};
 use quorate_core::message::Principal;
 use quorate_wire::{Frame, Limit, Response, frame::kind};
-use tokio::{
-    sync::{Mutex, MutexGuard},
-    time::{Instant, timeout, timeout_at},
-};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
     buffers::{MEMORY_WAIT, no_memory},
@@ -19,7 +16,7 @@ use super::{
     frames::{Arrived, Frames, ReceiveError},
     host::Host,
     lane::Lane,
-    pool::{ByteLease, SMALL_BYTES},
+    pool::{ByteLease, BytePool, SMALL_BYTES},
 };
 
 /// A batch takes no further request once it needs this much memory. A batch keeps all its memory until
@@ -32,9 +29,9 @@ pub(super) struct Intake {
     pub(super) connection: Connection,
     pub(super) principal: Arc<Principal>,
     pub(super) answers: Arc<Lane>,
-    /// Held by the one stream of the connection that may receive a large frame. So a client that sends
-    /// slowly keeps the memory of only one, and the smallest pool has room for two.
-    pub(super) large_turn: Arc<Mutex<()>>,
+    /// The large frames that are arriving on all streams of the connection. So a client that sends slowly
+    /// keeps only a part of the memory for requests.
+    pub(super) arriving: Arc<BytePool>,
 }
 
 impl Intake {
@@ -121,7 +118,8 @@ impl Intake {
         if leases.is_none() {
             // The requests of operators pass even if there is no memory.
             let is_data = |(_, request): &mut (u64, _)| BucketSlot::of(request).is_some();
-            for (id, _) in requests.extract_if(.., is_data) {
+            for (id, request) in requests.extract_if(.., is_data) {
+                buffers.sizes.lower(BucketSlot::of(&request));
                 self.refuse(id, limit);
             }
         }
@@ -132,9 +130,9 @@ impl Intake {
     }
 
     /// Waits for the connection's turn, and for the memory of a large frame. `None` after `MEMORY_WAIT`.
-    async fn reserve_large(&self, length: usize) -> Option<(MutexGuard<'_, ()>, ByteLease)> {
+    async fn reserve_large(&self, length: usize) -> Option<(ByteLease, ByteLease)> {
         let reserve = async {
-            let turn = self.large_turn.lock().await;
+            let turn = self.arriving.reserve(length).await;
             (turn, self.host.buffers.requests.reserve(length).await)
         };
         timeout(MEMORY_WAIT, reserve).await.ok()

@@ -11,7 +11,7 @@ use quorate_harness::{Dev, embedded::FrameClient, wait_until_async};
 use quorate_wire::{GetRequest, Limit, Request, Response, WriteRequest};
 use tokio::task::JoinSet;
 
-const BUDGET: usize = 256 << 20;
+const BUDGET: usize = 384 << 20;
 
 /// Gives a stopped node of `dev` another budget.
 fn set_memory(dev: &Dev, number: u16, value: &str) {
@@ -27,10 +27,10 @@ async fn many_clients_with_large_values_do_not_take_a_node_over_its_budget() {
     const KEYS: usize = 20;
     let dev = Dev::start();
     dev.node("stop", 1);
-    set_memory(&dev, 1, "\"256MiB\"");
+    set_memory(&dev, 1, "\"384MiB\"");
     dev.node("start", 1);
     let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
-    assert!(log.contains("256.0 MiB"), "{log}");
+    assert!(log.contains("384.0 MiB"), "{log}");
     let (client, value) = (dev.pinned(1).await, Bytes::from(vec![7; 1_000_000]));
     for key in 0..KEYS {
         let put = async || {
@@ -83,7 +83,7 @@ async fn many_clients_with_large_values_do_not_take_a_node_over_its_budget() {
 fn smallest_node() -> Dev {
     let dev = Dev::of(1);
     dev.node("stop", 1);
-    set_memory(&dev, 1, "\"256MiB\"");
+    set_memory(&dev, 1, "\"384MiB\"");
     dev.node("start", 1);
     dev.insist(&["put", "default", "ready", "yes"]);
     dev
@@ -163,9 +163,9 @@ async fn a_connection_that_sends_slowly_leaves_memory_for_others() {
 
     // Each command of a transaction counts once, and all of them may take half of the memory.
     let set = redis_set(1_000_000);
-    let open = format!("MULTI\r\n{}", set.repeat(4));
-    let (mut slow, replies) = redis(&dev, &open, 5);
-    assert_eq!(replies[4], "+QUEUED");
+    let open = format!("MULTI\r\n{}", set.repeat(6));
+    let (mut slow, replies) = redis(&dev, &open, 7);
+    assert_eq!(replies[6], "+QUEUED");
     is_served(&dev, "redis").await;
     slow.write_all(&set.as_bytes()[..1_000]).unwrap();
     let refusal = BufReader::new(slow).lines().next().unwrap().unwrap();
@@ -206,7 +206,7 @@ fn a_node_does_not_start_with_an_impossible_budget() {
     dev.node("stop", 1);
     let config = dev.path("node1/node.toml");
     for (value, advice) in [
-        ("\"64MiB\"", "at least 256.0 MiB"),
+        ("\"64MiB\"", "at least 384.0 MiB"),
         ("\"1000TiB\"", "that this machine or its cgroup allows"),
         ("8", "needs a unit"),
     ] {
@@ -217,5 +217,5 @@ fn a_node_does_not_start_with_an_impossible_budget() {
         assert_eq!(output.status.code(), Some(2), "{error}");
         assert!(error.contains(advice), "{error}");
     }
-    set_memory(&dev, 1, "\"256MiB\"");
+    set_memory(&dev, 1, "\"384MiB\"");
 }

@@ -299,6 +299,13 @@ impl Disk {
         self.slow_commits
     }
 
+    /// Returns whether a write of this record has reached the disk, and is not committed yet.
+    #[must_use]
+    pub fn is_writing(&self, key: &Bytes) -> bool {
+        let commands = self.group.iter().chain(&self.waiting).cloned();
+        commands.flat_map(writes).any(|write| write.key() == key)
+    }
+
     /// Returns whether the disk is slow.
     #[must_use]
     pub const fn is_slow(&self) -> bool {

@@ -175,7 +175,8 @@ impl Directory {
         for (store_key, record) in page.unwrap_or_default() {
             writes.extend(quarantine_writes(cx, why, table, &store_key, &record));
         }
-        self.quarantine.records += writes.len() as u64 / 2;
+        let kept = writes.iter().filter(|write| write.table() == Table::Meta);
+        self.quarantine.records += kept.count() as u64;
         if then.is_none() {
             // After this last page, no record from an earlier ring membership is left.
             let generations = &mut cx.replica.generations;

@@ -308,6 +308,7 @@ impl Parts {
                 // Clear the cache: a lost record that is still cached would look stored, and never be
                 // refetched.
                 shared.replica.forget_cached();
+                shared.replica.restore_pieces(shared.out.tickets());
                 self.sync.lost(gap);
                 self.damage_totals.found += 1;
             }

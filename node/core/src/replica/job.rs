@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     message::{RpcId, gc::Goal},
-    storage::{Ticket, format::Record},
+    storage::{Ticket, format::Record, pieces},
     versions::{Clock, Container, Dot, ReceiveError, Rule, VersionWrite, strong::Round},
 };
 
@@ -328,6 +328,9 @@ pub(crate) struct ActiveKey {
     pub(crate) durable: Held,
     /// The writes that the store has not completed, oldest first.
     pub(crate) writes: SmallVec<[WriteInFlight; 1]>,
+    /// What damage may have left of the record on disk; empty if that is unknown. The next write relies on no
+    /// piece that this lacks, and deletes those that only this lists.
+    pub(crate) damaged: Option<Bytes>,
 }
 
 impl ActiveKey {
@@ -341,6 +344,7 @@ impl ActiveKey {
             latest: held.clone(),
             durable: held,
             writes: SmallVec::new(),
+            damaged: None,
         }
     }
 
@@ -354,14 +358,34 @@ impl ActiveKey {
             latest: Held::Absent,
             durable: Held::Absent,
             writes: SmallVec::new(),
+            damaged: None,
         }
     }
 
-    /// Returns every state that the disk may hold when the next write of this key is applied. A full disk
-    /// may refuse any of the writes in progress.
-    pub(crate) fn on_disk(&self) -> impl Iterator<Item = &Held> {
-        let written = self.writes.iter().map(|write| &write.state);
-        written.chain([&self.durable])
+    /// Returns every record that the disk may hold when the next write of this key is applied. A full disk
+    /// may refuse any of the writes in progress. Empty bytes stand for no record.
+    pub(crate) fn on_disk(&self) -> impl Iterator<Item = &[u8]> {
+        let states = self
+            .writes
+            .iter()
+            .map(|write| &write.state)
+            .chain([&self.durable]);
+        let records = states.map(|held| held.bytes().map_or(&[][..], |bytes| bytes));
+        records.chain(self.damaged.as_deref())
+    }
+
+    /// Makes the next write store all pieces again, if the key is too busy to check them on disk. Returns
+    /// true if so. Otherwise its writes would go on without a piece that the disk has lost.
+    pub(crate) fn doubt_pieces(&mut self) -> bool {
+        let has_pieces = self
+            .latest
+            .bytes()
+            .is_some_and(|record| pieces::has_any(record));
+        let is_doubted = has_pieces && !self.writes.is_empty();
+        if is_doubted {
+            self.damaged = Some(Bytes::new());
+        }
+        is_doubted
     }
 
     /// True if the record must be read from disk before this job, although it is cached. A peer may

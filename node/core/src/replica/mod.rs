@@ -347,6 +347,17 @@ impl Replica {
         self.cache.clear();
     }
 
+    /// Stores the pieces of the keys that are being written again, because the store may have lost them.
+    pub(crate) fn restore_pieces(&mut self, tickets: &mut u64) {
+        let mut entries = std::mem::take(&mut self.entries);
+        for (location, entry) in &mut entries {
+            if entry.doubt_pieces() {
+                self.store(tickets, entry, location, None, <_>::default());
+            }
+        }
+        self.entries = entries;
+    }
+
     /// Handles a read that the store has completed. Returns false if the replica did not issue the store
     /// command `ticket`.
     pub(crate) fn handle_read(
@@ -358,9 +369,9 @@ impl Replica {
         let Some((_, location, _)) = self.tickets.remove(&ticket) else {
             return false;
         };
-        let mut held = match value {
+        let mut held = match &value {
             Ok(None) => Held::Absent,
-            Ok(Some(bytes)) => self.decoded(&location, &bytes),
+            Ok(Some(bytes)) => self.decoded(&location, bytes),
             Err(_) => Held::Unreadable,
         };
         if location.is_hint() && matches!(held, Held::Unreadable) {
@@ -388,6 +399,10 @@ impl Replica {
             self.queued_bytes -= std::mem::take(&mut entry.queued_bytes);
             entry.loading = false;
             entry.remembered = false;
+            entry.damaged = value
+                .ok()
+                .flatten()
+                .filter(|_| matches!(held, Held::Unreadable));
             entry.latest = held.clone();
             entry.durable = held;
             self.work(tickets, location, entry, None);
@@ -567,6 +582,7 @@ impl Replica {
                 Waits::No
             }
             Job::Read | Job::ReadDurable => {
+                next.changed |= matches!(job, Job::ReadDurable) && entry.doubt_pieces();
                 let done = Done::Read(entry.durable.clone());
                 self.done.push_back((caller, location.clone(), done));
                 Waits::No
@@ -644,13 +660,9 @@ impl Replica {
                 vec![Write::Put { table, key, value }]
             }
             None if location.is_hint() => vec![Write::Delete { table, key }],
-            Some(_) | None => {
-                let earlier = entry
-                    .on_disk()
-                    .map(|held| held.bytes().map_or(&[][..], |bytes| bytes));
-                pieces::writes(key, new, earlier)
-            }
+            Some(_) | None => pieces::writes(key, new, entry.on_disk()),
         };
+        entry.damaged = None;
         writes.extend(with);
         // The whole record stays in memory until the write completes, however little of it is written.
         let written: usize = writes.iter().map(Write::bytes).sum();

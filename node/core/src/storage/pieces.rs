@@ -111,6 +111,11 @@ pub(super) fn append(out: &mut BytesMut, pieces: &[Bytes]) {
     }
 }
 
+/// True if a record has pieces.
+pub(crate) fn has_any(record: &[u8]) -> bool {
+    Division::of(record).is_some()
+}
+
 /// Returns the keys in [`Table::Pieces`] that a record lists. `key` is its key in [`Table::Objects`].
 pub fn keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
     listed(record).into_iter().map(|piece| piece.key(key))

@@ -30,7 +30,7 @@ use super::{
     session::{PendingReply, QueuedBytes, RedisSession},
 };
 use crate::{
-    buffers::{MEMORY_WAIT, TINY_BYTES, reserve_in_time},
+    buffers::{MEMORY_WAIT, reserve_in_time},
     frames::{ARRIVAL_TIMEOUT, STALL_TIMEOUT},
     pool::{ByteLease, BytePool, SMALL_BYTES},
 };
@@ -194,7 +194,7 @@ async fn make_room(
 async fn stalled(since: Option<Instant>) {
     match since {
         Some(since) => {
-            sleep(STALL_TIMEOUT.min(ARRIVAL_TIMEOUT.saturating_sub(since.elapsed()))).await
+            sleep(STALL_TIMEOUT.min(ARRIVAL_TIMEOUT.saturating_sub(since.elapsed()))).await;
         }
         None => pending().await,
     }
@@ -279,13 +279,18 @@ impl<S: AsyncWrite> ReplyWriter<S> {
             self.stream.flush().await
         };
         // Replies come from queues that connections share, so a connection has no part of the memory
-        // for answers. One that does not read its large replies must go before others are refused.
+        // for answers. One that does not read its large replies must go before others are refused. That
+        // loses the replies to its writes, so a pool that is merely full is no reason.
         let given_up = async {
             let since = Instant::now();
             while since.elapsed() < WRITE_TIMEOUT {
-                sleep(MEMORY_WAIT / 2).await;
-                let is_large = TINY_BYTES < self.answer_bytes.load(Ordering::Relaxed);
-                if is_large && self.answers.is_full() {
+                sleep(MEMORY_WAIT / 8).await;
+                let is_large = SMALL_BYTES < self.answer_bytes.load(Ordering::Relaxed);
+                if is_large
+                    && timeout(MEMORY_WAIT / 2, self.answers.reserve(0))
+                        .await
+                        .is_err()
+                {
                     break;
                 }
             }

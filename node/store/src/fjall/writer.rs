@@ -33,10 +33,6 @@ use crate::{
 /// larger clock, and may replace a tiny value. Deleting a strong key first adds a Paxos vote.
 const GROWTH_BYTES_MAX: usize = 256;
 
-/// On a full disk, the pieces of a batch may still grow by this many bytes. A delete may start a new page of
-/// operation ids.
-const PIECES_GROWTH_BYTES_MAX: usize = 4 << 10;
-
 /// How often the writer checks whether a memtable has been written to disk.
 const FLUSH_POLL: Duration = Duration::from_millis(1);
 
@@ -179,18 +175,20 @@ impl Writer {
             let size = keyspace.size_of(prefixed(table as u8, key)).ok()??;
             Some(size as usize)
         };
-        let replaces = |(table, key, value): (Table, &Bytes, &Bytes)| {
-            size_of(table, key).is_some_and(|size| value.len() <= size + GROWTH_BYTES_MAX)
-        };
-        let replaces_pieces = || {
+        // Bytes move between a record's head and its pieces, so only their sum counts.
+        let replaces = || {
             let (mut added, mut freed) = (0, 0);
+            for (table, key, value) in puts {
+                freed += size_of(table, key)? + GROWTH_BYTES_MAX;
+                added += value.len();
+            }
             for write in writes.iter().filter(|write| write.table() == Table::Pieces) {
                 freed += size_of(Table::Pieces, write.key()).unwrap_or(0);
                 added += write.bytes() - write.key().len();
             }
-            added <= freed + PIECES_GROWTH_BYTES_MAX
+            Some(added <= freed)
         };
-        if left >= reserve || (left >= reserve / 2 && puts.all(replaces) && replaces_pieces()) {
+        if left >= reserve || (left >= reserve / 2 && replaces() == Some(true)) {
             Ok(())
         } else {
             Err(Halt::Error(CommitError::Full))

@@ -86,7 +86,7 @@ fn increment(id: u128) -> StrongCommand {
 proptest! {
     #[test]
     fn a_strong_state_is_rebuilt_exactly_and_only_from_its_base(
-        batches in prop::collection::vec(prop_oneof![1..4_usize, 60..70_usize], 2..8),
+        batches in prop::collection::vec(prop_oneof![1..4_usize, 60..100_usize], 2..8),
     ) {
         let (mut states, mut ids) = (vec![Container::new()], 0..);
         for (n, count) in (1..).zip(batches) {
@@ -99,8 +99,10 @@ proptest! {
             prop_assert!(outline.remembered() <= count);
             for held in &states {
                 let mut state = outline.clone();
-                prop_assert_eq!(state.complete(&base, Some(held)), held == before);
-                prop_assert!(held != before || state == next);
+                // A proposal that has pushed out all older operations is whole, and needs no base.
+                let fits = held == before || outline == next;
+                prop_assert_eq!(state.complete(&base, Some(held)), fits);
+                prop_assert!(!fits || state == next);
             }
             states.push(next);
         }

@@ -1,0 +1,33 @@
+//! Passes requests and answers through the product's codec, so that the simulator finds its bugs too.
+
+use bytes::BytesMut;
+use quorate_wire::{
+    Request, Response,
+    frame::{Frame, FrameReader},
+};
+
+pub(super) const CODEC: &str =
+    "the codec takes every message of the product, and reads what it wrote";
+
+/// Encodes and decodes a request with the product's codec, as the network does.
+pub(super) fn reencode_request(request: &Request) -> Request {
+    let mut out = BytesMut::new();
+    request.append_to(&mut out, 1).expect(CODEC);
+    let frame = one_frame(out);
+    Request::decode(frame.kind, &frame.body).expect(CODEC)
+}
+
+/// Encodes and decodes an answer with the product's codec, as the network does.
+pub(super) fn reencode_response(response: &Response) -> Response {
+    let mut out = BytesMut::new();
+    response.append_to(&mut out, 1).expect(CODEC);
+    let frame = one_frame(out);
+    Response::decode(frame.kind, &frame.body).expect(CODEC)
+}
+
+fn one_frame(bytes: BytesMut) -> Frame {
+    let mut reader = FrameReader::new();
+    reader.feed(bytes.freeze());
+    let frame = reader.next_frame().expect(CODEC);
+    frame.expect(CODEC)
+}
