@@ -13,12 +13,11 @@ use crate::text::size;
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
-/// The smallest budget. With values of the largest size, a process grows by up to 80 MiB after it has begun
-/// to hold requests back, and it begins when a quarter of its budget is left.
+/// The smallest budget. With values of the largest size, queues and compactions alone take about 300 MiB.
 const TOTAL_MIN: usize = 384 * MIB;
 /// The memory that does not depend on the budget: the program, its threads, the Merkle trees, HTTP
 /// connections, and the blocks that compactions and scans read.
-const FIXED_BYTES: usize = 80 * MIB;
+const FIXED_BYTES: usize = 96 * MIB;
 /// The memtables in memory: one is filled, one is written to disk, and compactions keep older ones.
 const MEMTABLES: usize = 4;
 

@@ -664,9 +664,12 @@ impl Replica {
         };
         entry.damaged = None;
         writes.extend(with);
-        // The whole record stays in memory until the write completes, however little of it is written.
+        // The whole record stays in memory until the write completes, however little of it is written. So
+        // does the durable one that it replaces.
+        let is_first = entry.writes.is_empty() && !location.is_hint();
+        let replaced = entry.durable.bytes().filter(|_| is_first);
         let written: usize = writes.iter().map(Write::bytes).sum();
-        let size = written.max(new.map_or(0, Bytes::len));
+        let size = written.max(new.map_or(0, Bytes::len)) + replaced.map_or(0, Bytes::len);
         let ticket = next_ticket(tickets);
         self.written += 1;
         self.store_bytes += size;
