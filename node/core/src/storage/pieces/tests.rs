@@ -71,7 +71,7 @@ fn a_small_sibling_does_not_store_the_large_one_again() {
 
 #[test]
 fn a_write_to_a_busy_key_stores_a_fraction_of_its_ids() {
-    let records = history([(100, false); 3_000]);
+    let records = history(vec![(100, false); 3_000]);
     assert!(records[2_000].len() > 12_000);
     let each = stored_bytes(&records[2_000..]);
     assert!(each < 1_200, "{each}");

@@ -42,8 +42,6 @@ impl RecentOp {
 #[derive(Clone, Debug, Default, Eq)]
 pub(super) struct Page {
     bytes: Bytes,
-    oldest_ms: u64,
-    newest_ms: u64,
 }
 
 impl PartialEq for Page {
@@ -56,21 +54,17 @@ impl Page {
     /// Encodes operations that ascend strictly by hash. There must be at least one.
     pub(super) fn of(ops: &[RecentOp]) -> Self {
         let times = || ops.iter().map(|known| known.at_ms);
-        let mut page = Self {
-            bytes: Bytes::new(),
-            oldest_ms: times().min().unwrap_or(0),
-            newest_ms: times().max().unwrap_or(0),
-        };
-        let mut out = Vec::with_capacity(HEADER_BYTES + ops.len() * page.entry_bytes());
-        out.put_u64_le(page.oldest_ms);
-        out.put_u64_le(page.newest_ms);
+        let (oldest, newest) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
+        let width = time_bytes((oldest, newest));
+        let mut out = Vec::with_capacity(HEADER_BYTES + ops.len() * (HASHES_BYTES + width));
+        out.put_u64_le(oldest);
+        out.put_u64_le(newest);
         for known in ops {
             out.put_u64_le(known.op.get());
             out.put_u32_le(known.request_hash);
-            out.put_uint_le(known.at_ms - page.oldest_ms, page.time_bytes());
+            out.put_uint_le(known.at_ms - oldest, width);
         }
-        page.bytes = out.into();
-        page
+        Self { bytes: out.into() }
     }
 
     /// Checks an encoded page. Empty bytes are the empty page.
@@ -78,14 +72,9 @@ impl Page {
         if bytes.is_empty() {
             return Some(Self::default());
         }
-        let mut header = bytes.get(..HEADER_BYTES)?;
-        let (oldest_ms, newest_ms) = (header.get_u64_le(), header.get_u64_le());
-        newest_ms.checked_sub(oldest_ms)?;
-        let page = Self {
-            bytes,
-            oldest_ms,
-            newest_ms,
-        };
+        let page = Self { bytes };
+        page.times_ms()
+            .filter(|(oldest, newest)| oldest <= newest)?;
         let is_whole = page.entries().len().is_multiple_of(page.entry_bytes());
         let hashes = page.entries().chunks_exact(page.entry_bytes());
         let is_sorted = hashes
@@ -114,7 +103,8 @@ impl Page {
 
     /// Returns the times of the oldest and of the newest operation.
     pub(super) fn times_ms(&self) -> Option<(u64, u64)> {
-        (!self.is_empty()).then_some((self.oldest_ms, self.newest_ms))
+        let mut header = self.bytes.get(..HEADER_BYTES)?;
+        Some((header.get_u64_le(), header.get_u64_le()))
     }
 
     /// Returns the operations, ascending by hash.
@@ -143,10 +133,11 @@ impl Page {
         let after = entry
             .iter()
             .rfold(0, |after, byte| after << 8 | u64::from(*byte));
+        let (oldest, newest) = self.times_ms().unwrap_or_default();
         RecentOp {
             op,
             request_hash,
-            at_ms: self.oldest_ms.saturating_add(after).min(self.newest_ms),
+            at_ms: oldest.saturating_add(after).min(newest),
         }
     }
 
@@ -154,11 +145,12 @@ impl Page {
         self.bytes.get(HEADER_BYTES..).unwrap_or_default()
     }
 
-    const fn time_bytes(&self) -> usize {
-        8 - (self.newest_ms - self.oldest_ms).leading_zeros() as usize / 8
+    fn entry_bytes(&self) -> usize {
+        HASHES_BYTES + self.times_ms().map_or(0, time_bytes)
     }
+}
 
-    const fn entry_bytes(&self) -> usize {
-        HASHES_BYTES + self.time_bytes()
-    }
+/// Returns how many bytes each time takes in a page with these oldest and newest times.
+const fn time_bytes((oldest, newest): (u64, u64)) -> usize {
+    8 - (newest - oldest).leading_zeros() as usize / 8
 }
