@@ -265,8 +265,8 @@ impl FrameClient {
         }
         let reply: HelloReply = decode_body(&reply.body).unwrap();
         // A new cluster is at epoch 1, or at epoch 2 once it has recorded the ids of the members' data
-        // directories.
-        assert!((1..=2).contains(&reply.ring_epoch));
+        // directories. The first Redis write creates a bucket, which is one more.
+        assert!((1..=3).contains(&reply.ring_epoch));
         Ok(client)
     }
 

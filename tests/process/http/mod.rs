@@ -269,7 +269,7 @@ fn what_cannot_work_is_told_so() {
         // One value above the limit of the bucket, and one above the limit of all buckets.
         (
             web.put("/kv/default/k", &vec![7; (1 << 20) + 1], &[]),
-            400,
+            413,
             "invalid_argument",
         ),
     ] {
@@ -287,8 +287,6 @@ fn what_cannot_work_is_told_so() {
          Content-Length: 999999999999\r\n\r\n"
     );
     assert_eq!(web.raw(big.as_bytes()).status, 413);
-    let beyond_bucket = web.put("/kv/default/k", &vec![0; (1 << 20) + 1], &[]);
-    assert_eq!(beyond_bucket.status, 413);
     let chunk = vec![b'x'; 1 << 20];
     let mut chunked = format!(
         "PUT /kv/default/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\

@@ -99,6 +99,7 @@ fn put(key: &str, bytes: usize) -> Request {
         key: key.to_owned().into(),
         value: Some(vec![7; bytes].into()),
         op_id: vec![1; 16].into(),
+        timeout_ms: 20_000,
         ..WriteRequest::default()
     })
 }
@@ -107,6 +108,7 @@ fn get(key: &str) -> Request {
     Request::Get(GetRequest {
         bucket: "default".to_owned(),
         key: key.to_owned().into(),
+        timeout_ms: 20_000,
         ..GetRequest::default()
     })
 }
