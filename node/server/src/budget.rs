@@ -13,8 +13,8 @@ use crate::text::size;
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
-/// The smallest budget. With values of the largest size, queues and compactions alone take about 300 MiB.
-const TOTAL_MIN: usize = 384 * MIB;
+/// The smallest budget. With values of the largest size, queues and compactions alone take over 300 MiB.
+const TOTAL_MIN: usize = 512 * MIB;
 /// The memory that does not depend on the budget: the program, its threads, the Merkle trees, HTTP
 /// connections, and the blocks that compactions and scans read.
 const FIXED_BYTES: usize = 96 * MIB;
@@ -190,7 +190,7 @@ mod tests {
     fn the_default_is_half_of_what_there_is_and_impossible_budgets_are_refused() {
         let total = |setting, available| MemoryBudget::new(setting, available).map(|b| b.total);
         assert_eq!(total(None, Some(2 * GIB)), Ok(1024 * MIB));
-        assert_eq!(total(None, Some(500 << 20)), Ok(TOTAL_MIN));
+        assert_eq!(total(None, Some(800 << 20)), Ok(TOTAL_MIN));
         assert_eq!(total(None, None), Ok(TOTAL_MIN));
         assert_eq!(total(Some(GIB), Some(GIB)), Ok(1024 * MIB));
         for (setting, available, why) in [

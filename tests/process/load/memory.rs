@@ -11,7 +11,7 @@ use quorate_harness::{Dev, embedded::FrameClient, wait_until_async};
 use quorate_wire::{GetRequest, Limit, Request, Response, WriteRequest};
 use tokio::task::JoinSet;
 
-const BUDGET: usize = 384 << 20;
+const BUDGET: usize = 512 << 20;
 
 /// Gives a stopped node of `dev` another budget.
 fn set_memory(dev: &Dev, number: u16, value: &str) {
@@ -26,11 +26,8 @@ fn set_memory(dev: &Dev, number: u16, value: &str) {
 async fn many_clients_with_large_values_do_not_take_a_node_over_its_budget() {
     const KEYS: usize = 20;
     let dev = Dev::start();
-    dev.node("stop", 1);
-    set_memory(&dev, 1, "\"384MiB\"");
-    dev.node("start", 1);
     let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
-    assert!(log.contains("384.0 MiB"), "{log}");
+    assert!(log.contains("512.0 MiB"), "{log}");
     let (client, value) = (dev.pinned(1).await, Bytes::from(vec![7; 1_000_000]));
     for key in 0..KEYS {
         let put = async || {
@@ -79,12 +76,9 @@ async fn many_clients_with_large_values_do_not_take_a_node_over_its_budget() {
     assert_eq!(got.siblings[0].value, value);
 }
 
-/// Starts one node with the smallest budget.
+/// Starts one node with the smallest budget, which is that of `dev`.
 fn smallest_node() -> Dev {
     let dev = Dev::of(1);
-    dev.node("stop", 1);
-    set_memory(&dev, 1, "\"384MiB\"");
-    dev.node("start", 1);
     dev.insist(&["put", "default", "ready", "yes"]);
     dev
 }
@@ -154,8 +148,8 @@ async fn a_connection_that_sends_slowly_leaves_memory_for_others() {
         streams.push(send);
         refusals.spawn(async move { receive.read_chunk(1 << 10, true).await.unwrap().unwrap() });
     }
-    // Only one of the requests gets memory.
-    for _ in 1..streams.len() {
+    // Only two of the requests get memory.
+    for _ in 2..streams.len() {
         let answer = refusals.join_next().await.unwrap().unwrap().bytes;
         let limit = Limit::RequestBytesInFlight.to_string();
         assert!(String::from_utf8_lossy(&answer).contains(&limit));
@@ -165,9 +159,9 @@ async fn a_connection_that_sends_slowly_leaves_memory_for_others() {
 
     // Each command of a transaction counts once, and all of them may take half of the memory.
     let set = redis_set(1_000_000);
-    let open = format!("MULTI\r\n{}", set.repeat(6));
-    let (mut slow, replies) = redis(&dev, &open, 7);
-    assert_eq!(replies[6], "+QUEUED");
+    let open = format!("MULTI\r\n{}", set.repeat(8));
+    let (mut slow, replies) = redis(&dev, &open, 9);
+    assert_eq!(replies[8], "+QUEUED");
     is_served(&dev, "redis").await;
     slow.write_all(&set.as_bytes()[..1_000]).unwrap();
     let refusal = BufReader::new(slow).lines().next().unwrap().unwrap();
@@ -198,7 +192,7 @@ async fn a_connection_that_does_not_read_leaves_memory_for_others() {
     deaf.connection.close(0_u8.into(), b"");
 
     assert_eq!(redis(&dev, &redis_set(1_000_000), 1).1, ["+OK"]);
-    let _deaf = redis(&dev, &format!("MGET{}\r\n", " k".repeat(30)), 1);
+    let _deaf = redis(&dev, &format!("MGET{}\r\n", " k".repeat(45)), 1);
     is_served(&dev, "redis").await;
 }
 
@@ -208,7 +202,7 @@ fn a_node_does_not_start_with_an_impossible_budget() {
     dev.node("stop", 1);
     let config = dev.path("node1/node.toml");
     for (value, advice) in [
-        ("\"64MiB\"", "at least 384.0 MiB"),
+        ("\"64MiB\"", "at least 512.0 MiB"),
         ("\"1000TiB\"", "that this machine or its cgroup allows"),
         ("8", "needs a unit"),
     ] {
@@ -219,5 +213,5 @@ fn a_node_does_not_start_with_an_impossible_budget() {
         assert_eq!(output.status.code(), Some(2), "{error}");
         assert!(error.contains(advice), "{error}");
     }
-    set_memory(&dev, 1, "\"384MiB\"");
+    set_memory(&dev, 1, "\"512MiB\"");
 }
