@@ -8,6 +8,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+/// The most unsent bytes that the system takes for a connection. By default it takes megabytes, and then no
+/// more for so long that a client that reads slowly looks like one that has stopped.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES: u32 = 128 << 10;
+
 /// Returns the next connection, or `None` once the node stops. Calls `make_room` if accepting fails,
 /// for example because no file descriptors are left.
 pub(super) async fn accept(
@@ -26,6 +31,8 @@ pub(super) async fn accept(
             Ok((stream, _)) => {
                 // Answers are written at once; Nagle's algorithm would only add latency.
                 let _ = stream.set_nodelay(true);
+                #[cfg(target_os = "linux")]
+                let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES);
                 return Some(stream);
             }
             Err(error) if is_the_clients(&error) => {}

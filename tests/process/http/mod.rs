@@ -437,6 +437,17 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
     };
     assert_eq!(many(1000).json()["results"].as_array().unwrap().len(), 1000);
     assert_eq!(many(1001).status, 400);
+    // JSON writes each of these bytes as six, so only two of the values fit into one answer.
+    assert!(
+        web.put("/kv/default/escaped", &vec![1; 1_000_000], &[])
+            .status
+            < 300
+    );
+    let get = json!({"op": "get", "bucket": "default", "key": "escaped"});
+    let gets = json!({"operations": vec![get; 3]}).to_string();
+    let results = &web.post("/kv/_batch", gets.as_bytes()).json()["results"];
+    assert_eq!(results[1]["status"], 200);
+    assert_eq!(results[2]["error"]["limit"], "batch_answer_bytes");
     assert_eq!(web.post("/kv/_batch", b"{").status, 400);
     let body = br#"{"operations":[]}"#;
     assert_eq!(web.without_token().post("/kv/_batch", body).status, 401);

@@ -26,6 +26,7 @@ use super::{
     write::{client_is_there, new_op_id, receive},
 };
 use crate::{
+    codec::ANSWER_PARTS,
     estimates::bytes_of,
     host::PendingResponse,
     pool::ByteLease,
@@ -41,7 +42,8 @@ use crate::{
 const OPERATIONS_MAX: usize = 1_000;
 /// The maximum number of operations of one batch that run concurrently.
 const UNDER_WAY_MAX: usize = 32;
-/// The maximum number of bytes of all values in one answer (limit `batch_answer_bytes`).
+/// The maximum number of bytes of all values in one answer (limit `batch_answer_bytes`). It is half of the
+/// smallest memory for answers, so a client that does not read leaves room for others.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Deserialize)]
@@ -95,6 +97,8 @@ struct Begun {
     key: Bytes,
     op_id: Option<Bytes>,
     is_conditional: bool,
+    /// The probable size of the answer.
+    expected_bytes: usize,
     answer: Result<PendingResponse, ErrorBody>,
 }
 
@@ -118,8 +122,14 @@ pub(super) async fn run(State(web): WebState, request: Request) -> Result<Respon
         all: Vec::new(),
         held: web.host.buffers.answers.charge(0),
     };
+    // Like a QUIC connection, a batch starts only the operations whose answers fit its part of the memory.
+    let room = web.host.buffers.answers.max() / ANSWER_PARTS;
+    let is_full = |waiting: &VecDeque<Begun>| {
+        let expected: usize = waiting.iter().map(|begun| begun.expected_bytes).sum();
+        waiting.len() == UNDER_WAY_MAX || expected >= room
+    };
     for operation in batch.operations {
-        if waiting.len() == UNDER_WAY_MAX
+        while is_full(&waiting)
             && let Some(oldest) = waiting.pop_front()
         {
             results.push(&web, oldest).await;
@@ -155,10 +165,8 @@ impl Results {
         let (bucket, key) = (&begun.bucket, &begun.key);
         let (status, mut json) = match answer {
             quorate_wire::Response::Got(reply) => {
-                let bytes = bytes_of(&reply.siblings);
-                // A client that does not read its answer must leave room for others.
-                let bytes_max = ANSWER_BYTES_MAX.min(web.host.buffers.answers.max() / 2);
-                if self.held.bytes() + bytes > bytes_max {
+                let bytes = bytes_of(&reply.siblings) + escapes_of(&reply.siblings);
+                if self.held.bytes() + bytes > ANSWER_BYTES_MAX {
                     web.host.metrics.refused(Limit::BatchAnswerBytes);
                     failed(ErrorBody::overloaded(
                         Limit::BatchAnswerBytes,
@@ -207,6 +215,18 @@ impl Results {
     }
 }
 
+/// Returns the bytes that JSON adds to text values: six characters stand for most control characters.
+fn escapes_of(siblings: &[quorate_wire::Version]) -> usize {
+    let values = siblings
+        .iter()
+        .filter_map(|version| version.value.as_deref());
+    let texts = values.filter_map(|value| str::from_utf8(value).ok());
+    let is_escaped = |byte: &u8| *byte < b' ' && !byte.is_ascii_whitespace();
+    texts
+        .map(|text| 5 * text.bytes().filter(is_escaped).count())
+        .sum()
+}
+
 fn failed(error: ErrorBody) -> (StatusCode, Value) {
     (status(error.code), error_json(&error))
 }
@@ -240,6 +260,9 @@ fn begin(
         key: key.ok().flatten().unwrap_or_default(),
         op_id,
         is_conditional,
+        expected_bytes: request
+            .as_ref()
+            .map_or(0, |request| web.host.buffers.sizes.expect(request)),
         answer: request.map(|request| web.host.ask(request, principal)),
     }
 }
