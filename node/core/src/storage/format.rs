@@ -7,7 +7,7 @@
 //!
 //! Only a [`Delta`] has a base. It is sent, but never stored, and [`decode`] refuses it.
 //!
-//! The [pieces](super::pieces) are the large values in the order of their versions, and then the page of
+//! The [pieces] are the large values in the order of their versions, and then the page of
 //! operation ids.
 //!
 //! The checksum covers the bucket, the key, the first three bytes, the list of pieces with their hashes,
